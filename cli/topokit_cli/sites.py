@@ -93,8 +93,8 @@ def _print_tables(overview: Overview) -> None:
     rows = [row for _, row in sorted(overview.rows.items())]
     out.text(f"round {last.round}, step {last.step}, {max(0.0, time.time() - last.time):.0f} s ago")
     out.table(
-        ["site", "state", "ranks", "last round", "local steps"],
-        [[row.site, row.state, row.ranks, row.last_round, row.local_steps] for row in rows],
+        ["site", "state", "ranks", "last round", "local steps", "batch"],
+        [[row.site, row.state, row.ranks, row.last_round, row.local_steps, row.batch] for row in rows],
     )
     out.text("\n".join(overview.events))
     out.text()

@@ -48,7 +48,8 @@ def test_a_slow_site_is_named(tmp_path, capsys):
     assert lines[-3:] == [
         "lima nan 2.5 16 0.4 1 MB from bonn 80 Mbit/s",
         "oslo 2.5 10 4 12.4 1 MB from bonn 80 Mbit/s",
-        "lima holds the others up: its local steps take 4.00 s per round, and theirs take 1.00 s.",
+        "lima holds the others up: its local steps take 4.00 s per round, and theirs take 1.00 s. "
+        "With split_batch=True, each site gets a share of the batch that matches its speed.",
     ]
 
 

@@ -25,6 +25,8 @@ from topokit_trainer.elastic.quorum.reports import SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing import schedules
 
+from support.mixer.split import CLOCK
+
 SAMPLES = 400
 BATCH = 2
 EVERY = 3
@@ -95,6 +97,7 @@ class Model(nn.Module):
                 raise Killed
             if step == self.job.fails_at:
                 raise KeyError("label")
+            CLOCK.advance(self.job.cost * len(number))
             self.batches.append((step, rate, number.tolist()))
 
     def forward(self, number):
@@ -115,6 +118,7 @@ class Job:
     steps: int = -1
     epochs: int = 1
     samples: int | None = SAMPLES
+    batch: int = BATCH
     accumulation: int = 1
     workers: int = 0
     killed_at: int = -1
@@ -123,6 +127,7 @@ class Job:
     resume: int = 0
     download_until: int = 0  # the quorum before which the download of the run's state does not end
     manual: bool = False  # Lightning's manual optimization
+    cost: float = 0.0  # the seconds per sample on `CLOCK`
     library: str | None = None  # if it is not the same in all stories
     options: dict = field(default_factory=dict)
 
@@ -193,7 +198,7 @@ def with_transformers(job, model, folder, options, seen, make_trainer=plain_trai
         max_steps=job.steps,
         num_train_epochs=job.epochs,
         learning_rate=LR,
-        per_device_train_batch_size=BATCH,
+        per_device_train_batch_size=job.batch,
         gradient_accumulation_steps=job.accumulation,
         dataloader_num_workers=job.workers,
         dataloader_persistent_workers=job.workers > 0,
@@ -267,7 +272,7 @@ def with_lightning(job, model, folder, options, seen):
     )
     model.look = lambda: (trainer.global_step, trainer.optimizers[0].param_groups[0]["lr"])
     workers = {"num_workers": job.workers, "persistent_workers": job.workers > 0}
-    loader = DataLoader(job.data(), BATCH, shuffle=job.samples is not None, **workers)
+    loader = DataLoader(job.data(), job.batch, shuffle=job.samples is not None, **workers)
     checkpoint = folder / f"checkpoint-{job.resume}.ckpt" if job.resume else None
     trainer.fit(Module(), loader, DataLoader([{"number": 0}]), ckpt_path=checkpoint)
     return trainer.global_step
@@ -286,7 +291,7 @@ def start(library, job, folder, site):
     seen = {"losses": [], "epochs": [], "step": None, "error": ""}
     options = {"schedule": "tree-packing", "every": EVERY, "outer": "auto", "compressor": "int:4", "timeout": 100}
     options |= {"lighthouse": "127.0.0.1:9", "site": site, **job.options}
-    with warnings.catch_warnings(record=True) as warned, suppress(Killed, KeyError):
+    with warnings.catch_warnings(record=True) as warned, suppress(Killed, KeyError), CLOCK.installed():
         warnings.simplefilter("always")
         try:
             seen["step"] = LIBRARIES[job.library or library](job, model, folder, options, seen)

@@ -20,6 +20,7 @@ IN_EPOCHS = {"epochs": 4, "samples": EPOCH * 2 * BATCH}  # with two batches per 
 LOADING = {"steps": STEPS, "accumulation": 2, "workers": 1}
 OWN_DATA = {"steps": 12, "options": {"own_data": True}}
 IN_ORDER = {"samples": None, **OWN_DATA}
+SPLIT = {"epochs": 2, "samples": 96, "batch": 4, "accumulation": 2, "options": {"split_batch": True}}
 # The jobs of a, and those of b by the quorum at which they begin. Quorum k is at step k * EVERY.
 STORIES = {
     "returns": (
@@ -38,6 +39,7 @@ STORIES = {
     # Accelerate splits a stream between the ranks of b, which then take two batches per step.
     "same own, transformers": ([Job(accumulation=2, **IN_ORDER)], {0: Job(**IN_ORDER)}),
     "wrong": ([Job(15)], {1: Job(16), 2: Job(15, samples=50), 3: Job(15, fails_at=10)}),
+    "split": ([Job(cost=1, **SPLIT)], {0: Job(cost=6, **SPLIT)}),
     "resumes": ([Job(accumulation=2, **IN_EPOCHS), Job(accumulation=2, resume=8, **IN_EPOCHS)], {}),
     "alone first": ([Job(8, options={"lighthouse": None}), Job(12, resume=8)], {}),
 }
@@ -233,3 +235,13 @@ def test_the_invitation_decides_whether_a_callback_joins(monkeypatch):
         fixed_rank_options(options)
     monkeypatch.setenv("TOPOKIT_INVITE", "invitation.txt")
     assert joins_run(options)
+
+
+@slow
+def test_a_split_batch_keeps_the_steps_and_the_epochs_of_one_machine(story):
+    (a,), (b,), (b_too,) = story("split")
+    assert_end_together(24, a, b, b_too)
+    assert a["epochs"] == [(12, 1), (24, 2)]
+    assert Counter(samples_of([a, b, b_too], range(24))) == dict.fromkeys(range(96), 2)
+    assert len(samples_of([a], range(12, 24))) == 3 * len(samples_of([b, b_too], range(12, 24)))
+    assert max(len(batch) for _, _, batch in a["batches"]) == 4

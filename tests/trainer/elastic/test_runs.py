@@ -214,7 +214,7 @@ def test_a_kill_a_return_a_bug_new_lighthouses_and_the_replay(tmp_path, capsys):
             assert (first["mean"] == again["mean"]).all()
     assert main(["sites", str(log), "--watch"]) == 0
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
-    assert {"a finished 1 6 4", "b gone 1 3 4"} < set(lines)
+    assert {"a finished 1 6 4 2", "b gone 1 3 4 2"} < set(lines)
     assert lines[: lines.index("")][-5:-2] == [
         "round 2: c left: no answer",
         "round 2: c joined with the state of a",

@@ -7,6 +7,7 @@ from typing import Any, Generic, TypeVar
 
 import torch.distributed as dist
 
+from topokit_trainer.callbacks.shared_loader import SharedLoader
 from topokit_trainer.common.messages import warn
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.gossip.mixer import GossipMixer
@@ -23,12 +24,22 @@ class Driver(ABC, Generic[Front]):
 
     def __init__(self, mixer: Front) -> None:
         self.mixer: Front = mixer
+        self._loader: SharedLoader | None = None
         self._unlogged_wait = 0.0
         self._logged_bytes = 0
 
     @abstractmethod
     def resume(self, steps: int, saved: dict[str, Any] | None) -> None:
         """Continue after `steps` steps. `saved` is the result of `checkpoint`, or None if the checkpoint lacks it."""
+
+    def use_loader(self, loader: SharedLoader | None) -> None:
+        """Close the previous loader, and make `loader` yield this rank's batches."""
+        if self._loader is not None:
+            self._loader.close()
+        self._loader = loader
+        if loader is not None:
+            source: Any = loader.source  # a `SplitSource`, unless the mixer is elastic
+            loader.open(self.mixer.batches_of(source))
 
     @abstractmethod
     def end_step(self) -> None:

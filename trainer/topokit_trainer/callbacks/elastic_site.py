@@ -1,9 +1,8 @@
-"""The driver for a site of an elastic run, and the DataLoader that yields the site's share of the data."""
+"""The driver for a site of an elastic run."""
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from math import ceil
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,60 +12,13 @@ from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.callbacks.driver import Driver, is_first_rank, warn_on_first_rank
 from topokit_trainer.callbacks.options import site_options
+from topokit_trainer.callbacks.shared_loader import SharedLoader
 from topokit_trainer.common.messages import logger
-from topokit_trainer.elastic.data.loaders import source_of
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.elastic.quorum.entries import LOG_FOLDER
 
+SLOW = 0.25  # a site with less than this fraction of the largest share skips evaluations
 REPEATS = 2  # one equal hash is no proof, because all batches of an unknown class have the same hash
-
-
-class SharedLoader:
-    """Replaces a trainer's DataLoader, and yields only the batches that are assigned to this rank.
-
-    The trainer ends each epoch after ``len()`` batches. The next epoch's iterator continues where the previous one
-    stopped.
-
-    Parameters
-    ----------
-    endless_length : int
-        The value of ``len()`` for an iterable dataset that has no length.
-    """
-
-    def __init__(self, loader: Any, ranks: int, endless_length: int) -> None:
-        self.source = source_of(loader)
-        self.dataset = loader.dataset
-        self.batch_size = loader.batch_size
-        self._batches: Generator[Any] | None = None
-        try:
-            self._length = ceil(len(self.dataset) / ((self.batch_size or 1) * ranks))
-        except TypeError:
-            self._length = endless_length
-        if self._length < 1:
-            raise InputError("the training stream has no length, so the run needs max_steps")
-
-    def __len__(self) -> int:
-        """Return the number of batches per epoch, which is the number that this site would need to train alone."""
-        return self._length
-
-    def __iter__(self) -> Iterator[Any]:
-        """Yield this rank's batches. Trainers may create this iterator before the site has joined the run."""
-        while self._batches is not None:  # `yield from` would close the batches together with this iterator
-            yield next(self._batches)
-        raise InputError(
-            "in an elastic run, the Trainer's DataLoader has batches only during training; to look at the data, "
-            "iterate over your own DataLoader"
-        )
-
-    def open(self, mixer: ElasticMixer) -> None:
-        """Start loading the batches that the run assigns to this site."""
-        self._batches = mixer.batches_of(self.source)
-
-    def close(self) -> None:
-        """Stop the DataLoader's workers."""
-        if self._batches is not None:
-            self._batches.close()
-            self._batches = None
 
 
 class ElasticSite(Driver[ElasticMixer]):
@@ -93,14 +45,15 @@ class ElasticSite(Driver[ElasticMixer]):
         output: str | Path,
         last_step: int,
     ) -> None:
-        defaults: dict[str, Any] = {"outer": "average", "log": Path(output, LOG_FOLDER)}
+        self._splits = bool(options.get("split_batch"))
+        defaults: dict[str, Any] = {"outer": "auto" if self._splits else "average", "log": Path(output, LOG_FOLDER)}
         options = defaults | site_options(options)
         if not isinstance(schedule, str):
             raise InputError("an elastic run needs the name of a topology, such as 'tree-packing', not a schedule")
         super().__init__(ElasticMixer(model, schedule, state=state, **options))
         self.last_step = last_step
         self.is_member = False
-        self._loader: SharedLoader | None = None
+        self._has_skipped_evaluation = False
         self._loss: Tensor | None = None  # the summed loss of the current step's batches
         self._repeated: set[str] = set()  # the hashes of own batches that another site has trained on too
 
@@ -142,17 +95,16 @@ class ElasticSite(Driver[ElasticMixer]):
             )
         self.use_loader(loader)
 
-    def use_loader(self, loader: SharedLoader | None) -> None:
-        """Close the previous loader, and make `loader` yield this site's batches."""
+    def add_batch(self, batch: Any, samples: int | None) -> None:
+        """With own data, count the batch's `samples` if they are known, and look for sites with the same batches."""
         if self._loader is not None:
-            self._loader.close()
-        self._loader = loader
-        if loader is not None:
-            loader.open(self.mixer)
+            return
+        if samples:
+            self.mixer.report(samples=samples)
+        self._warn_of_equal_batches(batch)
 
-    def add_batch(self, batch: Any) -> None:
-        """With own data, report the first batch of each round, and warn if other sites train on the same batches."""
-        if self._loader is not None or len(self._repeated) >= REPEATS:
+    def _warn_of_equal_batches(self, batch: Any) -> None:
+        if len(self._repeated) >= REPEATS:
             return
         hashes = self.mixer.report_batch(batch)
         twins = [site for site, first in hashes.items() if first and first == hashes.get(self.mixer.site)]
@@ -176,8 +128,20 @@ class ElasticSite(Driver[ElasticMixer]):
         self._mix()
 
     def measure(self) -> dict[str, float]:
-        """Return the number of sites."""
-        return {"gossip_sites": len(self.mixer.sites)}
+        """Return the number of sites, and this site's share of a split batch."""
+        shares = self.mixer.shares
+        share = {"gossip_share": shares[self.mixer.site]} if self.mixer.site in shares else {}
+        return {"gossip_sites": len(self.mixer.sites), **share}
+
+    def skips_evaluation(self) -> bool:
+        """Return whether this site is so slow that the others would wait long for its evaluation."""
+        shares = self.mixer.shares
+        if not self.is_member or shares.get(self.mixer.site, 1.0) >= SLOW * max(shares.values(), default=0.0):
+            return False
+        if not self._has_skipped_evaluation:
+            self._has_skipped_evaluation = True
+            self._tell("leaves the evaluations during training to the faster sites, so that they need not wait")
+        return True
 
     def checkpoint(self) -> dict[str, Any]:
         """Return the mixer's state, without frozen parameters."""
@@ -209,6 +173,8 @@ class ElasticSite(Driver[ElasticMixer]):
 
     def explain_epochs(self, steps_per_epoch: int) -> None:
         """Print what an epoch means, for a run whose length is set in epochs."""
+        if self._splits:  # an epoch then means what it means on one machine
+            return
         self._tell(
             f"trains for {self.last_step} steps, {steps_per_epoch} per epoch. N sites read the dataset N times in "
             "such an epoch; set max_steps to choose the length of the run directly"

@@ -74,8 +74,12 @@ class FixedRanks(Driver[GossipMixer]):
                     each.state.clear()  # the NaN or Inf has probably reached the optimizer's momentum too
 
     def measure(self) -> dict[str, float]:
-        """Return the consensus distance, unless the model holds the average."""
-        return {} if self.shows_average else {"consensus_distance": self.mixer.consensus_distance(sample=SAMPLE)}
+        """Return this rank's share of a split batch, and the consensus distance unless the model holds the average."""
+        shares = self.mixer.shares
+        metrics = {"gossip_share": shares[self.mixer.rank]} if shares else {}
+        if not self.shows_average:
+            metrics["consensus_distance"] = self.mixer.consensus_distance(sample=SAMPLE)
+        return metrics
 
     # The averaged model
 
@@ -109,6 +113,7 @@ class FixedRanks(Driver[GossipMixer]):
 
         Weights that were loaded after `show_average`, such as a best checkpoint, are kept instead.
         """
+        self.use_loader(None)
         self.mixer.wait_for_messages()  # they must not outlive the process group
         self.show_average()
 

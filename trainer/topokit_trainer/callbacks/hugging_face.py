@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache, partial, wraps
-from math import ceil
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -24,10 +23,11 @@ from topokit.files import replacing
 from topokit.schedule import Schedule
 from topokit_trainer.callbacks import private_names
 from topokit_trainer.callbacks.driver import warn_on_first_rank
-from topokit_trainer.callbacks.elastic_site import ElasticSite, SharedLoader
+from topokit_trainer.callbacks.elastic_site import ElasticSite
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks, from_all_ranks, ranks_beside
 from topokit_trainer.callbacks.options import check_options, joins_run
 from topokit_trainer.callbacks.private_names import TRANSFORMERS, replace_attribute
+from topokit_trainer.callbacks.trainer_data import TrainerData
 from topokit_trainer.common.torch_private import set_ddp_group
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.gossip.mixer import GossipMixer
@@ -57,7 +57,8 @@ class GossipCallback(TrainerCallback):
     **options
         Options of `GossipMixer`, such as ``every=4``. With ``mesh=``, gradients are averaged along the mesh axes that
         do not gossip. In an elastic run, pass options of `ElasticMixer`, and ``own_data=True`` if each site has a
-        different dataset.
+        different dataset. With ``split_batch=True``, the batch size per device times the gradient accumulation is the
+        batch of the whole run, and each rank or site computes a share of it by its speed.
 
     Attributes
     ----------
@@ -165,6 +166,7 @@ class _OnFixedRanks:
         self._has_own_metrics = False  # whether each rank has computed TRL's metrics alone
         self._gathers_only_metrics = private_names.gathers_only_metrics(self._trainer)
         self._has_warned = False
+        self._data = TrainerData(self._trainer, patches, callback.options, as_site=False)
         private_names.after_wrapping_model(patches, self._trainer, self._configure_ddp)
 
     def begin(self, checkpoint: Path | None) -> None:
@@ -182,10 +184,13 @@ class _OnFixedRanks:
             TRANSFORMERS.wrap(self._patches, trainer, "training_step", self._training_step)
         if checkpoint is not None:
             self.driver.resume(trainer.state.global_step, _read_state(self._rank_file(checkpoint)))
+        self.driver.use_loader(self._data.loader)
 
     def end_step(self, control: TrainerControl) -> None:
         """Count a step."""
         self.driver.end_step()
+        self._data.follow_epoch()
+        self._data.end_epoch_if_due(self._trainer.state.global_step - 1, control)
 
     def before_reports(self, control: TrainerControl) -> None:
         """Average TRL's metrics over the ranks, once for each log entry."""
@@ -210,8 +215,16 @@ class _OnFixedRanks:
                 "TrainingArguments"
             )
         if self._trainer.args.include_num_input_tokens_seen not in (False, "no"):
+            self._refuse_with_split_batch("include_num_input_tokens_seen")
             warn_on_first_rank(
                 "include_num_input_tokens_seen makes the ranks wait for each other after every batch; remove it"
+            )
+
+    def _refuse_with_split_batch(self, gatherer: str) -> None:
+        if self._data.loader is not None:
+            raise InputError(
+                f"{gatherer} gathers values from all ranks for each batch, but with split_batch=True the ranks have "
+                "different batches; run each machine as a site of an elastic run, or remove split_batch=True"
             )
 
     def _training_step(self, training_step: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
@@ -229,6 +242,7 @@ class _OnFixedRanks:
         return recursively_apply(lambda own: torch.cat([torch.atleast_1d(own.detach())] * ranks), tensor)
 
     def _wait_for_all(self, collective: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        self._refuse_with_split_batch(type(self._trainer).__name__)
         if not self._has_warned:
             self._has_warned = True
             warn_on_first_rank(
@@ -290,33 +304,16 @@ class _AsSite:
         self._callback = callback
         self._trainer = trainer = callback.trainer
         self._patches = patches
-        self._loader: SharedLoader | None = None
-        self._steps_per_epoch = 0  # 0 if the site has its own data, and therefore its own epochs
         own_data = callback.options.get("own_data")
         if trainer.args.auto_find_batch_size:
             raise InputError("the batch size cannot change during an elastic run; remove auto_find_batch_size")
         if own_data and trainer.args.max_steps <= 0:
             raise InputError("sites with their own data have epochs of different lengths; set max_steps")
         TRANSFORMERS.wrap(patches, trainer, "training_step", self._training_step)
-        if not own_data:
-            TRANSFORMERS.wrap(patches, trainer, "get_train_dataloader", self._shared_loader)
-            replace_attribute(patches, trainer.args, "ignore_data_skip", True)  # the run tracks the data position
-            private_names.skip_no_epochs(patches, trainer)
-
-    def _shared_loader(self, get_loader: Callable[[], Any]) -> Any:
-        args = self._trainer.args
-        with ExitStack() as patches:  # Accelerate would split the batches between the ranks a second time
-            replace_attribute(patches, self._trainer.accelerator, "prepare_data_loader", lambda loader, **_: loader)
-            loader = get_loader()
-        # A later call comes from another callback, which must not consume the site's batches.
-        if self._loader is not None:
-            return loader
-        self._loader = SharedLoader(loader, args.world_size, args.max_steps * args.gradient_accumulation_steps)
-        self._steps_per_epoch = ceil(len(self._loader) / args.gradient_accumulation_steps)
-        return self._loader
+        self._data = TrainerData(trainer, patches, callback.options, as_site=True)
 
     def _training_step(self, training_step: Callable[..., torch.Tensor], *arguments: Any, **more: Any) -> torch.Tensor:
-        self.driver.add_batch(more["inputs"] if "inputs" in more else arguments[1])
+        self.driver.add_batch(more["inputs"] if "inputs" in more else arguments[1], self._trainer.args.train_batch_size)
         loss = training_step(*arguments, **more)
         self.driver.add_loss(loss)
         return loss
@@ -336,8 +333,8 @@ class _AsSite:
         if checkpoint is not None:
             self.driver.resume(trainer.state.global_step, _read_state(checkpoint / SITE_FILE))
         if trainer.args.max_steps <= 0:
-            self.driver.explain_epochs(self._steps_per_epoch)
-        self.driver.join(self._loader, self._settings())
+            self.driver.explain_epochs(self._data.steps_per_epoch)
+        self.driver.join(self._data.loader, self._settings())
         self._follow_step()
         if not self.driver.has_steps_left:
             self.driver.finish()
@@ -371,16 +368,15 @@ class _AsSite:
             DefaultFlowCallback().on_step_end(self._trainer.args, state, control)
         state.global_step = counted
         self._follow_step()
-        length = self._steps_per_epoch
-        if length and state.global_step // length > (counted - 1) // length:
-            # A site that joins late has a shorter first epoch than the Trainer assumes.
-            control.should_epoch_stop = True
+        self._data.end_epoch_if_due(counted - 1, control)
 
     def before_reports(self, control: TrainerControl) -> None:
         """Leave the run if training is about to stop, so that the last evaluation and save use the final model."""
         if control.should_training_stop:
             self.driver.finish()
             self._follow_step()
+        if control.should_evaluate and self.driver.skips_evaluation():
+            control.should_evaluate = False
 
     def end(self) -> None:
         """Leave the run, if this site has not left it yet."""
@@ -397,8 +393,7 @@ class _AsSite:
         trainer = self._trainer
         private_names.skip_in_mean_loss(trainer, self.driver.mixer.step - trainer.state.global_step)
         trainer.state.global_step = self.driver.mixer.step
-        if self._steps_per_epoch:
-            trainer.state.epoch = self.driver.mixer.step / self._steps_per_epoch
+        self._data.follow_epoch()
 
     def save(self, folder: str) -> None:
         """Add the mixer's state to a checkpoint; all ranks of the site call this together."""

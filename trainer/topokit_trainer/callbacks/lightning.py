@@ -21,10 +21,11 @@ from topokit.schedule import Schedule
 from topokit_trainer.callbacks import private_names
 from topokit_trainer.callbacks.checkpoint_transfer import KEY, all_stopped_at, gather_states, load_or_fetch
 from topokit_trainer.callbacks.driver import warn_on_first_rank
-from topokit_trainer.callbacks.elastic_site import ElasticSite, SharedLoader
+from topokit_trainer.callbacks.elastic_site import ElasticSite
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks, from_all_ranks, ranks_beside
 from topokit_trainer.callbacks.options import check_options, joins_run
 from topokit_trainer.callbacks.private_names import LIGHTNING, DefaultGroupBarrier, LightningCounters
+from topokit_trainer.callbacks.shared_loader import SharedLoader, shares_data
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.elastic.mixer import ElasticMixer
@@ -54,7 +55,9 @@ class GossipCallback(Callback):
     **options
         Options of `GossipMixer`, such as ``every=4``. A batch counts as a step if an optimizer has stepped in it. With
         ``mesh=``, DistributedDataParallel averages gradients along the mesh axes that do not gossip. In an elastic run,
-        pass options of `ElasticMixer`, and ``own_data=True`` if each site has a different dataset.
+        pass options of `ElasticMixer`, and ``own_data=True`` if each site has a different dataset. With
+        ``split_batch=True``, the DataLoader's batch size times ``accumulate_grad_batches`` is the batch of the whole
+        run, and each rank or site computes a share of it by its speed.
 
     Attributes
     ----------
@@ -177,6 +180,7 @@ class _Fit:
         self._patches = ExitStack()  # undoes the changes to the Trainer
         self._saved: dict[str, Any] | None = None  # read from the checkpoint, and held until training starts
         self._can_communicate = True
+        self._loader: SharedLoader | None = None
 
     @property
     def has_driver(self) -> bool:
@@ -201,6 +205,24 @@ class _Fit:
                 metrics = self.driver.measure() | self.driver.traffic()  # in this order, to count the measurement
                 for logger in trainer.loggers:
                     logger.log_metrics(metrics, steps - 1)  # Lightning numbers logged steps from 0
+
+    def _share_data(self, trainer: Trainer, *, as_site: bool) -> None:
+        """Replace the training DataLoader, if the run chooses this rank's samples."""
+        if shares_data(self._callback.options, as_site=as_site):
+            private_names.wrap_train_loader(self._patches, trainer, partial(self._shared_loader, trainer))
+
+    def _shared_loader(self, trainer: Trainer, get_loader: Callable[[], Any]) -> SharedLoader:
+        self._loader = SharedLoader(
+            get_loader(),
+            self._callback.options,
+            ranks=trainer.world_size,
+            accumulation=trainer.accumulate_grad_batches,
+            max_steps=trainer.max_steps,
+            pads=False,
+        )
+        if self.has_driver:  # Lightning requests the DataLoader before or after the mixer is created, or again
+            self.driver.use_loader(self._loader)
+        return self._loader
 
     def _count_steps(self) -> None: ...
 
@@ -236,15 +258,17 @@ class _OnFixedRanks(_Fit):
         self._resuming = False
         self._started = False
         self._checkpoint_bytes = 0  # the bytes sent for loading a checkpoint, before the mixer is created
+        self._until_fit = self._patches.enter_context(ExitStack())
+        self._share_data(trainer, as_site=False)
         if isinstance(trainer.strategy, DDPStrategy):
             beside = ranks_beside(callback.options.get("mesh"))
-            private_names.set_ddp_arguments(self._patches, trainer.strategy, process_group=beside)
-            LIGHTNING.wrap(self._patches, trainer.strategy, "load_checkpoint", self._load_or_fetch)
+            private_names.set_ddp_arguments(self._until_fit, trainer.strategy, process_group=beside)
+            LIGHTNING.wrap(self._until_fit, trainer.strategy, "load_checkpoint", self._load_or_fetch)
 
     def prepare(self) -> None:
         trainer = self._trainer
         callback = self._callback
-        self._patches.close()
+        self._until_fit.close()
         if trainer.world_size > 1 and (name := _own_weight_average(trainer, callback)):
             raise InputError(
                 f"{name} averages each rank's own weights over time, and gossip does not average those copies, so "
@@ -254,6 +278,7 @@ class _OnFixedRanks(_Fit):
             trainer.strategy.model = trainer.lightning_module
         stateful = partial(_stateful, trainer)
         self.driver = FixedRanks(trainer.lightning_module, callback.schedule, callback.options, stateful)
+        self.driver.use_loader(self._loader)
         self.driver.mixer.count_bytes(self._checkpoint_bytes)
         self._run = from_all_ranks(uuid4().hex)[0]
         if self.driver.mixer.size > 1 and private_names.broadcasts_sigterm(trainer):
@@ -343,18 +368,8 @@ class _AsSite(_Fit):
     def __init__(self, callback: GossipCallback, trainer: Trainer) -> None:
         super().__init__(callback)
         self._trainer = trainer
-        self._loader: SharedLoader | None = None
         self._steps_per_epoch = 0  # 0 if each site counts its own epochs, or if epochs have no fixed number of steps
-        if not callback.options.get("own_data"):
-            private_names.wrap_train_loader(self._patches, trainer, self._shared_loader)
-
-    def _shared_loader(self, get_loader: Callable[[], Any]) -> SharedLoader:
-        trainer = self._trainer
-        endless_length = trainer.max_steps * trainer.accumulate_grad_batches
-        self._loader = SharedLoader(get_loader(), trainer.world_size, endless_length)
-        if self.has_driver:  # Lightning has reloaded the DataLoader, because of reload_dataloaders_every_n_epochs
-            self.driver.use_loader(self._loader)
-        return self._loader
+        self._share_data(trainer, as_site=True)
 
     def prepare(self) -> None:
         if name := _own_weight_average(self._trainer, self._callback):
@@ -397,7 +412,8 @@ class _AsSite(_Fit):
     def _has_fixed_epochs(self) -> bool:
         trainer: Any = self._trainer
         varies = any(isinstance(each, callbacks.GradientAccumulationScheduler) for each in trainer.callbacks)
-        return self._loader is not None and trainer.lightning_module.automatic_optimization and not varies
+        shared = not self._callback.options.get("own_data")
+        return shared and trainer.lightning_module.automatic_optimization and not varies
 
     def _last_step(self) -> int:
         trainer = self._trainer
@@ -417,7 +433,7 @@ class _AsSite(_Fit):
 
     def add_batch(self, batch: Any, outputs: Any) -> None:
         """Record a batch, and its loss if the outputs of the training step contain one."""
-        self.driver.add_batch(batch)
+        self.driver.add_batch(batch, getattr(self._trainer.train_dataloader, "batch_size", None))
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, Tensor) and loss.numel() == 1:
             self.driver.add_loss(loss)

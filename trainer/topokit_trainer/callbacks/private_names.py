@@ -106,6 +106,14 @@ def skip_no_epochs(patches: ExitStack, trainer: Any) -> None:
         TRANSFORMERS.wrap(patches, trainer, "_init_training_state", with_all_epochs)
 
 
+def divide_loss_by(patches: ExitStack, trainer: Any, batches: int) -> None:
+    """Set the number of batches by which the Trainer divides a loss that is not already a mean over the step."""
+    if TRANSFORMERS.has(trainer, "current_gradient_accumulation_steps"):
+        replace_attribute(patches, trainer, "current_gradient_accumulation_steps", batches)
+    else:
+        replace_attribute(patches, trainer.args, "gradient_accumulation_steps", batches)
+
+
 def skip_in_mean_loss(trainer: Any, steps: int) -> None:
     """Keep steps that only other sites have taken out of the Trainer's mean loss."""
     TRANSFORMERS.add(trainer, "_globalstep_last_logged", steps)

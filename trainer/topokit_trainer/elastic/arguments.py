@@ -6,6 +6,7 @@ import os
 import re
 import socket
 from collections.abc import Sequence
+from numbers import Real
 from typing import Any
 
 import torch.distributed as dist
@@ -14,6 +15,8 @@ from torch import nn
 from topokit.errors import InputError
 from topokit_trainer.elastic.quorum.reports import NAME
 from topokit_trainer.elastic.transfers import encoding
+
+LIGHTEST = 1e-15
 
 
 def check_arguments(model: Any, topology: Any, state: Sequence[Any], seconds: float | None, timeout: float) -> None:
@@ -36,6 +39,16 @@ def check_arguments(model: Any, topology: Any, state: Sequence[Any], seconds: fl
             "state must be a list such as [optimizer, scheduler], and each item's state_dict() may hold only "
             f"tensors, numbers, strings and containers ({error})"
         ) from error
+
+
+def checked_weight(weight: float | None) -> float | None:
+    """Return a site's weight as a float, or raise `InputError`."""
+    if weight is not None and not (isinstance(weight, Real) and LIGHTEST <= weight <= 1 / LIGHTEST):
+        raise InputError(
+            f"weight is {weight!r}; it must be a number from {LIGHTEST:g} to {1 / LIGHTEST:g}, such as the size of the "
+            "site's dataset"
+        )
+    return None if weight is None else float(weight)
 
 
 def site_name(given: str | None) -> str:

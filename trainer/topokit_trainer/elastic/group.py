@@ -19,6 +19,7 @@ from topokit_trainer.common.messages import logger
 from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.compat import formats
 from topokit_trainer.elastic.data.batches import BatchQueue
+from topokit_trainer.elastic.data.split import SiteShare
 from topokit_trainer.elastic.protocol.averagings import QuorumAveragings
 from topokit_trainer.elastic.protocol.members import QuorumMembers
 from topokit_trainer.elastic.protocol.participant import Participant
@@ -57,6 +58,7 @@ class SiteOptions:
     min_sites: int
     join_only: bool
     seconds: float | None
+    weight: float | None
     timeout: float
 
 
@@ -68,6 +70,8 @@ class SiteGroup(Group):
     objects : sequence
         The user's ``state``, such as the optimizer and the scheduler.
     """
+
+    share: SiteShare | None
 
     def __init__(
         self,
@@ -94,12 +98,14 @@ class SiteGroup(Group):
         self._replica = SiteReplica(tensors, master_weights, settings, averagings.of(alone, 1))
         self.state = RunState(self._replica, objects)
         self.queue = BatchQueue(self.state, self.site, self.ranks)
+        self.share = SiteShare(self.queue) if settings.split_batch else None
         self.participant = Participant(
             identity,
             alone,
             self.state,
             averagings,
             self._ask,
+            share=self.share,
             replay=self._replay,
             log=LogFile(options.log / f"{self.site}.jsonl" if options.log and not self.ranks.rank else None),
             min_sites=options.min_sites,
@@ -113,6 +119,7 @@ class SiteGroup(Group):
             protocol=PROTOCOL,
             grouped=dist.is_initialized(),
             join_only=self._options.join_only,
+            weight=self._options.weight,
         )
 
     def _averagings(self, tensors: ModelTensors, settings: Settings) -> QuorumAveragings:
@@ -149,7 +156,8 @@ class SiteGroup(Group):
         self._note_initial_buffers()
         self._described = describe_checkpoint(state, self.ranks, self._settings)
         if self._address:
-            described = self._described.with_settings(self._trainer_settings)
+            weight = {"argument weight=": "not given" if self._options.weight is None else "given"}
+            described = self._described.with_settings({**self._trainer_settings, **weight})
             admission = participant.admission
             admission.describe(describe_site(described, state, self.ranks, admission.description))
         with ExitStack() as stack:
@@ -216,6 +224,8 @@ class SiteGroup(Group):
             return True
         if self._replay:
             return self._replay.is_due(steps)
+        if self.share is not None and (self.share.is_complete or self.ranks.first(self.share.is_late)):
+            return True
         seconds = self._options.seconds
         return seconds is not None and self.ranks.first(time.monotonic() - self.participant.began >= seconds)
 

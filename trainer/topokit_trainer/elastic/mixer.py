@@ -15,7 +15,13 @@ from torch.utils.data import DataLoader
 from topokit.errors import InputError
 from topokit.network import Network
 from topokit_trainer.common.outer import OuterStep
-from topokit_trainer.elastic.arguments import check_arguments, only_joins, require_none_awaited, site_name
+from topokit_trainer.elastic.arguments import (
+    check_arguments,
+    checked_weight,
+    only_joins,
+    require_none_awaited,
+    site_name,
+)
 from topokit_trainer.elastic.data.loaders import Source, source_of
 from topokit_trainer.elastic.group import SiteGroup, SiteOptions
 from topokit_trainer.elastic.quorum.replay import REPLAY
@@ -24,7 +30,8 @@ from topokit_trainer.mixer.core import Mixer, Round
 from topokit_trainer.mixer.master_weights import MasterWeights
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
-from topokit_trainer.mixer.settings import LOCAL_STEPS, Settings
+from topokit_trainer.mixer.settings import LOCAL_STEPS, Settings, positive
+from topokit_trainer.mixer.split.loading import SplitSource
 
 
 class ElasticMixer(Mixer[SiteGroup]):
@@ -49,6 +56,12 @@ class ElasticMixer(Mixer[SiteGroup]):
         method uses the exact mean.
     master_weights : optional
         As for `GossipMixer`.
+    split_batch : bool
+        Treat the batch size of `loader` or `batches` as the batch of the whole run, and give each site a share in
+        proportion to its measured speed. With ``outer="auto"``, keep the steps and the learning rate of one machine.
+    weight : float, optional
+        This site's weight in the mean, such as the size of its private dataset. Pass it on all sites or on none. By
+        default, a site is weighted by the samples that it has trained on in the round; see `report`.
     seconds : float, optional
         A site ends its local steps this long after the last quorum, even if it has run fewer than `every`.
     invite : str or Path, optional
@@ -125,6 +138,8 @@ class ElasticMixer(Mixer[SiteGroup]):
         outer: OuterStep | str = "gossip-diloco",
         compressor: str | None = None,
         master_weights: MasterWeights | None = None,
+        split_batch: bool = False,
+        weight: float | None = None,
         seconds: float | None = None,
         invite: str | Path | None = None,
         lighthouse: str | None = None,
@@ -138,7 +153,8 @@ class ElasticMixer(Mixer[SiteGroup]):
         timeout: float = 5.0,
     ) -> None:
         check_arguments(model, topology, state, seconds, timeout)
-        settings = Settings.of(every, outer if isinstance(outer, OuterStep) else OuterStep(outer), compressor)
+        step = outer if isinstance(outer, OuterStep) else OuterStep(outer)
+        settings = Settings.of(every, step, compressor, split_batch)
         replayed = os.environ.get(REPLAY)
         options = SiteOptions(
             name=site_name(None if replayed else site),
@@ -150,6 +166,7 @@ class ElasticMixer(Mixer[SiteGroup]):
             min_sites=min_sites,
             join_only=only_joins(join_only),
             seconds=seconds,
+            weight=checked_weight(weight),
             timeout=timeout,
         )
         if options.access.lighthouse:
@@ -172,6 +189,12 @@ class ElasticMixer(Mixer[SiteGroup]):
         """The names of the sites in the last quorum."""
         return list(self._state.shares.dealt)
 
+    @property
+    def shares(self) -> dict[str, float]:
+        """With ``split_batch``, the fraction of the current round's samples for each site whose speed is known."""
+        hands = self._state.shares.hands
+        return {site: samples / sum(hands.values()) for site, samples in hands.items()}
+
     def __enter__(self) -> Self:
         """Join the run at its next round, or begin a new run if there is none."""
         self._group.join()
@@ -188,7 +211,7 @@ class ElasticMixer(Mixer[SiteGroup]):
     def batches(self, samples: int, batch_size: int, *, steps: int, accumulation: int = 1) -> Iterator[list[int]]:
         """Yield this rank's sample indices for each batch, until the run has reached step `steps`.
 
-        The result can be the ``batch_sampler`` of a DataLoader, with or without workers.
+        The result can be the ``batch_sampler`` of a DataLoader. With ``split_batch``, use `loader` if you need workers.
 
         Parameters
         ----------
@@ -206,11 +229,16 @@ class ElasticMixer(Mixer[SiteGroup]):
         The guarantees are those of `loader`, but a DataLoader cannot return the batches that it has prefetched from a
         ``batch_sampler``. A site that rejoins trains on them, skips as many of its new batches, and warns.
         """
+        if self._group.share is not None:
+            indices: Any = range(positive("samples", samples, "samples"))
+            whole = DataLoader(indices, positive("batch_size", batch_size, "samples"), shuffle=True, collate_fn=list)
+            yield from self.loader(whole, steps=steps, accumulation=accumulation)
+            return
         self._require_ready()
         self._state.end_at(steps)
         yield from self._group.queue.indices(samples, batch_size, accumulation, steps)
 
-    def loader(self, loader: DataLoader[Any], *, steps: int) -> Iterator[Any]:
+    def loader(self, loader: DataLoader[Any], *, steps: int, accumulation: int = 1) -> Iterator[Any]:
         """Yield this rank's share of a DataLoader's batches, until the run has reached step `steps`.
 
         The loop may use any number of batches per call of `mix`. Each rank of a site gets whole batches.
@@ -222,6 +250,9 @@ class ElasticMixer(Mixer[SiteGroup]):
             the same order on all sites: each site reads all of it, and skips the batches of the others.
         steps : int
             The total number of steps of the run. A round follows the last step.
+        accumulation : int
+            Needed only with ``split_batch``: the batches per call of `mix`. The run's batch is that many batches of
+            `loader`, and each of them becomes smaller.
 
         Notes
         -----
@@ -245,7 +276,8 @@ class ElasticMixer(Mixer[SiteGroup]):
         """
         self._require_ready()
         self._state.end_at(steps)
-        with closing(self.batches_of(source_of(loader))) as batches:
+        source = source_of(loader) if self._group.share is None else SplitSource(loader, accumulation)
+        with closing(self.batches_of(source)) as batches:
             while self.step < steps:
                 yield next(batches)
 
@@ -253,16 +285,22 @@ class ElasticMixer(Mixer[SiteGroup]):
         """Count a step, and average if a round is due. Call this after the optimizer and the scheduler have stepped."""
         return self._take_step(self._group.count_step, self._group.run_round)
 
-    def report(self, *, loss: torch.Tensor | float) -> None:
-        """Record the loss of a step, so that ``topokit sites`` can show it. Call this before `mix`.
+    def report(self, *, loss: torch.Tensor | float | None = None, samples: int | None = None) -> None:
+        """Record the loss of a step for ``topokit sites``, or its number of samples. Call this before `mix`.
 
         Parameters
         ----------
-        loss : Tensor or float
+        loss : Tensor or float, optional
             One number. A tensor stays on its device until the round ends, so this call does not wait for a GPU. The
             log gets the mean over the round's calls on all ranks of the site.
+        samples : int, optional
+            The samples that this rank has trained on, by which sites are weighted. `loader` and `batches` count them
+            for you. If any site's number is unknown, sites are weighted by their steps times their ranks.
         """
-        self._group.participant.activity.add_loss(loss)
+        if loss is not None or samples is None:
+            self._group.participant.activity.add_loss(loss)
+        if samples is not None:
+            self._state.position.own_samples += positive("samples", samples, "samples")
 
     def state_dict(self, *, frozen: bool = True) -> dict[str, Any]:
         """Return a checkpoint that includes the model and ``state``. With FSDP, it has only this rank's shards.
@@ -277,15 +315,18 @@ class ElasticMixer(Mixer[SiteGroup]):
 
     # For trainer callbacks
 
-    def declare(self, last_step: int, settings: Mapping[str, Any], source: Source | None) -> None:
+    def declare(self, last_step: int, settings: Mapping[str, Any], source: Source | SplitSource | None) -> None:
         """Set the run's last step, and the settings and data that all sites must share. Call this before joining."""
         self._group.declare(settings)
         self._state.end_at(last_step)
         if source is not None:
             self._group.queue.restart(source.data)  # refuse a different dataset before the download
 
-    def batches_of(self, source: Source) -> Generator[Any]:
+    def batches_of(self, source: Source | SplitSource) -> Generator[Any]:
         """Yield this rank's share of the batches of `source` indefinitely."""
+        if isinstance(source, SplitSource):
+            assert self._group.share is not None
+            return source.batches(self._group.share)
         return source.batches(self._group.queue)
 
     def report_batch(self, batch: Any) -> dict[str, str]:

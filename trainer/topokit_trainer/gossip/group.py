@@ -29,6 +29,7 @@ from topokit_trainer.gossip.equal_steps import EqualSteps
 from topokit_trainer.gossip.memory import Memory
 from topokit_trainer.gossip.ranks import TIMEOUTS, require_links, require_whole, sum_over_shards
 from topokit_trainer.gossip.sites import SiteExchange
+from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.mixer.explosions import Update, explosion
 from topokit_trainer.mixer.fingerprints import plain_tensors
 from topokit_trainer.mixer.group import Group
@@ -47,6 +48,7 @@ class FixedGroup(Group):
     """
 
     under_way: RoundUnderWay | OuterSteps | None = None
+    share: RankShare | None
 
     def __init__(self, world: World, schedule: Schedule | None, replica: Replica) -> None:
         self.world = world
@@ -55,6 +57,12 @@ class FixedGroup(Group):
         self._settings = replica.settings
         self._steps = 0
         self._rounds = 0
+        self.share = RankShare(world, replica, weakref.proxy(self)) if self._settings.split_batch else None
+
+    @property
+    def steps(self) -> int:
+        """The number of steps that have been counted."""
+        return self._steps
 
     @property
     def rounds(self) -> int:
@@ -72,6 +80,8 @@ class FixedGroup(Group):
         self._steps += 1
         if self._steps % self._settings.every == 0:
             self._rounds += 1
+            if self.share is not None:
+                self.share.end_round()
         return False
 
     def run_round(self) -> None:
@@ -110,6 +120,7 @@ class FixedGroup(Group):
             "steps": self._steps,
             "rounds": self._rounds,
             "unfrozen": self._replica.unfrozen,
+            "speeds": None if self.share is None else self.share.speeds,
             "compressed": None,
             "outer": None,
         }
@@ -124,6 +135,8 @@ class FixedGroup(Group):
         self._load_tensors(state)
         self._steps = state["steps"]
         self._rounds = state["rounds"]
+        if self.share is not None and state.get("speeds"):
+            self.share.speeds = list(state["speeds"])
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
         self._replica.unfreeze(state["unfrozen"])
@@ -209,8 +222,11 @@ class GossipGroup(FixedGroup):
         number = self._rounds + 1
         outer = self._replica.outer
         if outer is not None:
-            self._discard_bad_update(stacks, begins=self._steps % outer.pace == 0)
+            begins = self._steps % outer.pace == 0
+            self._discard_bad_update(stacks, begins=begins)
             with self.coordinator.waiting(number):
+                if begins and self.share is not None:
+                    outer.averaging.weights = self.share.end_round()
                 outer.after(self._steps, stacks)
         elif self._memory.compressed is not None:
             with self.coordinator.waiting(number):
@@ -261,7 +277,7 @@ class GossipGroup(FixedGroup):
     def _require_overlappable(self) -> None:
         outer = self._settings.outer
         along_trees = self._schedule.trees is not None and outer is not None and outer.is_plain_mean
-        if outer is not None and not along_trees:
+        if outer is not None and (not along_trees or self.share is not None):
             raise InputError(
                 "outer steps work only with mix(), not with start() and finish(); to overlap outer steps with "
                 "computation, use OuterStep(overlap=...)"

@@ -6,14 +6,15 @@ so schedulers, clipping, hooks, gradient scaling, compilation and state dicts wo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
+from torch.utils.data import DataLoader
 
 from topokit.errors import InputError
 from topokit.names import ScheduleLike
@@ -25,6 +26,7 @@ from topokit_trainer.mixer.master_weights import MasterWeights
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import Settings, is_along_trees, positive
+from topokit_trainer.mixer.split.loading import SplitSource
 
 
 class GossipMixer(Mixer[FixedGroup]):
@@ -65,6 +67,9 @@ class GossipMixer(Mixer[FixedGroup]):
         averages these copies, and writes the result to the model too. Pass a list in the order of the parameters, a
         dict from each parameter to its copy, or a function that returns a parameter's copy (or None). The function is
         called in every round.
+    split_batch : bool
+        Treat the batch size of `loader` as the batch of the whole run, and give each rank a share in proportion to its
+        measured speed. Ranks are weighted by their samples, and `outer` defaults to ``"auto"``.
 
     Attributes
     ----------
@@ -117,8 +122,14 @@ class GossipMixer(Mixer[FixedGroup]):
         compressor: str | None = None,
         consensus_step: float | None = None,
         master_weights: MasterWeights | None = None,
+        split_batch: bool = False,
     ) -> None:
-        settings = Settings.of(every, outer, compressor)
+        settings = Settings.of(every, outer, compressor, split_batch)
+        if split_batch and mesh is not None:
+            raise InputError(
+                "split_batch=True needs one rank per node, so it cannot be used with mesh=; remove mesh=, or run each "
+                "group of ranks as a site of an elastic run"
+            )
         tensors = ModelTensors(model)
         world = ranks_of(mesh, tensors.device)
         self.model = tensors.model
@@ -134,6 +145,45 @@ class GossipMixer(Mixer[FixedGroup]):
             replica = Replica(tensors, master_weights, settings.on(self.schedule))
             group = GossipGroup(world, self.schedule, replica, broadcast=broadcast, consensus_step=consensus_step)
         super().__init__(replica, group)
+
+    # A split batch
+
+    @property
+    def shares(self) -> list[float]:
+        """With ``split_batch``, each rank's fraction of the current round's samples. Empty before the first batch."""
+        share = self._group.share
+        counts = share.counts() if share is not None and share.batch else []
+        return [count / sum(counts) for count in counts]
+
+    def loader(self, loader: DataLoader[Any], *, steps: int, accumulation: int = 1) -> Iterator[Any]:
+        """With ``split_batch``, yield this rank's share of each batch, until the run has reached step `steps`.
+
+        Parameters
+        ----------
+        loader : DataLoader
+            The DataLoader that one machine would use: with the whole map-style dataset, and no custom sampler.
+        steps : int
+            The total number of steps of the run.
+        accumulation : int
+            The batches per call of `mix`. The run's batch is that many batches of `loader`, and each becomes smaller.
+
+        Examples
+        --------
+        >>> mixer = GossipMixer(nn.Linear(4, 2), "tree-packing", split_batch=True)
+        >>> for x in mixer.loader(DataLoader(torch.ones(100, 4), batch_size=8), steps=10):
+        ...     done = mixer.mix()
+        >>> len(x), mixer.shares
+        (8, [1.0])
+        """
+        with closing(self.batches_of(SplitSource(loader, accumulation))) as batches:
+            while self._group.steps < steps:
+                yield next(batches)
+
+    def batches_of(self, source: SplitSource) -> Generator[Any]:
+        """Yield this rank's share of the batches of `source` indefinitely."""
+        if self._group.share is None:
+            raise InputError("loader() needs split_batch=True; without it, give the DataLoader a DistributedSampler")
+        return source.batches(self._group.share)
 
     # Rounds
 

@@ -71,6 +71,8 @@ class Mixer(Generic[G]):
     def _take_step(self, count_step: Callable[[], bool], run_round: Callable[[], None]) -> Round:
         """Count an optimizer step, and run a round if `count_step` finds that one is due."""
         self._require_ready()
+        if self._group.share is not None:
+            self._group.share.end_step()
         is_due = count_step()
         self._undone.after_step()
         if is_due:

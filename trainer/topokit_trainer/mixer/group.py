@@ -6,6 +6,8 @@ from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager
 from typing import Any
 
+from topokit_trainer.mixer.split.share import Share
+
 
 class Group(ABC):
     """Decides when a round is due, and communicates. `Mixer` checks that the methods are called in a valid order.
@@ -16,8 +18,11 @@ class Group(ABC):
         The seconds spent waiting for peers and the bytes sent to them, over all rounds so far.
     replaced : bool
         Whether the last call of `run_round` replaced this replica's parameters.
+    share : Share or None
+        This rank's part of a split batch.
     """
 
+    share: Share | None = None
     waited = 0.0
     exchanged = 0
     replaced = False

@@ -30,12 +30,13 @@ class Settings:
     Examples
     --------
     >>> Settings.of(4, None, "top-k:0.10").values()
-    {'number of local steps': 4, 'outer step': None, 'compressor': 'top-k:0.1'}
+    {'number of local steps': 4, 'outer step': None, 'compressor': 'top-k:0.1', 'split_batch': False}
     """
 
     every: int
     outer: OuterStep | None = None
     compressor: str | None = None
+    split_batch: bool = False
 
     def __post_init__(self) -> None:
         if self.outer is not None:
@@ -45,12 +46,16 @@ class Settings:
             parse_dense_compressor(self.compressor, "compressor")
 
     @classmethod
-    def of(cls, every: int | None, outer: OuterStep | str | None, compressor: str | None) -> Settings:
+    def of(
+        cls, every: int | None, outer: OuterStep | str | None, compressor: str | None, split_batch: bool = False
+    ) -> Settings:
         """Return the settings for a user's arguments, or raise `InputError`."""
+        if split_batch and outer is None:
+            outer = "auto"
         if every is None:
             every = 1 if outer is None else LOCAL_STEPS
         step = outer if outer is None or isinstance(outer, OuterStep) else OuterStep(outer)
-        return cls(positive("every", every, "steps"), step, compressor)
+        return cls(positive("every", every, "steps"), step, compressor, bool(split_batch))
 
     def on(self, schedule: Schedule) -> Settings:
         """Return the settings for fixed ranks with this schedule, or raise `InputError` if they do not fit it."""
@@ -62,8 +67,16 @@ class Settings:
 
     def require_fit(self, *, along_trees: bool) -> None:
         """Raise `InputError` if fixed ranks cannot use these settings on a schedule of trees, or of rounds."""
-        if self.outer and self.outer.way_of_averaging(self.compressor, along_trees=along_trees) == "compressed round":
+        if self.outer is None:
+            return
+        way = self.outer.way_of_averaging(self.compressor, along_trees=along_trees)
+        if way == "compressed round":
             self.outer.require_whole()
+        if self.split_batch and way not in ("trees", "all-reduce", "gather"):
+            raise InputError(
+                f"split_batch=True weights each rank by its samples, which {self.outer.method} cannot do on this "
+                "schedule; use outer='auto', or the schedule 'tree-packing'"
+            )
 
     @property
     def needs_state(self) -> bool:
@@ -84,6 +97,7 @@ class Settings:
         """Return the settings that ranks, sites and checkpoints compare, independent of how they were written."""
         outer = {"method": None} if self.outer is None else asdict(self.outer)
         values = {EVERY: self.every, **outer_values(outer), "compressor": self._normalized_compressor()}
+        values["split_batch"] = self.split_batch
         return {name: plain(value) for name, value in values.items()}
 
     def _normalized_compressor(self) -> str | None:

@@ -13,10 +13,11 @@ from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 from topokit.errors import InputError
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.data.loaders import IndexedSource, StreamSource
+from topokit_trainer.elastic.data.loaders import StreamSource
 from topokit_trainer.elastic.quorum.reports import SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.shares import Shares
+from topokit_trainer.mixer.sampling import IndexedLoader
 
 from support.elastic import threads
 from support.elastic.threads import Killed, run_sites, set_gradients
@@ -157,10 +158,10 @@ def run_on(batches, hook, names="ab", accumulation=None, **options):
         site.accumulation = (accumulation or {}).get(site.name, 1)
         site.batches = lambda mixer: batches(mixer, site.accumulation)
 
-    loader_of = IndexedSource._loader_of
+    loader_of = IndexedLoader.of
     with (
         mock.patch.object(threads.Site, "train", train_on_batches),
-        mock.patch.object(IndexedSource, "_loader_of", lambda *given: prefetching(loader_of(*given))),
+        mock.patch.object(IndexedLoader, "of", lambda *given: prefetching(loader_of(*given))),
     ):
         return run_sites(names, before=before, hook=hook, topology="tree-packing", **options)
 

@@ -33,6 +33,9 @@ class AllReduce(Averaging):
         nodes = self.members.living
         self.members.count_bytes(nodes * ring_bytes(nodes, sum(x[:1].nbytes for x in block.values)))
         totals = [_sum_of_rows(x) for x in block.values]
+        factor = self.own_factor
+        if factor != 1:
+            totals = [total.mul_(factor) for total in totals]
         wait = transport.start_sum(totals)
         yield
         for x, total in zip(block.values, wait(), strict=True):

@@ -61,8 +61,6 @@ class SparseGather(Averaging):
 
     Attributes
     ----------
-    weights : list of float
-        The weight of each node in the mean.
     results : dict or None
         Set this to a dict to record the messages of all nodes, for `RecordedGather`.
     """
@@ -80,7 +78,6 @@ class SparseGather(Averaging):
     ) -> None:
         super().__init__(members)
         world = members.world
-        self.weights = [1.0] * members.living
         self.results: Results | None = None
         self._sparsity = parse_sparsity(compressor)
         self._local = world.nodes_of(world.rank, members.living)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from math import fsum
 from typing import Literal, Protocol, TypeAlias
 
 import torch
@@ -91,6 +92,11 @@ class Averaging(ABC):
         The number of communication stages. `run` yields once per stage.
     shares : int
         The number of parts of each piece that are sent along different routes.
+    weights : list of float
+        The weight of each node in an exact mean, in any unit. Unequal weights need one node per rank, and are used by
+        trees, gathers and all-reduces.
+    counts_nodes : bool
+        Whether `effective_nodes` ignores the weights, as in the elastic runs of released versions.
     """
 
     exact: bool = False
@@ -98,9 +104,25 @@ class Averaging(ABC):
     unit: Literal["numbers", "tensors"] = "numbers"
     stages: int = 1
     shares: int = 1
+    counts_nodes: bool = False
 
     def __init__(self, members: Membership) -> None:
         self.members = members
+        self.weights = [1.0] * members.living
+
+    @property
+    def effective_nodes(self) -> float:
+        """The number of equal nodes whose mean has as little noise as the weighted mean."""
+        if self.counts_nodes or len(set(self.weights)) == 1:
+            return self.members.living
+        return fsum(self.weights) ** 2 / fsum(weight * weight for weight in self.weights)
+
+    @property
+    def own_factor(self) -> float:
+        """The factor for this rank's values with which the plain mean is the weighted mean."""
+        if len(set(self.weights)) == 1:
+            return 1.0
+        return len(self.weights) * self.weights[self.members.world.rank] / fsum(self.weights)
 
     @abstractmethod
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:

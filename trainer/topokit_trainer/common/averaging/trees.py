@@ -56,8 +56,6 @@ class TreeMean(Averaging):
 
     Attributes
     ----------
-    weight : float
-        The factor by which this rank's values are multiplied. The factors of all nodes must sum to the number of nodes.
     results : dict or None
         Set this to a dict to record the messages that the roots broadcast, for `RecordedTreeMean`.
     """
@@ -69,7 +67,6 @@ class TreeMean(Averaging):
         self.trees = tuple(trees)
         self.feedback = compressor is not None
         self.stages = 2 * max(tree.depth for tree in trees)
-        self.weight = 1.0
         self.results: Results | None = None
         self._known_cuts: dict[Hashable, list[Cut]] = {}
         self._make = make_compressor(compressor or "identity", "compressor")
@@ -123,9 +120,10 @@ class TreeMean(Averaging):
 
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Average one piece by a reduction and a broadcast, along all trees concurrently."""
+        factor = self.own_factor
         for x, error in self._columns(block, piece):
-            if self.weight != 1:
-                x.mul_(self.weight)
+            if factor != 1:
+                x.mul_(factor)
             if error is not None:
                 x.add_(error)
         shares = self._shares(block, piece)

@@ -183,8 +183,8 @@ class Method:
     can_mix_momentum: bool = False
 
 
-def momentum_for(nodes: int, earlier_rounds: int, local_steps: int) -> float:
-    """Return the outer momentum of ``auto``.
+def momentum_for(nodes: float, earlier_rounds: int, local_steps: int) -> float:
+    """Return the outer momentum of ``auto``. If the nodes have weights w that sum to 1, pass 1 / (sum of w²) nodes.
 
     Averaging independent errors shortens the outer gradient by sqrt(nodes). A momentum of 1 - 1/sqrt(nodes) lengthens
     the step by the same factor, so that the inner learning rate keeps its meaning. Two factors reduce this momentum:

@@ -91,7 +91,7 @@ class OuterSteps:
         self.layout = layout
         self.pace = every // step.fragments
         self.rounds = 0
-        self._choose_optimizer(averaging.members.living, turn=0)
+        self._choose_optimizer(averaging.members.living, averaging.effective_nodes, turn=0)
         self._devices = [stack.device for stack in stacks]
         self._under_way: UnderWay | None = None
         by_tensor = step.is_isotropic or averaging.unit == "tensors"
@@ -102,10 +102,11 @@ class OuterSteps:
         self.errors = [torch.empty_like(stack, dtype=sum_type(stack.dtype)) for stack in stacks if averaging.feedback]
         self.follow(stacks)
 
-    def _choose_optimizer(self, nodes: int, turn: int) -> None:
+    def _choose_optimizer(self, nodes: int, effective_nodes: float, turn: int) -> None:
         """Set the rule of the present exchange, which may depend on its nodes and on its fragment's earlier turns."""
         self._nodes = nodes
-        self._optimizer = self.step.optimizer(nodes, turn, self.pace * self.step.fragments)
+        self._effective_nodes = effective_nodes
+        self._optimizer = self.step.optimizer(effective_nodes, turn, self.pace * self.step.fragments)
 
     def _turn_and_fragment(self, steps: int) -> tuple[int, int]:
         """Return how often the fragment that is due after these local steps has been exchanged, and its index."""
@@ -245,7 +246,7 @@ class OuterSteps:
     def _begin(self, steps: int, stacks: Sequence[Tensor], overlap: int) -> None:
         turn, index = self._turn_and_fragment(steps)
         fragment = self.fragments[index]
-        self._choose_optimizer(self.averaging.members.living, turn)
+        self._choose_optimizer(self.averaging.members.living, self.averaging.effective_nodes, turn)
         self.wait_for_device()
         state = [x for tensors in (stacks, self.slow, self.kept, self.errors) for x in fragment.of(tensors)]
         transport = self.averaging.members.transport(state)
@@ -348,6 +349,7 @@ class OuterSteps:
         fragment = self.fragments[self._under_way.fragment]
         saved: dict[str, Any] = {"steps": self._under_way.steps, "fragment": self._under_way.fragment}
         saved["nodes"] = self._nodes
+        saved["effective nodes"] = self._effective_nodes
         for name, used in vars(self._under_way.messages[0]).items():
             saved[name] = [torch.zeros_like(x, device="cpu") for x in fragment.of(self.slow)] if used else []
             for block, message in self._blocks_under_way():
@@ -374,7 +376,8 @@ class OuterSteps:
 
     def _load_exchange(self, saved: dict[str, Any]) -> None:
         turn, _ = self._turn_and_fragment(saved["steps"])
-        self._choose_optimizer(saved.get("nodes", self._nodes), max(turn, 0))  # `every` may have grown since
+        nodes = saved.get("nodes", self._nodes)
+        self._choose_optimizer(nodes, saved.get("effective nodes", nodes), max(turn, 0))  # `every` may have grown since
         messages = []
         for shape in self._blocks[saved["fragment"]]:
             message = Message()

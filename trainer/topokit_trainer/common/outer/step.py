@@ -37,9 +37,10 @@ class OuterStep:
         ``compressor="sparse:DENSITY,BITS,DECAY"`` to the mixer to change that.
     lr, momentum : float, optional
         The settings of the outer optimizer. auto has a learning rate of 1, and its momentum grows from 0 towards
-        1 - 1/sqrt(n) on n nodes. Other defaults: 1 and 0 for average, 0.7 and 0.9 for diloco, 0.7 and 0.5 for noloco
-        and gasloc. The sparse methods have a learning rate of 1, and cannot have momentum. The others have a momentum
-        of 0.7, and a learning rate of 1 (gossip-diloco), 1.3 (isotropic) or 1.7 (isoloco, gossip-isoloco).
+        1 - sqrt(sum of w²) for the nodes' weights w, which is 1 - 1/sqrt(n) on n equal nodes. Other defaults: 1 and 0
+        for average, 0.7 and 0.9 for diloco, 0.7 and 0.5 for noloco and gasloc. The sparse methods have a learning rate
+        of 1, and cannot have momentum. The others have a momentum of 0.7, and a learning rate of 1 (gossip-diloco), 1.3
+        (isotropic) or 1.7 (isoloco, gossip-isoloco).
     fragments : int
         The number of parts into which the model is split. One part is exchanged at a time, in rotation.
     overlap : int
@@ -93,7 +94,7 @@ class OuterStep:
         """The method's optimizer, default settings and kind of averaging."""
         return METHODS[self.method]
 
-    def optimizer(self, nodes: int, earlier_rounds: int, local_steps: int) -> OuterOptimizer:
+    def optimizer(self, nodes: float, earlier_rounds: int, local_steps: int) -> OuterOptimizer:
         """Return the outer optimizer for one round. Only the momentum of ``auto`` depends on the arguments."""
         momentum = momentum_for(nodes, earlier_rounds, local_steps) if self.momentum is None else self.momentum
         return self.optimizer_class(self.rate, momentum)

@@ -12,6 +12,7 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.elastic.site.ranks import SiteRanks
 from topokit_trainer.elastic.site.shares import Shares, samples_of
 from topokit_trainer.elastic.site.state import RunState
+from topokit_trainer.mixer.split.loading import SPLIT
 
 MOST_PREFETCHED = 1024  # steps; a loop that prefetches more is assumed never to call mix()
 ADVICE = (
@@ -48,6 +49,8 @@ class BatchQueue:
         `data` describes this site's dataset and batch size. Raise `InputError` if it differs from the run's.
         """
         known = self.state.position.data
+        if known and (SPLIT in known) != (SPLIT in data):
+            raise InputError(f"the run has begun with split_batch={SPLIT in known}; pass the same value on this site")
         if known and known != data:
             raise InputError(
                 f"this site's number of samples and batch size are {data}, but those of the run are {known}; "

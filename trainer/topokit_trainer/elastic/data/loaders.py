@@ -12,19 +12,13 @@ from typing import Any, TypeAlias
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import (
-    BatchSampler,
-    DataLoader,
-    DistributedSampler,
-    IterableDataset,
-    RandomSampler,
-    SequentialSampler,
-)
+from torch.utils.data import DataLoader, IterableDataset
 
 from topokit.errors import InputError
 from topokit_trainer.elastic.data.batches import OWN_DATA, BatchQueue
 from topokit_trainer.elastic.site.shares import samples_of
 from topokit_trainer.mixer.fingerprints import digest
+from topokit_trainer.mixer.sampling import IndexedLoader
 
 
 class IndexedSource:
@@ -37,51 +31,25 @@ class IndexedSource:
     """
 
     def __init__(self, loader: DataLoader[Any]) -> None:
-        if type(loader).__iter__ is not DataLoader.__iter__:
-            raise InputError(
-                f"sites load their shares with a plain DataLoader, which would ignore the __iter__ of "
-                f"{type(loader).__name__}; move that code into the dataset or collate_fn. {OWN_DATA}"
-            )
-        self.loader = loader
-        self._shuffle = _shuffles(loader)
-        self._samples = len(loader.dataset)  # type: ignore[arg-type]
-        if not self._samples:
-            raise InputError("the training dataset is empty")
-        assert loader.batch_size is not None
-        self._batch_size = loader.batch_size
-        self.data: list[int | str] = [self._samples, self._batch_size]
-        if not self._shuffle:
+        self._loader = IndexedLoader(loader, OWN_DATA)
+        self.data: list[int | str] = [self._loader.samples, self._loader.batch_size]
+        if not self._loader.shuffle:
             self.data.append("not shuffled")
 
     def batches(self, queue: BatchQueue) -> Generator[Any]:
         """Yield this rank's batches indefinitely."""
         while True:
             queue.restart(self.data)
-            for batch in self._loader_of(queue):
+            for batch in self._loader.of(self._indices(queue)):
                 if queue.is_outdated():
                     break
                 queue.use(queue.ranks.size)
                 yield batch
 
-    def _loader_of(self, queue: BatchQueue) -> DataLoader[Any]:
-        loader = self.loader
-        return DataLoader(
-            loader.dataset,
-            batch_sampler=self._indices(queue),
-            num_workers=loader.num_workers,
-            collate_fn=loader.collate_fn,
-            pin_memory=loader.pin_memory,
-            timeout=loader.timeout,
-            worker_init_fn=loader.worker_init_fn,
-            multiprocessing_context=loader.multiprocessing_context,
-            prefetch_factor=loader.prefetch_factor,
-            # With a separate generator, workers get site-specific seeds, and dropout in a resumed run is unaffected.
-            generator=torch.Generator().manual_seed(torch.initial_seed()),
-        )
-
     def _indices(self, queue: BatchQueue) -> Iterator[list[int]]:
+        loader = self._loader
         while True:
-            yield samples_of(_draw_for_rank(queue), self._batch_size, self._samples, shuffle=self._shuffle)
+            yield samples_of(_draw_for_rank(queue), loader.batch_size, loader.samples, shuffle=loader.shuffle)
 
 
 class StreamSource:
@@ -211,26 +179,6 @@ def _draw_for_rank(queue: BatchQueue) -> int:
     """Reserve one batch for each rank of the site, and return the number of this rank's batch."""
     numbers = [queue.draw() for _ in range(queue.ranks.size)]
     return numbers[queue.ranks.rank]
-
-
-def _shuffles(loader: DataLoader[Any]) -> bool:
-    """Return whether a DataLoader shuffles. Raise InputError for a custom sampler, which would be ignored."""
-    sampler = loader.sampler
-    if loader.batch_size is not None and type(loader.batch_sampler) is BatchSampler:
-        if type(sampler) is SequentialSampler:
-            return False
-        if type(sampler) is DistributedSampler:
-            return sampler.shuffle
-        if type(sampler) is RandomSampler and len(sampler) == len(sampler.data_source):
-            return True
-    if loader.batch_sampler is None:
-        raise InputError(f"sites cannot share a DataLoader with batch_size=None; set a batch size. {OWN_DATA}")
-    custom = sampler if loader.batch_size is not None else loader.batch_sampler
-    raise InputError(
-        f"the run decides which site gets which samples, so it cannot use the sampler {type(custom).__name__}; create "
-        f"the DataLoader with batch_size= and shuffle= only, and do not let a Trainer group samples by length. "
-        f"{OWN_DATA}"
-    )
 
 
 def hash_of(batch: Any) -> str:

@@ -41,7 +41,7 @@ class Activity:
         self._loss_sum: Tensor | float = 0.0
         self._losses = 0
 
-    def add_loss(self, loss: Tensor | float) -> None:
+    def add_loss(self, loss: Tensor | float | None) -> None:
         """Record the loss of a step, without synchronizing with the GPU."""
         if isinstance(loss, Tensor) and loss.numel() == 1 and not loss.is_complex():
             self._loss_sum = self._loss_sum + loss.detach().float().reshape(())

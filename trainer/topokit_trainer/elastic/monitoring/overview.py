@@ -26,6 +26,8 @@ class SiteRow:
 
     Attributes
     ----------
+    batch : float or None
+        The mean number of samples per step in the last round.
     step_seconds, waited_seconds : float or None
         The time spent on local steps, and on quorums and exchanges, summed over the whole log.
     transfer : Transfer or None
@@ -41,6 +43,7 @@ class SiteRow:
     ranks: int = 0
     last_round: int = 0
     local_steps: int | None = None
+    batch: float | None = None
     loss: float | None = None
     steps_per_second: float | None = None
     step_seconds: float | None = None
@@ -58,6 +61,8 @@ class SiteRow:
             self.waited_seconds = (self.waited_seconds or 0.0) + report.quorum_seconds + report.exchange_seconds
         if report.steps and report.step_seconds:
             self.steps_per_second = report.steps / report.step_seconds
+        if report.steps and report.samples:
+            self.batch = round(report.samples / report.steps, 1)
         if report.received:
             peer, self.transfer = max(report.received.items(), key=lambda item: item[1].seconds)
             self.transfer_from = printable(peer)
@@ -158,19 +163,22 @@ class Overview:
         exchanges = rounds[1:] or rounds
         exchange = median(max(report.exchange_seconds for report in reports.values()) for reports in exchanges)
         length = max(steps.values()) + exchange
-        worst = max(_slow_site(steps), _slow_link(_transfers(exchanges), exchange), key=lambda found: found.seconds)
+        slow_site = _slow_site(steps, splits=any(report.pace for report in rounds[-1].values()))
+        worst = max(slow_site, _slow_link(_transfers(exchanges), exchange), key=lambda found: found.seconds)
         if worst.seconds >= max(NOTICEABLE * length, LEAST_DELAY):
             return worst
         return Holdup(f"No site or link holds the others up; the exchange takes {exchange / length:.0%} of a round.")
 
 
-def _slow_site(steps: Mapping[str, float]) -> Holdup:
+def _slow_site(steps: Mapping[str, float], *, splits: bool) -> Holdup:
     slowest = max(steps, key=lambda site: steps[site])
     others = median(seconds for site, seconds in steps.items() if site != slowest)
     sentence = (
         f"{slowest} holds the others up: its local steps take {steps[slowest]:.2f} s per round, "
         f"and theirs take {others:.2f} s."
     )
+    if not splits:
+        sentence += " With split_batch=True, each site gets a share of the batch that matches its speed."
     return Holdup(sentence, (slowest,), steps[slowest] - others)
 
 

@@ -17,6 +17,7 @@ from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.specs import parse_sparsity
 from topokit_trainer.elastic.protocol.joining import trees_as_lists, trees_of_lists
 from topokit_trainer.elastic.protocol.members import QuorumGossip, QuorumMembers
+from topokit_trainer.elastic.quorum.reports import BY_SAMPLES
 from topokit_trainer.elastic.routing.links import relayed_pairs
 from topokit_trainer.elastic.routing.schedules import QuorumSchedules
 from topokit_trainer.elastic.transfers.encoding import AtMost
@@ -53,18 +54,16 @@ class QuorumAveragings:
 
     def of(self, members: QuorumMembers, round_number: int) -> Averaging:
         """Return the `Averaging` for round `round_number`. The first round is number 1."""
-        steps = {site: report.steps for site, report in members.quorum.current.items()}
+        weights = members.quorum.weights()
         if self._gossips:
             turn = (round_number - 1) // self._step.fragments
-            return QuorumGossip(members, self.schedules.all_weights(turn, steps), gossip_dtype(self._compressor))
+            return QuorumGossip(members, self.schedules.all_weights(turn, weights), gossip_dtype(self._compressor))
         trees = self._trees(members)
         members.channel = short_hash(repr(trees))
-        if self._step.is_sparse:
-            gather = SparseGather(members, trees, self._compressor)
-            gather.weights = [max(steps[site], 1) / max(1, *steps.values()) for site in members.sites]
-            return gather
-        mean = TreeMean(members, trees, self._compressor)
-        mean.weight = len(steps) * max(steps[members.site], 1) / sum(max(count, 1) for count in steps.values())
+        mean = (SparseGather if self._step.is_sparse else TreeMean)(members, trees, self._compressor)
+        unit = max(weights.values()) if self._step.is_sparse else 1  # a gather multiplies its values in float32
+        mean.weights = [weights[site] / unit for site in members.sites]
+        mean.counts_nodes = members.quorum.leader.protocol < BY_SAMPLES
         return mean
 
     def _trees(self, members: QuorumMembers) -> tuple[Tree, ...]:

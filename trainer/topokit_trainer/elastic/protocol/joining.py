@@ -32,7 +32,7 @@ from topokit_trainer.elastic.connections.connection import in_background
 from topokit_trainer.elastic.protocol.members import QuorumMembers
 from topokit_trainer.elastic.protocol.templates import Templates
 from topokit_trainer.elastic.quorum.entries import RECENT_LINES, Entry, first_number, quorum_of
-from topokit_trainer.elastic.quorum.reports import Download, SiteReport
+from topokit_trainer.elastic.quorum.reports import BY_SAMPLES, Download, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.state import RunState
 from topokit_trainer.elastic.transfers import encoding
@@ -80,19 +80,20 @@ def has_followers(members: QuorumMembers) -> bool:
 
 def offer_result(members: QuorumMembers, mean: Recordable) -> None:
     """Publish the recorded messages of an exact mean, so that followers can apply the round later."""
-    setup = {"weights": mean.weights} if isinstance(mean, SparseGather) else {"trees": trees_as_lists(mean.trees)}
-    members.ranks.publish("result", {**setup, "messages": mean.results})
+    trees = trees_as_lists(mean.trees) if isinstance(mean, TreeMean) else None
+    members.ranks.publish("result", {"trees": trees, "weights": mean.weights, "messages": mean.results})
 
 
 def _recorded(result: dict[str, Any], members: QuorumMembers, compressor: str | None) -> Recordable:
     """Return an averaging that replays one round from the messages that `offer_result` published."""
     mean: Recordable
-    if "weights" in result:
-        mean = RecordedGather(_Bystander(len(result["weights"]), members), None, compressor)
-        mean.weights = result["weights"]
+    bystander = _Bystander(len(result["weights"]), members)
+    if result["trees"] is None:
+        mean = RecordedGather(bystander, None, compressor)
     else:
-        trees = trees_of_lists(result["trees"])
-        mean = RecordedTreeMean(_Bystander(len(trees[0].parents), members), trees, compressor)
+        mean = RecordedTreeMean(bystander, trees_of_lists(result["trees"]), compressor)
+    mean.weights = result["weights"]
+    mean.counts_nodes = members.quorum.leader.protocol < BY_SAMPLES
     mean.results = result["messages"]
     return mean
 

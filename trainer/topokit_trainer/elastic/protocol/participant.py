@@ -17,6 +17,7 @@ from torch import Tensor
 from topokit_trainer.common.messages import logger
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.elastic.connections.addresses import Address
+from topokit_trainer.elastic.data.split import SiteShare
 from topokit_trainer.elastic.monitoring.activity import Activity
 from topokit_trainer.elastic.protocol import joining
 from topokit_trainer.elastic.protocol.admission import Admission
@@ -78,6 +79,7 @@ class Participant:
         averagings: QuorumAveragings,
         ask: Callable[[SiteReport], list[SiteReport]],
         *,
+        share: SiteShare | None,
         replay: Replay | None,
         log: LogFile,
         min_sites: int,
@@ -96,6 +98,7 @@ class Participant:
         self._state = state
         self._averagings = averagings
         self._rerouter = Rerouter(identity.site, averagings.schedules)
+        self._share = share
         self._replay = replay
         self._log = log
         self._min_sites = min_sites
@@ -146,9 +149,15 @@ class Participant:
                 self.admission.tell_refusals(quorum)
                 self._random_states = None
                 continue
-            elif self._take_part(quorum) and not (self._replay and self._replay.is_due(0)):
+            elif self._take_part(quorum) and not self._skips_steps(closing):
                 return
             closing = False
+
+    def _skips_steps(self, closing: bool) -> bool:
+        """Return whether this site attends the next quorum without taking a step first."""
+        if self._replay:
+            return self._replay.is_due(0)
+        return self._share is not None and self._share.is_idle and not closing
 
     def _awaited(self, quorum: Quorum) -> str:
         """Return what the run is waiting for before it begins or resumes, or an empty string."""
@@ -202,6 +211,7 @@ class Participant:
             "quorums": state.quorums,
             "head": self.head,
             "steps": state.position.local_steps,
+            "samples": self._samples(),
             "update": self.guard.update,
             "outsized": self.guard.outsized,
             "not_finite": self.guard.discarded,
@@ -219,7 +229,17 @@ class Participant:
             "leaves": leaves,
             "routes": None if leaves else self._routes(),
         }
+        if self._share is not None:
+            changing |= {"pace": self._share.take_pace(), "last_step": state.last_step}
         return self.identity.model_copy(update=changing | self.activity.take())
+
+    def _samples(self) -> int:
+        """Return the samples of this site's local steps: those that the script has reported, or else the run's."""
+        position = self._state.position
+        reported = sum(self._ranks.gather(position.own_samples))
+        if reported or not position.data:
+            return reported
+        return position.used_batches * (int(position.data[1]) if self._share is None else 1)
 
     def _fingerprint(self) -> str:
         """Hash the parameters. Equal ranks count once, so that sites with different numbers of ranks can be equal."""
@@ -334,7 +354,10 @@ class Participant:
         if quorum.closing or state.position.step == state.last_step:
             self.finish_exchange()
         self._record(quorum)
-        state.shares.deal(quorum)
+        if self._share is None:
+            state.shares.deal(quorum)
+        else:
+            state.shares.split(quorum, state.position.step, state.outer.pace)
 
     def _begin_exchange(self) -> None:
         averaging = self._averagings.of(self.members, self._state.position.rounds + 1)

@@ -8,10 +8,12 @@ from pydantic import BaseModel, ConfigDict, Field, FiniteFloat
 
 from topokit_trainer.mixer.agreement import Description
 from topokit_trainer.mixer.explosions import Update
+from topokit_trainer.mixer.split.plan import Pace
 
 FINISHED = "finished"
 PROTOCOL = 4  # sites with different protocol versions cannot exchange messages
 VOTING = 4  # the first protocol in which the majority decides how a run begins
+BY_SAMPLES = 4  # the first protocol in which sites are weighted by their samples, and not by their steps
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # the pattern of a site's name, which is also its log's file name
 DATA = "data (samples, batch size)"  # a key of `SiteReport.settings`
 
@@ -71,12 +73,16 @@ class SiteReport(BaseModel):
     quorums: int = 0  # the number of quorums that the site's state includes
     head: str = ""  # the digest of the last of those quorums
     steps: int = 0  # local steps since that quorum
+    samples: int = 0  # the samples of those steps, on all ranks of the site; 0 if the number is unknown
+    weight: FiniteFloat | None = None  # replaces `samples` as the site's weight in the mean
+    pace: Pace | None = None  # with a split batch, once the site has taken a step
+    last_step: int = 0  # with a split batch, the step at which the run ends; 0 if that is unknown
     update: Update | None = None  # the norm of those steps' change, and of the site's earlier changes
     outsized: int = (
         0  # the number of earlier rounds in a row in which the site's update was far longer than the others'
     )
     not_finite: bool = False  # whether the site has discarded those steps because of NaN or Inf
-    used_batches: int | None = None  # batches used since that quorum; None in old logs, meaning one per step
+    used_batches: int | None = None  # since that quorum; None in old logs, meaning one per step. See `Shares`
     prefetched_batches: int = 0  # batches that the site has prefetched, and keeps for the next round
     fetched: dict[str, dict[str, bool]] = {}  # for each item and peer, whether the download succeeded
     lost_at: dict[str, int] = {}  # for each site whose message broke off, the first transfer that was lost

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from topokit.errors import listed
-from topokit_trainer.elastic.quorum.reports import FINISHED, VOTING, Download, Routes, SiteReport
+from topokit_trainer.elastic.quorum.reports import BY_SAMPLES, FINISHED, VOTING, Download, Routes, SiteReport
 from topokit_trainer.mixer.agreement import (
     SHOWN,
     Description,
@@ -23,6 +23,7 @@ from topokit_trainer.mixer.agreement import (
 from topokit_trainer.mixer.explosions import FACTOR, LASTING, Update, explosion, is_outsized
 
 NAME_TAKEN = "name"
+IDLE = 1e-6  # the factor of a given weight in a round without steps; gossip needs weights above 0
 OUTSIZED = (
     f"has had updates more than {FACTOR} times as long as the others' for {LASTING} rounds, and they are averaged; "
     "check its loss, data and learning rate"
@@ -163,6 +164,21 @@ class Quorum:
                 self.donors[site] = download.donor
             else:
                 self.followers[site] = download.donor
+
+    def weights(self) -> dict[str, float]:
+        """Return the weight of each current site in this round's mean, in any unit.
+
+        A site counts by its samples, unless weights are given. If a site does not know its samples, all ranks are
+        assumed to have equal batches.
+        """
+        reports = self.current
+        if self.leader.protocol < BY_SAMPLES:
+            return {site: max(r.steps, 1) for site, r in reports.items()}
+        if all(r.weight for r in reports.values()):
+            return {site: (r.weight or 0) * (1 if r.steps else IDLE) for site, r in reports.items()}
+        if all(r.samples for r in reports.values() if r.steps):
+            return {site: max(r.samples, 1) for site, r in reports.items()}
+        return {site: max(r.steps * max(len(r.addresses), 1), 1) for site, r in reports.items()}
 
     def exploded(self) -> dict[str, str]:
         """Map each current site whose update has exploded to a description. Such a site discards its update."""

@@ -72,18 +72,18 @@ class QuorumSchedules:
         if self._network is not None:
             self._order(tuple(sorted(_sites_of(self._network))))
 
-    def all_weights(self, number: int, steps: Mapping[str, int]) -> dict[str, dict[str, float]]:
+    def all_weights(self, number: int, sizes: Mapping[str, float]) -> dict[str, dict[str, float]]:
         """Return the mixing weights that each site gives to its peers in round `number`.
 
-        Sites that took more local steps count more: site i gives peer j the weight ``W_ij h_j / sum_k W_ik h_k``, where
-        W is the round's mixing matrix and h_j is ``steps[j]``, or at least 1.
+        Site i gives peer j the weight ``W_ij h_j / sum_k W_ik h_k``, where W is the round's mixing matrix and h_j is
+        ``sizes[j]``, the result of `Quorum.weights`.
         """
-        if len(steps) == 1:
-            return {site: {} for site in steps}
-        order = self._order(tuple(sorted(steps)))
+        if len(sizes) == 1:
+            return {site: {} for site in sizes}
+        order = self._order(tuple(sorted(sizes)))
         found = {}
         for site, row in zip(order, schedule_of(self._topology, len(order)).round(number).to_dense(), strict=True):
-            weights = {peer: float(w) * max(steps[peer], 1) for peer, w in zip(order, row, strict=True) if w}
+            weights = {peer: float(w) * sizes[peer] for peer, w in zip(order, row, strict=True) if w}
             total = sum(weights.values())
             found[site] = {peer: weight / total for peer, weight in weights.items() if peer != site}
         return found

@@ -3,17 +3,21 @@
 Between two quorums, the unused batches are dealt like cards: with n sites, each gets every n-th. A site's queue
 therefore has no end, and a DataLoader can prefetch from it without communication. At the next quorum, each site reports
 how many batches it has used and prefetched. A site keeps its prefetched batches, and all others are dealt again.
+
+With a split batch, each of these "batches" is one sample, and a site gets a whole hand of cards at a time: as many as
+its speed allows in the round.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import lru_cache
 
-import numpy as np
-
-from topokit.matrix import IntArray
 from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.mixer.sampling import indices_at
+from topokit_trainer.mixer.split.plan import divide
+
+SECOND_ROUND = 3  # steps; speeds from a first step include its warm-up, so they are trusted only for a short round
+CATCH_UP = 0.25  # the fraction by which the run's batch may grow or shrink, to make up for earlier rounds
 
 
 @dataclass
@@ -24,13 +28,21 @@ class Shares:
     unshared: dict[str, list[int]] = field(default_factory=dict)  # batches whose update has reached no peer yet
     returned: list[int] = field(default_factory=list)  # unused batches with numbers below `fresh`
     fresh: int = 0  # one more than the highest batch number that was used or prefetched
+    # With a split batch:
+    hands: dict[str, int] = field(default_factory=dict)  # the round's samples for each site whose speed is known
+    steps: int = 0  # the round's number of steps
+    seconds: float = 0.0  # the predicted duration of those steps
+    owed: int = 0  # the samples by which the run is behind one machine at the same step
 
     def batch(self, site: str, place: int) -> int:
         """Return the number of the batch at position `place` in a site's queue."""
         start = self.dealt[site]
         if place < len(start):
             return start[place]
-        card = (place - len(start)) * len(self.dealt) + list(self.dealt).index(site)
+        sizes = [max(self.hands.get(name, 1), 1) for name in self.dealt]
+        seat = list(self.dealt).index(site)
+        turn, within = divmod(place - len(start), sizes[seat])
+        card = turn * sum(sizes) + sum(sizes[:seat]) + within
         if card < len(self.returned):
             return self.returned[card]
         return self.fresh + card - len(self.returned)
@@ -61,6 +73,37 @@ class Shares:
         self.returned = sorted(free - claimed)
         self.fresh = fresh
 
+    def split(self, quorum: Quorum, step: int, every: int) -> None:
+        """`deal` the samples of a split batch, and plan the round that follows step `step`."""
+        used = self._used()
+        self.deal(quorum)
+        paces = {site: r.pace for site, r in quorum.current.items() if r.pace is not None}
+        steps = self._steps_until_round(quorum, step, every)
+        if not paces:
+            self.hands = {}
+            self.steps = steps if len(self.dealt) == 1 else 1
+            self.seconds = 0.0
+            return
+        if not self.hands and self.steps == 1:
+            steps = min(steps, SECOND_ROUND)
+        batch = next(iter(paces.values())).batch
+        self.owed += batch * quorum.steps - (self._used() - used)
+        limit = int(CATCH_UP * batch * steps)
+        counts = divide(batch * steps + max(-limit, min(self.owed, limit)), steps, list(paces.values()))
+        self.hands = dict(zip(paces, counts, strict=True))
+        self.steps = steps
+        self.seconds = max(self.hands[site] / pace.speed for site, pace in paces.items())
+
+    def _used(self) -> int:
+        return self.fresh - len(self.returned)
+
+    @staticmethod
+    def _steps_until_round(quorum: Quorum, step: int, every: int) -> int:
+        """Let rounds end at multiples of `every`, where scripts evaluate and save, and at the end of the run."""
+        steps = every - step % every
+        left = max(r.last_step for r in quorum.current.values()) - step
+        return min(steps, left) if left > 0 else steps
+
     def _forget_shared(self, quorum: Quorum) -> None:
         for report in quorum.current.values():
             for what in ("message", "state"):
@@ -77,17 +120,10 @@ class Shares:
         """Exchange the batches of two sites, so that one site can resume from the other's checkpoint."""
         names = {one: other, other: one}
         self.dealt = {names.get(site, site): batches for site, batches in self.dealt.items()}
+        self.hands = {names.get(site, site): samples for site, samples in self.hands.items()}
         self.unshared = {names.get(site, site): batches for site, batches in self.unshared.items()}
 
 
 def samples_of(batch: int, size: int, samples: int, *, shuffle: bool = True) -> list[int]:
     """Return the sample indices of a batch. The last batch of an epoch is filled from the next epoch."""
-    places = range(batch * size, (batch + 1) * size)
-    if not shuffle:
-        return [place % samples for place in places]
-    return [int(_order(place // samples, samples)[place % samples]) for place in places]
-
-
-@lru_cache(maxsize=2)
-def _order(epoch: int, samples: int) -> IntArray:
-    return np.random.RandomState(epoch).permutation(samples)  # this generator is the same in all versions of NumPy
+    return indices_at(range(batch * size, (batch + 1) * size), samples, shuffle=shuffle)

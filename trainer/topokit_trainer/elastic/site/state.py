@@ -38,7 +38,10 @@ class Position:
     data : list
         A description of the dataset and the batch size. Empty until the site requests batches.
     used_batches : int
-        The number of batches that this site has trained on since the last quorum.
+        The number of batches that this site has trained on since the last quorum. With a split batch, the
+        number of samples.
+    own_samples : int
+        The samples that the script has reported for this rank since the last quorum.
     """
 
     rounds: int = 0
@@ -47,6 +50,7 @@ class Position:
     seed: int = field(default_factory=torch.initial_seed)
     data: list[int | str] = field(default_factory=list)
     used_batches: int = 0
+    own_samples: int = 0
 
     @property
     def step(self) -> int:
@@ -124,6 +128,7 @@ class RunState:
         self.position.earlier_steps += steps
         self.position.local_steps = 0
         self.position.used_batches = 0
+        self.position.own_samples = 0
         self._stepped_batches = 0
 
     def begin_exchange(self, averaging: Averaging) -> None:
