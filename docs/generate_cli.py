@@ -2,6 +2,7 @@
 
 import os
 import sys
+import textwrap
 from collections import Counter
 from pathlib import Path
 
@@ -53,7 +54,8 @@ def page() -> str:
         command.rare = ["help", "help_all", *(option.name for option in others)]
         context = command.make_context(command.name, [], parent=top, resilient_parsing=True)
         text = command.get_help(context).partition("\n\n")[2]  # without the line on usage
-        also = f"\n\nShared options: {', '.join(option.opts[0] for option in others)}" if others else ""
+        names = f"Shared options: {', '.join(option.opts[0] for option in others)}"
+        also = "\n\n" + textwrap.fill(names, 98, subsequent_indent="  ", break_on_hyphens=False) if others else ""
         parts.append(_section(f"topokit {command.name}", text.rstrip() + also))
     return "\n".join([*parts, TAIL])
 
