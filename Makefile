@@ -79,10 +79,19 @@ else
 	$(call run,tests/benchmarks/bench_,$(if $(filter $(NAME),$(MULTITHREADED)),,OMP_NUM_THREADS=1))
 endif
 
+# Reproductions that were removed, and the papers that took their place.
+paper.acid := acid
+paper.compression := squarm
+paper.learned := learned
+
 # The tests then check the pages' tables and claims against the results.
 reproduce: .venv/ready
+ifneq ($(paper.$(NAME)),)
+	@echo "reproduce NAME=$(NAME) was replaced by: make reproduce NAME=papers OPTIONS='--only $(paper.$(NAME))'"; exit 1
+else
 	$(call run,tests/reproductions/reproduce_,OMP_NUM_THREADS=1)
 	$(BIN)/pytest tests/reproductions
+endif
 
 # The parts that `make test` runs side by side with lint
 
@@ -140,9 +149,10 @@ floors:
 # `make bench-x` is `make bench NAME=x`, and `make reproduce-x` is `make reproduce NAME=x`. A variable old.TARGET holds
 # the command of a target that did something else, or more.
 
-WITH_MNIST := bench-plans $(addprefix reproduce-,acid compression learned plans training)
+WITH_MNIST := bench-plans $(addprefix reproduce-,plans training)
 WITH_TEXT := $(addprefix bench-,elastic plans) $(addprefix reproduce-,outer plans trees)
-OLD_NAMES := $(sort $(WITH_MNIST) $(WITH_TEXT) demo-text fault-tests soak reproduce-topologies $(addprefix bench-, \
+OLD_NAMES := $(sort $(WITH_MNIST) $(WITH_TEXT) demo-text fault-tests soak \
+	$(addprefix reproduce-,acid compression learned topologies) $(addprefix bench-, \
 	async compression gpu hosts network network-training outer real-size search spectral step stragglers trees weights))
 
 DEVICE ?= cuda

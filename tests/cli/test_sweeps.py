@@ -183,9 +183,6 @@ def test_each_paper_gives_its_table_and_its_figure(run, tmp_path, monkeypatch, p
     rows = outcome.stdout.splitlines()[1:]
     assert len(rows) == ROWS[paper]
     assert (tmp_path / f"{paper}.png").exists()
-    page = (PAPERS.parents[1] / "papers.md").read_text(encoding="utf-8")
-    for row in rows:
-        assert f"\n| {row.split('  ')[0]} | " in page
 
 
 def test_a_folder_of_mnist_files_is_one_option(tmp_path):

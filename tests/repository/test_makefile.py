@@ -9,7 +9,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 BENCHMARKS = "elastic gpu network plans real-size search spectral step trees weights"
-REPRODUCTIONS = "acid compression learned outer plans topologies training trees"
+REPRODUCTIONS = "outer plans topologies training trees"
 OLD_NAMES = [f"bench-{name}" for name in BENCHMARKS.split()]
 OLD_NAMES += [f"reproduce-{name}" for name in REPRODUCTIONS.split()]
 
@@ -38,6 +38,13 @@ def test_a_removed_benchmark_names_its_replacement(name):
     done = make(f"bench-{name}", "MAKE=make --old-file=.venv/ready")
     assert done.returncode != 0
     assert f"bench NAME={name} was replaced by: make bench NAME=" in done.stdout
+
+
+@pytest.mark.parametrize(("name", "paper"), [("acid", "acid"), ("compression", "squarm"), ("learned", "learned")])
+def test_a_removed_reproduction_names_its_replacement(name, paper):
+    done = make(f"reproduce-{name}", "MAKE=make --old-file=.venv/ready")
+    assert done.returncode != 0
+    assert f"was replaced by: make reproduce NAME=papers OPTIONS='--only {paper}'" in done.stdout
 
 
 @pytest.mark.parametrize(

@@ -40,9 +40,9 @@ class Reproduction:
     perform: Perform = perform
 
 
-def seeds_of(results: Results, *others: int) -> list[int]:
-    """Give the seeds that have been run, but for those that settings are chosen by."""
-    return sorted({result.run["seed"] for result in results.found.values()} - set(others))
+def seeds_of(results: Results) -> list[int]:
+    """Give the seeds that have been run."""
+    return sorted({result.run["seed"] for result in results.found.values()})
 
 
 def parser(experiment: Reproduction, text: str | None) -> argparse.ArgumentParser:
@@ -119,15 +119,3 @@ def documented(tables: Mapping[str, Table], path: Path = PAGE) -> dict[Path, str
         else:
             files[RESULTS_FOLDER / f"{name}.csv"] = table.csv
     return {path: page, **files}
-
-
-def verdict(met: bool) -> str:
-    return "met" if met else "not met"
-
-
-def seconds(results: Results) -> Table:
-    """How many runs of each experiment there are, and their seconds one after the other."""
-    found: dict[str, list[float]] = {}
-    for result in results.found.values():
-        found.setdefault(result.run["experiment"], []).append(result.seconds)
-    return Table(["experiment", "runs", "seconds"], [[name, str(len(s)), f"{sum(s):.0f}"] for name, s in found.items()])

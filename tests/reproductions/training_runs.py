@@ -22,7 +22,6 @@ from statistics import stdev
 from typing import Any
 
 import networkx as nx
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import lr_scheduler
@@ -30,8 +29,6 @@ from torch.utils.data import TensorDataset
 
 from topokit.designer import design, design_graph
 from topokit.errors import InputError
-from topokit.graphs.adjacency import adjacency_of_edges
-from topokit.matrix import IntArray
 from topokit.schedule import Schedule
 from topokit_trainer import Data, TrainConfig, train
 from topokit_trainer.runner.local.data import digits, mnist
@@ -60,7 +57,7 @@ KEPT_TOO = (
 class Run:
     """One training run on virtual nodes.
 
-    `topology` with `parameters` and `weights` names the schedule; `ring-at-limit` and `edges` are made here. `start`
+    `topology` with `parameters` and `weights` names the schedule; `ring-at-limit` is made here. `start`
     counts the central iterations, in batches of 8 at a learning rate of 4e-4, that all nodes begin with; `decay` names
     the iterations after which the learning rate falls to a tenth. Of the test set every `test_every`-th image is used.
     `options` are further fields of the configuration, or other values for those that `perform` sets.
@@ -109,11 +106,6 @@ class Result:
     def last(self, column: str) -> float:
         value = self.columns[column][-1]
         return inf if value is None else value
-
-    def first_step(self, column: str, reached: Callable[[float], bool]) -> float:
-        """First iteration at which a column is as wanted, infinity if there is none."""
-        pairs = zip(self.columns["step"], self.columns[column], strict=True)
-        return next((step for step, value in pairs if value is not None and reached(value)), inf)
 
 
 class Results:
@@ -195,20 +187,12 @@ def centrally_trained(data: Data, hidden: int, seed: int, iterations: int) -> di
     return {name: value.detach().clone() for name, value in model.state_dict().items()}
 
 
-def edges_in(text: str) -> IntArray:
-    """Give the edges that a record tells as ``0-1 0-3``, shape (m, 2)."""
-    return np.array([[int(end) for end in edge.split("-")] for edge in text.split()], dtype=np.int64)
-
-
 def schedule_of(run: Run) -> Schedule:
     if run.topology == "ring-at-limit":
         # D2 needs eigenvalues above -1/3, where a ring of an even number of nodes with thirds stands: this is -0.33332.
         ring = nx.cycle_graph(run.nodes)
         nx.set_edge_attributes(ring, 0.33333, "weight")
         return design_graph(ring, "given", name=run.topology)
-    if run.topology == "edges":
-        edges = edges_in(run.parameters["edges"])
-        return design_graph(adjacency_of_edges(run.nodes, edges), run.weights, name=run.topology)
     return design(run.topology, run.nodes, weights=run.weights, seed=run.seed, **run.parameters)
 
 
@@ -317,11 +301,6 @@ class Table:
         text = io.StringIO()
         csv.writer(text, lineterminator="\n").writerows([self.head, *self.rows])
         return text.getvalue()
-
-
-def mean_curve(done: Sequence[Result], column: str, scale: float = 1) -> np.ndarray:
-    """The mean of a column over several runs, without the first evaluation."""
-    return scale * np.mean([[value or 0 for value in result.columns[column][1:]] for result in done], axis=0)
 
 
 def rounded(value: float | None) -> float | None:
