@@ -28,8 +28,8 @@ nav:
       - Hugging Face and Lightning: callbacks.md
       - Launch on several machines: launch.md
       - Outer steps for slow links: outer-steps.md
-      - Choose a method: choose.md
-      - Measure and plan: network.md
+      - The planner: planner.md
+      - Measure a network: network.md
   - Train across sites:
       - Sites that join and leave: elastic.md
       - Invitations, encryption and NAT: security.md

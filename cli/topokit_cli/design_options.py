@@ -18,6 +18,7 @@ NEEDS = {  # options that require another option
         "optimizer",
         "heterogeneity",
         "speeds",
+        "batch_size",
         "noise_scale",
         "memory",
         "explain",
@@ -26,6 +27,7 @@ NEEDS = {  # options that require another option
         "pass_time",
         "script",
         "train_options",
+        "invite",
     ),
 }
 NO_NETWORK = "predicting seconds requires a network: pass --model-size, and --links FILE or --bandwidth"
@@ -166,6 +168,9 @@ class DesignOptions:
         "that node 3 has 0.5.",
         "TEXT",
     )
+    batch_size: int | None = option(
+        None, "--batch-size", "Samples per step; a small batch limits how well it can be split by speed.", "N", min=1
+    )
     noise_scale: float | None = option(
         None, "--noise-scale", "Gradient noise scale in batches, as reported by `topokit measure --model`.", "B"
     )
@@ -191,6 +196,12 @@ class DesignOptions:
     )
     train_options: str | None = option(
         None, "--train-options", "Options to add to the printed `topokit train` command.", "TEXT"
+    )
+    invite: str | None = option(
+        None,
+        "--invite",
+        "Plan an elastic run, in which each host is a site; all sites reach the lighthouse at this name or address.",
+        "HOST",
     )
     explain: bool = option(False, "--explain", "Show the formulas and their inputs.")
 
@@ -221,6 +232,10 @@ class DesignOptions:
         self._check_places()
 
     def _check_plans(self) -> None:
+        if self.invite is not None and (self.out or self.train_options):
+            refuse("--invite", "sites run your own script and build their own trees: omit --out and --train-options")
+        if self.invite is not None and not self.invite.strip():
+            refuse("--invite", "pass the name or the address at which all sites reach the lighthouse")
         if self.step_time and (not self.ranks or self.place or self.keep or self.fewest):
             why = "it ranks complete training plans, so omit --topology, --graph, --learn, --place, --keep and --fewest"
             refuse("--step-time", why + ("; then pass --keep with the plan's --topology" if self.keep else ""))

@@ -7,7 +7,7 @@ import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from math import inf
+from math import ceil, inf
 from typing import TYPE_CHECKING, Any
 
 from topokit_cli.options import refuse
@@ -29,23 +29,20 @@ def show_plans(options: DesignOptions) -> None:
     plans = _plans(options)
     if options.script is not None:
         plans = plans.for_own_script()
-    if options.noise_scale is None:
-        assumed = f"--noise-scale {plans.best.task.noise_scale:g}, which `topokit measure --model` estimates"
-        out.note(f"assumed: {assumed}; {plans.sensitivity()}")
-    if options.pass_time is None and plans.best.method.has_outer_momentum:
-        out.note("assumed: outer steps run on one CPU core; measure --pass-time with `topokit measure --model`")
-    for line in plans.too_large():
-        out.note(line)
+    _print_notes(plans, options)
     to_stdout = options.out == "-"
     file = None if to_stdout else options.out
     say = out.note if to_stdout else out.text
     if options.json:
-        out.json(_as_json(plans, file, settings), indent=2)
+        out.json(_as_json(plans, file, settings, options.invite), indent=2)
     else:
         out.table(plans.columns, plans.rows(), as_note=to_stdout)
         if options.explain:
             say(plans.explanation())
-        for line in (*plans.caveats(), *_instructions(plans, file, script, settings)):
+        instructions = _instructions(plans, file, script, settings)
+        if options.invite and plans.best.elastic:
+            instructions = _site_instructions(plans, options.invite, script)
+        for line in (*plans.caveats(), *instructions):
             say(line)
     if options.out is not None:
         write_schedule(plans.best.schedule, options.out)
@@ -53,10 +50,43 @@ def show_plans(options: DesignOptions) -> None:
         say(plans.sentence())
 
 
-def _as_json(plans: Plans, file: str | None, settings: Sequence[str]) -> dict[str, Any]:
+def _print_notes(plans: Plans, options: DesignOptions) -> None:
+    """Print the assumptions that the best plan depends on, and the plans that do not fit the memory."""
+    if options.noise_scale is None:
+        assumed = f"--noise-scale {plans.best.task.noise_scale:g}, which `topokit measure --model` estimates"
+        out.note(f"assumed: {assumed}; {plans.sensitivity()}")
+    if options.pass_time is None and plans.best.method.has_outer_momentum:
+        out.note("assumed: outer steps run on one CPU core; measure --pass-time with `topokit measure --model`")
+    if options.batch_size is None and plans.best.shares and not plans.best.elastic:
+        least = ceil(round(1 / min(plans.best.shares), 6))
+        out.note(f"assumed: a batch of at least {least} samples; for a smaller one, pass --batch-size")
+    if options.invite is None and _is_far_apart(plans):
+        out.note(
+            "assumed: a private network; for machines in different places, pass --invite HOST to plan an encrypted run "
+            "with a lighthouse"
+        )
+    for line in plans.too_large():
+        out.note(line)
+
+
+def _is_far_apart(plans: Plans) -> bool:
+    """Return whether the best plan uses several hosts, on a network with the latency of the internet."""
+    from topokit.planner.exchanges import LONG_LINK, Exchanges
+
+    return len(_hosts(plans)) > 1 and Exchanges(plans.network, 0.0).longest_latency >= LONG_LINK
+
+
+def _hosts(plans: Plans) -> Counter[str]:
+    """Return the number of ranks that the best plan has on each of its hosts."""
+    return Counter(plans.network.hosts[plans.network.host_of[node]].name for node in plans.best.machines)
+
+
+def _as_json(plans: Plans, file: str | None, settings: Sequence[str], invite: str | None) -> dict[str, Any]:
     """Return the plans as JSON values. The best plan has the same command as in the text output."""
     values = plans.to_dict(file)
     values["plans"][0]["command"] = _train_command(plans.best, file, settings)
+    if invite and plans.best.elastic:
+        values["lighthouse"] = _lighthouse_command(invite)
     return values
 
 
@@ -77,7 +107,7 @@ def _instructions(plans: Plans, file: str | None, script: list[str], settings: l
     from topokit.page.command import design_command
 
     best = plans.best
-    hosts = Counter(plans.network.hosts[plans.network.host_of[node]].name for node in best.machines)
+    hosts = _hosts(plans)
     design = None if file else design_command(best.schedule)
     name = None if file else _topology_name(best.schedule)
     command = _train_command(best, file, settings)
@@ -100,6 +130,24 @@ def _instructions(plans: Plans, file: str | None, script: list[str], settings: l
         yield from _launch_lines(best, hosts, command.replace("topokit train", "-m topokit_trainer", 1))
     if file is None and not (name or (design and command)):
         yield f"add -o {best.schedule.name}.json to write the schedule, and copy it to every host"
+
+
+def _site_instructions(plans: Plans, invite: str, script: list[str]) -> Iterator[str]:
+    """Yield the instructions for an elastic run: the code to add, and the commands of the lighthouse and the sites."""
+    hosts = _hosts(plans)
+    yield from _script_lines(plans.best, None)
+    yield "start the lighthouse, and copy invitation.txt to every site:"
+    yield f"  {_lighthouse_command(invite)}"
+    for ranks in sorted(set(hosts.values())):
+        names = ", ".join(name for name, own in hosts.items() if own == ranks)
+        program = "python" if ranks == 1 else f"torchrun --standalone --nproc-per-node {ranks}"
+        yield f"launch it on {names}, replacing NAME with a different name on each:"
+        yield f"  TOPOKIT_INVITE=invitation.txt TOPOKIT_SITE=NAME {program} {shlex.join(script)}"
+    yield _settings_line(plans.best, [])
+
+
+def _lighthouse_command(invite: str) -> str:
+    return shlex.join(["topokit", "lighthouse", "--invite", invite, "--invitation-file", "invitation.txt"])
 
 
 def _topology_name(schedule: Schedule) -> str | None:
@@ -131,6 +179,8 @@ def _settings_line(plan: Plan, settings: Sequence[str]) -> str:
     if steps is not None:
         length = f"train for {'at least ' if plan.seconds is None else ''}{steps} steps, and "
     measured = f" ({shlex.join(settings)})" if settings else ""
+    if plan.shares:
+        return f"{length}keep the batch size and the learning rate of one machine{measured}"
     return f"{length}keep the batch size per rank{measured}; use the learning rate that suits DDP on these machines"
 
 
@@ -227,6 +277,8 @@ def _plans(options: DesignOptions) -> Plans:
         max_degree=options.max_degree,
         undirected=options.undirected,
         seed=options.seed,
+        batch_size=options.batch_size,
+        elastic=options.invite is not None,
     )
 
 

@@ -241,3 +241,28 @@ def test_the_printed_lines_run_under_the_printed_torchrun_command(run, tmp_path)
         (rounds, first), (_, second) = (torch.load(tmp_path / f"{front}{rank}") for rank in range(2))
         assert rounds >= 4
         torch.testing.assert_close(first, second)
+
+
+HOMES = *FINE_TUNING, "--latency", "30ms", "--speeds", "1,1:0.25", "--noise-scale", 5
+
+
+def test_far_machines_are_told_of_an_elastic_run(run):
+    outcome = run(*HOMES)
+    assert "pass --invite HOST" in outcome.stderr
+    assert "a batch of at least 5 samples" in outcome.stderr
+    assert "split_batch=True" in lines_under("or to a script with", outcome.stdout)[-1]
+
+
+def test_sites_get_the_lighthouse_and_the_callback_instead_of_torchrun(run):
+    asked = *HOMES, "--invite", "a b;c", "--script", "own.py --epochs 3"
+    said = run(*asked).stdout
+    assert "torchrun" not in said
+    (lighthouse,) = lines_under("start the lighthouse", said)
+    assert shlex.split(lighthouse)[:4] == ["topokit", "lighthouse", "--invite", "a b;c"]
+    assert lines_under("or to a script with", said)[-1].endswith("split_batch=True, min_sites=2))")
+    assert lines_under("launch it", said) == [
+        "TOPOKIT_INVITE=invitation.txt TOPOKIT_SITE=NAME python own.py --epochs 3"
+    ]
+    assert "train for 600 steps, and keep the batch size and the learning rate of one machine" in said
+    assert json.loads(run(*asked, "--json").stdout)["lighthouse"] == lighthouse
+    assert "omit --out" in run(*asked, "-o", "plan.json").stderr

@@ -3,5 +3,6 @@
 from topokit.planner.one_plan import Plan
 from topokit.planner.planning import plan
 from topokit.planner.plans import Plans
+from topokit.planner.sites import split_batch_seconds
 
-__all__ = ["Plan", "Plans", "plan"]
+__all__ = ["Plan", "Plans", "plan", "split_batch_seconds"]

@@ -7,24 +7,36 @@ from contextlib import suppress
 from dataclasses import dataclass
 from fractions import Fraction
 from functools import cache, cached_property, lru_cache, partial
+from math import inf
 from typing import Any, NamedTuple
 
 import networkx as nx
+import numpy as np
 
 from topokit.convergence.disagreement import disagreement
 from topokit.convergence.messages import most_messages
 from topokit.designer import design, design_graph
-from topokit.errors import LinkError
+from topokit.errors import InputError, LinkError
 from topokit.graphs.edge_colouring import decompose
 from topokit.kinds import Pairwise
 from topokit.kinds.kind import pair_averages
 from topokit.kinds.trees import MOST_NODES as MOST_EVEN_TREES
 from topokit.matrix import FloatArray
-from topokit.network import Network
+from topokit.network import Network, parse_seconds, parse_size
 from topokit.network.names import of_nodes
 from topokit.planner.exchanges import SIGNS, Exchanges
 from topokit.planner.machines import Machines
-from topokit.planner.methods import ALL_REDUCE, METHODS, STATE, UNPACKED, Exchange, PlanMethod
+from topokit.planner.methods import (
+    ALL_REDUCE,
+    AVERAGE_ROUNDS,
+    METHODS,
+    PASS_SECONDS,
+    STATE,
+    STEP_PASSES,
+    UNPACKED,
+    Exchange,
+    PlanMethod,
+)
 from topokit.planner.one_plan import Plan, single_node
 from topokit.planner.steps import Task
 from topokit.planner.timing import all_reduce_step, step_seconds, waiting_factor
@@ -59,6 +71,39 @@ class Workload(NamedTuple):
     seconds: FloatArray  # of a step, for each node of the whole network
     jitter: float
     pass_seconds: float
+    batch_size: float = inf
+
+
+def checked_speeds(speeds: Sequence[float] | None, nodes: int) -> FloatArray:
+    """Return the relative speed of each node, after checking it."""
+    pace = np.ones(nodes) if speeds is None else np.asarray(speeds, dtype=np.float64)
+    if pace.shape != (nodes,) or not ((pace > 0) & (pace < inf)).all():
+        raise InputError(f"speeds must be {nodes} numbers above 0")
+    return pace
+
+
+def checked_workload(
+    message_bytes: str | float,
+    frozen_bytes: str | float,
+    step_seconds: str | float,
+    pace: FloatArray,
+    jitter: float,
+    pass_seconds: str | float | None,
+) -> Workload:
+    """Parse and check these arguments of `topokit.plan`."""
+    size = parse_size(message_bytes, "the size of the model")
+    frozen = parse_size(frozen_bytes, "the size of the frozen parameters")
+    step = parse_seconds(step_seconds, "the time of a step")
+    if not step > 0 or not size > 0:
+        raise InputError("the time of a step and the size of the model must be above 0")
+    if not 0 <= jitter < inf:
+        raise InputError(
+            f"the jitter is {jitter}; expected the standard deviation of the step time divided by its mean, such as 0.2"
+        )
+    seconds = step / pace
+    if pass_seconds is None:
+        pass_seconds = min(PASS_SECONDS * size, float(seconds.min()) / STEP_PASSES)
+    return Workload(size, frozen, seconds, jitter, parse_seconds(pass_seconds, "the time of a pass"))
 
 
 @dataclass(frozen=True)
@@ -75,6 +120,7 @@ class Cluster:
     machines: Machines
     team: int = 1
     sharded: bool = False
+    methods: tuple[PlanMethod, ...] = METHODS
 
     @cached_property
     def network(self) -> Network:
@@ -134,13 +180,13 @@ class Cluster:
         for schedule in schedules:
             with suppress(LinkError):
                 yield from self._by_gossip(schedule)
-        if self.replicas == self.whole.nodes and not self.incomplete:
+        if self.replicas == self.whole.nodes and not self.incomplete and any(self._methods("tokens", "pairs")):
             with suppress(LinkError):
                 yield from self._with_tokens()
                 yield from self._in_pairs()
 
     def _methods(self, *exchanges: Exchange) -> Iterator[PlanMethod]:
-        for method in METHODS:
+        for method in self.methods:
             between_sites = method.exchange not in ("hidden", "signs") and method is not ALL_REDUCE
             if method.exchange in exchanges and (self.team == 1 or between_sites):
                 yield method
@@ -171,9 +217,16 @@ class Cluster:
             machines=self.machines,
             team=self.team,
             sharded=self.sharded,
-            final_seconds=0.0 if method.ends_equal else self.exchanges.final_average,
+            final_seconds=self._final_seconds(method, messages, processing),
             firewalled=self.incomplete,
         )
+
+    def _final_seconds(self, method: PlanMethod, messages: float, processing: float) -> float:
+        """Return the seconds of the averaged model after a whole number of rounds."""
+        if method.ends_equal:
+            return 0.0
+        # Replicas that share their slow weights send only their compressed differences from them.
+        return AVERAGE_ROUNDS * messages + processing if method.is_exact else self.exchanges.final_average
 
     def _exact_plan(self, method: PlanMethod, schedule: Schedule, messages: float) -> Plan:
         # A mean that arrives T steps late leaves nodes as far apart, on average, as 2 T more local steps.
@@ -191,6 +244,8 @@ class Cluster:
             yield self._exact_plan(method, self._any_schedule, seconds)
 
     def _along_trees(self) -> Iterator[Plan]:
+        if not any(self._methods("trees", "sparse")):
+            return
         if self.replicas <= MOST_COMPLETE:
             schedules = [self.exchanges.design_trees()]
             if self.exchanges.all_linked:

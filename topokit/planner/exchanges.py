@@ -20,6 +20,7 @@ from topokit.network.capacities import Capacities
 from topokit.network.cost import RoundCost, pair_seconds
 from topokit.network.names import of_nodes
 from topokit.network.tree_cost import cost_of_trees, handling_seconds
+from topokit.planner.machines import sampled_pairs
 from topokit.planner.methods import PlanMethod
 from topokit.schedule import Schedule
 from topokit.trees.gather import gather_seconds, sparse_message_bytes
@@ -114,6 +115,11 @@ class Exchanges:
     def all_linked(self) -> bool:
         """Whether every replica has a link to every other."""
         return bool(self.capacities.linked.sum() == self.replicas * (self.replicas - 1))
+
+    @property
+    def longest_latency(self) -> float:
+        """The largest latency between two nodes, from a sample of their links."""
+        return float(np.nan_to_num(self.network.link(*sampled_pairs(self.network.nodes))[1], posinf=0).max())
 
     def design_trees(self) -> Schedule:
         """Design a schedule of trees between the replicas, for a model that is quantized to 4 bits."""

@@ -74,12 +74,39 @@ def meshes(groups: list[Machines]) -> Iterator[tuple[Machines, int]]:
             yield nodes, each
 
 
+def by_host(network: Network, machines: Machines) -> list[Machines]:
+    """Group nodes by their host."""
+    groups: dict[int, list[int]] = {}
+    for node in machines:
+        groups.setdefault(int(network.host_of[node]), []).append(node)
+    return [tuple(nodes) for nodes in groups.values()]
+
+
 def in_launch_order(network: Network, machines: Machines) -> Machines:
     """Put the nodes of each host next to each other, because torchrun gives a host's processes consecutive ranks."""
-    by_host: dict[int, list[int]] = {}
-    for node in machines:
-        by_host.setdefault(int(network.host_of[node]), []).append(node)
-    return tuple(node for nodes in by_host.values() for node in nodes)
+    return tuple(node for nodes in by_host(network, machines) for node in nodes)
+
+
+def effective_sites(speeds: FloatArray) -> FloatArray:
+    """Return 1 / sum(w^2) for the first site, the first two, and so on, where w are their shares of a split batch.
+
+    Examples
+    --------
+    >>> effective_sites(np.array([1, 1, 0.5])).round(2).tolist()
+    [1.0, 2.0, 2.78]
+    """
+    return np.round(speeds.cumsum() ** 2 / (speeds**2).cumsum(), 9)
+
+
+def fastest_sites(sites: list[Machines], pace: FloatArray, most: float) -> list[Machines]:
+    """Select the fastest sites, as many as count as at most `most` effective sites.
+
+    Return a list with this one set of nodes, or an empty list if the set has only one site.
+    """
+    speeds = np.array([len(site) * pace[list(site)].min() for site in sites])
+    order = np.argsort(-speeds, kind="stable")
+    chosen = order[effective_sites(speeds[order]) <= most]
+    return [tuple(sorted(node for k in chosen for node in sites[k]))] if len(chosen) > 1 else []
 
 
 def sampled_pairs(nodes: int) -> tuple[IntArray, IntArray]:

@@ -26,6 +26,7 @@ PASSES: dict[str, int] = {"exact": 22, "trees": 43, "signs": 54, "sparse": 54}
 ISOTROPY_PASSES = 123  # on top of those
 STREAMED = 0.7  # model sizes by which the memory of an outer step peaks above what it keeps
 CODEC_SECONDS = 3e-3  # of every compressed exchange, however small the model is
+AVERAGE_ROUNDS = 2  # with an exact mean, the averaged model sends at most the bytes of this many rounds
 STEP_PASSES = 20  # assumed: a training step takes at least this many passes, which bounds a pass on a faster device
 
 
@@ -108,10 +109,15 @@ def _streamed(method: PlanMethod, overlap: int | None = None) -> PlanMethod:
     return method._replace(options={**method.options, "fragments": FRAGMENTS, "outer_overlap": overlap})
 
 
+def compressed_auto(local_steps: int) -> PlanMethod:
+    """Return ``auto`` with 4 bits along trees."""
+    return PlanMethod(AUTO, {"local_steps": local_steps, "outer_compressor": "int:4"}, "trees", kept=3)
+
+
 def _auto(local_steps: int) -> list[PlanMethod]:
     """Return ``auto`` without compression, with 4 bits, and with 4 bits and overlapped fragments."""
     plain = PlanMethod(AUTO, {"local_steps": local_steps}, "exact", kept=2)
-    compressed = PlanMethod(AUTO, {"local_steps": local_steps, "outer_compressor": "int:4"}, "trees", kept=3)
+    compressed = compressed_auto(local_steps)
     if local_steps < 30:
         return [plain, compressed]
     # A longer overlap hides more of the exchange, but costs more steps.
@@ -139,3 +145,5 @@ METHODS = (
     PlanMethod("choco-sgd", {}, "signs", kept=2),
     PlanMethod("async-gossip", {"acid": True}, "pairs", kept=2),
 )
+ELASTIC_METHODS = tuple(method for method in METHODS if method.exchange in ("trees", "sparse"))
+SPLIT_METHODS = tuple(method for method in METHODS if method.algorithm == AUTO and not method.overlap)

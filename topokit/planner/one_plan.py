@@ -21,11 +21,13 @@ from topokit.planner.scripts import (
     ROUTED_GROUP,
     all_reduce_lines,
     callback_lines,
+    elastic_lines,
     mixer_arguments,
     mixer_lines,
     site_lines,
+    site_options,
 )
-from topokit.planner.steps import MOST_OUTER_NODES, Task, fewest_steps
+from topokit.planner.steps import MOST_OUTER_NODES, SPLIT_STEPS, Task, fewest_steps
 from topokit.schedule import Schedule
 
 MARGIN = 1.03  # the factor by which a plan must be faster than a simpler one to rank above it
@@ -70,6 +72,12 @@ class Plan:
         The seconds to compute the averaged model at the end of the run; 0 if all replicas end with the same model.
     firewalled : bool
         Whether some pairs of the machines cannot connect.
+    shares : tuple of float
+        With ``split_batch=True``, each replica's share of the batch. Empty if every machine computes a whole batch.
+    elastic : bool
+        Whether each host is a site of an elastic run, instead of a part of one torchrun job.
+    start_seconds : float
+        The seconds that the run loses at its start, for example until the speeds have been measured.
     """
 
     method: PlanMethod = ALL_REDUCE
@@ -84,6 +92,9 @@ class Plan:
     sharded: bool = False
     final_seconds: float = 0.0
     firewalled: bool = False
+    shares: tuple[float, ...] = ()
+    elastic: bool = False
+    start_seconds: float = 0.0
 
     def __post_init__(self) -> None:
         if not isinstance(self.method, PlanMethod):
@@ -110,6 +121,8 @@ class Plan:
     @property
     def steps(self) -> float:
         """The steps needed to reach the target loss, divided by those of the same machines with an all-reduce."""
+        if self.shares:  # an all-reduce of the same batch takes the steps of one machine
+            return self.steps_over_one_machine(self.task)
         return self.task.factor(self.method, len(self.machines), *self.disagreement)
 
     @property
@@ -119,11 +132,13 @@ class Plan:
 
     def time_for(self, task: Task) -> float:
         """Return the value that `time` would have for a different `task`, such as another noise scale."""
-        final = 0.0 if task.iterations is None else self.final_seconds / task.iterations
-        return self.step_seconds * self.steps_over_one_machine(task) + final
+        once = 0.0 if task.iterations is None else (self.start_seconds + self.final_seconds) / task.iterations
+        return self.step_seconds * self.steps_over_one_machine(task) + once
 
     def steps_over_one_machine(self, task: Task) -> float:
         """Return the steps to the target loss of a task, divided by the steps that a single machine needs."""
+        if self.shares:
+            return task.split_factor(self.method, len(self.shares), *self.disagreement)
         machines = len(self.machines)
         return task.factor(self.method, machines, *self.disagreement) * task.share(machines)
 
@@ -135,10 +150,10 @@ class Plan:
 
     @property
     def planned_steps(self) -> int | None:
-        """The number of steps to train: `total_steps`, rounded to the nearest whole number of rounds."""
+        """The number of steps to train: `total_steps`, rounded to whole rounds unless the batch is split."""
         if self.total_steps is None:
             return None
-        local_steps = self.method.local_steps
+        local_steps = 1 if self.shares else self.method.local_steps
         return local_steps * max(1, round(self.total_steps / local_steps))
 
     @property
@@ -166,7 +181,7 @@ class Plan:
         if self.algorithm == "allreduce":
             return 1.0
         margin = MARGIN
-        if self.method.overlap:
+        if self.method.overlap or (self.shares and self.method.local_steps > SPLIT_STEPS):
             margin *= MARGIN
         if self.method.extrapolated or self.method.exchange == "sparse":
             margin *= RISK_MARGIN
@@ -185,6 +200,8 @@ class Plan:
         if self.schedule.nodes == 1:
             return "FSDP" if self.sharded else "alone"
         label = " ".join([self.algorithm, *self._words()])
+        if self.shares:
+            label = f"split batch, {label}"
         if self.team > 1:
             label = f"{'FSDP' if self.sharded else 'DDP'} inside {self.schedule.nodes} sites, {label}"
         return label if self.algorithm in WITHOUT_GOSSIP else f"{label} on {self.schedule.name}"
@@ -192,14 +209,14 @@ class Plan:
     def command(self, file: str | None = None) -> str | None:
         """Return the ``topokit train`` command that runs the plan.
 
-        Return None if each replica spans several machines (DDP or FSDP), which requires your own script.
+        Return None if the plan requires your own script: for DDP or FSDP inside sites, a split batch or an elastic run.
 
         Parameters
         ----------
         file : str, optional
             The schedule file. Default: the name of the schedule, with ``.json``.
         """
-        if self.team > 1:
+        if self.team > 1 or self.shares or self.elastic:
             return None
         words = ["topokit train", shlex.quote(self._file(file)), "--algorithm", self.algorithm, *self._words()]
         if self.optimizer != "sgd":  # the default learning rate of `topokit train` suits SGD only
@@ -214,16 +231,18 @@ class Plan:
         return site_lines(self.schedule.nodes, self.team, self.sharded) if self.team > 1 else []
 
     def in_a_loop(self, file: str | None = None) -> str | None:
-        """Return the Python expression that creates the plan's `GossipMixer`, or None if the plan uses no mixer.
+        """Return the Python expression that creates the plan's mixer, or None if the plan uses no mixer.
 
         Examples
         --------
         >>> Plan(ALL_REDUCE._replace(algorithm="outer-auto", options={"local_steps": 30})).in_a_loop("plan.json")
         'GossipMixer(model, "plan.json", every=30, outer="auto")'
         """
-        arguments = mixer_arguments(self.method, self._file(file), self.team)
+        arguments = self._arguments(file)
         if arguments is None:
             return None
+        if self.elastic:
+            return f"ElasticMixer(model, {arguments}, state=[optimizer])"
         halves = ", with start() and finish()" if self.options.get("order") == "awc" else ""
         return f"GossipMixer(model, {arguments}){halves}"
 
@@ -247,9 +266,11 @@ class Plan:
             lines = [MESH_IMPORT, FSDP_IMPORT if self.sharded else DDP_IMPORT, *self.set_up()]
         elif self.algorithm == "allreduce" and len(self.machines) > 1:
             lines = all_reduce_lines(has_group=self.firewalled)
-        arguments = mixer_arguments(self.method, self._file(file), self.team)
-        if arguments is not None:
-            lines += mixer_lines(self.method, arguments)
+        arguments = self._arguments(file)
+        if arguments is not None and self.elastic:
+            lines = elastic_lines(self.method, arguments, with_ddp=len(self.machines) > self.schedule.nodes)
+        elif arguments is not None:
+            lines += mixer_lines(self.method, arguments, split=bool(self.shares))
         return self._with_process_group(lines)
 
     def trainer_lines(self, file: str | None = None) -> list[str]:
@@ -262,10 +283,17 @@ class Plan:
         >>> Plan(ALL_REDUCE._replace(algorithm="dsgd")).trainer_lines("ring")[-1]
         'trainer.add_callback(GossipCallback(trainer, "ring"))'
         """
-        arguments = mixer_arguments(self.method, self._file(file), self.team)
+        arguments = self._arguments(file)
         if arguments is None or self.sharded:
             return []
         return self._with_process_group(callback_lines(self.method, arguments, self.schedule.nodes, self.team))
+
+    def _arguments(self, file: str | None) -> str | None:
+        """Return the arguments of the plan's mixer or callback as source code. Sites build their own trees."""
+        arguments = mixer_arguments(self.method, "tree-packing" if self.elastic else self._file(file), self.team)
+        if arguments is None:
+            return None
+        return arguments + site_options(split=bool(self.shares), sites=self.schedule.nodes if self.elastic else None)
 
     def _with_process_group(self, lines: list[str]) -> list[str]:
         """Add the process group that routes around missing links if the plan needs it, and put the imports first."""
@@ -297,11 +325,14 @@ class Plan:
             "steps": self.steps,
             "total_steps": self.total_steps,
             "seconds": self.seconds,
+            "start_seconds": self.start_seconds,
             "final_seconds": self.final_seconds,
             "memory_bytes": self.memory,
             "machines": list(self.machines),
             "team": self.team,
             "sharded": self.sharded,
+            "shares": list(self.shares),
+            "elastic": self.elastic,
             "extrapolated": self.extrapolated,
             "command": self.command(file),
             "script": self.script_lines(file),

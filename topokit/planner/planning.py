@@ -12,18 +12,27 @@ from dataclasses import replace
 from math import inf
 
 import networkx as nx
-import numpy as np
 
 from topokit.errors import InputError, LinkError
 from topokit.matrix import FloatArray
-from topokit.network import Network, format_size, parse_seconds, parse_size
+from topokit.network import Network, format_size, parse_size
 from topokit.network.names import name_of
-from topokit.planner.candidates import MOST_PAIRS, Cluster, GossipLimits, Workload
-from topokit.planner.machines import clique, groupings, in_launch_order, meshes, subsets
-from topokit.planner.methods import PASS_SECONDS, STATE, STEP_PASSES
+from topokit.planner.candidates import MOST_PAIRS, Cluster, GossipLimits, checked_speeds, checked_workload
+from topokit.planner.machines import (
+    Machines,
+    by_host,
+    clique,
+    fastest_sites,
+    groupings,
+    in_launch_order,
+    meshes,
+    subsets,
+)
+from topokit.planner.methods import STATE
 from topokit.planner.one_plan import Plan
 from topokit.planner.plans import SHOWN, Plans
-from topokit.planner.steps import MOST_STEPS, NOISE_SCALE, Task
+from topokit.planner.sites import elastic_plans, split_plans
+from topokit.planner.steps import MOST_SPLIT_SITES, MOST_STEPS, NOISE_SCALE, Task
 from topokit.schedule import Schedule
 from topokit.sizes import PLANS
 
@@ -60,6 +69,8 @@ def plan(
     undirected: bool = False,
     seed: int = 0,
     most_steps: float = MOST_STEPS,
+    batch_size: int | None = None,
+    elastic: bool = False,
 ) -> Plans:
     """Rank training plans by the predicted time to reach a target loss.
 
@@ -79,7 +90,8 @@ def plan(
         How much the nodes' data differs: 0 is i.i.d., and 1 means that each node has its own class. A Dirichlet split
         of C classes with concentration a has 1 / (a C + 1). Above 0, every plan uses all nodes.
     speeds : sequence of float, optional
-        The relative compute speed of each node. Default: 1 for all.
+        The relative compute speed of each node. Default: 1 for all. If they differ, the plans include a batch that is
+        split by speed.
     noise_scale : float, default 100
         The gradient noise scale in batches of one node, as estimated by ``topokit measure --model``. Adding machines
         far beyond this number saves no more steps.
@@ -101,6 +113,11 @@ def plan(
         Limits on schedules, as in `topokit.recommend`.
     most_steps : float, default 4
         Exclude plans that need more than this multiple of the steps of an all-reduce.
+    batch_size : int, optional
+        The samples of a step. Fixed ranks that split a batch need at least one sample each, which may keep the others
+        waiting. Default: a batch that is large enough.
+    elastic : bool, default False
+        Plan an elastic run with an invitation, in which each host is a site, instead of one torchrun job.
 
     Returns
     -------
@@ -124,10 +141,13 @@ def plan(
     PLANS.check(nodes)
     if network.nodes != nodes:
         raise InputError(f"the network has {network.nodes} nodes; expected {nodes}")
-    pace = np.ones(nodes) if speeds is None else np.asarray(speeds, dtype=np.float64)
-    if pace.shape != (nodes,) or not ((pace > 0) & (pace < inf)).all():
-        raise InputError(f"speeds must be {nodes} numbers above 0")
-    work = _checked_workload(message_bytes, frozen_bytes, step_seconds, pace, jitter, pass_seconds)
+    if elastic:
+        network = _between_sites(network, schedules)
+    pace = checked_speeds(speeds, nodes)
+    work = checked_workload(message_bytes, frozen_bytes, step_seconds, pace, jitter, pass_seconds)
+    if batch_size is not None and not batch_size >= 1:
+        raise InputError(f"the batch size is {batch_size}; expected at least 1")
+    work = work._replace(batch_size=batch_size or inf)
     task = _checked_task(optimizer, heterogeneity, noise_scale, iterations)
     room = inf if memory == inf else parse_size(memory, "the memory")
 
@@ -135,7 +155,7 @@ def plan(
     if schedules is None:  # the caller's schedules refer to the nodes of the network by their numbers
         machines = in_launch_order(network, machines)
     whole = Cluster(network, work, task, GossipLimits(max_degree, undirected, seed), machines)
-    found = _all_plans(whole, pace, schedules, room)
+    found = _elastic_plans(whole, pace) if elastic else _all_plans(whole, pace, schedules, room)
     fastest = float(work.seconds.min())
     found.sort(key=lambda one: (round(one.rank / fastest, 9), one.exchange_seconds))
     plans = Plans(tuple(found), network, whole.compute, room, most_steps)
@@ -144,27 +164,13 @@ def plan(
     return plans
 
 
-def _checked_workload(
-    message_bytes: str | float,
-    frozen_bytes: str | float,
-    step_seconds: str | float,
-    pace: FloatArray,
-    jitter: float,
-    pass_seconds: str | float | None,
-) -> Workload:
-    size = parse_size(message_bytes, "the size of the model")
-    frozen = parse_size(frozen_bytes, "the size of the frozen parameters")
-    step = parse_seconds(step_seconds, "the time of a step")
-    if not step > 0 or not size > 0:
-        raise InputError("the time of a step and the size of the model must be above 0")
-    if not 0 <= jitter < inf:
-        raise InputError(
-            f"the jitter is {jitter}; expected the standard deviation of the step time divided by its mean, such as 0.2"
-        )
-    seconds = step / pace
-    if pass_seconds is None:
-        pass_seconds = min(PASS_SECONDS * size, float(seconds.min()) / STEP_PASSES)
-    return Workload(size, frozen, seconds, jitter, parse_seconds(pass_seconds, "the time of a pass"))
+def _between_sites(network: Network, schedules: Sequence[Schedule] | None) -> Network:
+    """Return the network as sites use it: they open enough connections that the TCP window is no limit."""
+    if len(network.hosts) < 2:
+        raise InputError("an elastic run needs at least 2 hosts, because each host is a site; the network has 1")
+    if schedules is not None:
+        raise InputError("the plans of an elastic run average along trees; omit schedules")
+    return replace(network, window=inf)
 
 
 def _checked_task(optimizer: str, heterogeneity: float, noise_scale: float, iterations: int | None) -> Task:
@@ -189,7 +195,30 @@ def _all_plans(whole: Cluster, pace: FloatArray, schedules: Sequence[Schedule] |
     for part in _parts(whole, pace, shard=any(one.memory > room for one in found)):
         with suppress(LinkError):  # inside a site
             found += part.plans(part.schedules(families))
+    splitting = []
+    if pace.max() > pace.min():
+        splitting = _selections(whole, pace, [(node,) for node in whole.machines])
+    return found + [one for part in splitting for one in split_plans(part)]
+
+
+def _elastic_plans(whole: Cluster, pace: FloatArray) -> list[Plan]:
+    """Return the plans for a single machine, and for elastic runs of all hosts and of subsets of them."""
+    found = [whole.alone()]
+    for part in _selections(whole, pace, by_host(whole.whole, whole.machines)):
+        with suppress(LinkError):  # inside a site
+            found += elastic_plans(part)
+    if not any(len(one.machines) == whole.whole.nodes for one in found):
+        raise InputError(_why_nothing(whole.whole))
     return found
+
+
+def _selections(whole: Cluster, pace: FloatArray, sites: list[Machines]) -> list[Cluster]:
+    """Return all machines, the usual subsets, and as many of the fastest `sites` as can split a batch."""
+    network = whole.whole
+    tried = subsets(network, pace, list(groupings(network, whole.work.size, pace)))
+    tried += fastest_sites(sites, pace, MOST_SPLIT_SITES)
+    fewer = [in_launch_order(network, some) for some in dict.fromkeys(tried) if len(some) < network.nodes]
+    return [whole, *(replace(whole, machines=some) for some in fewer)]
 
 
 def _parts(whole: Cluster, pace: FloatArray, *, shard: bool) -> list[Cluster]:

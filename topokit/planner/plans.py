@@ -11,9 +11,10 @@ from typing import Any
 from topokit.compat import old_keywords, plans_keywords
 from topokit.errors import InputError, count
 from topokit.network import Network, format_rate, format_seconds, format_size
-from topokit.planner.machines import sampled_pairs
-from topokit.planner.one_plan import DERIVED, Plan
-from topokit.planner.steps import LOSS_RANGE, MOST_OUTER_NODES, PESSIMISTIC, Task
+from topokit.planner.machines import GAP, sampled_pairs
+from topokit.planner.methods import TRAINED
+from topokit.planner.one_plan import DERIVED, MARGIN, RISK_MARGIN, Plan
+from topokit.planner.steps import LOSS_RANGE, MOST_OUTER_NODES, PESSIMISTIC, SPLIT_STEPS, Task
 from topokit.planner.timing import FORMULAS
 from topokit.tables import to_html
 
@@ -58,7 +59,7 @@ class Plans:
         best: dict[str, Plan] = {}
         for one in self.considered:
             if self._serves(one) and one.memory <= self.memory:
-                best.setdefault(str((one.method, len(one.machines), one.team)), one)
+                best.setdefault(str((one.method, len(one.machines), one.team, bool(one.shares))), one)
         return tuple(best.values())
 
     def _serves(self, plan: Plan) -> bool:
@@ -147,9 +148,23 @@ class Plans:
         return [f"does not fit: {label} needs {_size(size)}" for label, size in named.items() if size > self.memory]
 
     def caveats(self) -> list[str]:
-        """Return warning lines about the TCP window, a slow averaged model, extrapolation, and the rendezvous."""
+        """Return warning lines about the TCP window, the ending, a split batch, extrapolation and the rendezvous."""
         costs = self._window_lines() + self._final_average_lines()
-        return costs + self._extrapolation_lines() + self._rendezvous_lines()
+        return costs + self._split_lines() + self._extrapolation_lines() + self._rendezvous_lines()
+
+    def _split_lines(self) -> list[str]:
+        """Warn that a split batch favours the data of fast machines, or name it if another plan is best."""
+        best = self.best
+        if best.shares and best.task.heterogeneity and max(best.shares) > GAP * min(best.shares):
+            return ["each machine's data counts in proportion to its speed; to change that, pass weight="]
+        split = next((plan for plan in self.plans if plan.shares), None)
+        if best.shares or best is self.alone or split is None:
+            return []
+        return [
+            "the best plan enlarges the total batch, so its speed-up depends on the noise scale",
+            f"  to keep your batch and learning rate, for a speed-up of {self.gain(split):.2g}, pass split_batch=True "
+            f"and every={split.method.local_steps} on {self._counted(len(split.machines))}",
+        ]
 
     def _rendezvous_lines(self) -> list[str]:
         """Warn if a host of the best plan has no link to the first host, which runs torchrun's rendezvous."""
@@ -217,7 +232,12 @@ class Plans:
         if self.all_reduce is not None:
             given += f", x = {_short(self.all_reduce.exchange_seconds)} for an all-reduce"
         shown = [f"  x = {_short(p.exchange_seconds)} for {p.label}" for p in self._shown(SHOWN) if p.exchange_seconds]
-        return "\n".join([*FORMULAS, given, *shown, *self.best.task.formulas()])
+        margins = [
+            f"to rank above DDP, a plan must be {MARGIN} times as fast",
+            f"  overlap, or a split batch with H above {SPLIT_STEPS}, needs the same factor again",
+            f"  sparse steps, or H above {TRAINED}, need a further {RISK_MARGIN}",
+        ]
+        return "\n".join([*FORMULAS, given, *shown, *self.best.task.formulas(), *margins])
 
     def to_dict(self, file: str | None = None) -> dict[str, Any]:
         """Return the plans and the verdict as JSON values; `file` is the file that holds the best plan's schedule."""
@@ -240,8 +260,8 @@ class Plans:
     def rows(self, most: int = SHOWN) -> list[tuple[object, ...]]:
         """Return the rows of a table: the best plan of the first `most` algorithms, and some baselines.
 
-        The baselines are the best plan without extrapolation, an all-reduce, and one machine. Steps and speed-up are
-        relative to one machine.
+        The baselines are the best plan without extrapolation, the best split batch, an all-reduce, and one machine.
+        Steps and speed-up are relative to one machine.
         """
         rows: list[tuple[object, ...]] = []
         for plan in self._shown(most):
@@ -256,11 +276,12 @@ class Plans:
         return rows
 
     def _shown(self, most: int) -> list[Plan]:
-        by_algorithm: dict[tuple[str, bool], Plan] = {}
+        by_algorithm: dict[tuple[str, bool, bool], Plan] = {}
         for plan in self.plans:
-            by_algorithm.setdefault((plan.algorithm, plan is self.alone), plan)
+            by_algorithm.setdefault((plan.algorithm, plan is self.alone, bool(plan.shares)), plan)
         tested = next((plan for plan in self.plans if self._of_all(plan) and not plan.extrapolated), None)
-        wanted = [*list(by_algorithm.values())[:most], tested, self.all_reduce, self.alone]
+        split = next((plan for plan in self.plans if plan.shares), None)
+        wanted = [*list(by_algorithm.values())[:most], tested, split, self.all_reduce, self.alone]
         unique = {id(plan): plan for plan in wanted if plan is not None}
         return sorted(unique.values(), key=lambda plan: plan.rank)
 

@@ -13,6 +13,7 @@ DDP_IMPORT = "from torch.nn.parallel import DistributedDataParallel"
 GROUP_IMPORT = "from topokit_trainer.gossip import init_process_group"
 ROUTED_GROUP = 'init_process_group("gloo")  # at the start of the script, because some hosts cannot connect'
 FSDP_IMPORT = "from torch.distributed.fsdp import fully_shard"
+LOOP = ("for batch in mixer.loader(loader, steps=steps):", "    ...  # your training step", "    mixer.mix()")
 
 
 def mixer_arguments(method: PlanMethod, schedule: str, team: int) -> str | None:
@@ -31,6 +32,11 @@ def mixer_arguments(method: PlanMethod, schedule: str, team: int) -> str | None:
     if "outer_compressor" in method.options:
         arguments.append(f"compressor={_string(method.options['outer_compressor'])}")
     return ", ".join(arguments)
+
+
+def site_options(*, split: bool, sites: int | None) -> str:
+    """Return the further arguments for a split batch, and for an elastic run of so many `sites`, as source code."""
+    return (", split_batch=True" if split else "") + ("" if sites is None else f", min_sites={sites}")
 
 
 def _string(text: str) -> str:
@@ -77,16 +83,32 @@ def all_reduce_lines(*, has_group: bool) -> list[str]:
     return [DDP_IMPORT, *group, "model = DistributedDataParallel(model)"]
 
 
-def mixer_lines(method: PlanMethod, arguments: str) -> list[str]:
+def mixer_lines(method: PlanMethod, arguments: str, *, split: bool) -> list[str]:
     """Return the lines that create the mixer, and the calls that belong in the training loop."""
     names = "GossipMixer, OuterStep" if "outer_step" in method.options or method.fragments > 1 else "GossipMixer"
     lines = [f"from topokit_trainer.gossip import {names}", f"mixer = GossipMixer(model, {arguments})"]
-    if method.exchange == "hidden":
+    if split:
+        lines += LOOP
+    elif method.exchange == "hidden":
         lines.append("mixer.start()  # in the loop, before the forward pass")
         lines.append("mixer.finish()  # in the loop, between the backward pass and optimizer.step()")
     else:
         lines.append("mixer.mix()  # in the loop, after optimizer.step()")
     return lines
+
+
+def elastic_lines(method: PlanMethod, arguments: str, *, with_ddp: bool) -> list[str]:
+    """Return the lines that make a training loop one site of an elastic run."""
+    lines = ["from topokit_trainer.elastic import ElasticMixer"]
+    if method.fragments > 1:
+        lines.append("from topokit_trainer.gossip import OuterStep")
+    if with_ddp:
+        lines += all_reduce_lines(has_group=False)
+    return [
+        *lines,
+        f"with ElasticMixer(model, {arguments}, state=[optimizer]) as mixer:  # add your scheduler to state",
+        *(f"    {line}" for line in LOOP),
+    ]
 
 
 def callback_lines(method: PlanMethod, arguments: str, replicas: int, team: int) -> list[str]:

@@ -51,9 +51,9 @@ EXACT = Effect(0.03, 0.823, 1.04, 2.47, 0.369)
 SCALING = Scaling(12.3, 0.744)
 CALIBRATION = 0.143  # the noise scale that predicts steps, over the ratio of noise to signal at averaged weights
 
-# Isotropy recovers a part of what local steps lose in a short run: with H local steps, only H / (H + this constant) of
-# the disagreement counts. Fitted to runs of `auto` by the same command.
-ISOTROPY_STEPS = 25.9
+# With `SPLIT_STEPS` local steps, isotropy gives a run a head start of this many steps of one machine; with twice the
+# local steps, half as many. Fitted to runs of `auto` by the same command.
+ISOTROPY_STEPS = 41.9
 # Sparse steps reach a loss about this many rounds later than `auto`, because most of each outer gradient waits in the
 # error buffer. This is a rough estimate, not a fit, from the GPT's runs on 2, 4 and 8 nodes in outer-results.jsonl.
 SPARSE_LAG = 12
@@ -70,6 +70,11 @@ LOSS_RANGE = "with 500 local steps, published runs lose 2.4 % to 9.4 % in loss"
 FEWEST_ROUNDS = 4  # of any run with local steps
 FEWEST_SPARSE_ROUNDS = 40  # a sparse step sends 3 % of the entries, and falls behind in a run with fewer rounds
 MOST_OUTER_NODES = 32  # the momentum of `auto` grows with the nodes; beyond this number, its plans are extrapolated
+
+# A split batch reaches the loss of one machine in the same steps, with these local steps and up to this many effective
+# sites: 1 / sum(w^2) for the shares w. docs/unequal.md has the runs.
+SPLIT_STEPS = 15
+MOST_SPLIT_SITES = 4.0
 
 
 def fewest_steps(method: PlanMethod) -> int:
@@ -108,12 +113,40 @@ class Task(NamedTuple):
             return self.known_factor
         if method.exchange == "tokens":  # a quarter of the machines computes
             return max(method.extra, self.share(machines // 4) / self.share(machines))
-        effect = EXACT if method.is_exact else GOSSIP
-        from_data = effect(0.0, pull, self.heterogeneity) - 1
-        long_run = self.outer_effect(noise) if method.has_outer_momentum else effect(noise)
+        from_noise = self._from_noise(method, machines, noise)
         if method.algorithm in ISOTROPIC:
-            noise *= method.local_steps / (method.local_steps + self.isotropy_steps)
-        return from_data + max(long_run, self._short_run(machines, noise)) + self._lag(method, machines)
+            # However short the run is, k machines are not predicted to be more than k times as fast as one.
+            linear = 1 / (machines * self.share(machines))
+            from_noise = max(linear, from_noise / self._isotropy(method.local_steps))
+        return from_noise + self._from_data(method, pull) + self._lag(method, machines)
+
+    def split_factor(self, method: PlanMethod, sites: int, noise: float, pull: float) -> float:
+        """Return the steps of a split batch, as a multiple of one machine's. The arguments are as in `factor`.
+
+        Only heterogeneous data, and more local steps than `SPLIT_STEPS`, cost steps.
+        """
+        if self.known_factor is not None:
+            return self.known_factor
+        # The same task, in units of one site's share of the batch.
+        iterations = None if self.iterations is None else self.iterations * sites
+        shared = self._replace(noise_scale=self.noise_scale * sites, iterations=iterations)
+        free = noise * ((SPLIT_STEPS - 1) / (method.local_steps - 1))
+        longer_rounds = shared._from_noise(method, sites, noise) / shared._from_noise(method, sites, free)
+        longer_rounds *= shared._isotropy(SPLIT_STEPS) / shared._isotropy(method.local_steps)
+        return longer_rounds + self._from_data(method, pull)
+
+    def _isotropy(self, local_steps: int) -> float:
+        """Return the factor by which isotropy shortens a run; 1 in an endless run."""
+        return 1 + self.isotropy_steps * SPLIT_STEPS / local_steps / (self.iterations or inf)
+
+    def _from_noise(self, method: PlanMethod, machines: int, noise: float) -> float:
+        effect = EXACT if method.is_exact else GOSSIP
+        long_run = self.outer_effect(noise) if method.has_outer_momentum else effect(noise)
+        return max(long_run, self._short_run(machines, noise))
+
+    def _from_data(self, method: PlanMethod, pull: float) -> float:
+        effect = EXACT if method.is_exact else GOSSIP
+        return effect(0.0, pull, self.heterogeneity) - 1
 
     def _lag(self, method: PlanMethod, machines: int) -> float:
         """Return the steps by which sparse outer steps lag behind, as a fraction of the steps of an all-reduce."""
@@ -144,6 +177,13 @@ class Task(NamedTuple):
                 f"  in a run of T = {self.iterations:g} steps, a N^p is replaced by this term if it is larger:"
             )
             lines.append(f"  (1/s - 1) u/(1 + u), with u = ({delay:g} N/(T sqrt(B)))^{power}")
-            lines.append(f"  for auto and sparse steps, N in u is multiplied by H/(H + {self.isotropy_steps:g})")
-            lines.append(f"  sparse steps need {SPARSE_LAG} more rounds")
-        return lines
+            lines.append(
+                f"  isotropy divides the steps by 1 + {self.isotropy_steps * SPLIT_STEPS:.0f}/(H T), but not below T/k"
+            )
+            lines.append(f"  sparse steps need {SPARSE_LAG} more rounds, and a run of {FEWEST_SPARSE_ROUNDS}")
+        return [
+            *lines,
+            f"a split batch needs the steps of one machine with H = {SPLIT_STEPS}; a larger H costs as in auto",
+            f"  it is ranked for shares w with 1/sum(w^2) <= {MOST_SPLIT_SITES:g}",
+            f"int:4 costs no steps, an overlap counts twice in H, and a run has at least {FEWEST_ROUNDS} rounds",
+        ]

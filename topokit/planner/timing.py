@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import log, sqrt
 from statistics import NormalDist
 
-from topokit.planner.methods import PlanMethod
+from topokit.planner.methods import AVERAGE_ROUNDS, CODEC_SECONDS, ISOTROPY_PASSES, PASSES, PlanMethod
 
 BUCKET = 25 * 2**20  # bytes that DistributedDataParallel reduces at once; the last bucket follows the backward pass
 
@@ -16,10 +16,16 @@ FORMULAS = (
     "  async-gossip        max(c, x), where c is the harmonic mean over the nodes",
     "  with overlap        c + (x - hidden)/H: each fragment hides its messages behind --outer-overlap steps",
     "  all others          c + x/H",
-    "  x includes the outer step, compression and isotropy",
+    "  with a split batch, c is the time of the batch at the sum of the speeds",
+    "  sites add one round trip to the lighthouse to x",
+    f"  x includes {PASSES['exact']} to {PASSES['sparse']} passes for the outer step and compression, "
+    f"{ISOTROPY_PASSES} for isotropy, and {1e3 * CODEC_SECONDS:g} ms per compressed message",
+    "  x includes gloo's handshake, and for gossip on long links the round trips of TCP's slow start",
     "  with the jitter j, c grows by the factor 1 + j m/sqrt(H), where m is the expected maximum of n standard normal",
     "  values for an exact mean of n nodes, at most sqrt(2 ln(p + 1)) for gossip with p peers, and 0 for async-gossip",
-    "with --iterations, gossip and overlapped fragments also pay for one averaged model, an all-reduce in float64",
+    "with --iterations, a plan also pays for the averaged model at its end: gossip for an all-reduce in float64,",
+    f"  and overlapped fragments for {AVERAGE_ROUNDS} x",
+    "  fixed ranks that split a batch begin with one round of equal shares",
 )
 
 

@@ -281,12 +281,14 @@ def test_asynchronous_gossip_pays_as_much_for_a_message_as_synchronous_gossip():
 
 
 def test_a_short_run_pays_for_its_averaged_model_unless_it_ends_with_an_exact_mean():
-    found = plan(4, network=Network.uniform(4, "100Mbit/s"), iterations=2000, **TASK)
+    found = plan(4, network=Network.uniform(4, "100Mbit/s"), iterations=2000, pass_seconds=0, **TASK)
     options = {"local_steps": 30, "outer_compressor": "int:4"}
     blocking, streamed = with_options(found, **options), with_options(found, **options, fragments=3, outer_overlap=9)
     assert blocking.seconds == pytest.approx(blocking.total_steps * blocking.step_seconds)
-    ring_in_float64 = 1.5 * 200 * 8 / 100
-    assert streamed.seconds == pytest.approx(streamed.total_steps * streamed.step_seconds + ring_in_float64)
+    assert streamed.seconds == pytest.approx(streamed.total_steps * streamed.step_seconds + streamed.final_seconds)
+    assert streamed.final_seconds == pytest.approx(2 * 1.5 * 4.5 / 32 * 8, rel=0.01)  # the bytes of two rounds
+    gossip = next(one for one in found.considered if one.algorithm == "dsgd" and len(one.machines) == 4)
+    assert gossip.final_seconds == pytest.approx(1.5 * 200 * 8 / 100)  # a ring in float64
 
 
 def test_the_nodes_of_a_host_get_consecutive_ranks():

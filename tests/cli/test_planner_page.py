@@ -1,11 +1,11 @@
-"""The table of docs/choose.md recommends what the planner recommends."""
+"""The table of docs/planner.md recommends what the planner recommends."""
 
 import re
 from pathlib import Path
 
 import pytest
 
-PAGE = (Path(__file__).parents[2] / "docs" / "choose.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "planner.md").read_text()
 SECTION = PAGE.partition("## What the planner recommends")[2].partition("\n## ")[0]
 ROWS = [line.strip("| ").split(" | ") for line in SECTION.splitlines() if line.startswith("| ")][2:]
 
