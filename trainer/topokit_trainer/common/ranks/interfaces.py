@@ -97,7 +97,7 @@ def listen(host: str) -> socket.socket:
 
 def _is_usable(interface: str) -> bool:
     try:
-        dist.ProcessGroupGloo.create_device(interface=interface)  # type: ignore[attr-defined]
+        dist.ProcessGroupGloo.create_device(interface=interface)
     except RuntimeError:
         return False
     return True

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
@@ -25,9 +25,6 @@ from topokit_trainer.common.ranks.firewalls import Reachability
 from topokit_trainer.common.ranks.interfaces import NAME, environment
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.run_store import FAILED
-
-if TYPE_CHECKING:  # a site of one rank also works with a PyTorch that lacks gloo
-    from torch.distributed import ProcessGroupGloo  # type: ignore[attr-defined]
 
 BACKEND = "routed_gloo"
 # These message tags differ from the tags of gossip and of the user's script, whose messages may be in flight.
@@ -60,7 +57,9 @@ def reachability_of(group: dist.ProcessGroup | None) -> Reachability | None:
     return group.reachability if isinstance(group, RoutedGroup) else None
 
 
-def _create_group(everyone: Reachability, run_store: Store, options: Any, _: Any) -> RoutedGroup | ProcessGroupGloo:
+def _create_group(
+    everyone: Reachability, run_store: Store, options: Any, _: Any
+) -> RoutedGroup | dist.ProcessGroupGloo:
     """Return a `RoutedGroup`, or plain gloo for a subgroup in which all pairs can connect."""
     members = list(options.global_ranks_in_group)  # empty for the default group
     reachability = everyone.among(members) if members else everyone
@@ -69,9 +68,8 @@ def _create_group(everyone: Reachability, run_store: Store, options: Any, _: Any
     variables = {NAME: "lo"} if reachability.hidden[rank] else {}
     if not is_complete:
         variables["TORCH_GLOO_LAZY_INIT"] = "1"
-    create_gloo = dist.ProcessGroupGloo  # type: ignore[attr-defined]
     with environment(variables):
-        gloo = create_gloo(options.store, rank, options.group_size, options.timeout)
+        gloo = dist.ProcessGroupGloo(options.store, rank, options.group_size, options.timeout)
     if is_complete:
         return gloo
     return RoutedGroup(gloo, Handshakes(reachability, rank, options.store, run_store, options.timeout))
@@ -118,7 +116,7 @@ class RoutedGroup(dist.ProcessGroup):
     Its collectives are synchronous.
     """
 
-    def __init__(self, gloo: ProcessGroupGloo, handshakes: Handshakes) -> None:
+    def __init__(self, gloo: dist.ProcessGroupGloo, handshakes: Handshakes) -> None:
         self.reachability = handshakes.reachability
         self._rank = handshakes.rank
         self._size = len(self.reachability.linked)
