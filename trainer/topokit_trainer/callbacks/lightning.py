@@ -65,19 +65,6 @@ class GossipCallback(Callback):
         Available once training has begun.
     steps : int
         The number of completed steps.
-
-    Notes
-    -----
-    On fixed ranks, each rank stops on its own SIGTERM, and ``StochasticWeightAveraging`` must be listed before this
-    callback. A checkpoint after an exception has the states of all ranks only if they stop at the same step, within
-    ten seconds of each other. As with DDP, resuming restores neither the random state nor the position in an epoch.
-
-    A site needs ``max_steps`` for manual optimization, a ``GradientAccumulationScheduler``, or a stream without a
-    length. If a scheduler steps once per epoch, all sites need the same number of steps per epoch. With ``seconds=``,
-    a slow site skips a validation or a checkpoint if it jumps over that step.
-
-    To leave a frozen base model out of checkpoints, delete its entries from ``checkpoint["state_dict"]`` in
-    ``on_save_checkpoint``, and set ``strict_loading = False``.
     """
 
     def __init__(self, schedule: str | Path | Schedule, **options: Any) -> None:
