@@ -6,10 +6,11 @@ from enum import StrEnum
 
 import topokit
 from topokit.errors import CheckError, InputError
+from topokit_cli.for_data import read_label_counts
 from topokit_cli.network_options import NetworkOptions
-from topokit_cli.options import JSON, NODES, PLOT, SEED, SOURCES, WEIGHTS, option, refuse
+from topokit_cli.options import JSON, LABEL_COUNTS, NODES, PLOT, SEED, SOURCES, WEIGHTS, option, refuse
 from topokit_cli.output import out
-from topokit_cli.sources import check_figure, check_folder, labelled, resolve_all, write_figure
+from topokit_cli.sources import check_figure, check_folder, is_name, labelled, resolve_all, write_figure
 
 LARGE = 20_000  # above this many nodes, an analysis can take minutes
 
@@ -40,6 +41,7 @@ def analyze(
     without: str | None = option(
         None, "--without", "Analyse the schedule after losing the nodes with these numbers, such as '3,5'.", "NODES"
     ),
+    label_counts: str | None = LABEL_COUNTS,
     seed: int = SEED,
     plot: str | None = PLOT,
     html: str | None = option(None, "--html", "Also save a self-contained HTML report.", "FILE"),
@@ -73,6 +75,13 @@ def analyze(
     check_folder(html)
     if html is not None:
         require_matplotlib()
+    if label_counts is not None and without is not None:
+        refuse("--label-counts", "it cannot be combined with --without")
+    counts = read_label_counts(label_counts)
+    if counts is not None and nodes is not None:
+        counts.of_nodes(nodes)  # fail before a large schedule is designed
+    elif counts is not None and any(map(is_name, sources)):
+        nodes = counts.nodes
     schedules = resolve_all(sources, nodes, weights, seed)
     if without is not None:
         schedules = [_survivors(schedule, without) for schedule in schedules]
@@ -84,7 +93,7 @@ def analyze(
         refuse("--model-size", "it requires a network: pass --bandwidth or --links")
     reports = []
     for (label, schedule), hosts in zip(named.items(), networks, strict=True):
-        report = topokit.analyze(schedule, label, seed=seed)
+        report = topokit.analyze(schedule, label, seed=seed, label_counts=counts)
         if hosts is not None:
             report = report.having(prediction=predict(schedule, hosts, network.model_size or "", report=report))
         reports.append(report)

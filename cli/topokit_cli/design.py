@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import topokit
 from topokit.errors import InputError
 from topokit_cli.design_options import DesignOptions
+from topokit_cli.for_data import placed_for_data, read_label_counts
 from topokit_cli.options import refuse
 from topokit_cli.output import out
 from topokit_cli.places import on_machines, pinned_nodes, placed
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from topokit.network import Network
     from topokit.recommender import Candidate, Recommendation
     from topokit.schedule import Schedule
+    from topokit.skew import LabelCounts
 
 
 def design(options: DesignOptions) -> None:
@@ -37,7 +39,7 @@ def design(options: DesignOptions) -> None:
 
     With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
     weights fdla, fmmc and auto are optimal, and come with a certificate that `topokit analyze` checks. After Ctrl-C or
-    --time-limit, the best result so far is kept.
+    --time-limit, the best result so far is kept. With --label-counts, --learn and --place design for the nodes' data.
 
     With --step-time, it ranks training plans by their predicted time to a target loss. A plan says which machines to
     use, which algorithm, and how many local steps.
@@ -57,9 +59,14 @@ def design(options: DesignOptions) -> None:
     graph = None
     if options.graph is not None:
         graph = read_own_graph(options.graph, options.nodes, options.directed, options.weights)
-    nodes, network = _nodes_and_network(options, graph)
-    pinned = pinned_nodes(options.pin, nodes, network)
-    schedule, ranking = _schedule(nodes, options, graph, network)
+    counts = read_label_counts(options.label_counts)
+    nodes, network = _nodes_and_network(options, graph, counts)
+    if counts is not None:
+        counts = counts.of_nodes(nodes, graph and [graph.nodes[node].get("label", node) for node in sorted(graph)])
+    pinned = pinned_nodes(options.pin, nodes, network, counts and counts.names)
+    schedule, ranking = _schedule(nodes, options, graph, network, counts)
+    if options.place and counts is not None and not was_interrupted(schedule):
+        schedule = placed_for_data(schedule, counts, options, pinned)
     interrupted = was_interrupted(schedule)
     if options.place and network is not None and not interrupted:
         schedule, interrupted = placed(schedule, network, options, pinned)
@@ -72,9 +79,13 @@ def design(options: DesignOptions) -> None:
         raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
 
 
-def _nodes_and_network(options: DesignOptions, graph: Graph | None) -> tuple[int, Network | None]:
-    """Return the number of nodes, from --nodes, the graph or the links file, and the network if there is one."""
+def _nodes_and_network(
+    options: DesignOptions, graph: Graph | None, counts: LabelCounts | None
+) -> tuple[int, Network | None]:
+    """Return the number of nodes, from --nodes or one of the files, and the network if there is one."""
     nodes = options.nodes if graph is None else graph.number_of_nodes()
+    if nodes is None and counts is not None:
+        nodes = counts.nodes
     network_options = options.network
     if options.learn and network_options.given is None:
         # Without a network, a search uses --nodes-per-host to limit the edges between hosts.
@@ -88,7 +99,7 @@ def _nodes_and_network(options: DesignOptions, graph: Graph | None) -> tuple[int
 
 
 def _schedule(
-    nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None
+    nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None, counts: LabelCounts | None
 ) -> tuple[Schedule, Recommendation | None]:
     """Search, build or rank, as the options ask. Return the schedule, and the ranking if it came from one."""
     if graph is not None and network is not None:
@@ -98,7 +109,7 @@ def _schedule(
     if options.learn:
         from topokit_cli.learn import learned
 
-        return learned(nodes, options, graph, network), None
+        return learned(nodes, options, graph, network, counts), None
     if not options.ranks:
         return noted(_made(nodes, options, graph, network), options.graph or str(options.topology)), None
     ranking = _ranked(nodes, options, network)

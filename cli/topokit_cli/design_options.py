@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from topokit import sizes
 from topokit_cli.network_options import NetworkOptions
-from topokit_cli.options import GRAPH, JSON, SEED, TIME_LIMIT, WIDTH, option, refuse
+from topokit_cli.options import GRAPH, JSON, LABEL_COUNTS, SEED, TIME_LIMIT, WIDTH, option, refuse
 from topokit_cli.sources import topologies, weight_options
 
 SEARCH_SHARE = 0.8  # share of the time limit for the search, if optimal weights or a placement follow
@@ -38,7 +38,7 @@ class DesignOptions:
     """The options of `topokit design`, in the order in which the help lists them."""
 
     nodes: int | None = option(
-        None, "--nodes -n", "Number of nodes (default: all nodes in --links).", "N", "Topology", min=2
+        None, "--nodes -n", "Number of nodes (default: all in --links or --label-counts).", "N", "Topology", min=2
     )
     topology: str | None = option(None, "--topology -t", "A named topology; see `topokit list topologies`.", "NAME")
     param: list[str] = option(
@@ -64,6 +64,7 @@ class DesignOptions:
         "--directed",
         "Read a .csv graph as directed, from source to target. Other formats state whether the graph is directed.",
     )
+    label_counts: str | None = LABEL_COUNTS
     seed: int = SEED
 
     max_degree: int | None = option(
@@ -101,8 +102,8 @@ class DesignOptions:
     objective: str | None = option(
         None,
         "--objective",
-        "What to minimize; see `topokit list objectives`. Default: 'seconds' if you describe a network, otherwise "
-        "the SLEM (second-largest eigenvalue modulus).",
+        "What to minimize; see `topokit list objectives`. Default: 'seconds' if you describe a network, "
+        "'disagreement' with --label-counts, otherwise the SLEM (second-largest eigenvalue modulus).",
         "NAME",
     )
     period: str | None = option(
@@ -130,7 +131,11 @@ class DesignOptions:
     )
 
     network: NetworkOptions
-    place: bool = option(False, "--place", "Assign nodes to hosts so that rounds take the least time.")
+    place: bool = option(
+        False,
+        "--place",
+        "Renumber the nodes so that rounds take the least time, or so that nodes with --label-counts disagree least.",
+    )
     keep: str | None = option(
         None,
         "--keep",
@@ -220,6 +225,12 @@ class DesignOptions:
         """Whether the topology is tree-packing, which is designed for a network."""
         return self.topology == "tree-packing"
 
+    @property
+    def learns_for_data(self) -> bool:
+        """Whether --learn searches for the graph with the least disagreement."""
+        one_graph = self.learn and self.period is None
+        return one_graph and self.label_counts is not None and self.objective in (None, "disagreement")
+
     def check(self) -> None:
         """Reject incompatible options before anything is read or computed."""
         self._check_size()
@@ -228,6 +239,7 @@ class DesignOptions:
         self._check_topology()
         self._check_active()
         self._check_weights_and_output()
+        self._check_label_counts()
         self._check_network()
         self._check_places()
 
@@ -279,6 +291,20 @@ class DesignOptions:
         if self.json and self.out == "-":
             refuse("--json", "--json and -o - both write to standard output: pass only one of them")
 
+    def _check_label_counts(self) -> None:
+        if self.label_counts is None:
+            if self.objective == "disagreement":
+                refuse("--objective", "the disagreement depends on the nodes' data: pass --label-counts FILE")
+            return
+        if self.network.given:
+            refuse("--label-counts", f"a search is either for the data or for a network: omit {self.network.given}")
+        if self.keep or not (self.place or self.learns_for_data):
+            refuse("--label-counts", "pass --place to renumber a schedule, or --learn without --period to find a graph")
+        if self.learns_for_data and self.weights is not None:
+            refuse("--weights", "a graph for the data has Metropolis-Hastings or uniform weights: omit --weights")
+        if self.learns_for_data and self.place:
+            refuse("--place", "--learn already numbers the nodes for the data: pass only one of them")
+
     def _check_network(self) -> None:
         network = self.network.given
         network_is_used = self.weight_options or self.learn or self.place or self.keep or self.network.avoid
@@ -294,8 +320,8 @@ class DesignOptions:
             return
         if self.fewest == "seconds":
             refuse("--fewest", NO_NETWORK)
-        if self.place:
-            refuse("--place", NO_NETWORK)
+        if self.place and self.label_counts is None:
+            refuse("--place", f"{NO_NETWORK}; to place the nodes for their data, pass --label-counts FILE")
         if self.network.model_size and not self.step_time:
             refuse("--model-size", "it requires a network: pass --bandwidth or --links")
 

@@ -12,12 +12,13 @@ from typing import Any
 import numpy as np
 
 from topokit.errors import GraphError, InputError
-from topokit.learned import OBJECTIVES, LearnedSequence, Limits, learn, learn_on_network, learn_sequence
+from topokit.learned import OBJECTIVES, LearnedSequence, Limits, learn, learn_for_data, learn_on_network, learn_sequence
 from topokit.learned.schedules import graph_schedule, sequence_schedule
 from topokit.matrix import Graph
 from topokit.network import Network, allreduce_seconds, consensus_seconds
 from topokit.schedule import Schedule
 from topokit.search import deadline_of
+from topokit.skew import LabelCounts
 from topokit.threads import usable_cores
 from topokit_cli.design_options import NO_NETWORK, SEARCH_SHARE, DesignOptions
 from topokit_cli.options import refuse
@@ -30,7 +31,9 @@ SEQUENCE_WEIGHTS = ("fmmc", "fdla")  # nonnegative weights, and weights of any s
 NAMES = {"edges": "--edges", "allowed": "--graph"}
 
 
-def learned(nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None) -> Schedule:
+def learned(
+    nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None, counts: LabelCounts | None
+) -> Schedule:
     """Run the search and return its result as a schedule. `graph`, if passed, holds the allowed edges."""
     options = replace(options, time_limit=options.shares[0])
     on_network = network is not None and options.objective in (None, "seconds")
@@ -48,6 +51,8 @@ def learned(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
             schedule = sequence_schedule(_sequence(limits, options, network, options.time_limit))
         elif on_network and network is not None:
             schedule = _on_network(limits, options, network)
+        elif options.learns_for_data and counts is not None:
+            schedule = _for_data(limits, options, counts)
         else:
             schedule = _one_graph(limits, options)
     except (GraphError, InputError) as error:  # rename the limits in the message to their flags
@@ -63,8 +68,8 @@ def learned(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
 def _check(options: DesignOptions, network: Network | None, one_graph: bool) -> None:
     """Reject incompatible options before the search starts."""
     objective, period, per_host = options.objective, options.period, options.network.nodes_per_host
-    if objective is not None and objective not in (*OBJECTIVES, "seconds"):
-        raise InputError(f"unknown objective {objective!r}; known: {', '.join(OBJECTIVES)}, seconds")
+    if objective is not None and objective not in (*OBJECTIVES, "seconds", "disagreement"):
+        raise InputError(f"unknown objective {objective!r}; known: {', '.join(OBJECTIVES)}, seconds, disagreement")
     of_graphs = ("objective", "edges", "min_edges", "host_edges", "workers")
     given = next((name for name in of_graphs if getattr(options, name) is not None), "")
     alone = "it only applies when minimizing the SLEM of one graph, not with --period or on a network"
@@ -141,6 +146,18 @@ def _one_graph(limits: Limits, options: DesignOptions) -> Schedule:
         progress=Ticker(),
     )
     return graph_schedule(found, options.weights, weight_options=weighted)
+
+
+def _for_data(limits: Limits, options: DesignOptions, counts: LabelCounts) -> Schedule:
+    return learn_for_data(
+        limits,
+        counts,
+        undirected=options.undirected,
+        seed=options.seed,
+        time_limit=options.time_limit,
+        workers=_workers(limits.nodes, options),
+        progress=Ticker(),
+    )
 
 
 def _workers(nodes: int, options: DesignOptions) -> int:

@@ -23,6 +23,7 @@ OTHER_OBJECTIVES = {
     "fmmc": "the smallest SLEM of nonnegative symmetric weights on the graph",
     "fdla": "the smallest SLEM of all symmetric weights on the graph; weights may be negative",
     "seconds": "the predicted seconds to reduce the consensus error 1000-fold on a network; rounds may differ",
+    "disagreement": "the predicted disagreement of the nodes' models in training, given --label-counts",
 }
 What = Literal["topologies", "weights", "objectives", "algorithms", "compressors", "datasets", "models"]
 ATTRIBUTES = ("name", "summary", "kind", "sizes", "degree", "period", "exact", "directed", "source")

@@ -64,6 +64,13 @@ WIDTH = option(
     "Tolerance of optimal weights: the solver stops when (SLEM - lower bound)/(1 - SLEM) is below X; default: 1e-6.",
     "X",
 )
+LABEL_COUNTS = option(
+    None,
+    "--label-counts",
+    "Samples per class on each node (.csv, .json or .npy), with one row per node. They determine the predicted "
+    "disagreement of the nodes' models in training.",
+    "FILE",
+)
 TIME_LIMIT = option(
     None,
     "--time-limit",

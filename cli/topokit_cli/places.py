@@ -16,13 +16,14 @@ if TYPE_CHECKING:
     from topokit_cli.design_options import DesignOptions
 
 
-def pinned_nodes(pins: Sequence[str], nodes: int, network: Network | None) -> list[int]:
-    """Return the numbers of the pinned nodes. Each pin is a node number or a host name."""
+def pinned_nodes(pins: Sequence[str], nodes: int, network: Network | None, names: Sequence[str] | None) -> list[int]:
+    """Return the numbers of the pinned nodes. Each pin is a node number, one of the nodes' `names`, or a host name."""
     from topokit.network.names import node_names
 
     if not pins:
         return []
     named: dict[str, Sequence[int]] = {str(k): [k] for k in range(nodes)}
+    named |= {name: [k] for k, name in enumerate(names or ())}
     if network is not None:
         named |= {name: [k] for k, name in enumerate(node_names(network))}
         named |= {host.name: host.nodes for host in network.hosts}

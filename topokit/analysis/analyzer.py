@@ -15,12 +15,20 @@ from topokit.kinds.kind import is_matrix, rounds_of
 from topokit.kinds.rounding import mixing_of, notes_on_rounding, repaired, unrounded
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
+from topokit.skew import LabelCountsLike, data_disagreement
 from topokit.spectral import spectral_gap as gap_of_matrix
 from topokit.trees.proof import prove_trees
 from topokit.weights.optimal.recheck import check_optimality
 
 
-def analyze(what: ScheduleLike, name: str | None = None, *, seed: int = 0, nodes: int | None = None) -> Report:
+def analyze(
+    what: ScheduleLike,
+    name: str | None = None,
+    *,
+    seed: int = 0,
+    nodes: int | None = None,
+    label_counts: LabelCountsLike | None = None,
+) -> Report:
     """Analyse a mixing schedule, or one mixing matrix that is used in every round.
 
     Parameters
@@ -34,6 +42,8 @@ def analyze(what: ScheduleLike, name: str | None = None, *, seed: int = 0, nodes
         Seed of the simulated consensus.
     nodes : int, optional
         Number of nodes. Required if `what` is the name of a topology.
+    label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
+        Each node's samples per class; see `topokit.skew.as_label_counts`. The report then has the `disagreement`.
 
     Raises
     ------
@@ -70,7 +80,9 @@ def analyze(what: ScheduleLike, name: str | None = None, *, seed: int = 0, nodes
     with located(name, ScheduleError):
         optimality = check_optimality(what)
         trees = prove_trees(what)
+    disagreement = None if label_counts is None else data_disagreement(what, label_counts)
     figures = Report.of(what.rule, name=name, seed=seed, hash=digest, optimality=optimality, trees=trees).figures()
+    figures["disagreement"] = disagreement
     figures["notes"] = (*what.notes, *figures["notes"], *_advice_on_proof(what, figures["exact_averaging"]))
     if what.unchecked:
         figures["notes"] += (

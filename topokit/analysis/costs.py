@@ -18,6 +18,7 @@ from topokit.convergence.transient import MixingTime, Transient, effective_mixin
 from topokit.errors import InputError
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.network import Prediction
+from topokit.skew import DataDisagreement
 from topokit.spectral import DENSE_LIMIT, fiedler_value, is_symmetric
 from topokit.spectral.periods import squared_symbols
 from topokit.trees.proof import TreeBounds, TreeProof
@@ -33,6 +34,7 @@ class Costs(Rates):
 
     prediction: Prediction | None
     trees: TreeProof | None
+    disagreement: DataDisagreement | None
 
     @property
     @figure("trees")
@@ -220,6 +222,15 @@ class Costs(Rates):
         until = self.prediction.consensus.seconds
         more = "" if until is None else f", {until:.4g} to reduce the error {FACTOR}-fold"
         return f"{self.prediction.round.seconds:.4g} per round{more}"
+
+    @property
+    @figure("disagreement")
+    def _disagreement_text(self) -> str | None:
+        """Squared distance between a node's model and the mean at which D-SGD settles, given the nodes' label counts.
+
+        It is predicted for a quadratic loss, and divided by the squared learning rate. Use it to rank schedules.
+        """
+        return None if self.disagreement is None else self.disagreement.sentence()
 
     @cached_property
     @figure(

@@ -22,6 +22,7 @@ from topokit.convergence.proofs.windows import Windows
 from topokit.convergence.transient import MixingTime, Transient
 from topokit.errors import count
 from topokit.network import Prediction
+from topokit.skew import DataDisagreement
 from topokit.spectral import Spectrum
 from topokit.tables import show, to_html
 from topokit.trees.proof import TreeProof
@@ -60,6 +61,8 @@ class Report(Costs):
         Predicted seconds, if a network was passed to the command line or to `compare`.
     trees : TreeProof or None
         For a schedule of trees: their number and depth, the lower bounds on their time, and the bottleneck.
+    disagreement : DataDisagreement or None
+        The predicted disagreement of D-SGD, if label counts were passed.
     """
 
     name: str = "matrix"
@@ -108,6 +111,7 @@ class Report(Costs):
     fiedler_value: float | None = _computed()
     resistance: Resistances | None = _computed()
     acid: AcidConstants | None = _computed()
+    disagreement: DataDisagreement | None = None
 
     def figures(self) -> dict[str, Any]:
         """Compute all metrics, and return them by name. Afterwards, `notes` is complete."""
@@ -164,6 +168,8 @@ class Report(Costs):
         values |= {f"expectation_{key}": expectation.get(key) for key in ("method", "interval", "confidence")}
         if (prediction := values.pop("prediction")) is not None:
             values["prediction"] = prediction.to_dict()
+        if values["disagreement"] is None:
+            del values["disagreement"]
         for key in ("faults", "notes", "rounds", "eigenvalues"):  # put the long lists last, for readability
             values[key] = values.pop(key)
         return {name: _plain(value) for name, value in values.items()}

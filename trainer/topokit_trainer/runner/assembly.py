@@ -18,6 +18,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_seed
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.for_data import for_data
 from topokit_trainer.runner.local.calls import NamedTensors, take_by_name
 from topokit_trainer.runner.local.data import Data, NodeBatches, given_data, load_data, split_validation
 from topokit_trainer.runner.local.gpt import GPT
@@ -69,6 +70,7 @@ class Assembly:
     reason: str
     notes: list[str]
     given: dict[str, str]  # names of the objects that the script passed
+    schedule: Schedule  # with --for-data, this differs from the schedule that was passed
 
 
 def misplaced(schedule: Schedule, world: World) -> str | None:
@@ -109,11 +111,12 @@ def assemble(
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     make_scheduler = given.scheduler or configured_scheduler(config)
     local = world.nodes_of(world.rank, schedule.nodes)
-    if world.rank == 0:
-        _warn_about(schedule, world)
     dtype = getattr(torch, config.dtype)
     split = split_validation(data) if config.validate else data
     batches = NodeBatches(split.train, schedule.nodes, local, config, world.device, dtype)
+    schedule = for_data(schedule, split.train, config)
+    if world.rank == 0:
+        _warn_about(schedule, world)
     rows = algorithm.capacity(schedule, local)
     first_batch = batches.of(local[:rows], [0] * rows)
 
@@ -149,13 +152,13 @@ def assemble(
     evaluator.own, evaluator.average_only = given.evaluate, config.average_only
     evaluator.split_eval = config.split_eval
     evaluator.validation = split.test if config.validate else None
-    notes = []
+    notes = [] if config.for_data == "no" else [schedule.provenance["search"]["summary"]]
     if traits.changing_buffers:
         buffer = traits.changing_buffers[0]
         notes.append(f"each node keeps its own {buffer} (BatchNorm); the averaged model uses their mean")
     used = {"data": data.train, "model": model, "optimizer": template, "scheduler": given.scheduler, "loss": given.loss}
     names = {what: _name(part) for what, part in used.items() if getattr(given, what) is not getattr(Overrides, what)}
-    return Assembly(data, nodes, evaluator, engine_for, reason, notes, names)
+    return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule)
 
 
 def _warn_about(schedule: Schedule, world: World) -> None:

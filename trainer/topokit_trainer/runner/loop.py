@@ -146,6 +146,7 @@ class Trainer:
             )
         config = with_algorithm(config, schedule)
         self.schedule, self.config, self.world = schedule, config, world or World()
+        self._passed = schedule  # it identifies the run, even if --for-data replaces `self.schedule`
         self._say: Reporter = report or (lambda line: None)
         self.report: Reporter = self._say if self.world.rank == 0 else lambda line: None
         self.on_step = on_step
@@ -174,6 +175,7 @@ class Trainer:
         assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
         self._engine_for, self.given = assembly.engine_for, assembly.given
+        self.schedule = assembly.schedule
         if config.algorithm not in ASYNCHRONOUS:  # asynchronous algorithms apply the speeds to their clock
             self.nodes.pace = pace_of(config, schedule.nodes, world)
         self.engine_reason = f"{self.nodes.engine.name} ({'as before' if saved else assembly.reason})"
@@ -216,7 +218,7 @@ class Trainer:
             raise InputError(
                 f"{out} holds a run without checkpoints, which cannot be resumed; use another --out or --overwrite"
             )
-        trajectory = self.config.trajectory() | {"schedule": self.schedule.content_hash}
+        trajectory = self.config.trajectory() | {"schedule": self._passed.content_hash}
         return Checkpoints(out / "checkpoints", self.world, trajectory, self.config.keep_checkpoints)
 
     def _agree(self) -> None:
@@ -278,7 +280,8 @@ class Trainer:
             shutil.rmtree(config.out / "checkpoints", ignore_errors=True)
         if self.checkpoints and config.checkpoint_every:
             self.checkpoints.open()  # do this first: a folder with metrics but no checkpoints cannot be resumed
-        self.folder.open(config, self.schedule, self.progress.step, self.progress.engine, self.given, self.world.size)
+        self.folder.open(config, self._passed, self.progress.step, self.progress.engine, self.given, self.world.size)
+        self.folder.store_designed(None if config.for_data == "no" else self.schedule)
         self.report(f"gradients: {self.engine_reason}")
         if self.world.why:
             self.report(f"messages: {self.world.backend}, {self.world.why}")

@@ -24,9 +24,8 @@ def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
     run = read_record(folder)
     if not run.finished or run.schedule is None or run.given:
         raise InputError(f"{folder} is not a finished run of `topokit train`; pass --sigma and --zeta instead")
-    made = assemble(
-        run.schedule, replace(run.config, gradients="loop"), World(), Overrides(), GradientAllReduce(run.config)
-    )
+    config = replace(run.config, gradients="loop", for_data="no")
+    made = assemble(run.schedule, config, World(), Overrides(), GradientAllReduce(run.config))
     nodes, state = made.nodes, torch.load(folder / "averaged-model.pt", map_location="cpu")
     for model in nodes.stacks.modules:
         model.load_state_dict(state)

@@ -218,6 +218,15 @@ def labels_of(dataset: Dataset[Any]) -> IntArray:
     return np.unique(labels, return_inverse=True)[1].astype(np.int64)
 
 
+def partition(dataset: Dataset[Any], nodes: int, config: TrainConfig) -> IntArray:
+    """Split the training set as the configuration says. Return each node's sample indices, shape (nodes, share)."""
+    if config.partition == "iid":
+        return iid_partition(len(cast(Sized, dataset)), nodes, config.seed)
+    if config.partition == "sorted":
+        return sorted_partition(labels_of(dataset), nodes)
+    return dirichlet_partition(labels_of(dataset), nodes, config.alpha, config.seed)
+
+
 def iid_partition(samples: int, nodes: int, seed: int) -> IntArray:
     """Shuffle the samples and split them into equal shares."""
     return _shares(keyed_generator(seed, "partition").permutation(samples), nodes)
@@ -277,12 +286,7 @@ class NodeBatches:
                 if share
                 else f"{size} samples are too few for {nodes} nodes"
             )
-        if config.partition == "iid":
-            shares = iid_partition(size, nodes, config.seed)
-        elif config.partition == "sorted":
-            shares = sorted_partition(labels_of(dataset), nodes)
-        else:
-            shares = dirichlet_partition(labels_of(dataset), nodes, config.alpha, config.seed)
+        shares = partition(dataset, nodes, config)
         self.shares = dict(zip(local, shares[local.start : local.stop], strict=True))
         self.local, self.config, self.device, self.dtype = local, config, device, dtype
         self.dataset = dataset

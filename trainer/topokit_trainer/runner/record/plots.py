@@ -270,7 +270,8 @@ def _places(run: Record, rows: Sequence[Metrics], against: str, network: Network
     elif _averaging(run) == "all-reduce":
         exchange = allreduce_seconds(network, size * n / (2 * (n - 1)))
     else:
-        exchange = round_seconds(run.schedule, network, size / bytes_per_node(run.schedule, 1).mean).seconds
+        schedule = run.designed or run.schedule
+        exchange = round_seconds(schedule, network, size / bytes_per_node(schedule, 1).mean).seconds
     return np.array(column(rows, "step")) * parse_seconds(step_time, "the time of a step") + rounds * parts * exchange
 
 

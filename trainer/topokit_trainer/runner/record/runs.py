@@ -19,7 +19,7 @@ from topokit.files import read_bytes, write_text
 from topokit.schedule import Schedule
 from topokit.tables import Mean, distinct, find_column, format_table, is_number, to_csv, to_html, to_latex
 from topokit_trainer.runner.config import TrainConfig, config_from_arguments, stored_settings
-from topokit_trainer.runner.record.telemetry import METHOD_FILE, Metrics, quality_of, read_metrics
+from topokit_trainer.runner.record.telemetry import DESIGNED_FILE, METHOD_FILE, Metrics, quality_of, read_metrics
 
 OLD_COLUMNS = {"MB sent a node": "MB sent per node"}  # earlier names that `Runs.table` still accepts
 SENT = "MB sent per node"
@@ -39,6 +39,8 @@ class Record:
         The label of the run's row in the comparison table. If it is empty, the run's name is used.
     position : int
         The position of the run in its sweep.
+    designed : Schedule or None
+        With ``--for-data``, the schedule that the run mixed with.
     """
 
     name: str
@@ -49,6 +51,7 @@ class Record:
     given: dict[str, str] | None = None
     method: str = ""
     position: int = 0
+    designed: Schedule | None = None
 
     @property
     def topology(self) -> str:
@@ -76,6 +79,7 @@ def read_record(folder: Path, name: str | None = None) -> Record:
         settings.get("given"),
         row.get("method", ""),
         row.get("position", 0),
+        Schedule.load(folder / DESIGNED_FILE) if (folder / DESIGNED_FILE).exists() else None,
     )
 
 

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 Metrics = dict[str, Any]
+DESIGNED_FILE = "designed-schedule.json"  # the schedule that --for-data made from schedule.json
 METHOD_FILE = "method.json"  # in each run folder of a sweep: the name and the position of the run's row
 Observer = Callable[[Metrics], None]
 Reporter = Callable[[str], None]
@@ -116,6 +117,13 @@ class RunFolder:
         if step == 0:
             (self.path / METHOD_FILE).unlink(missing_ok=True)  # it named the run that is being replaced
         self.take_over(self.path, step)
+
+    def store_designed(self, schedule: Schedule | None) -> None:
+        """Save the schedule that was designed for the data, or remove that of a run that is being replaced."""
+        if self.path is not None and schedule is not None:
+            schedule.save(self.path / DESIGNED_FILE)
+        elif self.path is not None:
+            (self.path / DESIGNED_FILE).unlink(missing_ok=True)
 
     def truncate(self, step: float) -> None:
         """Drop the evaluations after a step, and rewrite the files."""

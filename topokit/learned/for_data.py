@@ -1,0 +1,255 @@
+"""Search for the graph on which D-SGD disagrees least, given each node's label counts.
+
+With M = (I - MEMORY W)^-1 and the products G of the nodes' biases, the disagreement of `topokit.skew` is
+trace((M - I) G (M - I)') / (n MEMORY^2). A move changes W by a matrix U V' of rank one or two, so the Woodbury identity
+gives the exact change for thousands of candidate moves from a few entries of four matrices. The search anneals with
+these scores. It keeps the usual weights, because optimising them for this objective lowers the accuracy of training.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import numpy as np
+from scipy import sparse
+from scipy.sparse.csgraph import connected_components
+
+from topokit.designer import design, design_graph
+from topokit.errors import GraphError, InputError
+from topokit.learned.limits import Limits
+from topokit.learned.moves import Moves, State, candidate_moves
+from topokit.learned.placement.for_data import place_for_data
+from topokit.learned.restarts import Found, Report, Restarts
+from topokit.learned.starts import random_start
+from topokit.matrix import BoolArray, FloatArray, IntArray
+from topokit.schedule import Schedule
+from topokit.search import ENDINGS, News, Tell, deadline_of
+from topokit.skew import LabelCountsLike, as_label_counts
+from topokit.skew.disagreement import MEMORY, bias_products
+
+SEARCHES = ((12, 4), (24, 2), (math.inf, 1))  # pairs of (maximum number of nodes, number of restarts)
+STEPS_PER_NODE, MOST_STEPS = 12, 400
+MOST_MOVES = 3000  # candidate moves of each kind per step
+NODES_PER_MOVE = 48  # on large graphs, a step applies several moves that have no node in common
+EXACT = 1e-20  # a disagreement below this is 0 up to rounding
+CLIMB = 20  # a step may raise the disagreement by about this many times the temperature
+TRIES = 6  # proposals per step
+HOT, COLD = 0.15, 0.002  # the first and the last temperature, in units of the disagreement divided by the nodes
+
+
+def learn_for_data(
+    limits: Limits,
+    label_counts: LabelCountsLike,
+    *,
+    undirected: bool = False,
+    seed: int = 0,
+    time_limit: float | None = None,
+    workers: int = 1,
+    progress: Tell | None = None,
+) -> Schedule:
+    """Search for the graph within the limits that minimises the disagreement of `topokit.skew.data_disagreement`.
+
+    Parameters
+    ----------
+    limits : Limits
+        If the only limit is a common `max_degree`, the graph is directed: each node sends to that many nodes and
+        receives from that many, with uniform weights. Otherwise it is undirected, with Metropolis-Hastings weights.
+    label_counts : array_like of shape (nodes, classes), mapping, str or Path
+        Anything that `topokit.skew.as_label_counts` accepts. Node i holds row i.
+    undirected : bool
+        Whether to require a symmetric mixing matrix, as some algorithms do. Directed graphs disagree less.
+    seed, time_limit, workers, progress
+        As in `learn`.
+
+    Returns
+    -------
+    Schedule
+        After Ctrl-C or at the time limit, the best graph so far. ``provenance["search"]["value"]`` is its disagreement.
+
+    Raises
+    ------
+    InputError
+        If the counts are invalid, or belong to a different number of nodes.
+    GraphError
+        If no connected graph meets the limits.
+
+    Examples
+    --------
+    >>> cats, dogs = [9, 0], [0, 9]
+    >>> ring = learn_for_data(Limits(4, max_degree=2), [cats, cats, dogs, dogs], undirected=True)
+    >>> ring.round(0).to_dense()[0].round(2).tolist()
+    [0.33, 0.0, 0.33, 0.33]
+    """
+    if not isinstance(limits, Limits):
+        raise InputError(f"limits must be a topokit.learned.Limits, such as Limits(16, max_degree=4); got {limits!r}")
+    if workers < 1:
+        raise InputError(f"workers must be at least 1, got {workers}")
+    deadline = deadline_of(time_limit)
+    counts = as_label_counts(label_counts).of_nodes(limits.nodes)
+    limits.require()
+    directed = not undirected and _limits_only_the_degree(limits)
+    if not directed and limits.regular == 2:  # the only such graph is the ring, which most moves would cut in two
+        return place_for_data(design("ring", limits.nodes), counts, seed=seed, time_limit=time_limit, progress=progress)
+
+    def report(found: Found) -> None:
+        if progress is not None:
+            progress(News(restarts.seconds, f"search {found.number}: disagreement {found.cost:.4g}"))
+
+    usual = next(usual for most, usual in SEARCHES if limits.nodes <= most)
+    restarts = Restarts(usual if time_limit is None else 10**9, EXACT, deadline, report)
+    annealing = _Annealing(limits, bias_products(counts), directed, seed)
+    restarts.run(annealing, min(workers, restarts.count), limits.nodes)
+    linked, value = restarts.best.what, restarts.best.cost
+    symmetric = np.array_equal(linked, linked.T)
+    weights = "metropolis-hastings" if symmetric else "uniform"
+    schedule = design_graph(sparse.csr_array(linked.T.astype(np.int64)), weights, name="learned")
+    kind = f"{'an undirected' if symmetric else 'a directed'} graph of degree {linked.sum(axis=1).max()}"
+    summary = f"{kind} for the data: disagreement {value:.4g}{ENDINGS.get(restarts.stopped, '')}"
+    said = {"objective": "disagreement", "value": value, "seed": seed, "stopped": restarts.stopped, "summary": summary}
+    names = {"labels": list(counts.names)} if counts.names else {}
+    return replace(schedule, provenance={**schedule.provenance, "search": said, **names})
+
+
+def _limits_only_the_degree(limits: Limits) -> bool:
+    others = (limits.edges, limits.min_edges, limits.allowed, limits.host_edges)
+    return all(limit is None for limit in others) and not np.ptp(limits.degrees)
+
+
+@dataclass(frozen=True)
+class _Annealing:
+    """A callable that runs one numbered restart. A graph is a mask `linked`: node i receives from j if linked[i, j]."""
+
+    limits: Limits
+    products: FloatArray
+    directed: bool
+    seed: int
+
+    def __call__(self, number: int, deadline: float, report: Report) -> None:
+        rng = np.random.default_rng([self.seed, number])
+        try:
+            linked = self._start(rng)
+        except GraphError:
+            if number:  # rely on the other restarts
+                return
+            raise
+        n = self.limits.nodes
+        cost = least = self._cost(linked)
+        report(Found(number, cost, linked))
+        for heat in np.geomspace(HOT, COLD, min(MOST_STEPS, STEPS_PER_NODE * n)):
+            if time.monotonic() > deadline or least < EXACT:
+                return
+            temperature = heat * cost / n
+            for proposal in self._proposals(linked, temperature, rng):
+                value = self._cost(proposal)
+                if value < cost + CLIMB * temperature * rng.exponential() and self._is_valid(proposal):
+                    linked, cost = proposal, value
+                    break
+            if cost < least * (1 - 1e-9):
+                least = cost
+                report(Found(number, cost, linked))
+
+    def _start(self, rng: np.random.Generator) -> BoolArray:
+        """Return a random connected graph. A directed one is a circulant graph with shuffled nodes."""
+        if not self.directed:
+            return random_start(self.limits, rng).adjacency
+        n = self.limits.nodes
+        shifts = [1, *rng.choice(np.arange(2, n), self.limits.degrees[0] - 1, replace=False)]
+        position = rng.permutation(n)
+        return np.isin((position - position[:, None]) % n, shifts)
+
+    def _cost(self, linked: BoolArray) -> float:
+        """Return the disagreement with Metropolis-Hastings weights, which are uniform on a regular graph."""
+        degree = linked.sum(axis=1)
+        away = _resolvent(linked / (1 + np.maximum(degree, degree[:, None]))) - np.eye(len(linked))
+        away -= away.mean(axis=1, keepdims=True)  # the large response to a common bias would only add rounding errors
+        return float(np.vdot(away @ self.products, away)) / (len(linked) * MEMORY**2)
+
+    def _proposals(self, linked: BoolArray, temperature: float, rng: np.random.Generator) -> Iterator[BoolArray]:
+        """Yield graphs that are a few moves away, the most promising first. They may be disconnected."""
+        moves = self._moves(linked, rng)
+        if not len(moves):
+            return
+        changes = self._changes(linked, moves) - temperature * rng.gumbel(size=len(moves))
+        moves = moves[np.argsort(changes)]
+        together = max(1, len(linked) // NODES_PER_MOVE)
+        for first in range(0, min(len(moves), TRIES * together), together):
+            proposal = linked.copy()
+            for move in _disjoint(moves[first:], together):
+                for (target, source), present in zip(move, (False, False, True, True), strict=True):
+                    if target >= 0:
+                        proposal[target, source] = present
+                    if target >= 0 and not self.directed:
+                        proposal[source, target] = present
+            yield proposal
+
+    def _is_valid(self, linked: BoolArray) -> bool:
+        if len(linked) >= 2 * NODES_PER_MOVE and not self.directed:  # several moves together may exceed a limit
+            return self.limits.broken(np.argwhere(np.triu(linked))) is None
+        return bool(connected_components(sparse.csr_array(linked))[0] == 1)  # in-degrees equal out-degrees
+
+    def _moves(self, linked: BoolArray, rng: np.random.Generator) -> Moves:
+        """Return candidate moves. In a directed graph, two nodes exchange one of their senders."""
+        if not self.directed:
+            return candidate_moves(State(len(linked), np.argwhere(np.triu(linked))), self.limits, rng, 2 * MOST_MOVES)
+        arcs = np.argwhere(linked)
+        (a, b), (y, x) = (arcs[rng.integers(len(arcs), size=min(MOST_MOVES, len(arcs) ** 2))].T for _ in range(2))
+        fits = ~(linked[a, x] | linked[y, b]) & (a != x) & (y != b)
+        return np.stack((a, b, y, x, a, x, y, b), axis=1)[fits].reshape(-1, 4, 2)
+
+    def _changes(self, linked: BoolArray, moves: Moves) -> FloatArray:
+        """Return each move's change of the disagreement if all edges have one weight; exact on a regular graph."""
+        n, weight = len(linked), 1 / (1 + linked.sum(axis=1).max())
+        M = _resolvent(weight * linked)
+        U, V = _factors(moves, self.directed)
+        # Woodbury: M changes by M U S V' M.
+        S = _inverses(np.eye(U.shape[1]) / (MEMORY * weight) - _between(V, M, U))
+        MG, MM = M @ self.products, M.T @ M
+        linear = _between(V, MG @ (MM - M), U)
+        quadratic = _between(V, MG @ M.T, V) @ S.transpose(0, 2, 1) @ _between(U, MM, U)
+        return np.asarray(np.einsum("kij,kji->k", S, 2 * linear + quadratic) / (n * MEMORY**2))
+
+
+def _resolvent(weights: FloatArray) -> FloatArray:
+    """Return (I - MEMORY W)^-1, given the weights of W outside its diagonal."""
+    return np.asarray(np.linalg.inv(np.diag(1 - MEMORY * (1 - weights.sum(axis=1))) - MEMORY * weights))
+
+
+def _factors(moves: Moves, directed: bool) -> tuple[IntArray, IntArray]:
+    """Return U and V, such that a move adds the edge weight times U V' to W.
+
+    Each column of U and V is the difference of two unit vectors, and is given by their two nodes. The shape is (moves,
+    columns, 2).
+    """
+    nodes = np.maximum(moves, 0).reshape(-1, 8)  # a missing edge becomes (0, 0), whose column is zero
+    if directed:
+        return nodes[:, None, [0, 2]], nodes[:, None, [3, 1]]
+    swap = moves[:, 1, :1] >= 0
+    U = np.where(swap, nodes[:, [0, 3, 2, 1]], nodes[:, [0, 1, 4, 5]])
+    V = np.where(swap, nodes[:, [2, 1, 0, 3]], nodes[:, [0, 1, 5, 4]])
+    return U.reshape(-1, 2, 2), V.reshape(-1, 2, 2)
+
+
+def _between(left: IntArray, matrix: FloatArray, right: IntArray) -> FloatArray:
+    """Return left' matrix right for each move, with factors as `_factors` gives them."""
+    (a, b), (x, y) = np.moveaxis(left[:, :, None], -1, 0), np.moveaxis(right[:, None], -1, 0)
+    return np.asarray(matrix[a, x] - matrix[a, y] - matrix[b, x] + matrix[b, y])
+
+
+def _inverses(matrices: FloatArray) -> FloatArray:
+    return np.asarray(1 / matrices if matrices.shape[1] == 1 else np.linalg.inv(matrices))
+
+
+def _disjoint(moves: Moves, most: int) -> Iterator[IntArray]:
+    """Yield the first `most` moves that have no node in common."""
+    used: set[int] = set()
+    for move in moves:
+        nodes = set(move[move >= 0].tolist())
+        if used.isdisjoint(nodes):
+            used |= nodes
+            most -= 1
+            yield move
+        if not most:
+            return

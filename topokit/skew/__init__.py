@@ -1,0 +1,6 @@
+"""Label skew: each node's label counts, and the disagreement that they cause in training with a schedule."""
+
+from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
+from topokit.skew.disagreement import DataDisagreement, data_disagreement
+
+__all__ = ["DataDisagreement", "LabelCounts", "LabelCountsLike", "as_label_counts", "data_disagreement"]

@@ -1,0 +1,163 @@
+"""The number of samples of each class on each node, from an array, a dictionary or a file."""
+
+from __future__ import annotations
+
+import io
+import os
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from topokit.errors import InputError, count, listed, located
+from topokit.files import as_text, read_bytes, read_json, read_table
+from topokit.matrix import FloatArray
+from topokit.sizes import COUNTED_CLASSES, COUNTED_NODES, COUNTS_FILE
+from topokit.skew.tables import Counted, by_class, table_counts
+
+LabelCountsLike: TypeAlias = "LabelCounts | str | Path | ArrayLike | Mapping[Any, Any]"
+SHAPE = "expected one row per node and one column per class"
+
+
+@dataclass(frozen=True, eq=False)
+class LabelCounts:
+    """The validated label counts of all nodes. Create them with `as_label_counts`.
+
+    Attributes
+    ----------
+    counts : ndarray, shape (nodes, classes)
+        Only the proportions within a row matter, because all nodes use the same batch size.
+    names : tuple of str, or None
+        The name of each row's node.
+    notes : tuple of str
+        How a file was read.
+    """
+
+    counts: FloatArray = field(repr=False)
+    names: tuple[str, ...] | None = None
+    notes: tuple[str, ...] = ()
+
+    @property
+    def nodes(self) -> int:
+        """Number of nodes."""
+        return len(self.counts)
+
+    @property
+    def bias(self) -> FloatArray:
+        """Each node's label shares minus their mean over the nodes, shape (nodes, classes)."""
+        scaled = self.counts / self.counts.max(axis=1, keepdims=True)  # the sum of huge counts could overflow
+        shares = scaled / scaled.sum(axis=1, keepdims=True)
+        return np.asarray(shares - shares.mean(axis=0))
+
+    def of_nodes(self, nodes: int, names: Sequence[int | str] | None = None) -> LabelCounts:
+        """Return the counts in the order of a schedule's nodes: by name if both have names, and otherwise by row."""
+        if nodes != self.nodes:
+            turned = "; transpose the table" if self.counts.shape[1] == nodes else ""
+            rows = count(self.nodes, "row")
+            raise InputError(f"the label counts have {rows}, but there are {nodes} nodes; {SHAPE}{turned}")
+        if self.names is None or names is None:
+            return self
+        row_of = {name: row for row, name in enumerate(self.names)}
+        missing = [name for name in map(str, names) if name not in row_of]
+        if missing and all(isinstance(name, int) for name in names):
+            return self
+        if missing:
+            raise InputError(
+                f"the label counts have no row for the node {missing[0]}; their nodes are {listed(self.names, most=5)}"
+            )
+        order = [row_of[str(name)] for name in names]
+        return replace(self, counts=self.counts[order], names=tuple(map(str, names)))
+
+
+def as_label_counts(what: LabelCountsLike) -> LabelCounts:
+    """Read and validate label counts. Every function that takes label counts calls this.
+
+    Parameters
+    ----------
+    what : array_like of shape (nodes, classes), DataFrame, mapping, str or Path
+        Counts or shares. A mapping has the form ``{node: {label: count}}`` or ``{node: [counts]}``. A file is ``.npy``,
+        ``.json``, or a text table with one row per node, with or without a header and node names. A table with the
+        header ``node,label,count`` has one row per node and class.
+
+    Raises
+    ------
+    InputError
+        If a count is negative or not a number, a node has no samples, or there are more than 1,024 nodes.
+
+    Examples
+    --------
+    >>> counts = as_label_counts({"oslo": {"cat": 30, "dog": 10}, "lima": {"dog": 20}})
+    >>> counts.names, counts.counts.tolist()
+    (('oslo', 'lima'), [[30.0, 10.0], [0.0, 20.0]])
+    """
+    if isinstance(what, LabelCounts):
+        return what
+    if not isinstance(what, str | os.PathLike):
+        return _validated(_of_object(what))
+    with located(os.fspath(what)), suppress(OSError):
+        COUNTS_FILE.check(os.path.getsize(what))
+    data = read_bytes(os.fspath(what))
+    with located(os.fspath(what)):
+        return _validated(_of_file(data))
+
+
+def _of_file(data: bytes) -> Counted:
+    if data.startswith(b"\x93NUMPY"):
+        try:
+            array = np.load(io.BytesIO(data), allow_pickle=False)
+        except Exception as error:  # NumPy raises many different exceptions on damaged files
+            raise InputError(f"the file is not an array of numbers: {error}") from None
+        return _of_object(array)
+    text = as_text(data)
+    if text.lstrip().startswith(("{", "[")):
+        return _of_object(read_json(text))
+    return table_counts(read_table(text), text.split("\n"))
+
+
+def _of_object(what: Any) -> Counted:
+    names = None
+    if isinstance(what, Mapping):
+        names = list(map(str, what))
+        what = list(what.values())
+    elif hasattr(what, "columns") and hasattr(what, "index"):  # a DataFrame
+        names = list(map(str, what.index))
+    if isinstance(what, list | tuple) and what and all(isinstance(row, Mapping) for row in what):
+        what = by_class(what)
+    try:
+        return Counted(np.asarray(what, dtype=np.float64), names)
+    except (TypeError, ValueError, OverflowError):
+        raise InputError(f"the label counts must be numbers, equally many in each row; {SHAPE}") from None
+
+
+def _validated(found: Counted) -> LabelCounts:
+    counts, names = found.counts, found.names
+    if counts.ndim != 2 or min(counts.shape) < 2:
+        raise InputError(f"the label counts have shape {counts.shape}; {SHAPE}, and at least 2 of each")
+    COUNTED_NODES.check(len(counts))
+    COUNTED_CLASSES.check(counts.shape[1])
+    called = names or range(len(counts))
+    if (wrong := np.argwhere(~np.isfinite(counts) | (counts < 0))).size:
+        row, column = wrong[0]
+        raise InputError(f"node {called[row]} has the count {counts[row, column]:g}; expected a number of at least 0")
+    if (empty := np.flatnonzero(~counts.any(axis=1))).size:
+        raise InputError(f"node {called[empty[0]]} has no samples; every node needs training data")
+    if names is None:
+        return LabelCounts(counts, None, tuple(found.notes))
+    name, times = Counter(names).most_common(1)[0]
+    if times > 1:
+        raise InputError(
+            f"node {name} has {times} rows; expected one row per node, or the header node,label,count for one row per "
+            "node and class"
+        )
+    if not all(name.isdecimal() and len(name) < 10 for name in names):
+        return LabelCounts(counts, tuple(names), tuple(found.notes))
+    # Numbered nodes are sorted, as in a graph file. The numbers 0 to n - 1 are no names.
+    order = np.argsort(list(map(int, names)))
+    numbers = tuple(names[row] for row in order)
+    plain = numbers == tuple(map(str, range(len(names))))
+    return LabelCounts(counts[order], None if plain else numbers, tuple(found.notes))

@@ -1,0 +1,153 @@
+"""The disagreement at which D-SGD settles, as a quadratic form of the nodes' label shares.
+
+Node i has the loss h/2 |x|^2 + b_i x, where the bias b_i is its label shares minus the mean shares. With the learning
+rate lr, a step shrinks a deviation from the mean by the factor MEMORY = 1 - lr h, so the deviations follow
+
+    e <- W (MEMORY e - lr b).
+
+They settle at e = -lr A b, where A = (I - MEMORY W)^-1 W for a single matrix. The disagreement is the mean of
+|e_i / lr|^2 over the nodes and the rounds, which is trace(b' Q b) with Q = mean(A' A) / n.
+
+Labels do not explain all differences between gradients: the samples differ too, and momentum makes their noise persist.
+Each node therefore also has a small bias of its own, in a direction that no other node shares. Without that bias, a
+graph of nearly isolated groups with balanced labels would be optimal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+
+from topokit.errors import InputError
+from topokit.matrix import FloatArray
+from topokit.schedule import Schedule
+from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
+from topokit.threads import few_threads
+
+MEMORY = 0.99
+OWN_BIAS = 0.02  # the squared length of a node's own bias; the label bias of a node with one class has nearly 1
+SETTLING, MEASURED, EVERY = 500, 1000, 7  # random schedules: rounds to settle, rounds to measure, and their stride
+DOUBLINGS = 14  # MEMORY^(2^14) is 0 in float64
+NEGLIGIBLE = 1e-15
+
+
+@dataclass(frozen=True)
+class DataDisagreement:
+    """The predicted disagreement of D-SGD on given label counts. It ranks schedules, but does not predict accuracy.
+
+    Attributes
+    ----------
+    value : float
+        Mean squared distance of a node's model from the mean model, divided by the squared learning rate.
+    shuffled : float
+        The mean of `value` over all numberings of the nodes.
+    """
+
+    value: float
+    shuffled: float
+
+    def sentence(self) -> str:
+        """Describe both values in one line."""
+        return f"{self.value:.4g} for these label counts ({self.shuffled:.4g} if the nodes are numbered at random)"
+
+
+def data_disagreement(schedule: Schedule, label_counts: LabelCountsLike) -> DataDisagreement:
+    """Predict the disagreement at which D-SGD settles, if the nodes hold data with the given labels.
+
+    Parameters
+    ----------
+    schedule : Schedule
+        A synchronous, doubly stochastic schedule. Random schedules are simulated for 1,500 rounds.
+    label_counts : array_like of shape (nodes, classes), mapping, str or Path
+        Anything that `as_label_counts` accepts. Rows are matched to nodes by name if both have names.
+
+    Raises
+    ------
+    InputError
+        If the counts are invalid or belong to other nodes, or if D-SGD cannot use the schedule.
+
+    Examples
+    --------
+    On a ring, neighbours should hold different classes:
+
+    >>> from topokit import design
+    >>> cats, dogs = [9, 0], [0, 9]
+    >>> round(data_disagreement(design("ring", 4), [cats, cats, dogs, dogs]).value, 3)
+    0.127
+    >>> round(data_disagreement(design("ring", 4), [cats, dogs, cats, dogs]).value, 3)
+    0.034
+    """
+    counts = as_label_counts(label_counts).of_nodes(schedule.nodes, schedule.labels)
+    form, products = quadratic_form(schedule), bias_products(counts)
+    # The rows of both matrices sum to 0, so the mean over all permutations depends only on their traces.
+    shuffled = np.trace(form) * np.trace(products) / (schedule.nodes - 1)
+    return DataDisagreement(float(np.vdot(form, products)), float(shuffled))
+
+
+def bias_products(counts: LabelCounts) -> FloatArray:
+    """Return the inner products of the nodes' biases, shape (n, n)."""
+    bias = counts.bias
+    return np.asarray(bias @ bias.T + OWN_BIAS * _centring(counts.nodes))
+
+
+def quadratic_form(schedule: Schedule) -> FloatArray:
+    """Return Q, shape (n, n). The disagreement is the sum of the entries of Q times those of `bias_products`."""
+    _require_plain_gossip(schedule)
+    form, rounds = np.zeros((schedule.nodes, schedule.nodes)), 0
+    with few_threads(schedule.nodes), np.errstate(over="ignore", invalid="ignore"):
+        for response in _responses(schedule):
+            form += response.T @ response
+            rounds += 1
+    if not np.isfinite(form).all():
+        raise InputError(f"{schedule.name} amplifies the consensus error, so its nodes never settle")
+    form /= rounds * schedule.nodes
+    return np.where(np.abs(form) < NEGLIGIBLE**1.5, 0.0, form)  # exact averaging gives 0, and not its rounding errors
+
+
+def _require_plain_gossip(schedule: Schedule) -> None:
+    for wrong, why in (
+        (schedule.kind == "pairwise", "is asynchronous"),
+        (schedule.kind == "teleport", "moves its models between the nodes"),
+        (schedule.copies > 1, "keeps two copies per node"),
+        (schedule.mixing != "doubly-stochastic", f"is {schedule.mixing}"),
+    ):
+        if wrong:
+            raise InputError(
+                f"{schedule.name} {why}, but label counts only apply to D-SGD with doubly stochastic rounds"
+            )
+
+
+def _centring(nodes: int) -> FloatArray:
+    return np.eye(nodes) - 1 / nodes
+
+
+def _responses(schedule: Schedule) -> Iterator[FloatArray]:
+    """Yield the settled response A after each round of a period, or after a sample of random rounds."""
+    centring = _centring(schedule.nodes)
+
+    def after(t: int, deviations: FloatArray) -> FloatArray:
+        return np.asarray(schedule.round(t).to_csr() @ deviations)
+
+    response = np.zeros_like(centring)
+    if schedule.period is None:
+        for t in range(SETTLING + MEASURED):
+            response = after(t, MEMORY * response + centring)
+            if t >= SETTLING and t % EVERY == 0:
+                yield response
+        return
+    carried = centring  # maps the deviations before a period to what is left of them after the period
+    for t in range(schedule.period):
+        response = after(t, MEMORY * response + centring)
+        carried = after(t, MEMORY * carried)
+    for _ in range(DOUBLINGS):  # each pass doubles the number of periods
+        if np.abs(carried).max() < NEGLIGIBLE:
+            break
+        response = response + carried @ response
+        carried = carried @ carried
+    else:
+        response = np.full_like(response, np.inf)
+    for t in range(schedule.period):
+        response = after(t, MEMORY * response + centring)
+        yield response

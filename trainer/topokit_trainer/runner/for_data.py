@@ -1,0 +1,69 @@
+"""Design a run's schedule for the run's own split of the data (``--for-data``)."""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+from torch.utils.data import Dataset
+
+from topokit.designer import was_interrupted
+from topokit.errors import InputError, located
+from topokit.matrix import IntArray
+from topokit.schedule import Schedule
+from topokit.sizes import COUNTED_CLASSES, COUNTED_NODES
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.local.data import labels_of, partition
+from topokit_trainer.runner.record.telemetry import DESIGNED_FILE
+
+_DESIGNED: dict[str, Schedule] = {}  # the runs of a sweep that differ only in their learning rate share one search
+
+
+def label_counts(dataset: Dataset[Any], nodes: int, config: TrainConfig) -> IntArray:
+    """Count the samples of each class on each node, shape (nodes, classes)."""
+    classes, labels = np.unique(labels_of(dataset), return_inverse=True)
+    COUNTED_NODES.check(nodes)
+    COUNTED_CLASSES.check(len(classes))
+    return np.array([np.bincount(labels[share], minlength=len(classes)) for share in partition(dataset, nodes, config)])
+
+
+def for_data(schedule: Schedule, dataset: Dataset[Any], config: TrainConfig) -> Schedule:
+    """Return the schedule that a run mixes with. The search is deterministic, so all ranks find the same schedule."""
+    if config.for_data == "no":
+        return schedule
+    with located(f"--for-data {config.for_data}"):
+        if config.algorithm in ASYNCHRONOUS:
+            raise InputError(f"{config.algorithm} is asynchronous; expected an algorithm that mixes in rounds")
+        counts = label_counts(dataset, schedule.nodes, config)
+        key = hashlib.sha256(f"{config.for_data} {schedule.content_hash} {counts.tolist()}".encode()).hexdigest()
+        found = _stored(config, key) or _DESIGNED.get(key) or _search(schedule, counts, config.for_data)
+    if was_interrupted(found):
+        raise KeyboardInterrupt
+    _DESIGNED[key] = replace(found, provenance={**found.provenance, "designed_for": key})
+    return _DESIGNED[key]
+
+
+def _stored(config: TrainConfig, key: str) -> Schedule | None:
+    """Return the schedule that this run has used so far, so that it resumes with it on any machine and version."""
+    if config.out is not None and not config.overwrite:
+        with suppress(InputError):  # a new run has no such file
+            stored = Schedule.load(config.out / DESIGNED_FILE)
+            return stored if stored.provenance.get("designed_for") == key else None
+    return None
+
+
+def _search(schedule: Schedule, counts: IntArray, how: str) -> Schedule:
+    """Renumber the schedule, or learn a graph that sends no more messages and is symmetric if the schedule is."""
+    from topokit.learned import Limits, learn_for_data, place_for_data
+
+    if how == "place":
+        return place_for_data(schedule, counts)
+    if schedule.period != 1 or schedule.copies > 1 or schedule.trees is not None:
+        raise InputError(f"{schedule.name} is not one static graph; use --for-data place")
+    degree = schedule.rule.traffic(0).out_degree
+    undirected = bool(schedule.claims.symmetric)
+    edges = int(degree.sum()) // 2 if np.ptp(degree) else None
+    return learn_for_data(Limits(schedule.nodes, int(degree.max()), edges), counts, undirected=undirected)
