@@ -11,8 +11,8 @@ from topokit.analysis.report import Report
 from topokit.convergence.averaging import AveragingProof
 from topokit.errors import InputError, ScheduleError, located
 from topokit.kinds import Cyclic
-from topokit.kinds.kind import is_matrix, rounds_of
-from topokit.kinds.rounding import mixing_of, notes_on_rounding, repaired, unrounded
+from topokit.kinds.kind import is_matrix
+from topokit.kinds.rounding import unrounded
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
 from topokit.skew import LabelCountsLike, data_disagreement
@@ -35,7 +35,7 @@ def analyze(
     ----------
     what : Schedule, str, Path, graph, matrix, or sequence of matrices
         Anything that `topokit.as_schedule` accepts. W[i, j] is the weight that node i gives to the value from node j,
-        and round 0 is applied first. A single matrix is analysed even if its sums are not 1, or it is not connected.
+        and round 0 is applied first.
     name : str, optional
         Name shown in the report. Default: the name of the schedule.
     seed : int, default 0
@@ -50,7 +50,8 @@ def analyze(
     InputError
         If a matrix is not square or not finite, or there is no such file or topology.
     ScheduleError
-        If the schedule's certificate of optimal weights does not hold.
+        If neither the rows nor the columns sum to 1, the nodes are not connected, or the schedule's certificate of
+        optimal weights does not hold.
 
     Notes
     -----
@@ -68,15 +69,10 @@ def analyze(
     >>> report.exact_averaging.status, round(report.contraction, 4), report.worst_case_rounds
     ('false', 0.2091, 19)
     """
-    if _is_one_matrix(what):
-        rounds = rounds_of(what)
-        mixing = mixing_of(rounds) or "doubly-stochastic"
-        rule = Cyclic([repaired(rounds[0], mixing)], mixing=mixing)
-        what, name, digest = Schedule(rule, {"notes": notes_on_rounding(rule.rounds)}), name or "matrix", None
-    else:
-        what = as_schedule(what, nodes)
-        digest = what.content_hash
-    name = name or what.name
+    one_matrix = _is_one_matrix(what)
+    what = as_schedule(what, nodes)
+    digest = None if one_matrix else what.content_hash
+    name = name or ("matrix" if one_matrix else what.name)
     with located(name, ScheduleError):
         optimality = check_optimality(what)
         trees = prove_trees(what)
@@ -122,7 +118,8 @@ def spectral_gap(matrix: ScheduleLike, nodes: int | None = None) -> float:
     Raises
     ------
     InputError
-        If the rows do not sum to 1, the matrix is not normal, or the schedule is random or does not average.
+        If `analyze` would raise it, the matrix is not normal, or the schedule is random or does not average. For the
+        gap of a matrix that is not connected, such as one round of a sequence, use `topokit.spectral.spectral_gap`.
     ConvergenceError
         If the eigensolver finds no useful bounds. See `topokit.spectral.spectrum`, which also returns the bounds.
 
@@ -131,10 +128,6 @@ def spectral_gap(matrix: ScheduleLike, nodes: int | None = None) -> float:
     >>> round(spectral_gap("hypercube", nodes=16), 12), spectral_gap("one-peer-exponential", nodes=16)
     (0.4, 1.0)
     """
-    if _is_one_matrix(matrix):
-        rounds = rounds_of(matrix)
-        if mixing_of(rounds) in (None, "doubly-stochastic"):  # a matrix that is not connected has the gap 0
-            return gap_of_matrix(repaired(rounds[0], "doubly-stochastic"))
     schedule = as_schedule(matrix, nodes)
     if not isinstance(schedule.rule, Cyclic):
         raise InputError(

@@ -33,7 +33,9 @@ def schedule_of_matrices(
     try:
         return Schedule.cyclic([unrounded(W, mixing) for W in rounds], mixing=mixing, provenance=provenance)
     except ScheduleError as error:
-        raise ScheduleError(by_name(str(error), labels)) from None
+        is_adjacency = all((W.weight == 1).all() and W.nonzeros > W.nodes for W in rounds)
+        advice = "; this is an adjacency matrix, so pass it as a graph to compute weights" if is_adjacency else ""
+        raise ScheduleError(by_name(str(error), labels) + advice) from None
 
 
 def schedule_of_file(path: str | Path) -> Schedule:

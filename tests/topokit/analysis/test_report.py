@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from topokit import Report, compare
+from topokit import Report, ScheduleError, compare, spectral_gap
 from topokit.analysis import analyze, analyzer, comparison, costs, figures, rates
 from topokit.designer import design, design_graph
 from topokit.errors import ConvergenceError
@@ -114,9 +114,7 @@ def test_a_matrix_that_is_not_normal_has_no_slem_and_says_why():
     [
         ([[0.5, 0.5, 0], [0, 0.5, 0.5], [0.5, 0, 0.5]], "symmetric", "W[0, 1] is 0.5 and W[1, 0] is 0"),
         ([[0.5, 0.5], [0.25, 0.75]], "doubly_stochastic", "column 0 sums to 0.75"),
-        ([[0.5, 0.4], [0.5, 0.5]], "doubly_stochastic", "row 0 sums to 0.9"),
         ([[-0.5, 1.5], [1.5, -0.5]], "nonnegative", "W[0, 0] is -0.5"),
-        ([[1.0, 0.0], [0.0, 1.0]], "connected", "node 0 cannot reach node 1"),
     ],
 )
 def test_what_does_not_hold_comes_with_its_place(matrix, fact, fault):
@@ -124,6 +122,22 @@ def test_what_does_not_hold_comes_with_its_place(matrix, fact, fault):
     assert getattr(report, fact) is False
     assert fault in report.faults[fact]
     assert report.to_dict()["faults"][fact] == report.faults[fact]
+
+
+@pytest.mark.parametrize("function", [analyze, spectral_gap])
+@pytest.mark.parametrize(
+    ("matrix", "fault"),
+    [
+        ([[0.5, 0.4], [0.5, 0.5]], "row 0 sums to 0.9"),
+        ([[1.0, 0.0], [0.0, 1.0]], "node 0 cannot reach node 1"),
+        ([[1.0, 0.0], [0.5, 0.5]], "node 1 cannot reach node 0"),
+    ],
+)
+def test_a_matrix_is_refused_as_its_file_is(tmp_path, function, matrix, fault):
+    np.save(tmp_path / "W.npy", matrix)
+    for what in (np.array(matrix), tmp_path / "W.npy"):
+        with pytest.raises(ScheduleError, match=fault):
+            function(what)
 
 
 def test_a_matrix_that_never_averages_says_so():
