@@ -17,7 +17,7 @@ from topokit_trainer.runner.option_values import (
     parse_trigger,
     text_length,
 )
-from topokit_trainer.runner.settings import option
+from topokit_trainer.runner.settings import NameOrCode, option
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +49,7 @@ class RunSettings:
 class DataSettings:
     """The data, its split across the nodes, and the model."""
 
-    data: str = option(
+    data: NameOrCode = option(
         "digits",
         "dataset: 'digits' (built in), 'fashion-mnist' or 'cifar10' (downloaded if needed), 'mnist', 'text', "
         "'text:LENGTH' (characters per sample; 64 by default) or 'package.module:function'",
@@ -73,7 +73,7 @@ class DataSettings:
         "graph by one of the same degree, which is undirected if the original is",
     )
     validate: bool = option(False, "hold out 10 percent of the training data, and report validation_loss on it")
-    model: str = option(
+    model: NameOrCode = option(
         "mlp",
         "model: 'mlp', 'cnn', 'lenet', 'resnet-20', 'gpt' (for text), or a 'package.module:function' that returns a "
         "torch module",
@@ -133,7 +133,7 @@ class OptimizerSettings:
 class AlgorithmSettings:
     """The algorithm, and its outer steps."""
 
-    algorithm: str = option(
+    algorithm: NameOrCode = option(
         "auto",
         "a name from `topokit list algorithms`, or 'package.module:Class'; 'auto' chooses one for the schedule",
         known=("auto", *ALGORITHMS),

@@ -9,10 +9,22 @@ from difflib import get_close_matches
 from inspect import isfunction
 from math import isfinite
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
 from topokit.own_code import path_of
+
+if TYPE_CHECKING:
+
+    class NameOrCode:
+        """The type of a setting that accepts a name, a class or a function, and stores a name."""
+
+        def __get__(self, instance: object, owner: object) -> str: ...
+
+        def __set__(self, instance: object, value: str | Callable[..., Any]) -> None: ...
+
+else:
+    NameOrCode = str
 
 
 def option(
