@@ -32,8 +32,8 @@ def run_demo(folder: Path, steps: int = 300, processes: int = 4) -> int:
         f"design --nodes 8 --topology ring -o {folder}/ring.json",
         f"design --nodes 8 --topology one-peer-exponential -o {folder}/one-peer.json",
         f"plot {both} -o {folder}/rounds.png",
-        f"compare {both} --label ring --label one-peer --columns max_degree,contraction,exact,worst,messages_to "
-        f"--plot {folder}/consensus.png",
+        f"--quiet compare {both} --label ring --label one-peer "
+        f"--columns max_degree,contraction,exact,worst,messages_to --plot {folder}/consensus.png",
         *(f"--quiet train {folder}/{settings} --out {folder}/{run} {training}" for run, settings in RUNS.items()),
         f"compare-runs {' '.join(f'{folder}/{run}' for run in RUNS)} --plot {folder}/training.png",
         f"--quiet train {folder}/one-peer.json --processes {processes} --out {folder}/{processes}-processes {training}",

@@ -194,7 +194,7 @@ def write_figure(figure: Figure, target: str) -> None:
 
     save_figure(figure, target)
     if words := caption(figure):
-        out.note(f"caption: {words}")
+        out.note(f"caption for {target}: {words}")
     out.note(f"wrote {target}")
 
 

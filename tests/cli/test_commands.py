@@ -226,7 +226,11 @@ def test_plot_draws_what_is_asked_for(run, monkeypatch, options):
     design("base-2", 12).save("s.json")
     names = ["--label", "ours", "--label", "$x_1$"]
     outcome = run("plot", "s.json", "-", *options, *names, "-o", "p.png", stdin=design("torus", 8).dumps())
-    assert (outcome.status, outcome.stdout, outcome.stderr) == (0, "", f"caption: {caption(drawn[0])}\nwrote p.png\n")
+    assert (outcome.status, outcome.stdout, outcome.stderr) == (
+        0,
+        "",
+        f"caption for p.png: {caption(drawn[0])}\nwrote p.png\n",
+    )
     (axes, *_), legends = drawn[0].axes, drawn[0].legends
     if options[0] == "--rounds":
         assert [axes.get_xlabel() for axes in drawn[0].axes[:2]] == ["round 1 of 5", "round 2 of 5"]

@@ -7,9 +7,10 @@ from topokit_cli.demo import RUNS, run_demo
 from support.commands.quick_commands import leave_unpainted
 
 
-def test_the_demonstration_trains_on_both_topologies_and_draws_them(tmp_path, monkeypatch):
+def test_the_demonstration_trains_on_both_topologies_and_draws_them(tmp_path, monkeypatch, capsys):
     leave_unpainted(monkeypatch)
     assert run_demo(tmp_path, steps=3, processes=1) == 0
+    assert "SLEM" not in "".join(capsys.readouterr())  # no table of the demonstration has it
     for picture in ("rounds", "consensus", "training"):
         assert (tmp_path / f"{picture}.png").exists()
     runs = (*RUNS, "1-processes")
