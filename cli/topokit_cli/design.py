@@ -62,8 +62,9 @@ def design(options: DesignOptions) -> None:
     counts = read_label_counts(options.label_counts)
     nodes, network = _nodes_and_network(options, graph, counts)
     if counts is not None:
-        counts = counts.of_nodes(nodes, graph and [graph.nodes[node].get("label", node) for node in sorted(graph)])
-    pinned = pinned_nodes(options.pin, nodes, network, counts and counts.names)
+        names = None if graph is None else [graph.nodes[node].get("label", node) for node in sorted(graph)]
+        counts = counts.of_nodes(nodes, names)
+    pinned = pinned_nodes(options.pin, nodes, network, None if counts is None else counts.names)
     schedule, ranking = _schedule(nodes, options, graph, network, counts)
     if options.place and counts is not None and not was_interrupted(schedule):
         schedule = placed_for_data(schedule, counts, options, pinned)

@@ -86,12 +86,12 @@ def test_each_seed_trains_on_a_schedule_for_its_own_split_and_the_seeds_share_a_
 
 @pytest.mark.slow
 def test_a_run_on_a_learned_graph_resumes_and_is_the_same_on_two_ranks(run):
-    command = ("train", "de-bruijn", "-n", 8, *TRAINING, "--for-data", "learn", "--json")
+    command = ("train", "ring", "-n", 8, *TRAINING, "--for-data", "learn", "--json")
     whole = json.loads(run(*command, "--steps", 6).stdout)
     assert run(*command, "--steps", 3, "--processes", 2, "--out", "run").status == 0
     resumed = run("train", "run/run.toml", "--steps", 6, "--json")
     assert json.loads(resumed.stdout)["loss"] == pytest.approx(whole["loss"], rel=1e-5)
-    assert Schedule.load("run/designed-schedule.json") != Schedule.load("run/schedule.json") == design("de-bruijn", 8)
+    assert Schedule.load("run/designed-schedule.json") != Schedule.load("run/schedule.json") == design("ring", 8)
 
 
 @pytest.mark.parametrize(

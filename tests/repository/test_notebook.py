@@ -79,7 +79,7 @@ def test_a_schedule_is_taken_by_itself_by_name_and_from_a_file(name, tmp_path):
 @pytest.mark.parametrize(
     ("what", "words"),
     [
-        (nx.to_numpy_array(nx.cycle_graph(4)), "row 0 sums to 2, expected 1; this is an adjacency matrix"),
+        (nx.to_numpy_array(nx.cycle_graph(4)), "row 0 sums to 2.0, expected 1; this is an adjacency matrix"),
         (design("random-matching", 6, seed=0), "has random rounds"),
         (design("tree-push-pull", 7), "for push-pull methods"),
         ("ring", "specify the number of nodes"),

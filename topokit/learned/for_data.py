@@ -188,7 +188,7 @@ class _Annealing:
     def _is_valid(self, linked: BoolArray) -> bool:
         if len(linked) >= 2 * NODES_PER_MOVE and not self.directed:  # several moves together may exceed a limit
             return self.limits.broken(np.argwhere(np.triu(linked))) is None
-        return bool(connected_components(sparse.csr_array(linked))[0] == 1)  # in-degrees equal out-degrees
+        return bool(connected_components(linked)[0] == 1)  # in-degrees equal out-degrees
 
     def _moves(self, linked: BoolArray, rng: np.random.Generator) -> Moves:
         """Return candidate moves. In a directed graph, two nodes exchange one of their senders."""
@@ -197,7 +197,7 @@ class _Annealing:
         arcs = np.argwhere(linked)
         (a, b), (y, x) = (arcs[rng.integers(len(arcs), size=min(MOST_MOVES, len(arcs) ** 2))].T for _ in range(2))
         fits = ~(linked[a, x] | linked[y, b]) & (a != x) & (y != b)
-        return np.stack((a, b, y, x, a, x, y, b), axis=1)[fits].reshape(-1, 4, 2)
+        return np.stack((a, b, y, x, a, x, y, b), axis=1).compress(fits, axis=0).reshape(-1, 4, 2)
 
     def _changes(self, linked: BoolArray, moves: Moves) -> FloatArray:
         """Return each move's change of the disagreement if all edges have one weight; exact on a regular graph."""

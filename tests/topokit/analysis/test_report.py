@@ -112,9 +112,9 @@ def test_a_matrix_that_is_not_normal_has_no_slem_and_says_why():
 @pytest.mark.parametrize(
     ("matrix", "fact", "fault"),
     [
-        ([[0.5, 0.5, 0], [0, 0.5, 0.5], [0.5, 0, 0.5]], "symmetric", "W[0, 1] is 0.5 and W[1, 0] is 0"),
-        ([[0.5, 0.5], [0.25, 0.75]], "doubly_stochastic", "column 0 sums to 0.75"),
-        ([[-0.5, 1.5], [1.5, -0.5]], "nonnegative", "W[0, 0] is -0.5"),
+        ([[0.5, 0.5, 0], [0, 0.5, 0.5], [0.5, 0, 0.5]], "symmetric", "W[0, 1] is 1/2 and W[1, 0] is 0"),
+        ([[0.5, 0.5], [0.25, 0.75]], "doubly_stochastic", "column 0 sums to 3/4"),
+        ([[-0.5, 1.5], [1.5, -0.5]], "nonnegative", "W[0, 0] is -1/2"),
     ],
 )
 def test_what_does_not_hold_comes_with_its_place(matrix, fact, fault):

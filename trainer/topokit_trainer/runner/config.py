@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import Field, asdict, dataclass, fields, replace
 from numbers import Real
 from pathlib import Path
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
 
 from topokit.errors import InputError, listed
 from topokit_trainer.runner import config_groups as groups
@@ -18,7 +18,7 @@ from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.option_values import (
     parse_outer_step,
 )
-from topokit_trainer.runner.settings import checked, flag
+from topokit_trainer.runner.settings import NameOrCode, checked, flag
 
 __all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_arguments"]
 
@@ -56,6 +56,11 @@ class TrainConfig(  # dataclasses take the fields of the last base first
     ...
     topokit.errors.InputError: --lr must be at least 0, got -1.0
     """
+
+    if TYPE_CHECKING:  # for inherited fields, mypy would forget that the stored value is a name
+        data: NameOrCode = NameOrCode()
+        model: NameOrCode = NameOrCode()
+        algorithm: NameOrCode = NameOrCode()
 
     def __post_init__(self) -> None:
         """Validate the values, and convert them to the types of their fields."""

@@ -67,10 +67,10 @@ class DataSettings:
     alpha: float = option(
         0.1, "Dirichlet concentration; smaller values make the data more heterogeneous", above=0, everyday=True
     )
-    for_data: Literal["no", "place", "learn"] = option(
+    for_data: Literal["no", "place", "learn", "learn-undirected"] = option(
         "no",
         "design the schedule for this run's split of the data: 'place' renumbers its nodes; 'learn' replaces a static "
-        "graph by one of the same degree, which is undirected if the original is",
+        "graph by one of the same degree, which may be directed",
     )
     validate: bool = option(False, "hold out 10 percent of the training data, and report validation_loss on it")
     model: NameOrCode = option(

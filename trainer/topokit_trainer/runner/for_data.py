@@ -56,7 +56,7 @@ def _stored(config: TrainConfig, key: str) -> Schedule | None:
 
 
 def _search(schedule: Schedule, counts: IntArray, how: str) -> Schedule:
-    """Renumber the schedule, or learn a graph that sends no more messages and is symmetric if the schedule is."""
+    """Renumber the schedule, or learn a graph that sends no more messages."""
     from topokit.learned import Limits, learn_for_data, place_for_data
 
     if how == "place":
@@ -64,6 +64,6 @@ def _search(schedule: Schedule, counts: IntArray, how: str) -> Schedule:
     if schedule.period != 1 or schedule.copies > 1 or schedule.trees is not None:
         raise InputError(f"{schedule.name} is not one static graph; use --for-data place")
     degree = schedule.rule.traffic(0).out_degree
-    undirected = bool(schedule.claims.symmetric)
     edges = int(degree.sum()) // 2 if np.ptp(degree) else None
-    return learn_for_data(Limits(schedule.nodes, int(degree.max()), edges), counts, undirected=undirected)
+    limits = Limits(schedule.nodes, int(degree.max()), edges)
+    return learn_for_data(limits, counts, undirected=how == "learn-undirected")
