@@ -355,5 +355,5 @@ def averaged_after(steps):
     mixer = mixer_of(model, every=3, outer="auto", compressor="int:4")
     own = train(model, mixer, range(steps))
     before = mixer.bytes_sent
-    with mixer.averaged():
+    with mixer.averaged(exact=True):
         return own, vector(model.parameters()), mixer.bytes_sent - before

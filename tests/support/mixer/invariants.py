@@ -161,15 +161,16 @@ def loaded_later(case):
 
 
 def saved_model(case):
-    """Return this rank's weights after a step that no round follows, and on rank 0 those that are saved."""
+    """Return the weights after a step that no round follows, the exact mean that rank 0 saves, and the default mean."""
     with training(case, seed=0) as (model, optimizer, run), tempfile.TemporaryDirectory() as folder:
         learn(model, run, range(2 * EVERY + 1))
         with run.mixer.paused():
             optimizer.step()
         own = vector(model.parameters())
         path = Path(folder, "model.pt")
-        run.mixer.save_average(path)
-        return own, vector(torch.load(path).values()) if rank() == 0 else None
+        run.mixer.save_average(path, exact=True)
+        saved = vector(torch.load(path).values()) if rank() == 0 else None
+        return own, saved, vector(run.mixer.average_state_dict().values())
 
 
 def socket_bytes() -> int:

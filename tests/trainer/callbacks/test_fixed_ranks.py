@@ -159,6 +159,8 @@ def test_the_invariants_hold_for_all_pairs_of_library_options_and_dtype(library,
 def check_invariants(case, ranks):
     name, dtype = case
     rounding = {"float64": 1e-12, "float32": 1e-6, "bfloat16": 1e-2}[dtype]
+    # The last step of Adam is about as long as the learning rate, and is rounded twice to one of 127 levels.
+    compression = 2 * invariants.LEARNING_RATE / 127 if name == "diloco, int:8" else 0
     last_mean = np.mean([one["own after the last step"] for one in ranks], axis=0)
     if name != "every step":  # the last step is one that no round follows
         assert not np.array_equal(ranks[0]["own after the last step"], ranks[1]["own after the last step"]), case
@@ -167,7 +169,9 @@ def check_invariants(case, ranks):
         np.testing.assert_array_equal(one["with checkpoints"], one["undisturbed"], err_msg=str(case))
         np.testing.assert_array_equal(one["resumed"], one["undisturbed"], err_msg=str(case))
         np.testing.assert_array_equal(one["saved"], one["undisturbed"], err_msg=str(case))
-        np.testing.assert_allclose(one["saved"], last_mean, rtol=rounding, atol=rounding, err_msg=str(case))
+        np.testing.assert_allclose(
+            one["saved"], last_mean, rtol=rounding, atol=rounding + compression, err_msg=str(case)
+        )
         if name in invariants.KEEP_THE_MEAN:  # Adam moves by the learning rate where gradients are constant
             wanted = -invariants.STEPS * invariants.LEARNING_RATE
             assert one["counter"] == pytest.approx(wanted, rel=max(rounding, 1e-5)), case

@@ -104,7 +104,12 @@ def test_a_resumed_run_equals_the_undisturbed_one(tmp_path, case):
 @pytest.mark.parametrize("case", cases())
 def test_the_saved_model_contains_every_step(tmp_path, case):
     """Only site b has gradients, and only after the last regular round. Site a saves, and b just leaves."""
-    own = {"a": {"learns": (), "after": lambda site: site.mixer.save_average(tmp_path / "a.pt")}}
+
+    def save(site):
+        site.mixer.save_average(tmp_path / "a.pt", exact=True)
+        site.mixer.save_average(tmp_path / "default.pt")
+
+    own = {"a": {"learns": (), "after": save}}
     options = options_of(case, lr=1.0, momentum=0.0)
     options["optimizer"] = lambda model: torch.optim.SGD(model.parameters(), lr=0.5)
     a, b = run_sites("ab", own, steps=EVERY + 1, learns=[EVERY], **options).values()
@@ -112,6 +117,8 @@ def test_the_saved_model_contains_every_step(tmp_path, case):
     assert_allclose(saved, (a.last + b.last) / 2, rtol=precision(case), atol=precision(case) / 1000)
     start = a.weights[EVERY + 1]
     step = (b.weights[EVERY + 1] - start) / 2
+    by_default = vector(torch.load(tmp_path / "default.pt").values())  # with differences in at least 4 bits
+    assert np.linalg.norm(by_default - saved) < 0.15 * np.linalg.norm(step) + precision(case) * np.linalg.norm(saved)
     if case[1] is None and METHODS[case[0]].isotropy == "none":
         assert_allclose(saved, start + step, atol=8 * precision(case))
     else:  # compression delays some of the step, and isotropy turns it

@@ -123,12 +123,16 @@ def test_weights_can_be_loaded_before_or_after_the_mixer_is_made(case):
 
 @pytest.mark.parametrize("case", CASES)
 def test_the_saved_model_contains_every_step(case):
-    own, saved = zip(*found(saved_model, case), strict=True)
+    own, saved, by_default = zip(*found(saved_model, case), strict=True)
     assert not np.array_equal(own[0], own[1])
     # The all-reduce adds the ranks in float64, in another order than NumPy does.
     summation = len(own) * np.finfo(np.float64).eps * np.abs(own).max()
     atol = precision(case) / 1000 + summation
     np.testing.assert_allclose(saved[0], np.mean(own, axis=0), rtol=precision(case), atol=atol)
+    # Differences from the slow weights have at least 4 bits. They are about as long as the ranks are apart.
+    allowed = 0.3 * np.linalg.norm(own[0] - own[1]) + precision(case) * np.linalg.norm(own[0])
+    assert np.linalg.norm(by_default[0] - saved[0]) < allowed
+    np.testing.assert_array_equal(by_default[1:], by_default[:-1])
 
 
 @pytest.mark.parametrize("case", CASES)

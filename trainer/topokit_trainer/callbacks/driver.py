@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from typing import Any, Generic, TypeVar
 
 import torch.distributed as dist
@@ -22,9 +23,10 @@ class Driver(ABC, Generic[Front]):
     All ranks call each method together, except for `traffic` and `show_own`.
     """
 
-    def __init__(self, mixer: Front) -> None:
+    def __init__(self, mixer: Front, options: Mapping[str, Any]) -> None:
         self.mixer: Front = mixer
         self._loader: SharedLoader | None = None
+        self._exact_average = bool(options.get("exact_average"))
         self._unlogged_wait = 0.0
         self._logged_bytes = 0
 

@@ -47,10 +47,10 @@ class ElasticSite(Driver[ElasticMixer]):
     ) -> None:
         self._splits = bool(options.get("split_batch"))
         defaults: dict[str, Any] = {"outer": "auto" if self._splits else "average", "log": Path(output, LOG_FOLDER)}
-        options = defaults | site_options(options)
+        arguments = defaults | site_options(options)
         if not isinstance(schedule, str):
             raise InputError("an elastic run needs the name of a topology, such as 'tree-packing', not a schedule")
-        super().__init__(ElasticMixer(model, schedule, state=state, **options))
+        super().__init__(ElasticMixer(model, schedule, state=state, **arguments), options)
         self.last_step = last_step
         self.is_member = False
         self._has_skipped_evaluation = False
@@ -152,7 +152,7 @@ class ElasticSite(Driver[ElasticMixer]):
         if not self.is_member:
             return
         mixer = self.mixer
-        mixer.load_average()
+        mixer.load_average(exact=self._exact_average)
         self.use_loader(None)
         self.is_member = False
         mixer.__exit__(None, None, None)

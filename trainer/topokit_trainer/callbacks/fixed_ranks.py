@@ -57,7 +57,7 @@ class FixedRanks(Driver[GossipMixer]):
         self._stateful = stateful
         if not _is_alone():
             refuse_schedule_free(stateful().values())
-        super().__init__(GossipMixer(model, schedule, **fixed_rank_options(options)))
+        super().__init__(GossipMixer(model, schedule, **fixed_rank_options(options)), options)
         self.shows_average = False
         self._own_values: dict[str, Tensor] = {}  # a CPU copy of this rank's weights, while the model holds the average
         self._average_fingerprints: dict[str, str] = {}
@@ -90,7 +90,7 @@ class FixedRanks(Driver[GossipMixer]):
         if not _is_alone():
             # Do not leave the `averaged` context open. After an exception, the garbage collector would close it at some
             # later time, which would overwrite the weights that the model holds by then.
-            with self.mixer.averaged():
+            with self.mixer.averaged(exact=self._exact_average):
                 average = _copies(self._changing_tensors())
             self._own_values = _copies(self._changing_tensors())
             self._write(average)

@@ -59,6 +59,7 @@ class GossipCallback(TrainerCallback):
         do not gossip. In an elastic run, pass options of `ElasticMixer`, and ``own_data=True`` if each site has a
         different dataset. With ``split_batch=True``, the batch size per device times the gradient accumulation is the
         batch of the whole run, and each rank or site computes a share of it by its speed.
+        ``exact_average=True`` passes ``exact=True`` to the mixer's ``averaged``.
 
     Attributes
     ----------

@@ -58,6 +58,7 @@ class GossipCallback(Callback):
         pass options of `ElasticMixer`, and ``own_data=True`` if each site has a different dataset. With
         ``split_batch=True``, the DataLoader's batch size times ``accumulate_grad_batches`` is the batch of the whole
         run, and each rank or site computes a share of it by its speed.
+        ``exact_average=True`` passes ``exact=True`` to the mixer's ``averaged``.
 
     Attributes
     ----------

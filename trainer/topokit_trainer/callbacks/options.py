@@ -16,7 +16,8 @@ from topokit_trainer.elastic.quorum.replay import REPLAY
 from topokit_trainer.gossip.mixer import GossipMixer
 
 FROM_THE_TRAINER = {"model", "schedule", "topology", "state"}
-ELASTIC_OPTIONS = {*signature(ElasticMixer).parameters, "own_data"} - FROM_THE_TRAINER
+FOR_THE_CALLBACK = {"own_data", "exact_average"}
+ELASTIC_OPTIONS = {*signature(ElasticMixer).parameters, *FOR_THE_CALLBACK} - FROM_THE_TRAINER
 FIXED_RANK_OPTIONS = set(signature(GossipMixer).parameters) - FROM_THE_TRAINER
 
 
@@ -53,7 +54,7 @@ def fixed_rank_options(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def site_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options for `ElasticMixer`. Raise `InputError` for an option that applies only to fixed ranks."""
-    passed = {name: value for name, value in options.items() if value is not None and name != "own_data"}
+    passed = {name: value for name, value in options.items() if value is not None and name not in FOR_THE_CALLBACK}
     for name in passed:
         if name not in ELASTIC_OPTIONS:
             raise InputError(

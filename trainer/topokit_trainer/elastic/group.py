@@ -262,17 +262,17 @@ class SiteGroup(Group):
 
     # The averaged model
 
-    def mean_values(self) -> list[Tensor]:
+    def mean_values(self, *, exact: bool) -> list[Tensor]:
         """Return the mean of this site's `SiteReplica.values`, and of the other sites' after the last round."""
         self._replica.wait_for_messages()  # a peer may need this site's messages before it can publish its model
-        return self.participant.model.mean(self._replica.values())
+        return self.participant.model.mean(self._replica.values(), exact=exact)
 
     @contextmanager
-    def mean(self) -> Iterator[None]:
+    def mean(self, *, exact: bool) -> Iterator[None]:
         """Put `mean_values` into the model inside the context."""
         own = [x.clone() for x in self._replica.values()]
         try:
-            self._replica.put(self.mean_values())
+            self._replica.put(self.mean_values(exact=exact))
             yield
         finally:
             self._replica.put(own)

@@ -339,7 +339,7 @@ class ElasticMixer(Mixer[SiteGroup]):
         """Step the learning-rate schedulers once. Call this if the trainer skipped their step."""
         self._state.advance_schedulers(1)
 
-    def load_average(self) -> None:
+    def load_average(self, *, exact: bool = False) -> None:
         """Share this site's last steps, and keep the mean of all sites' models. Call this just before leaving."""
         self._group.share_last_steps()
-        self._state.replica.put(self._group.mean_values())
+        self._state.replica.put(self._group.mean_values(exact=exact))

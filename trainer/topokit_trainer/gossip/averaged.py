@@ -8,48 +8,61 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from topokit.schedule import Schedule
+from topokit_trainer.common.averaging.all_reduce import AllReduce
+from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.averaging.interface import Averaging
+from topokit_trainer.common.averaging.tree_routes import shallowest_trees
+from topokit_trainer.common.averaging.trees import TreeMean
 from topokit_trainer.common.mixing.consensus import blocks, node_mean
 from topokit_trainer.common.mixing.finite import finite_rows
-from topokit_trainer.common.parameters.rows import ParameterRows, real_values
+from topokit_trainer.common.outer.differences import average_differences_, compressor_for_mean
+from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.broadcast import copy_from_first, find_differing
-
-
-def _weight(world: World, stacks: Sequence[Tensor], left_out: bool) -> Tensor:
-    """Return this rank's weight in the mean. A rank that is left out or not finite gets zero, unless all ranks do."""
-    fine = finite_rows(stacks)[0].double() if stacks else torch.ones(1, dtype=torch.float64, device=world.device)
-    if left_out:
-        fine.zero_()
-    ranks = float(world.sum(fine.clone()))
-    return (fine / ranks if ranks else torch.full_like(fine, 1 / world.size)).cpu()
+from topokit_trainer.mixer.fingerprints import plain_tensors
+from topokit_trainer.mixer.replica import Replica
 
 
 @contextmanager
-def averaged(rows: ParameterRows, buffers: Sequence[Tensor], world: World, *, left_out: bool) -> Iterator[None]:
+def averaged(
+    replica: Replica, engine: RoundEngine, schedule: Schedule, *, weight: float, exact: bool
+) -> Iterator[None]:
     """Replace the parameters and buffers by their means over all ranks, and restore them on exit.
 
-    A rank whose values are not finite is left out of the mean, and keeps the mean on exit. A rank that passes
-    `left_out` gets its own values back, for the next round to judge. See also `GossipMixer.averaged`.
+    A rank whose values are not finite is left out of the mean, and keeps the mean on exit. See also `Mixer.averaged`.
+
+    Parameters
+    ----------
+    weight : float
+        The weight of this rank, in any unit that all ranks use. A rank that passes 0 is left out, and gets its own
+        values back, for the next round to judge.
+    exact : bool
+        Whether to average the parameters in float64, even if the ranks share their slow weights. One rank suffices.
     """
+    world = engine.world
+    rows = replica.rows
     stacks = rows.gather()
+    buffers = plain_tensors(replica.tensors.buffers())
     # Skip buffers that are equal on all ranks, such as lookup tables and masks, which can be large.
     differing = find_differing(world, buffers)
     floating = [real_values(buffers[index]) for index in differing if _has_mean(buffers[index])]
     discrete = {index: ranks for index, ranks in differing.items() if not _has_mean(buffers[index])}
-    weight = _weight(world, stacks, left_out)
-    weight_of_buffers = _weight(world, [_as_row(buffer, world) for buffer in floating], left_out)
-    restored = [x for index, x in enumerate(buffers) if weight_of_buffers or left_out or index not in differing]
-    if weight or left_out:
+    share = _share(world, stacks, weight)
+    share_of_buffers = _share(world, [_as_row(buffer, world) for buffer in floating], weight)
+    restored = [x for index, x in enumerate(buffers) if share_of_buffers or not weight or index not in differing]
+    if share or not weight:
         restored += stacks
     own = [tensor.clone() for tensor in restored]
     try:
         with torch.no_grad():
-            for stack in _unequal(world, stacks):
-                for columns in blocks(stack.shape[1]):
-                    stack[:, columns] = node_mean([stack[:, columns]], weight, world)[0]
+            if _has_short_differences(replica, world, share, exact):
+                _average_differences(replica, engine, schedule, share)
+            else:
+                _average_exactly(world, _unequal(world, stacks), share)
             for buffer in floating:
-                mean = node_mean([_as_row(buffer, world)], weight_of_buffers, world)[0]
+                mean = node_mean([_as_row(buffer, world)], share_of_buffers, world)[0]
                 buffer.copy_(mean.to(buffer.dtype).view(buffer.shape))
             copy_from_first(world, buffers, discrete)
             rows.scatter()
@@ -61,11 +74,61 @@ def averaged(rows: ParameterRows, buffers: Sequence[Tensor], world: World, *, le
             rows.scatter()
 
 
-def _unequal(world: World, stacks: Sequence[Tensor]) -> list[Tensor]:
-    """Return the stacks that may differ between ranks.
+def _share(world: World, stacks: Sequence[Tensor], weight: float) -> Tensor:
+    """Return this rank's share of the mean. A rank that is left out or not finite gets zero, unless all ranks do."""
+    fine = finite_rows(stacks)[0].double() if stacks else torch.ones(1, dtype=torch.float64, device=world.device)
+    own = fine * weight
+    total = float(world.sum(own.clone()))
+    return (own / total if total else torch.full_like(own, 1 / world.size)).cpu()
 
-    After an exact mean, all stacks are equal. Averaging them would send 14 times the bytes of a round in 4 bits.
-    """
+
+def _average_exactly(world: World, stacks: Sequence[Tensor], share: Tensor) -> None:
+    for stack in stacks:
+        for columns in blocks(stack.shape[1]):
+            stack[:, columns] = node_mean([stack[:, columns]], share, world)[0]
+
+
+def _has_short_differences(replica: Replica, world: World, share: Tensor, exact: bool) -> bool:
+    """Return whether the outer steps compute a mean, and only local steps separate the models from the slow weights."""
+    outer = replica.outer
+    if outer is None or not (outer.averaging.exact or outer.step.all_reduces):
+        return False
+    assert replica.loaded is not None
+    has_loaded = replica.loaded.peek() is not None  # the slow weights follow only at the next step
+    spoils_mean = bool(share) and not finite_rows(replica.rows.stacks).all()  # because no rank is finite
+    return not any(world.gather(exact or has_loaded or spoils_mean))
+
+
+def _average_differences(replica: Replica, engine: RoundEngine, schedule: Schedule, share: Tensor) -> None:
+    """Average the compressed differences from the slow weights, or the models if the ranks' slow weights differ."""
+    world = engine.world
+    outer = replica.outer
+    stacks = replica.rows.stacks
+    assert outer is not None
+    # These two calls involve the ranks of a site, so they come before any decision that only the gossiping ranks take.
+    outer.wait_for_messages()  # messages have no tags, so two exchanges cannot run at once
+    outer.wait_for_device()
+    transport = engine.transport([*stacks, *outer.slow])
+    unequal = _unequal(world, stacks)
+    if not unequal or _unequal(world, outer.slow):  # different hardware rounds isotropic steps differently
+        _average_exactly(world, unequal, share)
+        return
+    in_rounds = engine.exchange.bytes_sent
+    averaging = _averaging(engine, schedule, compressor_for_mean(outer.step, replica.settings.compressor))
+    average_differences_(averaging, transport, stacks, outer.slow, float(share) * world.size)
+    engine.exchange.bytes_sent = in_rounds  # these bytes belong to no round
+
+
+def _averaging(engine: RoundEngine, schedule: Schedule, compressor: str | None) -> Averaging:
+    """Return a new exact mean, which shares no error buffers or weights with that of the rounds."""
+    if compressor is None and schedule.trees is None:
+        return AllReduce(engine, exact=True)
+    linked = None if engine.world.firewalled is None else engine.linked
+    return TreeMean(engine, schedule.trees or shallowest_trees(engine.living, linked), compressor)
+
+
+def _unequal(world: World, stacks: Sequence[Tensor]) -> list[Tensor]:
+    """Return the stacks that may differ between ranks. Right after an exact mean, there are none."""
     everyone = world.gather([fingerprint(stack) for stack in stacks])
     if any(found != everyone[0] for found in everyone):
         return list(stacks)

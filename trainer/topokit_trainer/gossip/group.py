@@ -31,7 +31,6 @@ from topokit_trainer.gossip.ranks import TIMEOUTS, require_links, require_whole,
 from topokit_trainer.gossip.sites import SiteExchange
 from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.mixer.explosions import Update, explosion
-from topokit_trainer.mixer.fingerprints import plain_tensors
 from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.guard import Guard
 from topokit_trainer.mixer.replica import Replica
@@ -101,7 +100,7 @@ class FixedGroup(Group):
         """Return the distance of the only model from the mean."""
         return 0.0
 
-    def mean(self) -> AbstractContextManager[None]:
+    def mean(self, *, exact: bool) -> AbstractContextManager[None]:
         """Return a context that changes nothing."""
         return nullcontext()
 
@@ -425,7 +424,7 @@ class GossipGroup(FixedGroup):
             return consensus_distance(stacks, weight, self.world)
 
     @contextmanager
-    def mean(self) -> Iterator[None]:
+    def mean(self, *, exact: bool) -> Iterator[None]:
         """Wait for all ranks, and replace this rank's weights by the mean over all ranks inside the context."""
         if self.under_way is not None:
             raise InputError("a round is in progress; call finish() before you request the averaged model")
@@ -436,18 +435,19 @@ class GossipGroup(FixedGroup):
             )
         self._replica.tensors.require_same()
         self._join(AVERAGE)
-        with self._mean_of_all():
+        with self._mean_of_all(exact=exact):
             yield
 
     @contextmanager
-    def _mean_of_all(self) -> Iterator[None]:
-        rows = self._replica.rows
+    def _mean_of_all(self, *, exact: bool) -> Iterator[None]:
         tensors = self._replica.tensors
         why = self._explosion_since_last_round()
         if why:
             warn(f"rank {self.world.rank} is left out of the averaged model: {why}")
+        weight = 1.0 if self.share is None else self.share.weight
+        exact = exact or not self._steps  # before the first step, weights may have been set in place
         try:
-            with averaged(rows, plain_tensors(tensors.buffers()), self.world, left_out=bool(why)):
+            with averaged(self._replica, self._engine, self._schedule, weight=0.0 if why else weight, exact=exact):
                 tensors.reshard()
                 yield
         finally:
@@ -458,7 +458,7 @@ class GossipGroup(FixedGroup):
         while self.under_way is not None:
             self._shadow(self.count_started_step, self.finish_round)
         while self._join(JOIN):
-            with self._mean_of_all():
+            with self._mean_of_all(exact=False):
                 pass
 
     def _join(self, what: str) -> bool:

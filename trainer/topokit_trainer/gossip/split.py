@@ -64,6 +64,11 @@ class RankShare(Share):
         paces = [Pace(speed, self.batch, least=self.least) for speed in self.speeds]
         return divide(self.batch * self._length, self._length, paces, all_steps=True)
 
+    @property
+    def weight(self) -> float:
+        """The weight of this rank in the mean of the current round, and therefore in the averaged model."""
+        return self.counts()[self._world.rank] if self.batch else 1.0
+
     def steps(self) -> list[Sequence[int]]:
         """Return this rank's places for each step of the round."""
         counts = self.counts()

@@ -96,7 +96,7 @@ class Mixer(Generic[G]):
             raise InputError("inside averaged() the model is the mean of all models; leave the 'with' block first")
 
     @contextmanager
-    def averaged(self) -> Iterator[None]:
+    def averaged(self, *, exact: bool = False) -> Iterator[None]:
         """Replace the model by the mean of all models inside the block, and restore it afterwards.
 
         Floating-point buffers, such as BatchNorm's statistics, are averaged too.
@@ -106,6 +106,18 @@ class Mixer(Generic[G]):
 
         A site of an elastic run can enter the block alone. It gets the mean of its own weights and the other sites'
         weights of the last round.
+
+        If outer steps compute an exact mean, all replicas share the slow weights, and only their differences from these
+        are sent, in at least 4 bits per value. That costs at most two rounds' bytes, unless the rounds are sparse or
+        coarser than ``int:2``, or more than four sites with fragments or overlap all enter the block. With gossip, and
+        on fixed ranks whose hardware rounds outer steps differently, the whole models are sent. The training's state
+        does not change.
+
+        Parameters
+        ----------
+        exact : bool
+            Whether to send the whole models in any case. Fixed ranks average them in float64, which sends 14 times the
+            bytes of a round with ``int:4``.
 
         Raises
         ------
@@ -121,7 +133,7 @@ class Mixer(Generic[G]):
         ...     outputs = model(torch.ones(1, 4))
         """
         self._require_ready()
-        with self._group.mean():
+        with self._group.mean(exact=exact):
             self._holds_average = True
             self._replica.ignore_loads(True)
             try:
@@ -130,12 +142,12 @@ class Mixer(Generic[G]):
                 self._holds_average = False
                 self._replica.ignore_loads(False)
 
-    def average_state_dict(self, *, frozen: bool = True) -> dict[str, Any]:
+    def average_state_dict(self, *, frozen: bool = True, exact: bool = False) -> dict[str, Any]:
         """Return the state dict of the averaged model, on the CPU; all ranks call this together.
 
         FSDP shards are gathered. With ``frozen=False``, parameters that were never trained are left out; load the
         result with ``strict=False``. A site that has run steps since the last round first runs a round with the other
-        sites, so that the result has the steps of all sites.
+        sites, so that the result has the steps of all sites. See `averaged` for `exact`.
         """
         model = self._replica.tensors.model
         if model is None:
@@ -145,15 +157,15 @@ class Mixer(Generic[G]):
             )
         self._require_ready()
         self._group.share_last_steps()
-        with self.averaged():
+        with self.averaged(exact=exact):
             return full_state_dict(model, without=() if frozen else self._replica.frozen_names())
 
-    def save_average(self, path: str | Path, *, frozen: bool = True) -> None:
+    def save_average(self, path: str | Path, *, frozen: bool = True, exact: bool = False) -> None:
         """Save `average_state_dict` to a file: as safetensors if the suffix is ``.safetensors``, else with torch.save.
 
         All ranks must call this, and rank 0 writes the file.
         """
-        state = self.average_state_dict(frozen=frozen)
+        state = self.average_state_dict(frozen=frozen, exact=exact)
         if not dist.is_initialized() or dist.get_rank() == 0:  # only global rank 0 writes, even if the model is sharded
             write_state_dict(path, state)
 

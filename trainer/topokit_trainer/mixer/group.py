@@ -52,8 +52,8 @@ class Group(ABC):
         """Make sure that the peers' `mean` includes this replica's steps since the last round."""
 
     @abstractmethod
-    def mean(self) -> AbstractContextManager[None]:
-        """Return a context in which the model holds the mean of all replicas."""
+    def mean(self, *, exact: bool) -> AbstractContextManager[None]:
+        """Return a context in which the model holds the mean of all replicas; see `Mixer.averaged`."""
 
     @abstractmethod
     def skip_to(self, steps: int) -> None:

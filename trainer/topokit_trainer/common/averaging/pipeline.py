@@ -64,13 +64,20 @@ class Pipeline:
             next(self._runs[piece], None)
 
 
-def average_(averaging: Averaging, stacks: Sequence[Tensor]) -> None:
-    """Average whole stacks in place, without an outer step and without error feedback."""
+def whole_blocks(averaging: Averaging, stacks: Sequence[Tensor]) -> list[ExchangeBlock]:
+    """Split whole stacks into blocks, regardless of tensor boundaries. The blocks have no values yet."""
     size = sum(stack.shape[1] for stack in stacks)
     whole = Fragment([slice(0, stack.shape[1]) for stack in stacks], Layout([]), size)
     dtypes = [stack.dtype for stack in stacks]
-    blocks = [
-        ExchangeBlock(0, number, shape, dtypes, averaging.pieces(shape, whole), shape.of(stacks))
+    return [
+        ExchangeBlock(0, number, shape, dtypes, averaging.pieces(shape, whole))
         for number, shape in enumerate(whole.blocks(by_tensor=False, trees=averaging.shares))
     ]
+
+
+def average_(averaging: Averaging, stacks: Sequence[Tensor]) -> None:
+    """Average whole stacks in place, without an outer step and without error feedback."""
+    blocks = whole_blocks(averaging, stacks)
+    for block in blocks:
+        block.values = block.shape.of(stacks)
     Pipeline(averaging, averaging.members.transport(stacks), blocks).advance(1.0)

@@ -31,7 +31,7 @@ from topokit_trainer.elastic.quorum.entries import Entry
 from topokit_trainer.elastic.quorum.lighthouse import HEARTBEAT
 from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.replay import Replay
-from topokit_trainer.elastic.quorum.reports import DATA, FINISHED, VOTING, Routes, SiteReport
+from topokit_trainer.elastic.quorum.reports import BY_SAMPLES, DATA, FINISHED, VOTING, Routes, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.rerouting import Rerouter
 from topokit_trainer.elastic.site.ranks import SiteRanks
@@ -200,7 +200,6 @@ class Participant:
         state = self._state
         members = self.members
         data = {DATA: str(state.position.data)} if state.position.data else {}
-        lost = members.incomplete or not all(all(peers.values()) for peers in members.fetched.values())
         changing = {
             "min_sites": 1 if self._state.has_finished else int(self._min_sites),
             "threads": torch.get_num_threads(),
@@ -221,7 +220,7 @@ class Participant:
             "lost_at": members.lost_at,
             "fingerprint": self._fingerprint(),
             "segments": segment_fingerprints(state.outer, self._ranks) if state.outer.averaging.exact else "",
-            "stale": self._stale or lost,
+            "stale": self._is_stale(),
             "unfrozen": state.replica.trained_since_start(),
             "download": None if self._joining is None else self._joining.progress(),
             "closing": closing,
@@ -240,6 +239,11 @@ class Participant:
         if reported or not position.data:
             return reported
         return position.used_batches * (int(position.data[1]) if self._share is None else 1)
+
+    def _is_stale(self) -> bool:
+        """Return whether the outer state may differ from that of other sites by more than rounding."""
+        members = self.members
+        return self._stale or members.incomplete or not all(all(peers.values()) for peers in members.fetched.values())
 
     def _fingerprint(self) -> str:
         """Hash the parameters. Equal ranks count once, so that sites with different numbers of ranks can be equal."""
@@ -319,7 +323,10 @@ class Participant:
     def _publish_model(self) -> None:
         self._live = True
         self.guard.remember_buffers()
-        self.model = PublishedModel(self.members, self._state.replica)
+        # Up to protocol 3, the averaged model was the unweighted mean of whole models.
+        is_old = self._replay is not None and self._replay.protocol < BY_SAMPLES
+        weights = None if is_old else self.members.quorum.weights()
+        self.model = PublishedModel(self.members, self._state.replica, weights, is_stale=self._is_stale())
 
     def _take_part(self, quorum: Quorum) -> bool:
         """Run the round of a quorum, and return whether this site has the run's state afterwards."""

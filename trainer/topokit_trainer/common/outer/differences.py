@@ -1,0 +1,110 @@
+"""Send models as compressed differences from the slow weights, to compute the averaged model cheaply.
+
+If all nodes have the slow weights phi, the mean of their models theta_i is phi + the mean of (theta_i - phi). The
+differences are no larger than a round's update, so they can be compressed as that update is. No later round corrects
+the error, so the compressor is the finest one that fits into `ROUNDS` rounds' bytes: ``int:8`` in a run with ``int:4``.
+Nothing here changes the state of the outer steps.
+
+The planner can rely on these bytes. On fixed ranks, an averaged model is one mean of the whole model along the run's
+trees, with `compressor_for_mean`, and a few hundred bytes of fingerprints per peer. Relative to the exchanges of
+`every` steps, that is 1 without a compressor, 1.89 with ``int:4``, and at most `ROUNDS` with ``int:2`` or finer. Sparse
+outer steps and coarser compressors pay for one mean in ``int:4``. Right after an exchange without fragments and
+overlap, only the fingerprints are sent. Sites end with an exchange, so without fragments their ending is free.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
+from topokit_trainer.common.averaging.pipeline import Pipeline, whole_blocks
+from topokit_trainer.common.averaging.trees import bytes_per_number
+from topokit_trainer.common.compression import Codec, make_compressor
+from topokit_trainer.common.compression.codec import whole_rows
+from topokit_trainer.common.mixing.consensus import sum_type
+from topokit_trainer.common.outer.slow_weights import OuterSteps, Selection
+from topokit_trainer.common.outer.step import OuterStep
+from topokit_trainer.common.transport.interface import Transport
+
+ROUNDS = 1.9  # the rest of two rounds is left for fingerprints and headers
+CANDIDATES = (None, "int:8", "int:7", "int:6", "int:5")  # all keep zeros, so unchanged weights stay as they are
+COARSEST = "int:4"
+NO_DRAWS = [(0,)]  # the key of one row, for compressors that are not random
+
+
+def compressor_for_mean(step: OuterStep, compressor: str | None, rounds: float = ROUNDS) -> str | None:
+    """Return the most accurate compressor whose messages are at most `rounds` times as large as those of a run.
+
+    The result is never coarser than `COARSEST`. Coarser messages drop much of the last steps, and raise the loss.
+
+    Examples
+    --------
+    >>> [compressor_for_mean(OuterStep("auto"), compressor) for compressor in (None, "bf16", "int:4", "sign")]
+    [None, 'int:8', 'int:8', 'int:4']
+    """
+    if step.is_sparse or make_compressor(compressor or "identity", "compressor")((1,), torch.float32).needs_matrices:
+        return COARSEST
+    size = rounds * bytes_per_number(compressor)
+    return next((each for each in CANDIDATES if bytes_per_number(each) <= size), COARSEST)
+
+
+def _rounded(slow: Tensor, like: Tensor) -> Tensor:
+    """Return slow weights as the parameters `like` hold them, so that unchanged parameters have no difference."""
+    return slow.to(like.device).to(like.dtype).to(sum_type(like.dtype))
+
+
+@torch.no_grad()
+def average_differences_(
+    averaging: Averaging, transport: Transport, stacks: Sequence[Tensor], slow: Sequence[Tensor], factor: float
+) -> None:
+    """Replace `stacks` by their mean over all nodes, block by block. All nodes must have the same `slow` weights.
+
+    `factor` is this node's weight in the mean, times the number of nodes. If it is 0, `stacks` need not be finite.
+    """
+
+    def subtract(block: ExchangeBlock) -> None:
+        pairs = zip(block.shape.of(stacks), block.shape.of(slow), strict=True)
+        differences = [x - _rounded(phi, x) for x, phi in pairs]
+        block.values = [x.mul_(factor) if factor else x.zero_() for x in differences]
+
+    def add(block: ExchangeBlock) -> None:
+        for x, phi, mean in zip(block.shape.of(stacks), block.shape.of(slow), block.values, strict=True):
+            x.copy_(mean.add_(_rounded(phi, x)))
+        block.values = []
+
+    Pipeline(averaging, transport, whole_blocks(averaging, slow), before=subtract, after=add).advance(1.0)
+
+
+class DifferenceCodec:
+    """Encodes a model as one message per block, for a node that has the same slow weights."""
+
+    def __init__(self, outer: OuterSteps, compressor: str | None) -> None:
+        make = make_compressor(compressor or "identity", "compressor")
+        self._blocks = [Selection(part, shape) for part in outer.fragments for shape in part.blocks(by_tensor=False)]
+        self._codecs = [Codec(whole_rows(block(outer.slow)), make, seed=0) for block in self._blocks]
+
+    def template(self) -> list[Tensor]:
+        """Return tensors with the shapes of the messages, and without memory."""
+        return [torch.empty((1, codec.size), dtype=torch.uint8, device="meta") for codec in self._codecs]
+
+    @torch.no_grad()
+    def encode(self, stacks: Sequence[Tensor], slow: Sequence[Tensor]) -> Iterator[Tensor | None]:
+        """Yield the message of each block on the CPU, or None if the block equals the slow weights."""
+        for block, codec in zip(self._blocks, self._codecs, strict=True):
+            differences = [x - _rounded(phi, x) for x, phi in zip(block(stacks), block(slow), strict=True)]
+            yield codec.encode(differences, NO_DRAWS).cpu() if any(x.any() for x in differences) else None
+
+    @torch.no_grad()
+    def decode(self, messages: Sequence[Tensor | None], slow: Sequence[Tensor]) -> list[Tensor]:
+        """Return the model that `messages` encode. It has the dtypes of `slow`, which must be those of the model."""
+        stacks = [phi.clone() for phi in slow]
+        for block, codec, message in zip(self._blocks, self._codecs, messages, strict=False):
+            if message is not None:
+                values = [x.to(sum_type(x.dtype)) for x in block(stacks)]
+                codec.add_(values, None, message, NO_DRAWS)
+                for x, value in zip(block(stacks), values, strict=True):
+                    x.copy_(value)
+        return stacks
