@@ -11,7 +11,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 LOADED = re.compile(r"<(?:script|img|iframe)[^>]*\bsrc=\"?([^\s\">]+)|<link[^>]*\bhref=\"?([^\s\">]+)")
-NAVIGATION = re.findall(r": (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"), re.MULTILINE)
+CONFIGURATION = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\ntheme:")[0]  # ends with the navigation
+NAVIGATION = re.findall(r": (\S+\.md)$", CONFIGURATION, re.MULTILINE)
 
 
 def build(folder, reference):
@@ -48,3 +49,13 @@ def test_the_site_is_whole_and_needs_no_network(tmp_path, reference):
 def test_every_page_for_users_is_in_the_navigation():
     pages = {page.relative_to(ROOT / "docs").as_posix() for page in (ROOT / "docs").rglob("*.md")}
     assert sorted(NAVIGATION) == sorted(pages - {"architecture.md"})
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/index.md"])
+def test_the_contents_are_grouped_as_the_navigation_is(page):
+    groups = re.findall(r"^  - ([\w ]+):\n((?:      .*\n)+)", CONFIGURATION, re.MULTILINE)
+    expected = {group: re.findall(r": (?!api/)(\S+\.md)", pages) for group, pages in groups}
+    text = (ROOT / page).read_text(encoding="utf-8").replace("CHANGELOG.md", "changelog.md")
+    rows = re.findall(r"^\| ([\w ]+) \| (\[.*) \|$", text, re.MULTILINE)
+    assert expected
+    assert {group: re.findall(r"\]\((?:docs/)?(\S+\.md)\)", pages) for group, pages in rows} == expected
