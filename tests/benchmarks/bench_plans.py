@@ -1,9 +1,10 @@
 """The planner against training, on 30 emulated networks and two models that its constants were not fitted to.
 
-Seconds to a loss are the steps times the seconds per step, plus the all-reduce for the final averaged model unless the
-plan ends with equal models.
+Seconds to a loss are the steps times the seconds per step, plus what a run pays once: the final averaged model, and the
+first round of a split batch.
 
-Steps are counted with virtual nodes, each plan at its best learning rate, and kept in results/tuned-steps.jsonl.
+Steps are counted with virtual nodes, each plan at its best learning rate; those of a split batch on real ranks, at the
+learning rate of one machine. They do not depend on the links, and are kept in results/tuned-steps.jsonl.
 Seconds are measured on network namespaces (root is needed), which train a stand-in model that waits instead of
 computing. The planner is told the measured links and step times, the gradient noise scale, and the steps of one
 machine. Timed are its plan, one machine, and the two best other plans by counted steps. Asynchronous gossip has no
@@ -12,9 +13,13 @@ common steps to time, and is left out::
     python tests/benchmarks/bench_plans.py --mnist FOLDER --text FOLDER    # the folders serve steps not counted yet
     python tests/benchmarks/bench_plans.py --seed 1 --mnist ...            # 30 other networks of the same shapes
     python tests/benchmarks/bench_plans.py --seed 2 --quick --mnist ...    # 12 of these, from all four groups
+    python tests/benchmarks/bench_plans.py --log FILE --mnist ...          # run it again to resume
+
+The timing needs an idle machine. With --log, a network on which the stand-in is late is left for the next run.
 """
 
 import argparse
+import json
 import os
 import random
 import signal
@@ -31,11 +36,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.path.insert(0, str(Path(__file__).parents[1] / "reproductions"))
 
+from split_steps import split_steps
 from tuned_steps import ALONE, HELD_OUT, TASKS, Counts
 
 from topokit.errors import InputError
@@ -44,10 +50,11 @@ from topokit.planner import Plan, Plans, plan
 from topokit.planner.steps import CALIBRATION
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.gossip import GossipMixer
 from topokit_trainer.runner.ranks.measure import MeasureSettings, measure
 from topokit_trainer.runner.ranks.process_group import open_world
 
-from support.gossip.network_workers import CPU, loop_of
+from support.gossip.network_workers import CPU, loop_of, names_of
 from support.processes.hosts import Hosts, Uplink, namespaces_allowed, network_hosts
 
 STEP = 0.03  # seconds that a computer of speed 1 waits in a step
@@ -55,6 +62,7 @@ LAYERS = 12  # square matrices, so that isotropy and fragments have their usual 
 WIDTH = 102
 SIZE = 4 * LAYERS * WIDTH**2  # bytes of the stand-in: 500 kB
 TIMED = 24  # steps, at least
+LATE = 0.012  # seconds by which a step may exceed its waiting time on an idle machine
 RIVALS = 2
 QUICK = (1, 2, 3, 8, 9, 10, 11, 14, 17, 19, 25, 29)  # numbers of networks
 COUNTED = 3  # plans from the top of the ranking
@@ -130,7 +138,7 @@ CASES = [
 
 
 class StandIn(nn.Sequential):
-    """A model of SIZE bytes that waits: a third of its seconds in the forward pass, the rest in the backward pass."""
+    """A model of SIZE bytes that waits `seconds` per sample: a third in the forward pass, the rest in the backward."""
 
     seconds = 0.0
 
@@ -138,10 +146,11 @@ class StandIn(nn.Sequential):
         super().__init__(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS)))
 
     def forward(self, inputs: Tensor) -> Tensor:
-        time.sleep(self.seconds / 3)
+        seconds = self.seconds * len(inputs)
+        time.sleep(seconds / 3)
         logits = super().forward(inputs)
         if isinstance(logits, Tensor) and logits.requires_grad:
-            logits.register_hook(lambda _: time.sleep(2 * self.seconds / 3))
+            logits.register_hook(lambda _: time.sleep(2 * seconds / 3))
         return logits
 
 
@@ -170,6 +179,32 @@ def step_seconds(one: Plan | None, world: World, speed: float) -> float:
     return max(world.gather(time.perf_counter() - began)) / steps
 
 
+def split_seconds(one: Plan, world: World, speed: float, batch: int) -> tuple[float, float]:
+    """Time a plan with a split batch; return the seconds of a step, and those that its first round takes longer."""
+    local = one.method.local_steps
+    loader = DataLoader(torch.randn(16 * batch, WIDTH), batch)
+
+    def run(mixer: GossipMixer, until: int) -> float:
+        optimizer = torch.optim.SGD(mixer.model.parameters(), lr=1e-4)
+        world.barrier()
+        began = time.perf_counter()
+        for inputs in mixer.loader(loader, steps=until):
+            optimizer.zero_grad()
+            mixer.model(inputs).square().mean().backward()
+            optimizer.step()
+            mixer.mix()
+        return max(world.gather(time.perf_counter() - began))
+
+    StandIn.seconds = 0.0
+    run(names_of(one, StandIn())["mixer"], local)  # warms up
+    mixer = names_of(one, StandIn())["mixer"]
+    StandIn.seconds = STEP / speed / batch
+    first = run(mixer, local)
+    steps = 2 * local
+    step = run(mixer, local + steps) / steps
+    return step, first - local * step
+
+
 def measured(speeds: Sequence[float]) -> tuple[Network, list[float]]:
     """On a rank: return the network, and the seconds of a step of each host."""
     with open_world(CPU) as world:
@@ -178,9 +213,11 @@ def measured(speeds: Sequence[float]) -> tuple[Network, list[float]]:
 
 
 def final_seconds(one: Plan, world: World) -> float:
-    """Time the all-reduce in float64 between the replicas that the averaged model needs at the end of a plan."""
+    """Time the averaged model at the end of a plan. For gossip, it is an all-reduce in float64 between the replicas."""
     if one.method.ends_equal:
         return 0.0
+    if one.method.is_exact:
+        return averaged_seconds(one, world)
     columns = [list(range(first, world.size, one.team)) for first in range(one.team)]
     group, _ = dist.new_subgroups_by_enumeration(columns)
     values = torch.zeros(SIZE // 4 // one.team, dtype=torch.float64)
@@ -190,11 +227,31 @@ def final_seconds(one: Plan, world: World) -> float:
     return max(world.gather(time.perf_counter() - began))
 
 
-def timed(plans: Sequence[Plan], speeds: Sequence[float]) -> list[tuple[float, float]]:
-    """On a rank: return the seconds of a step and of the final averaged model, for plans on the same machines."""
+def averaged_seconds(one: Plan, world: World) -> float:
+    """Time the averaged model of a plan with outer steps, after the ranks' models have moved apart."""
+    model = StandIn()
+    mixer = names_of(one, model)["mixer"]
+    with torch.no_grad():
+        for weight in model.parameters():
+            weight.add_(torch.rand_like(weight), alpha=1e-4 * (world.rank // one.team))
+    mixer.mix()
+    world.barrier()
+    began = time.perf_counter()
+    with mixer.averaged():
+        seconds = time.perf_counter() - began
+    return max(world.gather(seconds))
+
+
+def timed(plans: Sequence[Plan], speeds: Sequence[float], batch: int) -> list[tuple[float, float]]:
+    """On a rank: return the seconds of a step and those that a run pays once, for plans on the same machines."""
     with open_world(CPU) as world:
         speed = speeds[plans[0].machines[world.rank]]
-        return [(step_seconds(one, world, speed), final_seconds(one, world)) for one in plans]
+        return [
+            split_seconds(one, world, speed, batch)
+            if one.shares
+            else (step_seconds(one, world, speed), final_seconds(one, world))
+            for one in plans
+        ]
 
 
 def planned(case: Case, counts: Counts, network: Network, seconds: Sequence[float]) -> tuple[Plans, list[Plan]]:
@@ -202,29 +259,34 @@ def planned(case: Case, counts: Counts, network: Network, seconds: Sequence[floa
     alone = counts.alone(case.task)
     task = {"noise_scale": CALIBRATION * alone["noise_ratio"], "iterations": round(alone["steps"])}
     task |= {"optimizer": TASKS[case.task].optimizer, "speeds": [1 / each for each in seconds]}
+    task["batch_size"] = TASKS[case.task].batch_size
     plans = plan(network.nodes, network=network, message_bytes=SIZE, step_seconds=1.0, **task)
     return plans, [one for one in plans.plans if one.algorithm != "async-gossip"]
 
 
 def steps_of(case: Case, counts: Counts, one: Plan, train: bool = True) -> float:
     """Return the counted steps of a plan."""
+    if one.shares:
+        return split_steps(counts, case.task, one, [case.speeds[node] for node in one.machines], train=train)
     return counts.steps(case.task, one.schedule, one.algorithm, one.options, one.team, train=train)
 
 
 def estimated_seconds(case: Case, counts: Counts, one: Plan) -> float:
     """Return the seconds of a plan from its predicted times and its counted steps; infinity if they are not counted."""
-    return steps_of(case, counts, one, train=False) * one.step_seconds + one.final_seconds
+    return steps_of(case, counts, one, train=False) * one.step_seconds + one.start_seconds + one.final_seconds
 
 
 def count(case: Case, counts: Counts) -> None:
     """Count the steps of the first plans for the configured network, and of the best plan of each kind in RIVAL_KINDS.
 
-    Sparse steps are among these kinds, although the planner excludes them from runs with so few rounds.
+    Sparse steps are among these kinds, although the planner excludes them from runs with so few rounds. The best split
+    batch is counted too.
     """
     ranking, plans = planned(case, counts, case.nominal(), [STEP / speed for speed in case.speeds])
-    of_all = [one for one in ranking.considered if len(one.machines) == len(case.rates)]
+    of_all = [one for one in ranking.considered if len(one.machines) == len(case.rates) and not one.shares]
     usual = [next(one for one in of_all if one.algorithm == kind) for kind in RIVAL_KINDS]
-    for one in plans[:COUNTED] + usual:
+    split = [one for one in plans if one.shares][:1]
+    for one in plans[:COUNTED] + usual + split:
         steps_of(case, counts, one)
 
 
@@ -242,12 +304,40 @@ def compare(case: Case, counts: Counts) -> list[dict[str, Any]]:
         seconds = {id(plans.alone): (min(each), 0.0)}
         for machines in {one.machines for one in subjects if one is not plans.alone}:
             same = [one for one in subjects if one.machines == machines]
-            found = Hosts(tuple(up.names[k] for k in machines)).run(timed, same, case.speeds, timeout=200)[0]
+            hosts = Hosts(tuple(up.names[k] for k in machines))
+            found = hosts.run(timed, same, case.speeds, TASKS[case.task].batch_size, timeout=200)[0]
             seconds |= zip(map(id, same), found, strict=True)
     if plans.best is not chosen:
         print(f"  left out: {plans.best.label}, predicted {plans.best.seconds:.2f} s")
     rows = [{"plan": one, "steps": steps_of(case, counts, one), "step": seconds[id(one)][0]} for one in subjects]
-    return [row | {"seconds": row["steps"] * row["step"] + seconds[id(row["plan"])][1]} for row in rows]
+    late = max(took - STEP / speed for took, speed in zip(each, case.speeds, strict=True))
+    return [row | {"seconds": row["steps"] * row["step"] + seconds[id(row["plan"])][1], "late": late} for row in rows]
+
+
+def summarized(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Print predicted / measured for the plans of one network, and return the figures of that network."""
+    for row in rows:
+        one = row["plan"]
+        print(
+            f"  {one.seconds:5.2f} / {row['seconds']:5.2f} s = {one.total_steps:3.0f} / "
+            f"{row['steps']:3.0f} steps of {1e3 * one.step_seconds:3.0f} / {1e3 * row['step']:3.0f} ms  "
+            f"{len(one.machines)}: {one.label}"
+        )
+    # The seconds of one machine are given to the planner, and no prediction.
+    errors = [abs(row["plan"].seconds / row["seconds"] - 1) for row in rows if len(row["plan"].machines) > 1]
+    regret = rows[0]["seconds"] / min(row["seconds"] for row in rows)
+    print(f"  chosen over best {regret:.2f}; a step alone is up to {1e3 * rows[0]['late']:.0f} ms late", flush=True)
+    return {"regret": regret, "errors": errors, "late": rows[0]["late"]}
+
+
+def verdict(results: Sequence[dict[str, Any]]) -> str:
+    """Return the figures of all networks."""
+    regrets = [result["regret"] for result in results]
+    errors = [error for result in results for error in result["errors"]]
+    return (
+        f"within 10 % of the best on {sum(x <= 1.1 for x in regrets)} of {len(regrets)}, worst {max(regrets):.2f}; "
+        f"median error {median(errors):.1%} of {len(errors)} plans"
+    )
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -259,37 +349,34 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--only", type=int, nargs="+", metavar="K", help="numbers of networks, from 1")
     parser.add_argument("--quick", dest="only", action="store_const", const=QUICK, help="run 12 of the 30 networks")
     parser.add_argument("--count", action="store_true", help="count the steps that are missing, and time nothing")
+    parser.add_argument("--log", type=Path, metavar="FILE", help="keep finished networks here, and skip them")
     options = parser.parse_args(arguments)
     if not options.count and not namespaces_allowed():
         sys.exit("this machine or this user may not make network namespaces; run as root where iproute2 is installed")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))  # takes the hosts down
     os.environ["TORCH_CPP_LOG_LEVEL"] = "ERROR"
-    counts, errors, regrets, began = Counts(folders=vars(options)), [], [], time.monotonic()
+    counts = Counts(folders=vars(options))
+    logged = map(json.loads, options.log.read_text().splitlines()) if options.log and options.log.exists() else ()
+    results = {result["number"]: result for result in logged if result["seed"] == options.seed}
     draw = random.Random(options.seed)
     for number, case in enumerate(CASES if options.seed is None else [case.varied(draw) for case in CASES], 1):
-        if options.only and number not in options.only:
+        if number in results or (options.only and number not in options.only):
             continue
         print(f"{number}. {case}", flush=True)
         count(case, counts)
         if options.count:
             continue
-        rows = compare(case, counts)
-        for row in rows:
-            one = row["plan"]
-            print(
-                f"  {one.seconds:5.2f} / {row['seconds']:5.2f} s = {one.total_steps:3.0f} / "
-                f"{row['steps']:3.0f} steps of {1e3 * one.step_seconds:3.0f} / {1e3 * row['step']:3.0f} ms  "
-                f"{len(one.machines)}: {one.label}"
-            )
-        # The seconds of one machine are given to the planner, and no prediction.
-        errors += [abs(row["plan"].seconds / row["seconds"] - 1) for row in rows if len(row["plan"].machines) > 1]
-        regrets.append(rows[0]["seconds"] / min(row["seconds"] for row in rows))
-        print(
-            f"  chosen over best {regrets[-1]:.2f}. After {time.monotonic() - began:.0f} s: within 10 % on "
-            f"{sum(x <= 1.1 for x in regrets)} of {len(regrets)}, worst {max(regrets):.2f}; "
-            f"median error {median(errors):.1%} of {len(errors)} plans",
-            flush=True,
-        )
+        result = {"seed": options.seed, "number": number} | summarized(compare(case, counts))
+        if result["late"] > LATE:
+            print("  the machine is too busy for this timing" + ("; run again to repeat it" if options.log else ""))
+            if options.log:
+                continue
+        results[number] = result
+        if options.log:
+            with options.log.open("a") as file:
+                print(json.dumps(result), file=file)
+    if results:
+        print(verdict(list(results.values())))
 
 
 if __name__ == "__main__":

@@ -3,15 +3,18 @@
 import ast
 import json
 import math
+import os
 import re
 import shlex
 import subprocess
 import sys
+import time
 from itertools import takewhile
 
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 from topokit import design
 from topokit.network import Network
@@ -266,3 +269,54 @@ def test_sites_get_the_lighthouse_and_the_callback_instead_of_torchrun(run):
     assert "train for 600 steps, and keep the batch size and the learning rate of one machine" in said
     assert json.loads(run(*asked, "--json").stdout)["lighthouse"] == lighthouse
     assert "omit --out" in run(*asked, "-o", "plan.json").stderr
+
+
+def test_the_loop_of_a_split_batch_takes_the_steps_that_it_is_given(run):
+    names = {"model": nn.Linear(2, 2), "loader": DataLoader(torch.ones(40, 2), 8), "steps": 30}
+    exec(code_under("add to your", run(*HOMES).stdout), names)
+    assert (names["mixer"].rounds, names["mixer"].shares) == (2, [1.0])
+
+
+def code_under(heading, said):
+    """Return the code that follows a heading, with its indentation."""
+    below = said.partition(f"\n{heading}")[2].splitlines()[1:]
+    return "\n".join(line[2:] for line in takewhile(lambda line: line.startswith("  "), below))
+
+
+SITE = """
+import os, torch
+model = torch.nn.Linear(8, 8)
+optimizer = torch.optim.AdamW(model.parameters())
+loader = torch.utils.data.DataLoader(torch.randn(100, 8), batch_size=8)
+steps = 45
+{lines}
+torch.save((mixer.step, model.state_dict()), os.environ["TOPOKIT_SITE"])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_printed_commands_and_lines_of_sites_train_one_model(run, tmp_path):
+    pytest.importorskip("torchft")
+    port = free_port()
+    said = run(*HOMES, "--invite", f"127.0.0.1:{port}").stdout
+    step = "optimizer.zero_grad(); model(batch).square().mean().backward(); optimizer.step()"
+    (tmp_path / "train.py").write_text(SITE.format(lines=code_under("add to your", said).replace("...", step)))
+    _, *lighthouse = shlex.split(lines_under("start the lighthouse", said)[0])
+    server = [sys.executable, "-m", "topokit_cli", *lighthouse, "--bind", f"127.0.0.1:{port}"]
+    running = [subprocess.Popen(server, cwd=tmp_path, stdout=subprocess.DEVNULL)]
+    try:
+        while not (tmp_path / "invitation.txt").exists() and running[0].poll() is None:
+            time.sleep(0.1)
+        for site in ("a", "b"):
+            *variables, _, script = shlex.split(lines_under("launch it", said)[0].replace("NAME", site))
+            environment = os.environ | dict(variable.split("=") for variable in variables)
+            running.append(subprocess.Popen([sys.executable, script], cwd=tmp_path, env=environment))
+        assert [site.wait(500) for site in running[1:]] == [0, 0]
+    finally:
+        for process in running:
+            process.terminate()
+            process.wait()
+    (steps, first), (_, second) = (torch.load(tmp_path / site) for site in ("a", "b"))
+    assert steps == 45
+    torch.testing.assert_close(first, second)

@@ -113,13 +113,13 @@ class Counts:
             curves = {}
 
             def loss(lr: float, _: float) -> float:
-                curves[lr] = list(curve(self._trainers(task, ALONE, lr), TASKS[task].steps))
+                curves[lr] = list(curve(self.trainers(task, ALONE, lr), TASKS[task].steps))
                 return mean(value for _, value in curves[lr][-5:])
 
             target, lr = best_rate(loss, TASKS[task].lr)
             steps = steps_to(iter(curves[lr]), target)
-            ratios = [noise_ratio(one.nodes, round(steps), inf) for one in self._trainers(task, ALONE, lr)]
-            self._keep(task, loss=target, steps=steps, lr=lr, noise_ratio=round(geometric_mean(ratios), 2))
+            ratios = [noise_ratio(one.nodes, round(steps), inf) for one in self.trainers(task, ALONE, lr)]
+            self.keep(task, loss=target, steps=steps, lr=lr, noise_ratio=round(geometric_mean(ratios), 2))
         return self.rows[task]
 
     def steps(
@@ -152,21 +152,23 @@ class Counts:
                 return inf
 
             def steps(lr: float, best: float) -> float:
-                trainers = self._trainers(task, schedule, lr, team, algorithm, **options)
+                trainers = self.trainers(task, schedule, lr, team, algorithm, **options)
                 return steps_to(curve(trainers, min(best, 1.5 * alone["steps"])), alone["loss"])
 
             found, lr = best_rate(steps, alone["lr"] * 2 ** int(log2(machines) / 2))
-            self._keep(run, steps=found if isfinite(found) else None, lr=lr)
+            self.keep(run, steps=found if isfinite(found) else None, lr=lr)
         return self.rows[run]["steps"] or inf
 
-    def _keep(self, run: str, **found: Any) -> None:
+    def keep(self, run: str, **found: Any) -> None:
+        """Add a run to the results file."""
         self.rows[run] = {"run": run, **found}
         with self.path.open("a") as file:
             print(json.dumps(self.rows[run]), file=file)
 
-    def _trainers(
+    def trainers(
         self, name: str, schedule: Schedule, lr: float, team: int = 1, algorithm: str = "dsgd", **options: Any
     ) -> list[Trainer]:
+        """Return one trainer for each seed."""
         task = TASKS[name]
         kind = task.data.partition(":")[0]
         if kind != "digits" and not self.folders.get(kind):
@@ -192,9 +194,14 @@ def _loaded(name: str, folder: str | None) -> tuple[Data, int]:
     return data, data.classes
 
 
+def tested(trainer: Trainer) -> list[torch.Tensor]:
+    """Return the inputs and the targets on which the loss is measured."""
+    return [x[:: -(-len(x) // TESTED)] for x in trainer.data.test.tensors]
+
+
 def curve(trainers: list[Trainer], steps: float) -> Iterator[tuple[int, float]]:
     """Train, and yield steps with the test loss of the averaged models."""
-    inputs, targets = (x[:: -(-len(x) // TESTED)] for x in trainers[0].data.test.tensors)
+    inputs, targets = tested(trainers[0])
     for done in range(0, int(steps) + EVERY, EVERY):
         losses = []
         for one in trainers:

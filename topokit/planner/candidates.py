@@ -71,7 +71,7 @@ class Workload(NamedTuple):
     seconds: FloatArray  # of a step, for each node of the whole network
     jitter: float
     pass_seconds: float
-    batch_size: float = inf
+    batch_size: float
 
 
 def checked_speeds(speeds: Sequence[float] | None, nodes: int) -> FloatArray:
@@ -89,6 +89,7 @@ def checked_workload(
     pace: FloatArray,
     jitter: float,
     pass_seconds: str | float | None,
+    batch_size: int | None,
 ) -> Workload:
     """Parse and check these arguments of `topokit.plan`."""
     size = parse_size(message_bytes, "the size of the model")
@@ -100,10 +101,12 @@ def checked_workload(
         raise InputError(
             f"the jitter is {jitter}; expected the standard deviation of the step time divided by its mean, such as 0.2"
         )
+    if batch_size is not None and not batch_size >= 1:
+        raise InputError(f"the batch size is {batch_size}; expected at least 1")
     seconds = step / pace
     if pass_seconds is None:
         pass_seconds = min(PASS_SECONDS * size, float(seconds.min()) / STEP_PASSES)
-    return Workload(size, frozen, seconds, jitter, parse_seconds(pass_seconds, "the time of a pass"))
+    return Workload(size, frozen, seconds, jitter, parse_seconds(pass_seconds, "the time of a pass"), batch_size or inf)
 
 
 @dataclass(frozen=True)

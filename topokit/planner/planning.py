@@ -144,10 +144,7 @@ def plan(
     if elastic:
         network = _between_sites(network, schedules)
     pace = checked_speeds(speeds, nodes)
-    work = checked_workload(message_bytes, frozen_bytes, step_seconds, pace, jitter, pass_seconds)
-    if batch_size is not None and not batch_size >= 1:
-        raise InputError(f"the batch size is {batch_size}; expected at least 1")
-    work = work._replace(batch_size=batch_size or inf)
+    work = checked_workload(message_bytes, frozen_bytes, step_seconds, pace, jitter, pass_seconds, batch_size)
     task = _checked_task(optimizer, heterogeneity, noise_scale, iterations)
     room = inf if memory == inf else parse_size(memory, "the memory")
 

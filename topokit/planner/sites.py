@@ -17,6 +17,8 @@ from topokit.planner.methods import ALL_REDUCE, ELASTIC_METHODS, SPLIT_METHODS, 
 from topokit.planner.one_plan import Plan
 from topokit.planner.steps import MOST_SPLIT_SITES, SPLIT_STEPS, Task
 
+SHORT_ROUNDS = 2  # sites measure their speeds in two extra rounds, the first of which has one sample per site
+
 
 def split_plans(cluster: Cluster) -> Iterator[Plan]:
     """Yield the plans that split one batch among fixed ranks, if their speeds differ."""
@@ -39,11 +41,10 @@ def elastic_plans(cluster: Cluster) -> Iterator[Plan]:
         yield from replace(cluster, methods=(ALL_REDUCE,)).plans(())
         return
     slowest = max(_site(cluster, site).compute for site in sites)
-    found = list(_between(cluster, sites, slowest, ELASTIC_METHODS))
+    yield from _with_quorums(cluster, list(_between(cluster, sites, slowest, ELASTIC_METHODS)))
     if _can_split(cluster, sites):
         methods = [method for method in SPLIT_METHODS if method in ELASTIC_METHODS]
-        found += _split(cluster, sites, _split_step(cluster, sites), methods)
-    yield from map(_with_last_round, _with_quorums(cluster, found))
+        yield from _split_between_sites(cluster, sites, methods)
 
 
 def split_batch_seconds(
@@ -56,6 +57,7 @@ def split_batch_seconds(
     download: str | float | Sequence[str | float] = inf,
     latency: str | float = 0.0,
     every: int = SPLIT_STEPS,
+    batch_size: int | None = None,
 ) -> float:
     """Predict the seconds of an elastic run with ``split_batch=True``, from its first step to the saved model.
 
@@ -77,6 +79,8 @@ def split_batch_seconds(
         The one-way latency between two sites, which is half of their ping time.
     every : int, default 15
         The local steps of a round.
+    batch_size : int, optional
+        The samples of a step. The run begins with one sample on each site, which matters if a site is very slow.
 
     Raises
     ------
@@ -86,7 +90,7 @@ def split_batch_seconds(
     Examples
     --------
     >>> round(split_batch_seconds([1, 0.5], step_seconds="1s", steps=300, message_bytes="2MB", upload="10Mbit/s"))
-    205
+    206
     """
     count = len(speeds)
     if count < 2 or not (steps >= 1 and every >= 1):
@@ -94,12 +98,11 @@ def split_batch_seconds(
     rates = zip(_rates(upload, count, "upload"), _rates(download, count, "download"), strict=True)
     hosts = tuple(Host(f"site{node}", (node,), up, down) for node, (up, down) in enumerate(rates))
     network = Network(hosts, (Link(None, None, inf, parse_seconds(latency, "the latency")),), window=inf)
-    work = checked_workload(message_bytes, 0, step_seconds, checked_speeds(speeds, count), 0.0, None)
+    work = checked_workload(message_bytes, 0, step_seconds, checked_speeds(speeds, count), 0.0, None, batch_size)
     task = Task(iterations=steps, known_factor=1.0)
     cluster = Cluster(network, work, task, GossipLimits(None, False, 0), tuple(range(count)))
-    sites = by_host(network, cluster.machines)
-    split = _split(cluster, sites, _split_step(cluster, sites), [compressed_auto(every)])
-    return _with_last_round(next(_with_quorums(cluster, list(split)))).time * steps
+    plans = _split_between_sites(cluster, by_host(network, cluster.machines), [compressed_auto(every)])
+    return next(plans).time * steps
 
 
 def _rates(given: str | float | Sequence[str | float], sites: int, name: str) -> list[float]:
@@ -139,6 +142,14 @@ def _split(
     shares = tuple((speeds / speeds.sum()).tolist())
     for plan in _between(cluster, sites, compute, methods):
         yield replace(plan, shares=shares)
+
+
+def _split_between_sites(cluster: Cluster, sites: Sequence[Machines], methods: Sequence[PlanMethod]) -> Iterator[Plan]:
+    """Yield the elastic plans with a split batch. A site that is too slow for every step takes fewer steps."""
+    first_sample = float(cluster.work.seconds[list(cluster.machines)].max()) / cluster.work.batch_size
+    for plan in _with_quorums(cluster, list(_split(cluster, sites, _split_step(cluster, sites), methods))):
+        start = plan.start_seconds + first_sample + SHORT_ROUNDS * plan.exchange_seconds
+        yield _with_last_round(replace(plan, start_seconds=start))
 
 
 def _with_last_round(plan: Plan) -> Plan:

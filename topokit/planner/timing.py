@@ -25,7 +25,7 @@ FORMULAS = (
     "  values for an exact mean of n nodes, at most sqrt(2 ln(p + 1)) for gossip with p peers, and 0 for async-gossip",
     "with --iterations, a plan also pays for the averaged model at its end: gossip for an all-reduce in float64,",
     f"  and overlapped fragments for {AVERAGE_ROUNDS} x",
-    "  fixed ranks that split a batch begin with one round of equal shares",
+    "  a split batch begins with one round of equal shares on fixed ranks, and with two short rounds on sites",
 )
 
 

@@ -1,6 +1,7 @@
 """What ranks do on hosts behind firewalls, and in sites."""
 
 from collections.abc import Callable
+from itertools import takewhile
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -37,14 +38,21 @@ def connections_after(schedule: Schedule, config: TrainConfig) -> tuple[float, s
     return loss, peers
 
 
-def loop_of(one: Plan, model: nn.Module, inputs: torch.Tensor, lr: float = 1e-4) -> Callable[[int], None]:
-    """Run the lines that a plan prints for a loop of one's own; return a step of that loop."""
-    names = {"model": model, "device": inputs.device}
+def names_of(one: Plan, model: nn.Module) -> dict[str, Any]:
+    """Run the lines that a plan prints for the time before the loop; return the names that they define."""
+    names = {"model": model, "device": CPU}
     with TemporaryDirectory() as folder:
         one.schedule.save(file := f"{folder}/plan.json")
-        lines = one.script_lines(file)
+        before = takewhile(lambda line: not line.startswith(("mixer.", "for ")), one.script_lines(file))
         # The worker has its process group already.
-        exec("\n".join(line for line in lines if not line.startswith(("mixer.", "init_process_group"))), names)
+        exec("\n".join(line for line in before if not line.startswith("init_process_group")), names)
+    return names
+
+
+def loop_of(one: Plan, model: nn.Module, inputs: torch.Tensor, lr: float = 1e-4) -> Callable[[int], None]:
+    """Run the lines that a plan prints for a loop of one's own; return a step of that loop."""
+    names = names_of(one, model)
+    lines = one.script_lines()
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
 
     def run_line(place: str) -> None:

@@ -70,7 +70,7 @@ def test_the_seconds_of_sites_are_their_steps_and_their_exchanges():
     one_message = 8e6 * 4.5 / 32 * 8 / 10e6
     exchange = 4 / 3 * one_message + 5 * 0.03  # two stages, a request, and a round trip for the quorum
     seconds = split_batch_seconds([1, 0.5, 0.15], steps=300, **HOMES)
-    assert seconds == pytest.approx(300 / 1.65 + 20 * exchange, rel=0.03)
+    assert seconds == pytest.approx(300 / 1.65 + 22 * exchange, rel=0.02)  # two short rounds measure the speeds
 
 
 def test_a_last_round_of_one_step_costs_a_whole_exchange():
