@@ -2,7 +2,7 @@
 #
 #   make demo                 design, analyze and train; results and plots go to demo/
 #   make test                 lint, types and the fast tests
-#   make test-all             also the slow tests; those with network namespaces need root on Linux
+#   make test-all             also the oldest dependencies and the slow tests; those with network namespaces need root on Linux
 #   make lint                 ruff and the contracts on imports
 #   make docs                 the generated pages and pictures, and the site build/site/index.html
 #   make bench NAME=x         tests/benchmarks/bench_x.py; NAME=list shows the names
@@ -21,12 +21,15 @@ demo: .venv/demo
 	$(BIN)/python -m topokit_cli.demo demo
 
 test: .venv/ready
-	$(MAKE) -j 3 lint types unit rounding floors
+	$(MAKE) -j 4 --keep-going lint types unit rounding
 
-# Tests that depend on the clock run last, one at a time.
-test-all: test
-	$(IN_PARALLEL) -m "slow and not timed"
-	$(BIN)/pytest -m "slow and timed"
+# Every part runs even if another fails. The last lines give each part's result and time.
+test-all: .venv/ready
+	@for part in test floors slow timed; do \
+		start=$$(date +%s); \
+		if $(MAKE) $$part; then result=passed; else result=FAILED; status=1; fi; \
+		summary="$$summary$$part: $$result in $$(($$(date +%s) - start)) s\n"; \
+	done; printf "\n$$summary"; exit $${status:-0}
 
 lint: .venv/ready
 	$(BIN)/ruff check .
@@ -93,9 +96,9 @@ else
 	$(BIN)/pytest tests/reproductions
 endif
 
-# The parts that `make test` runs side by side with lint
+# The parts of `make test` and `make test-all`
 
-.PHONY: types unit rounding floors
+.PHONY: types unit rounding floors slow timed
 
 # mypy has a low priority, so that it uses the time in which tests wait.
 types: .venv/ready
@@ -105,10 +108,17 @@ types: .venv/ready
 # Bytecode is always written: without it, each worker needs five seconds to rewrite the assertions.
 WORKERS ?= 3
 IN_PARALLEL = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
-unit rounding floors test-all: export OMP_NUM_THREADS = 1
-unit rounding floors test-all: export PYTHONDONTWRITEBYTECODE =
+unit rounding floors slow timed: export OMP_NUM_THREADS = 1
+unit rounding floors slow timed: export PYTHONDONTWRITEBYTECODE =
 unit: .venv/ready
 	$(IN_PARALLEL) -m "not slow"
+
+slow: .venv/ready
+	$(IN_PARALLEL) -m "slow and not timed"
+
+# Tests with short time-outs run one at a time.
+timed: .venv/ready
+	$(BIN)/pytest -m "slow and timed"
 
 # Runs the tests of stored numbers again, with kernels that round differently, and alike on all x86 processors.
 rounding: export MKL_CBWR = COMPATIBLE

@@ -1,5 +1,6 @@
 """What all tests need."""
 
+import atexit
 import fcntl
 import gc
 import os
@@ -20,6 +21,9 @@ with suppress(AttributeError, OSError):
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 gc.set_threshold(50_000)  # with the default of 700 objects, collections take 3 % of the time
+atexit.register(gc.unfreeze)  # or Triton's bindings report what is frozen as leaked, in pages
+
+os.fsync = lambda _: None  # no test cuts the power, and runs would wait for the disk longer than they compute
 
 
 def pytest_configure(config):
@@ -36,10 +40,6 @@ def pytest_collection():
     finally:
         gc.freeze()
         gc.enable()
-
-
-def pytest_unconfigure():
-    gc.unfreeze()  # or Triton's bindings report what is frozen as leaked, in pages
 
 
 @pytest.hookimpl(wrapper=True)
@@ -62,10 +62,10 @@ def pytest_make_collect_report(collector):
 
 
 @pytest.fixture(autouse=True)
-def untimed_engines(request):
+def untimed_engines():
     """Let ``--gradients auto`` take vmap without timing both engines, which costs more than most runs of tests."""
     with pytest.MonkeyPatch.context() as patch:
-        if "topokit_trainer.runner.local.gradients" in sys.modules and not request.node.get_closest_marker("slow"):
+        if "topokit_trainer.runner.local.gradients" in sys.modules:
             patch.setattr("topokit_trainer.runner.local.gradients._measure", lambda *_: {"vmap": 0.001, "loop": 0.002})
         yield
 

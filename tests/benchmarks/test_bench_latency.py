@@ -32,6 +32,7 @@ def test_timed_steps_are_whole_periods_that_end_with_no_exchange_in_flight(sched
     assert bench.window(bench.Subject(bench.EXPONENTIAL, 4), schedules[bench.EXPONENTIAL]) == (16, 32)
 
 
+@pytest.mark.slow
 def test_the_table_multiplies_stored_counts_and_finds_the_predictions(capsys):
     counts = bench.Counts()  # without data, so a missing count would raise an error
     plans = {"iid": bench.planned(counts.alone(), "iid")}

@@ -14,6 +14,7 @@ from support.processes.ranks import run_ranks
 OWN = [name for name in VARIANTS if name != DECENT_DP]
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 def test_all_learn():
     ranks = run_ranks(learn, 4, OWN, 3)

@@ -130,6 +130,7 @@ def test_a_links_file_says_who_may_talk_to_whom(run, tmp_path):
     assert all(W[0, 5] == W[5, 0] == 0 for W in rounds)
 
 
+@pytest.mark.slow
 def test_a_ring_across_hosts_gets_its_seconds_back(run, tmp_path):
     order = [0, 4, 1, 5, 2, 6, 3, 7]
     ring = nx.Graph()

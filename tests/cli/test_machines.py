@@ -71,6 +71,7 @@ def test_round_trips_take_their_bandwidth_from_the_option(run, tmp_path):
     assert "read as round trips" in outcome.stderr
 
 
+@pytest.mark.slow
 def test_the_next_steps_say_what_trees_cannot_do(run):
     designed = run("design", *NETWORK, "-o", "trees.json")
     trees = Schedule.load("trees.json").trees

@@ -29,7 +29,7 @@ def test_weights_go_to_the_graphs_among_the_sources(run, tmp_path):
     assert (base["hash"], star["hash"]) == (design("base-2", 8).content_hash, design("star", 8).content_hash)
 
 
-@pytest.mark.parametrize("name", ["random-regular:degree=3", "learned:degree=3"])
+@pytest.mark.parametrize("name", ["random-regular:degree=3", pytest.param("learned:degree=3", marks=pytest.mark.slow)])
 def test_all_commands_mean_the_same_schedule(run, tmp_path, name):
     expected = analyze(name, nodes=10).hash
     assert json.loads(run("analyze", name, "-n", 10, "--json").stdout)["hash"] == expected

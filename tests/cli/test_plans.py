@@ -79,6 +79,7 @@ def narrow():
     return nn.Sequential(nn.Linear(FEATURES, 4), nn.Linear(4, 4), nn.Linear(4, CLASSES))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 def test_every_plan_can_be_trained(optimizer, tmp_path, monkeypatch):
     monkeypatch.setattr(compressed, "ROUNDS", ROUNDS)  # in which CHOCO-SGD looks for its step
@@ -118,6 +119,7 @@ def test_sites_come_with_their_commands(run):
     assert "pass --sites S" in run(*asked).stderr
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 def test_the_lines_of_a_plan_for_sites_train_as_it_says():
     found = plan(4, network=Network.uniform(4, 1e6, nodes_per_host=2), message_bytes=1e6, step_seconds=1, memory=5e6)

@@ -68,6 +68,7 @@ def capped(start, megabytes, seconds, lines):
     return json.loads(stdout)
 
 
+@pytest.mark.slow
 @linux
 def test_requests_beyond_a_limit_are_refused_without_memory(start, tmp_path):
     (tmp_path / "vertices.net").write_text("*Vertices 1000000000\n*Edges\n1 2\n")

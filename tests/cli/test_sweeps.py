@@ -93,6 +93,7 @@ def test_an_asynchronous_algorithm_gets_the_edges_of_a_named_graph(planned):
     assert sorted(pairs.schedule.rule.edges.tolist()) == edges.tolist()
 
 
+@pytest.mark.slow
 def test_several_numbers_of_nodes_and_weights(planned, tmp_path):
     design("star", 5).save(tmp_path / "star.json")
     runs = planned("ring exponential star.json -n 8,16")

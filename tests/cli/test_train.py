@@ -83,6 +83,7 @@ def test_the_search_for_active_nodes_marks_the_best_and_leaves_its_model(run, tm
     assert found["best"] == min(losses, key=losses.get) == int(best)
 
 
+@pytest.mark.slow
 def test_names_are_trained_at_the_rate_that_validation_chooses(run, tmp_path):
     outcome = run("train", "ring", "-n", 4, "--lr", "0,0.1,1e30", *OPTIONS, "--out", "runs", "--json")
     rows = json.loads(outcome.stdout)
@@ -161,6 +162,7 @@ def test_compare_runs_has_the_names_and_the_order_of_the_methods(run, tmp_path):
     assert "D-SGD, star" not in run("compare-runs", "runs").stdout
 
 
+@pytest.mark.slow
 def test_train_and_compare_runs_give_the_baseline_the_same_style(run, tmp_path, monkeypatch):
     drawn = []
     monkeypatch.setattr("topokit.pictures.save_figure", lambda figure, path: drawn.append(figure))

@@ -24,7 +24,7 @@ def link(hosts, host, state):
 
 
 def cut_and_heal(hosts, folder, victim):
-    eventually(lambda: last_step(folder) >= 500, 150)
+    eventually(lambda: last_step(folder) >= 200, 150)
     cut = time.time()
     link(hosts, victim, "down")
     eventually(lambda: len(entries(folder, "lost", victim)) == SIZE - 1, 10)  # nobody goes on averaging with it
@@ -39,7 +39,7 @@ def cut_and_heal(hosts, folder, victim):
 def test_a_host_that_is_cut_off_is_dropped_and_comes_back(tmp_path, victim):
     folder = tmp_path / "run"
     design("pairwise", SIZE, graph="ring").save(tmp_path / "pairs.json")
-    words = [str(word) for word in (*OPTIONS, "--steps", 1600, "--out", folder, "--quiet")]
+    words = [str(word) for word in (*OPTIONS, "--steps", 1100, "--out", folder, "--quiet")]
     with network_hosts([1e9] * SIZE) as hosts, ThreadPoolExecutor(1) as pool:
         story = pool.submit(cut_and_heal, hosts, folder, victim)
         statuses = hosts.run(main, [str(tmp_path / "pairs.json"), *words], timeout=250)

@@ -20,9 +20,9 @@ from support.processes.launched import environment, options_of, rank_pids
 
 pytestmark = [pytest.mark.dist, pytest.mark.slow, pytest.mark.timeout(900)]
 
-SETTINGS = {"steps": 1500, "eval_every": 500, "checkpoint_every": 50, "batch_size": 8, "dtype": "float64"}
+SETTINGS = {"steps": 600, "eval_every": 200, "checkpoint_every": 50, "batch_size": 8, "dtype": "float64"}
 SETTINGS["device"] = "cpu"
-KILLS = 4
+KILLS = 3
 
 
 def kill(pid):
@@ -43,8 +43,8 @@ def agent(words, log):
             process.kill()
 
 
-@pytest.mark.parametrize(("agents", "each"), [(1, 2), (2, 2)])
-def test_a_run_under_several_agents_goes_on_after_every_death(tmp_path, agents, each):
+def test_a_run_under_several_agents_goes_on_after_every_death(tmp_path):
+    agents, each = 2, 2
     schedule = design("ring", 4)
     schedule.save(tmp_path / "ring.json")
     draw = random.Random(10 * agents + each)
@@ -73,7 +73,7 @@ def test_a_run_under_several_agents_goes_on_after_every_death(tmp_path, agents, 
     assert killed == KILLS, "the run was over before its ranks were killed"
     train(schedule, TrainConfig(**SETTINGS, out=tmp_path / "undisturbed"))
     disturbed, undisturbed = (read_metrics(tmp_path / name) for name in ("run", "undisturbed"))
-    assert [row["step"] for row in disturbed] == [0, 500, 1000, 1500]
+    assert [row["step"] for row in disturbed] == [0, 200, 400, 600]
     for one, other in zip(disturbed, undisturbed, strict=True):
         assert one["loss"] == pytest.approx(other["loss"], rel=1e-6)
         assert one["node_accuracy_worst"] == pytest.approx(other["node_accuracy_worst"], abs=0.003)

@@ -49,7 +49,8 @@ def test_ranks_that_gossip_learn_as_one_process_does(tmp_path, monkeypatch, caps
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize(("size", "options"), [(2, ()), pytest.param(1, ("--ddp",), marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "options"), [(2, ()), (1, ("--ddp",))])
 def test_a_gpt_learns_a_sentence_by_outer_steps_and_by_ddp(tmp_path, size, options):
     sentence = "all nodes send one message to one peer. "
     (tmp_path / "text.txt").write_text(sentence * 60)

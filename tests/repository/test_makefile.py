@@ -66,6 +66,15 @@ def test_variables_reach_the_command(arguments, expected):
     assert expected in commands(*arguments)
 
 
+def test_all_parts_run_and_are_reported_even_if_one_fails(tmp_path):
+    parts = tmp_path / "parts.sh"
+    parts.write_text('test "$1" != floors')
+    done = make("test-all", f"MAKE=sh {parts}")
+    assert done.returncode != 0
+    results = [line.partition(" in ")[0] for line in done.stdout.strip().splitlines()]
+    assert results == ["test: passed", "floors: FAILED", "slow: passed", "timed: passed"]
+
+
 @pytest.mark.parametrize(("target", "folder"), [("bench", "benchmarks"), ("reproduce", "reproductions")])
 def test_an_unknown_name_lists_the_scripts(target, folder):
     done = make(target, "NAME=unknown")

@@ -43,7 +43,8 @@ def test_from_hosts_to_a_table_and_a_picture(monkeypatch):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "less", ["--steps 2 --lr 0.3 --seed 0,1 --gradients loop", pytest.param("", marks=pytest.mark.slow)]
+    "less",
+    ["--steps 2 --lr 0.3 --seed 0,1 --gradients loop", pytest.param("--seed 0,1 --steps 50", marks=pytest.mark.slow)],
 )
 def test_the_figures_of_a_paper_fit_their_columns(less, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

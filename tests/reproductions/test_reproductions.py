@@ -38,6 +38,7 @@ def test_an_experiment_runs_once_and_goes_on_after_an_interruption(tmp_path, cap
     assert same == tables
 
 
+@pytest.mark.slow
 def test_every_kind_of_run_can_be_done_again():
     kinds = {}
     for kept in sorted(Results(REPRODUCTIONS["training"].results).found.values(), key=lambda kept: kept.run["nodes"]):
@@ -62,6 +63,7 @@ def test_the_documentation_holds_what_has_been_run(name):
         assert {len(row) for row in table.rows} == {len(table.head)}
 
 
+@pytest.mark.slow
 def test_the_documentation_holds_the_tables_of_topologies():
     for path, text in documented(reproduce_topologies.tables(), reproduce_topologies.PAGE).items():
         assert path.read_text() == text, "run make reproduce NAME=topologies"

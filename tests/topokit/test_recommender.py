@@ -119,6 +119,7 @@ def test_refusals(arguments, message):
         recommend(**arguments)
 
 
+@pytest.mark.slow
 def test_a_short_search_beats_what_has_a_name(periodic, monkeypatch):
     monkeypatch.setattr(recommend_module, "SEARCHED", 7)
     best = recommend(7, max_degree=2).best

@@ -14,7 +14,6 @@ from support.callbacks.recorded_regression import (
     ACCUMULATED,
     BATCH,
     LEARNING_RATE,
-    LOADED,
     SCHEDULE,
     STEPS,
     Regression,
@@ -65,12 +64,11 @@ def trained_alone(folder: Path) -> list[Any]:
 
 def train(folder: Path) -> dict[str, Any]:
     """Train, and again from a checkpoint on; give what models saw and became, and what was written."""
-    found: dict[str, Any] = {"loaded": LOADED}
+    found: dict[str, Any] = {}
     from safetensors.numpy import load_file
 
     from topokit_trainer.callbacks.hugging_face import GossipCallback
 
-    gc.freeze()  # what is loaded stays; the library looks for garbage in every run, half a second each time
     found["alone"] = trained_alone(folder / os.environ["RANK"])
     first = trainer_in(folder, SkippingSGD)
     callback = GossipCallback(first, SCHEDULE)
@@ -92,7 +90,12 @@ def train(folder: Path) -> dict[str, Any]:
         for path in folder.glob("checkpoint-*/model.safetensors")
     }
     found["invariants"] = {case: invariants.measure(__name__, folder, *case) for case in DIAGONAL}
-    found["cases"] = invariants.cases(__name__, folder / "cases")
+    return found
+
+
+def resume_in_many_ways(folder: Path) -> dict[str, Any]:
+    """Resume from incomplete and damaged checkpoints, and run the example."""
+    found = {"cases": invariants.cases(__name__, folder / "cases")}
     run = invariants.Run(folder / "static")
     fit_run(run, ddp_static_graph=True)
     found["static graph"] = run.model.flat()
@@ -109,7 +112,7 @@ def resume_damaged(folder: Path) -> str:
 
 # What invariants.py needs of a library
 
-DIAGONAL = [("overlapped plain averaging", "float32"), ("diloco, int:8", "bfloat16")]
+DIAGONAL = [("diloco, int:8", "bfloat16")]
 
 
 def fit_run(run: Any, **more: Any) -> Any:

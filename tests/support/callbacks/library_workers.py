@@ -3,7 +3,6 @@
 All three first act out a story as the sites a and b. Then the two ranks of b train as fixed ranks.
 """
 
-import gc
 import os
 import signal
 import warnings
@@ -27,7 +26,6 @@ NUMBERS = [{"labels": float(number)} for number in range(4 * STEPS)]
 
 
 def run_all(folder, stories):
-    gc.freeze()  # the libraries collect garbage in every run, which takes half a second with all of them loaded
     found = {"stories": run_stories(None, folder, stories)}
     if dist.is_initialized():
         found |= with_transformers(folder / "transformers") | with_lightning(folder / "lightning")

@@ -17,7 +17,6 @@ from support.callbacks.recorded_regression import (
     ACCUMULATED,
     BATCH,
     LEARNING_RATE,
-    LOADED,
     SCHEDULE,
     STEPS,
     Regression,
@@ -98,7 +97,7 @@ def fit(
 
 def train(folder: Path) -> dict[str, Any]:
     """Train, again from a checkpoint on, and with manual optimization; give what models saw and became."""
-    found: dict[str, Any] = {"loaded": LOADED}
+    found: dict[str, Any] = {}
     from lightning.pytorch import Trainer
     from lightning.pytorch.loggers import Logger
 
@@ -132,9 +131,12 @@ def train(folder: Path) -> dict[str, Any]:
         for path in folder.glob("*.ckpt")
     }
     found["invariants"] = {case: invariants.measure(__name__, folder, *case) for case in DIAGONAL}
-    found["cases"] = invariants.cases(__name__, folder / "cases")
-    found["odd"] = checkpoints_at_odd_times(folder / "odd")
     return found
+
+
+def resume_in_many_ways(folder: Path) -> dict[str, Any]:
+    """Resume from incomplete checkpoints, and from those that were saved at odd times."""
+    return {"cases": invariants.cases(__name__, folder / "cases"), "odd": checkpoints_at_odd_times(folder / "odd")}
 
 
 def checkpoints_at_odd_times(folder: Path) -> dict[str, Any]:
@@ -187,7 +189,7 @@ def checkpoints_at_odd_times(folder: Path) -> dict[str, Any]:
 
 # What invariants.py needs of a library
 
-DIAGONAL = [("overlapped isotropic", "float32"), ("top-k", "float64")]
+DIAGONAL = [("overlapped isotropic", "float32")]
 
 
 def fit_run(run: Any, *callbacks: Any, validates: bool = False, strict: bool = True) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,11 @@ def run_blocks(blocks: list[tuple[str, str]], folder: str) -> int:
     for name, block in blocks:
         exec(compile(block, name, "exec"), names)
     return len(blocks)
+
+
+def libraries_beside_the_mixer() -> list[str]:
+    import_module("topokit_trainer.gossip")
+    return sorted({"transformers", "lightning"} & set(sys.modules))
 
 
 def run_after(worker: str, folder: Path, blocks: list[tuple[str, str]]) -> Any:

@@ -1,7 +1,6 @@
 """A regression that notes what it is given, for training libraries; and how gossip trains it, in plain NumPy."""
 
 import os
-import sys
 from typing import Any
 
 import numpy as np
@@ -13,7 +12,6 @@ from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer.gossip import OuterStep
 
-LOADED = sorted({"transformers", "lightning"} & set(sys.modules))  # with the mixer, which must load neither
 BATCH = 3
 ACCUMULATED = 2  # batches to a step
 STEPS = 5

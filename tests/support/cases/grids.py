@@ -11,6 +11,12 @@ def grid(*axes):
     return [pytest.param(*case, marks=() if case in diagonal else pytest.mark.slow) for case in product(*axes)]
 
 
+def fast_only(cases, *fast):
+    """Give all cases as parameters; all are slow but those in `fast`."""
+    assert all(case in cases for case in fast)
+    return [pytest.param(case, marks=() if case in fast else pytest.mark.slow) for case in cases]
+
+
 def pairs_in(cases):
     """Return the pairs of features that the cases have. A case is a tuple, and a feature is a position and a value."""
     return {pair for case in cases for pair in combinations(enumerate(case), 2)}

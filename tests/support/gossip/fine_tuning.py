@@ -2,6 +2,7 @@
 
 import copy
 import io
+import os
 import pickle
 from pathlib import Path
 
@@ -26,7 +27,7 @@ MEMORIES = {
 
 
 def mixer_of(model, **options):
-    return GossipMixer(model, designed("complete", 4), **options)
+    return GossipMixer(model, designed("complete", int(os.environ["WORLD_SIZE"])), **options)
 
 
 def network(seed):

@@ -114,14 +114,33 @@ def vector(tensors) -> np.ndarray:
     return torch.cat([tensor.detach().double().flatten() for tensor in tensors]).numpy()
 
 
+def resting_limit(case):
+    """Return how far weights at rest may move in 25 rounds, relative to their norm."""
+    # The momentum of diloco decays to 0.9 ** 100. Some values may still cross a rounding boundary.
+    return max(1e-4, torch.finfo(getattr(torch, case.dtype)).eps / 2)
+
+
+def have_stopped(history, limit):
+    """Return whether the last three weights of every rank are within `limit` of each other."""
+    moved = torch.tensor(np.linalg.norm(np.ptp(history, axis=0)) / np.linalg.norm(history[-1]))
+    dist.all_reduce(moved, dist.ReduceOp.MAX)
+    return len(history) == 3 and moved.item() < limit
+
+
 def at_rest(case):
-    """Return this rank's weights long after the last gradient, and 25 rounds later."""
+    """Return this rank's weights 100 rounds after the last gradient and 25 rounds later, or earlier ones at rest."""
     steps_of_round = 1 if case.outer is None else EVERY
     with training(case, seed=0) as (model, _, run):
         learn(model, run, range(2 * EVERY))
-        idle(model, run, 100 * steps_of_round)
-        settled = vector(model.parameters())
-        idle(model, run, 25 * steps_of_round)
+        history = []
+        for _ in range(25):
+            idle(model, run, 5 * steps_of_round)
+            history.append(vector(model.parameters()))
+            if have_stopped(history[-3:], resting_limit(case) / 50):
+                settled = history[-3]
+                break
+        else:
+            settled = history[-6]
         run.mixer.state_dict()  # waits for messages that are under way
         return settled, vector(model.parameters())
 

@@ -95,7 +95,7 @@ class Hosts:
             _call(*self.command(host, "sysctl", "-qw", *settings))
 
     def run(
-        self, function: Callable[..., Any], *arguments: Any, ranks_per_host: int = 1, timeout: float = 60.0
+        self, function: Callable[..., Any], *arguments: Any, ranks_per_host: int = 1, timeout: float = 60.0, **more: Any
     ) -> list[Any]:
         """Run a function of an importable module on every rank; give their results, or raise the first failure.
 
@@ -103,7 +103,7 @@ class Hosts:
         gone when this returns, those that are too slow killed.
         """
         size = len(self.names) * ranks_per_host
-        return run_ranks(_on_host, size, self.names, ranks_per_host, function, arguments, timeout=timeout)
+        return run_ranks(_on_host, size, self.names, ranks_per_host, function, arguments, timeout=timeout, **more)
 
 
 @cache

@@ -6,14 +6,15 @@ import os
 import pickle
 import queue as queues
 import signal
+import socket
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from functools import cache
 from importlib import import_module
-from multiprocessing import forkserver
+from multiprocessing import connection, forkserver
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
@@ -49,6 +50,36 @@ def start_server() -> None:
         pickle.dump({name: server.get(name) for name in ("_forkserver_address", "_forkserver_authkey")}, file)
 
 
+@cache
+def _library_server() -> forkserver.ForkServer:
+    """Return a second fork server, a child of the first, which has also loaded transformers, TRL and Lightning."""
+    shared = os.environ.get("FORK_SERVER_FILE")
+    with open(f"{shared}-libraries", "a+b") if shared else TemporaryFile() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.seek(0)
+        if not (address := file.read()):
+            address = connection.arbitrary_address("AF_UNIX").encode()
+            with socket.create_server(address, family=socket.AF_UNIX) as listener:
+                _context.Process(target=_serve_with_libraries, args=(listener,), daemon=True).start()
+            file.write(address)
+    server = forkserver.ForkServer()
+    vars(server).update(_forkserver_address=address, _forkserver_alive_fd=os.open(os.devnull, os.O_WRONLY))
+    server.ensure_running = lambda: None
+    return server
+
+
+def _serve_with_libraries(listener: socket.socket) -> None:
+    if forked.LINUX:
+        forked.die_with_parent()
+    never_closed, _ = os.pipe()
+    forkserver.main(listener.detach(), never_closed, ["support.processes.warm_libraries"])
+
+
+def _with_libraries() -> Any:
+    """Return a context in which new processes are forked from the second server."""
+    return mock.patch.object(forkserver, "connect_to_new_process", _library_server().connect_to_new_process)
+
+
 class Ranks:
     """Ranks under way, which a test can kill, stop, wake and start again.
 
@@ -74,7 +105,8 @@ class Ranks:
         """Start a rank, again if need be; with modules to load, a process that all ranks are then forked from."""
         target, first = (_load_and_part, loaded) if loaded else (_rank, rank)
         self.processes[rank] = _context.Process(target=target, args=(first, *self._common), daemon=True)
-        self.processes[rank].start()
+        with _with_libraries() if loaded else nullcontext():
+            self.processes[rank].start()
 
     def signal(self, rank: int, number: int) -> None:
         """Send a signal to a rank; after SIGKILL, wait until it is gone."""
@@ -117,7 +149,7 @@ def mortal_ranks(
 ) -> Iterator[Ranks]:
     """Run a function of an importable module on ranks, with the environment of torchrun; all are gone at the end.
 
-    Modules that take seconds to import can be `loaded` once, before the ranks are forked.
+    Modules that need transformers, TRL or Lightning are `loaded` once, by a process that has these already.
     """
     group = Ranks(function, size, arguments, timeout)
     try:

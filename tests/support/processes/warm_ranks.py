@@ -5,17 +5,22 @@ import encodings.idna
 import gc
 import multiprocessing.queues
 import multiprocessing.synchronize
+import os
 from importlib.util import find_spec
 
+import numpy as np
 import pytest
 import torch.distributed.checkpoint.state_dict
 import torch.distributed.fsdp
 import torch.utils.serialization
 
+import topokit.trees
+import topokit_trainer.elastic.mixer
 import topokit_trainer.gossip
 import topokit_trainer.runner.ranks.measure
 import topokit_trainer.runner.search
 from topokit import design
+from topokit_trainer.common.mixing import cpu_kernels
 from topokit_trainer.elastic.quorum.lighthouse import coordination
 
 from support.processes import ranks
@@ -23,6 +28,8 @@ from support.runner import workers
 
 assert design("ring", 4).content_hash  # with tables of its own
 torch.optim.SGD([torch.zeros(1)]).step()  # which loads the profiler
+cpu_kernels.largest_values(np.ones(1, np.float32), 1)  # or each rank would compile the quantizer in a fresh clone
+os.fsync = lambda _: None  # as in conftest.py
 if find_spec("torchft"):
     coordination()
 

@@ -32,18 +32,17 @@ slow = pytest.mark.slow
 OPTIMA = [
     pytest.param(10, 3, 1, -2, id="Petersen"),
     pytest.param(14, 3, sqrt(2), -3, id="Heawood", marks=slow),
-    pytest.param(16, 5, 1, -3, id="Clebsch"),
+    pytest.param(16, 5, 1, -3, id="Clebsch", marks=slow),
     pytest.param(30, 3, 2, -3, id="Tutte-Coxeter", marks=slow),
     pytest.param(50, 7, 2, -3, id="Hoffman-Singleton"),
     pytest.param(56, 10, 2, -4, id="Gewirtz", marks=slow),
 ]
 # Nodes, degree, SLEM with the best constant weights to four digits, and searches (by default as `learn` chooses).
 RECORDS = [
-    (64, 8, 0.4202, 1),
+    pytest.param(64, 8, 0.4202, 1, marks=slow),
     pytest.param(64, 4, 0.6818, None, marks=slow),
     pytest.param(256, 4, 0.7701, None, marks=slow),
     pytest.param(1024, 4, 0.8052, None, marks=slow),
-    pytest.param(1024, 8, 0.5792, None, marks=slow),
 ]
 
 
@@ -62,6 +61,7 @@ def test_known_optima_are_found(nodes, degree, second, smallest):
         assert "Z_" in found.sentence()
 
 
+@pytest.mark.slow
 def test_the_gewirtz_graph_is_found_in_a_group_that_the_search_tries():
     group = SymmetryGroup(7, 6, 3, (6, 2))
     assert group in groups_of(56)

@@ -33,6 +33,7 @@ def test_no_small_graph_is_below(nodes):
             assert bounds[key].cost <= cost + 1e-9, bounds[key]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("objective", SPECTRAL)
 def test_the_petersen_graph_is_the_best(objective):
     found = lower_bound(objective_of(objective), limits_of(PETERSEN))

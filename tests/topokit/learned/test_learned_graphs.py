@@ -53,10 +53,9 @@ def test_the_value_is_that_of_the_graph(objective, limits):
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize(
-    ("limits", "searches"), [(Limits(6, edges=8), 1), pytest.param(Limits(10, max_degree=3), 4, marks=pytest.mark.slow)]
-)
-def test_workers_do_not_matter(limits, searches):
+@pytest.mark.slow
+def test_workers_do_not_matter():
+    limits, searches = Limits(10, max_degree=3), 4
     one, two = (learn(limits, seed=1, searches=searches, workers=workers) for workers in (1, 2))
     np.testing.assert_array_equal(one.edges, two.edges)
     assert (one.value, one.search, one.method, one.stopped) == (two.value, two.search, two.method, two.stopped)
@@ -116,6 +115,7 @@ def test_arguments_that_make_no_sense_are_refused(given, said):
 # On networks
 
 
+@pytest.mark.slow
 def test_seconds_on_a_network():
     hosts = tuple(Host(f"h{i}", (i,), rate, rate) for i, rate in enumerate([1e9] * 2 + [1e8, 2.5e8]))
     network, heard = Network(hosts, (Link(None, None, 1e9, 1e-4),)), []

@@ -18,6 +18,8 @@ from topokit.network import Host, Link, Network, round_seconds
 from topokit.schedule import Place, Schedule
 from topokit.weights.optimal.recheck import check_optimality
 
+from support.cases.grids import fast_only
+
 NAMES = ("ring", "one-peer-exponential", "ceca-2p", "matcha", "star", "path")
 
 
@@ -40,8 +42,12 @@ def shuffled(schedule, seed=0):
     return renumbered(schedule, np.random.default_rng(seed).permutation(schedule.nodes))
 
 
-@pytest.mark.parametrize(("seed", "nodes", "pins"), [(1, 4, 0), (2, 4, 0), (5, 5, 0), (0, 6, 2), (4, 6, 2), (3, 6, 6)])
-def test_pinned_nodes_stay_and_no_permutation_of_the_others_is_better(seed, nodes, pins):
+@pytest.mark.parametrize(
+    "case",
+    fast_only([(1, 4, 0), (2, 4, 0), (5, 5, 0), (0, 6, 2), (4, 6, 2), (3, 6, 6)], (1, 4, 0), (4, 6, 2), (3, 6, 6)),
+)
+def test_pinned_nodes_stay_and_no_permutation_of_the_others_is_better(case):
+    seed, nodes, pins = case
     rng = np.random.default_rng(100 + seed)
     network, schedule = random_network(rng, nodes), shuffled(design(NAMES[seed], nodes), seed)
     pinned = rng.permutation(nodes)[:pins].tolist()
@@ -53,6 +59,7 @@ def test_pinned_nodes_stay_and_no_permutation_of_the_others_is_better(seed, node
     assert found.before == pytest.approx(round_seconds(schedule, network, 3.0).seconds, rel=1e-12)
 
 
+@pytest.mark.slow
 def test_one_peer_exponential_is_better_off_elsewhere():
     """Of distances 1, 2, 4, 8, 16, those of 4 and more stay on hosts that hold the nodes of one residue modulo 4."""
     network = Network.uniform(32, 1.0, nodes_per_host=8)

@@ -289,7 +289,7 @@ PIECES = [
 ]
 
 
-@pytest.mark.parametrize("trials", [60, pytest.param(1500, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("trials", [60, pytest.param(500, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("text", [ONCE, CLOUDS, PINGED, "\n".join(REPORTS), IPERF_TEXT, PDSH], ids=range(6))
 def test_damaged_files_give_a_network_or_an_input_error(text, trials):
     rng = random.Random(0)

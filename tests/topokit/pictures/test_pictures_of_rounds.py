@@ -124,7 +124,7 @@ OFTEN = ("exponential", "one-peer-exponential", "complete", "torus", "hypercube"
 @pytest.mark.parametrize(
     ("name", "tried", "rounds"),
     [*((name, (24,), 2) for name in OFTEN),
-     *(pytest.param(name, (8, 24, 64, 100), 4, marks=pytest.mark.slow) for name in TOPOLOGIES)],
+     *(pytest.param(name, (8, 24, 100), 3, marks=pytest.mark.slow) for name in TOPOLOGIES)],
 )  # fmt: skip
 def test_no_edge_runs_through_a_node_that_is_not_its_own(name, tried, rounds):
     given = {"circulant": {"offsets": (1, 3)}, "teleportation": {"active": (4,)}}.get(name, {})

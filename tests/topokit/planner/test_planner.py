@@ -148,6 +148,7 @@ def test_limits_that_exclude_all_rounds_leave_an_all_reduce():
     assert {one.algorithm for one in found.plans} >= {"allreduce", "local-sgd"}
 
 
+@pytest.mark.slow
 def test_active_nodes_keep_to_the_limits_too():
     given = {"network": Network.uniform(16, "1Gbit/s"), **TASK}
     algorithms = [{one.algorithm for one in plan(16, **given, **limits).plans} for limits in ({}, {"max_degree": 1})]

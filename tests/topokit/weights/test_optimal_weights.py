@@ -135,7 +135,11 @@ def test_limits_against_a_general_solver(nodes, objective, upper, self_loops):
 @pytest.mark.parametrize("method", ["interior-point", "first-order", "sdp"])
 @pytest.mark.parametrize(
     ("graph", "objective", "upper"),
-    [(nx.barbell_graph(4, 0), "fmmc", None), (nx.wheel_graph(6), "fmmc", 0.4), (nx.lollipop_graph(5, 2), "fdla", None)],
+    [
+        (nx.barbell_graph(4, 0), "fmmc", None),
+        (nx.wheel_graph(6), "fmmc", 0.4),
+        pytest.param(nx.lollipop_graph(5, 2), "fdla", None, marks=pytest.mark.slow),
+    ],
 )
 def test_the_method_that_is_asked_for_is_used_without_self_loops(graph, objective, upper, method):
     problem = weight_problem(graph, objective, upper=upper, self_loops=False)
@@ -206,11 +210,10 @@ def test_the_first_order_method_keeps_its_promises():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("objective", ["fdla", "fmmc"])
-def test_a_thousand_nodes(objective):
-    for graph in (nx.random_regular_graph(4, 1024, seed=1), numbered(nx.grid_2d_graph(32, 32))):
-        found = optimal_weights(graph, objective, width=1e-3)
-        assert found.certificate_width <= 1e-3
+def test_a_thousand_nodes():
+    graphs = {"fmmc": nx.random_regular_graph(4, 1024, seed=1), "fdla": numbered(nx.grid_2d_graph(32, 32))}
+    for objective, graph in graphs.items():
+        assert optimal_weights(graph, objective, width=1e-3).certificate_width <= 1e-3
 
 
 def test_bounds_of_single_edges():

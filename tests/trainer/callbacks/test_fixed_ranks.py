@@ -1,10 +1,11 @@
 """Gossip under other libraries' training loops, against plain NumPy on the batches that their models saw.
 
-Each library is loaded once, for two ranks, because that takes seconds: they also run what docs/callbacks.md shows, the
-diagonal of the invariants, and docs/examples/finetune.py.
+The same two ranks also run what docs/callbacks.md shows, and one case of the invariants. Slow tests resume from
+incomplete checkpoints, and run docs/examples/finetune.py.
 """
 
 import re
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -15,8 +16,7 @@ import torch
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks
 from topokit_trainer.gossip import GossipMixer, Round
 
-from support.callbacks import example_script, invariants
-from support.callbacks.page_workers import run_after
+from support.callbacks import example_script, invariants, page_workers
 from support.callbacks.recorded_regression import ACCUMULATED, STEPS, by_hand
 from support.processes.ranks import in_turn, run_ranks
 
@@ -41,7 +41,15 @@ def found(library, tmp_path_factory):
     (block,) = (block for block in BLOCKS if f"from {library}" in block and "from trl" not in block)
     blocks = [(f"{PAGE.name}, {library}", block)]
     worker = WORKERS[library][0]
-    return run_ranks(run_after, 2, worker, tmp_path_factory.mktemp("run"), blocks, loaded=WORKERS[library], timeout=500)
+    return run_ranks(
+        page_workers.run_after, 2, worker, tmp_path_factory.mktemp("run"), blocks, loaded=WORKERS[library], timeout=500
+    )
+
+
+@pytest.fixture(scope="module")
+def resumes(library, tmp_path_factory):
+    resume = import_module(WORKERS[library][0]).resume_in_many_ways
+    return run_ranks(resume, 2, tmp_path_factory.mktemp("resumed"), loaded=WORKERS[library], timeout=500)
 
 
 def test_the_page_shows_nothing_else():
@@ -118,8 +126,8 @@ def test_a_model_that_is_not_whole_on_every_rank_is_refused(found):
 
 
 @pytest.mark.dist
-def test_the_mixer_alone_loads_no_library(found):
-    assert [one["loaded"] for one in found] == [[], []]
+def test_the_mixer_alone_loads_no_library():
+    assert run_ranks(page_workers.libraries_beside_the_mixer, 1) == [[]]
 
 
 def test_optimizers_begin_anew_with_the_values_of_peers(monkeypatch):
@@ -180,21 +188,24 @@ def check_invariants(case, ranks):
             assert reported == pytest.approx(carried, rel=0.05), case
 
 
+@pytest.mark.slow
 @pytest.mark.dist
-def test_the_frozen_base_is_neither_sent_nor_in_the_states_of_ranks(found):
-    for one in found:
+def test_the_frozen_base_is_neither_sent_nor_in_the_states_of_ranks(resumes):
+    for one in resumes:
         assert one["cases"]["bytes of a run without rounds"] < invariants.BASE_BYTES / 10
-    assert 0 < found[0]["cases"]["bytes of the ranks' states"] < invariants.BASE_BYTES / 2
+    assert 0 < resumes[0]["cases"]["bytes of the ranks' states"] < invariants.BASE_BYTES / 2
 
 
+@pytest.mark.slow
 @pytest.mark.dist
-def test_a_run_resumes_exactly_without_a_shared_disk(found):
-    for one in found:
+def test_a_run_resumes_exactly_without_a_shared_disk(resumes):
+    for one in resumes:
         resumed = one["cases"]["unshared"]
         assert resumed["warnings"] == []
         np.testing.assert_array_equal(resumed["weights"], one["cases"]["undisturbed"])
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.parametrize(
     ("case", "reason"),
@@ -204,8 +215,8 @@ def test_a_run_resumes_exactly_without_a_shared_disk(found):
         ("other settings", "settings have changed"),
     ],
 )
-def test_without_usable_states_all_ranks_resume_from_the_average_with_one_warning(found, case, reason):
-    first, second = (one["cases"][case] for one in found)
+def test_without_usable_states_all_ranks_resume_from_the_average_with_one_warning(resumes, case, reason):
+    first, second = (one["cases"][case] for one in resumes)
     (warning,) = first["warnings"]
     assert reason in warning
     assert "own weights and optimizer state, outer momentum" in warning
@@ -232,13 +243,14 @@ def test_another_number_of_ranks_resumes_from_the_average(library, tmp_path):
             np.testing.assert_array_equal(one["first"], first["checkpoint"])
 
 
+@pytest.mark.slow
 @pytest.mark.dist
-def test_what_only_one_library_has(found, library):
+def test_what_only_one_library_has(resumes, library):
     if library == "lightning":
-        check_checkpoints_at_odd_times(found)
+        check_checkpoints_at_odd_times(resumes)
     else:
-        check_the_example([one["example"] for one in found])
-        for one in found:
+        check_the_example([one["example"] for one in resumes])
+        for one in resumes:
             np.testing.assert_array_equal(one["static graph"], one["cases"]["undisturbed"])
             assert "delete this file to resume from the checkpoint's model" in one["damaged"]
 

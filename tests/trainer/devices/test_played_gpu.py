@@ -13,11 +13,13 @@ from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 from topokit_trainer.gossip import OuterStep
 
+from support.cases.grids import fast_only
 from support.devices.played_gpu import on_gpu, played_gpu, to_gpu
 from support.devices.played_gpu_workers import as_a_site, as_callbacks, by_calls, by_hooks, compare, trained
 from support.elastic.sites import FOREVER
 from support.gossip.workers import run_all
 from support.mixer.trees import random_trees
+from support.processes.ranks import run_ranks
 
 STREAMED = {"offload": True, "fragments": 2, "overlap": 1}
 HALF, SINGLE = torch.bfloat16, torch.float32
@@ -48,15 +50,10 @@ def assert_equal_runs(ranks):
             assert np.linalg.norm(played - on_cpu) < TOLERANCE * np.linalg.norm(on_cpu)
 
 
-@pytest.fixture(scope="module")
-def on_ranks():
-    return run_all(2, {name: (compare, *case) for name, case in ON_RANKS.items()})
-
-
 @pytest.mark.dist
-@pytest.mark.parametrize("name", ON_RANKS)
-def test_mixers_and_callbacks_with_gloo_and_nccl(on_ranks, name):
-    assert_equal_runs(on_ranks[name])
+@pytest.mark.parametrize("name", fast_only(ON_RANKS, "start and finish", "trees", "callbacks"))
+def test_mixers_and_callbacks_with_gloo_and_nccl(name):
+    assert_equal_runs(run_ranks(compare, 2, *ON_RANKS[name]))
 
 
 @pytest.mark.dist
@@ -76,6 +73,7 @@ def test_elastic_sites():
             server.shutdown()
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 def test_virtual_nodes():
     calls = {

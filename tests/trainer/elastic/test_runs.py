@@ -113,6 +113,7 @@ def test_all_sites_go_on_from_the_checkpoint_of_one(lighthouse):
     assert_equations(found, [BOTH, (BOTH[0], {"b": "a"}), BOTH])
 
 
+@pytest.mark.slow
 @needs_torchft
 @pytest.mark.dist
 def test_sites_of_two_ranks_with_ddp_and_fsdp(lighthouse, tmp_path):

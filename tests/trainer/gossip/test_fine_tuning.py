@@ -8,6 +8,7 @@ from torch import nn
 from topokit.errors import InputError
 from topokit_trainer.gossip import GossipMixer, OuterStep
 
+from support.cases.grids import grid
 from support.gossip import fine_tuning as workers
 from support.gossip.fine_tuning import MEMORIES
 from support.gossip.workers import run_all
@@ -49,11 +50,6 @@ def folder(tmp_path_factory):
 def done(folder):
     """What four ranks, started once, come to."""
     calls = {}
-    for memory in MEMORIES:
-        calls["swapped", memory] = (workers.swapped_on_one_rank, memory)
-        for choice in (False, True):
-            calls["written", memory, choice] = (workers.written_before_the_first_step, memory, choice)
-            calls["loaded", memory, choice] = (workers.loaded_in_a_run, memory, choice)
     calls |= {("rank 0", steps): (workers.loaded_on_rank_zero, steps) for steps in (0, 1)}
     calls |= {("settings", name): (workers.loaded_with, *case[:2]) for name, case in OTHER_SETTINGS.items()}
     calls["old state"] = (workers.loaded_with, {"outer": "diloco"}, {"outer": "diloco", "every": 10}, True)
@@ -68,24 +64,22 @@ def done(folder):
     return run_all(4, calls)
 
 
-@pytest.mark.parametrize("memory", MEMORIES)
-@pytest.mark.parametrize("differing", [False, True])
-def test_weights_written_before_the_first_step_are_no_gradient(done, memory, differing):
-    for expected, *others in done["written", memory, differing]:
+@pytest.mark.parametrize(("memory", "differing"), grid(list(MEMORIES), [False, True]))
+def test_weights_written_before_the_first_step_are_no_gradient(memory, differing):
+    for expected, *others in run_ranks(workers.written_before_the_first_step, 2, memory, differing):
         for found in others:
             np.testing.assert_array_equal(found, expected)
 
 
-@pytest.mark.parametrize("memory", MEMORIES)
-@pytest.mark.parametrize("resumed", [False, True])
-def test_weights_loaded_in_a_run_stay(done, memory, resumed):
-    for found, loaded in done["loaded", memory, resumed]:
+@pytest.mark.parametrize(("memory", "resumed"), grid(list(MEMORIES), [True, False]))
+def test_weights_loaded_in_a_run_stay(memory, resumed):
+    for found, loaded in run_ranks(workers.loaded_in_a_run, 2, memory, resumed):
         np.testing.assert_allclose(found, loaded, rtol=0, atol=1e-7)
 
 
 @pytest.mark.parametrize("memory", MEMORIES)
-def test_weights_that_are_swapped_in_and_out_change_nothing(done, memory):
-    for undisturbed, swapped in done["swapped", memory]:
+def test_weights_that_are_swapped_in_and_out_change_nothing(memory):
+    for undisturbed, swapped in run_ranks(workers.swapped_on_one_rank, 2, memory):
         np.testing.assert_array_equal(swapped, undisturbed)
 
 

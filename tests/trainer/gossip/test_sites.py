@@ -1,10 +1,13 @@
 """DistributedDataParallel inside sites, gossip between them: the numbers of whole models, with half of the bytes."""
 
+from functools import cache
+
 import numpy as np
 import pytest
 
 from topokit_trainer.gossip import OuterStep
 
+from support.cases.grids import fast_only
 from support.gossip.workers import Case, run_all, train
 
 SHARED = {
@@ -21,16 +24,17 @@ UNSHARED = {
 }
 
 
-@pytest.fixture(scope="module")
-def trained():
-    cases = {(name, shares): case for name, case in (SHARED | UNSHARED).items() for shares in (True, False)}
-    return run_all(4, {key: (train, case._replace(shares=key[1])) for key, case in cases.items()})
+@cache
+def trained(name):
+    """Return the results of four ranks that share the sending within their sites, and of four that do not."""
+    case = (SHARED | UNSHARED)[name]
+    return run_all(4, {shares: (train, case._replace(shares=shares)) for shares in (True, False)})
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize("name", SHARED | UNSHARED)
-def test_a_site_sends_its_model_once(trained, name):
-    for found, expected in zip(trained[name, True], trained[name, False], strict=True):
+@pytest.mark.parametrize("name", fast_only(SHARED | UNSHARED, "mix", "shards"))
+def test_a_site_sends_its_model_once(name):
+    for found, expected in zip(trained(name)[True], trained(name)[False], strict=True):
         for mine, theirs in zip(found["rounds"], expected["rounds"], strict=True):
             for tensor, value in theirs[1].items():
                 np.testing.assert_array_equal(mine[1][tensor], value, err_msg=tensor)
@@ -39,10 +43,11 @@ def test_a_site_sends_its_model_once(trained, name):
         assert 0.5 * whole <= sent < 0.6 * whole if name in SHARED else sent == whole
 
 
+@pytest.mark.slow
 @pytest.mark.dist
-def test_who_could_send_less_is_told(trained):
-    assert not any(rank["told"] for name in SHARED for rank in trained[name, True])
-    said = {name: [rank["told"] for rank in trained[name, True]] for name in UNSHARED}
+def test_who_could_send_less_is_told():
+    assert not any(rank["told"] for name in SHARED for rank in trained(name)[True])
+    said = {name: [rank["told"] for rank in trained(name)[True]] for name in UNSHARED}
     assert [len(told) for told in said["not called"]] == [1, 0, 1, 0]
     assert "call the wrapper in the forward pass" in said["not called"][0][0]
     assert [len(told) for told in said["same axis"]] == [1, 1, 0, 0]  # on the first rank of each group that gossips

@@ -18,7 +18,6 @@ from support.processes.ranks import error_of, run_ranks
 FAST = {
     ("topokit train", "blocked pair"),
     ("GossipMixer", "NaN repair"),
-    ("gossip()", "trees"),
     ("ElasticMixer", "compressed isoloco"),
 }
 PACKAGES = {"transformers": "transformers", "lightning": "lightning", "ElasticMixer": "torchft"}

@@ -18,6 +18,7 @@ from support.mixer.invariants import (
     at_rest,
     counted_bytes,
     loaded_later,
+    resting_limit,
     resumed,
     saved_model,
 )
@@ -97,8 +98,7 @@ def test_weights_without_gradients_come_to_rest(case):
         pytest.xfail("error feedback needs far more than 100 rounds to pay out what one bit a value has dropped")
     settled, later = np.swapaxes(found(at_rest, case), 0, 1)
     moved = (later - settled) / np.linalg.norm(settled[0])
-    # The momentum of diloco has decayed to 0.9 ** 100 by then. Some values may still cross a rounding boundary.
-    limit = max(1e-4, precision(case) / 2)
+    limit = resting_limit(case)
     assert np.linalg.norm(moved.mean(axis=0)) < limit
     if case.compressor == "bf16":  # ranks cannot agree more closely than their messages tell them
         limit = torch.finfo(torch.bfloat16).eps

@@ -135,6 +135,7 @@ def test_a_single_run_does_not_search():
         Trainer(design("teleportation", 8, active=[2]), settings(search_active=True), **PARTS)
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 def test_ranks_search_together(tmp_path):
     config = settings(steps=6, lr=0.1)

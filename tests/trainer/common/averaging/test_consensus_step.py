@@ -55,6 +55,7 @@ def tuned(**changes):
     return case_of("choco-sgd", **usual | changes).algorithm.gamma
 
 
+@pytest.mark.slow
 def test_no_other_step_is_much_better_than_the_tuned_one():
     found = tuned()
     assert found in STEPS[:-1]

@@ -12,6 +12,7 @@ from topokit_trainer.gossip import OuterStep
 from topokit_trainer.runner.algorithms import algorithm_for
 
 from support.cases.algorithms import case_of
+from support.cases.grids import grid
 from support.gossip.workers import run_all
 from support.mixer.trees import (
     average_rows,
@@ -39,8 +40,9 @@ def test_compressed_means_follow_their_equations(seed, compressor):
     np.testing.assert_allclose(weights[0], by_equations(schedule.trees, compressor, TURNS, WIDTH), atol=1e-12)
 
 
-@pytest.mark.parametrize("overlap", [0, 2, 15])
-@pytest.mark.parametrize("compressor", [None, "int:3", "rand-k:0.3", "qsgd:4", "top-k:0.5+sign", "low-rank:1"])
+@pytest.mark.parametrize(
+    ("compressor", "overlap"), grid([None, "int:3", "rand-k:0.3", "qsgd:4", "top-k:0.5+sign", "low-rank:1"], [0, 2, 15])
+)
 def test_in_pieces_all_nodes_get_the_same_bits_and_nothing_is_lost(compressor, overlap):
     schedule = random_trees(5, 2, overlap)
     weights, errors, _ = average_rows(schedule, compressor, TURNS, WIDTH, overlap=overlap, small=True)

@@ -40,6 +40,7 @@ def interpreted():
             assert torch.equal(x.clone().add_(change), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.skipif(find_spec("triton") is None, reason="needs Triton, which comes with PyTorch's CUDA builds")
 def test_the_kernel_does_what_pytorchs_operations_do():

@@ -126,8 +126,9 @@ def by_hand(method, nodes, name, shape):
     return phi
 
 
+@pytest.mark.slow
 @pytest.mark.dist
-@pytest.mark.parametrize("on_shards", ["gossip-isoloco", pytest.param("isoloco", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("on_shards", ["gossip-isoloco", "isoloco"])
 def test_mixers_with_shards_tied_embeddings_and_convolutions(on_shards):
     hidden = [(OuterStep(m, fragments=2, overlap=2), m == on_shards) for m in ("gossip-isoloco", "isoloco")]
     calls = {(method, sharded): (take_steps, method, None, sharded) for method in METHODS for sharded in (False, True)}

@@ -110,6 +110,7 @@ def test_a_mixer_keeps_to_the_links(path_of_four):
         assert found["refused"][1].startswith("tree-packing-4 needs a connection between ranks 0 and 2")
 
 
+@pytest.mark.slow
 @lazy_gloo
 @pytest.mark.dist
 @pytest.mark.skipif(not namespaces_allowed(), reason="needs network namespaces")
@@ -123,7 +124,7 @@ def test_sites_of_which_two_accept_no_connections():
 @pytest.mark.skipif(not (find_spec("lightning") and find_spec("transformers")), reason="needs both libraries")
 def test_the_trainers_own_collectives_keep_to_the_links(tmp_path):
     with network_hosts([1e9] * 3, closed=(1, 2)) as hosts:
-        losses = hosts.run(under_both_trainers, tmp_path, timeout=110)
+        losses = hosts.run(under_both_trainers, tmp_path, timeout=110, loaded=["transformers.trainer"])
     # One step takes each rank halfway to its label, so that the averaged weight is 0.5.
     np.testing.assert_allclose(losses, np.full((3, 2), np.mean((0.5 - np.arange(3)) ** 2)), rtol=1e-6)
 

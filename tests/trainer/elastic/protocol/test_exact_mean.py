@@ -313,7 +313,7 @@ def with_momentum(model):
     "options",
     [
         slow({"outer": OuterStep("isoloco", **STREAMED), "compressor": "int:4"}, id="streamed mean"),
-        pytest.param({"outer": "gasloc"}, id="gossip"),
+        slow({"outer": "gasloc"}, id="gossip"),
         pytest.param({"outer": "isoloco", "compressor": "int:4"}, id="mean"),
         slow({"outer": "diloco"}, id="uncompressed mean"),
         slow({"outer": "noloco", "compressor": "low-rank:2"}, id="low-rank mean"),

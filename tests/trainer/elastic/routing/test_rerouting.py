@@ -293,7 +293,8 @@ def test_a_change_of_trees_loses_nothing_of_what_compression_held_back(slow_link
     np.testing.assert_allclose(3 * (start - sites["a"].last[:64]) + errors, sum(moved).ravel(), atol=1e-4)
 
 
-@pytest.mark.parametrize("outer", ["diloco", pytest.param("sparseloco", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("outer", ["diloco", "sparseloco"])
 def test_a_joiner_and_a_replay_use_the_trees_of_the_reports(slow_link, tmp_path, monkeypatch, outer):
     def hook(site):
         if site.at("a", 4 * EVERY):

@@ -96,13 +96,25 @@ def test_optimizers_with_a_closure_take_outer_steps_too():
 def on_ranks(tmp_path_factory):
     """Gives what two ranks make of each algorithm, or four, which go on with runs of the two after step 8."""
     folder = tmp_path_factory.mktemp("runs")
-    two = run_ranks(train_cases, 2, folder, list(EQUATIONS))
-    return cache(lambda ranks, names: two if ranks == 2 else run_ranks(train_cases, 4, folder, names))
+
+    @cache
+    def results(ranks, names):
+        if ranks == 4:
+            results(2, names)
+        return run_ranks(train_cases, ranks, folder, names)
+
+    return results
 
 
 @pytest.mark.dist
 @pytest.mark.parametrize(
-    ("ranks", "names"), [(2, (*ON_FOUR, *OTHERS)), (4, ON_FOUR), pytest.param(4, OTHERS, marks=pytest.mark.slow)]
+    ("ranks", "names"),
+    [
+        (2, ON_FOUR),
+        pytest.param(2, OTHERS, marks=pytest.mark.slow),
+        (4, ON_FOUR),
+        pytest.param(4, OTHERS, marks=pytest.mark.slow),
+    ],
 )
 def test_ranks_are_the_same_run(on_ranks, ranks, names):
     results = on_ranks(ranks, names)
@@ -174,6 +186,7 @@ def test_without_gradients_the_averaged_model_stays_and_nodes_approach_it(name):
         assert np.ptp(final_parameters(trainer), axis=0).max() < 0.7 * apart
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dsgd", "exact-diffusion", "gradient-tracking", "push-pull"])
 def test_exact_gradients_of_sorted_data_lead_to_the_optimum_unless_data_biases_it(algorithm):
     schedule = design("tree-push-pull" if algorithm == "push-pull" else "ring", 4)
@@ -207,8 +220,14 @@ def is_isotropic(name):
 
 
 # The gradient of a softmax layer lacks a rank, and isotropic steps amplify the rounding errors in that direction.
+# These only vary the code of another algorithm, and keep no further sum in which rounding errors could add up.
+VARIANTS = ("allreduce", "average", "ceca", "gasloc", "local-sgd", "noloco", "teleportation")
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in EQUATIONS if name not in PACKED and not is_isotropic(name)])
+@pytest.mark.parametrize(
+    "name", [name for name in EQUATIONS if name not in (*PACKED, *VARIANTS) and not is_isotropic(name)]
+)
 def test_1000_steps_in_float32_stay_with_those_in_float64(name):
     found, long = [], {"steps": 1000, "eval_every": 1000, "lr_schedule": "constant"}
     for dtype in ("float64", "float32"):

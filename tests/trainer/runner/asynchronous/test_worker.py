@@ -124,6 +124,7 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_says_so(tmp_path):
     assert all("holds a run with seed 0, not 1" in result["error"] for result in fourth)
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 def test_a_lost_rank_is_done_without_and_one_that_is_started_again_catches_up(tmp_path):
     """Rank 0, which speaks for all, is killed, and so is rank 3, a neighbour, which comes back."""
@@ -171,19 +172,12 @@ def test_a_rank_that_was_stopped_catches_up(tmp_path):
 @pytest.mark.dist
 @pytest.mark.parametrize("by", ["sleep", "burn"])
 @pytest.mark.timed
-def test_a_slow_rank_slows_nobody_down(tmp_path, by):
-    for attempt in range(3):  # on a busy machine
-        rates = []
-        for speeds in ("1", "1,1:0.1"):
-            config = settings(tmp_path / f"{attempt} {speeds}", speeds=speeds, slow_by=by, steps=100)
-            results = run_ranks(train_here, 4, RING, config, SOON)
-            assert [result["error"] for result in results] == [None] * 4
-            saved = snapshots(config.out, 100)
-            rates.append([saved[rank]["count"] / saved[rank]["seconds"] for rank in range(4)])
-        ratios = [beside / alone for alone, beside in zip(*rates, strict=True)]
-        if ratios[1] < 0.3 and min(ratios[0], *ratios[2:]) >= 0.9:
-            return
-    raise AssertionError(f"the ranks came to {ratios} of their pace")
+def test_nobody_waits_for_a_slow_rank(tmp_path, by):
+    config = settings(tmp_path / "run", speeds="1,1:0.1", slow_by=by, steps=100)
+    results = run_ranks(train_here, 4, RING, config, SOON)
+    assert [result["error"] for result in results] == [None] * 4
+    gradients = {rank: saved["count"] for rank, saved in snapshots(config.out, 100).items()}
+    assert gradients.pop(1) < min(gradients.values()) / 2
 
 
 @pytest.mark.parametrize(

@@ -58,7 +58,7 @@ def slurm():
     [
         pytest.param(lambda: {"TORCHELASTIC_RUN_ID": "one"}, id="torchrun"),
         pytest.param(dict, id="processes", marks=pytest.mark.slow),  # as in the test of a run that goes on
-        pytest.param(slurm, id="slurm"),
+        pytest.param(slurm, id="slurm", marks=pytest.mark.slow),
     ],
 )
 def test_a_script_trains_several_times(tmp_path, alone, environment):
@@ -91,6 +91,7 @@ def test_a_run_that_goes_on_and_one_that_is_finished_give_the_whole_result(tmp_p
     assert all(finished == went_on for went_on, finished in ranks)
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.parametrize(
     ("group", "asked"),

@@ -283,7 +283,8 @@ def test_the_mode_in_which_a_model_is_made_does_not_matter(mode):
     assert np.array_equal(final_parameters(trainer), final_parameters(usual))
 
 
-@pytest.mark.parametrize("backend", ["eager", pytest.param("inductor", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["eager", "inductor"])
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the compiler's own imports
 def test_compiled_gradients_train_as_the_loop_does(backend, monkeypatch):
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))

@@ -87,6 +87,7 @@ def test_one_process_takes_the_steps_of_its_nodes_together():
     Trainer(design("pairwise", 4), TrainConfig(algorithm="async-gossip", speeds="1,0:0.1", **RUN), World())
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 def test_rounds_wait_for_the_straggler():
     # The second rank takes 110 ms a step: 10 for a node of speed 1 and 100 for one of 0.1, or 10 at a speed of 0.09.

@@ -59,6 +59,7 @@ def test_the_living_go_on_with_the_complement_and_keep_their_mean(topology, node
     assert [node for result in results for node in result["keys"]] == sorted(set(range(nodes)) - lost)
 
 
+@pytest.mark.slow
 def test_a_rank_that_hangs_is_waited_for_and_then_left_behind():
     settings = SETTINGS | {"lost_after": 1.0, "timeout": 3.0}
     with mortal_ranks(train_and_note, 3, "ring", 3, settings, [(1, 7, "sent", STOP)], timeout=40) as group:
@@ -94,6 +95,7 @@ def test_by_default_the_run_ends_and_names_the_rank_that_was_lost():
         assert "\n" not in error
 
 
+@pytest.mark.slow
 def test_ranks_that_lose_nobody_do_as_without_recovery():
     with_it, without = (
         lose("one-peer-exponential", 4, 2, [], on_failure=mode, steps=4) for mode in ("reweight", "stop")

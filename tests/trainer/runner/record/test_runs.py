@@ -65,6 +65,7 @@ def test_noise_of_a_node_is_the_same_wherever_it_lives():
     assert np.array_equal(final_parameters(half), final_parameters(everywhere)[2:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "model"), [("dsgd", "cnn"), ("allreduce", "mlp")])
 def test_built_in_models_learn_digits(model, algorithm):
     options = {"lr": 0.2, "momentum": 0.8, "batch_size": 16, "device": "cpu"}

@@ -1,0 +1,21 @@
+"""The training libraries, and the models that tests take from them, for the second fork server of `ranks`."""
+
+import gc
+from importlib import import_module
+from importlib.util import find_spec
+
+MODULES = (
+    "transformers.trainer",
+    "transformers.models.gpt2.modeling_gpt2",
+    "transformers.models.llama.modeling_llama",
+    "peft",
+    "trl.trainer.sft_trainer",
+    "lightning.pytorch",
+)
+
+gc.disable()
+for module in MODULES:
+    if find_spec(module.partition(".")[0]):
+        import_module(module)
+gc.freeze()  # the libraries collect garbage in every run, which takes half a second with all of them loaded
+gc.enable()
