@@ -11,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 LOADED = re.compile(r"<(?:script|img|iframe)[^>]*\bsrc=\"?([^\s\">]+)|<link[^>]*\bhref=\"?([^\s\">]+)")
-CONFIGURATION = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\ntheme:")[0]  # ends with the navigation
+CONFIGURATION = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("theme:")[0]  # ends with the navigation
 NAVIGATION = re.findall(r": (\S+\.md)$", CONFIGURATION, re.MULTILINE)
 
 
