@@ -64,7 +64,7 @@ class PublishedModel:
         outer = replica.outer
         rows = self._parts["model"]
         # If all n sites download all models, they send n (n - 1) messages. A round along trees sends 2 (n - 1).
-        rounds = ROUNDS * 2 / self._members.living
+        rounds = max(ROUNDS * 2 / self._members.living, 1)  # never coarser than the run's own compressor
         self._codec = DifferenceCodec(outer, compressor_for_mean(outer.step, replica.settings.compressor, rounds))
         if is_slow:
             self._slow = rows
