@@ -197,7 +197,10 @@ class ElasticMixer(Mixer[SiteGroup]):
 
     def __enter__(self) -> Self:
         """Join the run at its next round, or begin a new run if there is none."""
-        self._group.join()
+        try:
+            self._group.join()
+        except InputError as error:  # a refusal says all there is to know; the protocol's frames would bury it
+            raise error.with_traceback(None) from None
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -283,7 +286,10 @@ class ElasticMixer(Mixer[SiteGroup]):
 
     def mix(self) -> Round:
         """Count a step, and average if a round is due. Call this after the optimizer and the scheduler have stepped."""
-        return self._take_step(self._group.count_step, self._group.run_round)
+        try:
+            return self._take_step(self._group.count_step, self._group.run_round)
+        except InputError as error:  # a site can also be refused in a round, for example for its data
+            raise error.with_traceback(None) from None
 
     def report(self, *, loss: torch.Tensor | float | None = None, samples: int | None = None) -> None:
         """Record the loss of a step for ``topokit sites``, or its number of samples. Call this before `mix`.
