@@ -42,7 +42,7 @@ def sites(
     written when the run ends.
     """
     from topokit_trainer.elastic.monitoring.overview import Overview
-    from topokit_trainer.elastic.quorum.entries import read_log
+    from topokit_trainer.elastic.quorum.entries import read_log, read_notes
 
     show = _print_json if as_json else _print_tables
     overview = Overview()
@@ -58,6 +58,7 @@ def sites(
     else:
         for entry in read_log(log):
             overview.add(entry)
+        overview.add_notes(read_notes(log))
         show(overview)
     if save_links is not None:
         _save_links(overview, save_links)
@@ -66,6 +67,7 @@ def sites(
 def _updates(log: Path, *, also_unchanged: bool) -> Iterator[Overview]:
     """Yield the overview whenever the log has grown, until the run ends."""
     from topokit_trainer.elastic.monitoring.overview import Overview
+    from topokit_trainer.elastic.quorum.entries import read_notes
     from topokit_trainer.elastic.quorum.log import LogFollower
 
     follower = LogFollower(log)
@@ -78,7 +80,8 @@ def _updates(log: Path, *, also_unchanged: bool) -> Iterator[Overview]:
         for entry in entries:
             overview.add(entry)
         if follower.lines:
-            if entries or also_unchanged:
+            has_new_notes = overview.add_notes(read_notes(log))
+            if entries or has_new_notes or also_unchanged:
                 yield overview
             if overview.has_ended(follower.writers):
                 return
@@ -90,7 +93,7 @@ def _updates(log: Path, *, also_unchanged: bool) -> Iterator[Overview]:
 
 def _print_tables(overview: Overview) -> None:
     last = overview.last
-    rows = [row for _, row in sorted(overview.rows.items())]
+    rows = overview.current_rows()
     out.text(f"round {last.round}, step {last.step}, {max(0.0, time.time() - last.time):.0f} s ago")
     out.table(
         ["site", "state", "ranks", "last round", "local steps", "batch"],
@@ -126,7 +129,7 @@ def _print_json(overview: Overview) -> None:
         {
             "round": overview.last.round,
             "step": overview.last.step,
-            "sites": [_as_json(row) for _, row in sorted(overview.rows.items())],
+            "sites": [_as_json(row) for row in overview.current_rows()],
             "events": list(overview.events),
             "holdup": overview.holdup()._asdict(),
         }

@@ -2,6 +2,7 @@
 
 import json
 import math
+import os
 import subprocess
 import sys
 from itertools import permutations
@@ -13,7 +14,7 @@ from topokit_cli import sites as command
 from topokit_cli.main import main
 from topokit_trainer.elastic.quorum import log as log_module
 from topokit_trainer.elastic.quorum.entries import Entry
-from topokit_trainer.elastic.quorum.log import LogFollower
+from topokit_trainer.elastic.quorum.log import LogFile, LogFollower
 from topokit_trainer.elastic.quorum.reports import SiteReport, Transfer
 from topokit_trainer.elastic.routing.schedules import QuorumSchedules
 
@@ -41,6 +42,19 @@ def shown(folder, capsys, *options, **run):
     (folder / "oslo.jsonl").write_text("".join(line(number, **run) for number in range(1, 5)))
     assert main(["sites", str(folder), *options]) == 0
     return [" ".join(text.split()) for text in capsys.readouterr().out.splitlines()]
+
+
+def test_no_site_is_training_while_one_waits_for_the_run_to_resume(tmp_path, capsys):
+    def states():
+        assert main(["sites", str(tmp_path), "--json"]) == 0
+        found = json.loads(capsys.readouterr().out)
+        return [row["state"] for row in found["sites"]], found["holdup"]["sentence"]
+
+    shown(tmp_path, capsys)
+    LogFile(tmp_path / "oslo.jsonl").note("oslo waits for 3 sites")
+    assert states() == (["unknown", "unknown", "waiting"], "oslo waits for 3 sites")
+    os.utime(tmp_path / "oslo.waiting", (0, 0))  # oslo was stopped, and the run has continued since
+    assert states()[0] == ["training"] * 3
 
 
 def test_a_slow_site_is_named(tmp_path, capsys):

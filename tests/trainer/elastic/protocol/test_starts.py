@@ -1,6 +1,7 @@
 """How a run begins, and how it resumes after all sites have stopped."""
 
 import threading
+import traceback
 from functools import partial
 from queue import SimpleQueue
 
@@ -10,6 +11,7 @@ from numpy.testing import assert_array_equal
 
 from topokit_cli.main import main
 from topokit_trainer.elastic.protocol import joining
+from topokit_trainer.elastic.quorum.entries import read_notes
 
 from support.elastic.threads import (
     EVERY,
@@ -208,3 +210,34 @@ def test_topokit_sites_finds_the_log_in_the_output_folder_of_a_trainer(tmp_path,
     run_sites("a", steps=EVERY, log=tmp_path / "sites")
     assert main(["sites", str(tmp_path)]) == 0
     assert "a began the run" in capsys.readouterr().out
+
+
+def test_a_site_notes_what_it_waits_for_until_the_run_begins(tmp_path):
+    seen = []
+
+    def look_and_start_b(site):
+        quorum = site.run.meeting.quorum
+
+        def looking(report):
+            if (notes := read_notes(tmp_path)) and not seen:
+                seen.append(notes)
+                site.run.start("b")
+            return quorum(report)
+
+        site.run.meeting.quorum = looking
+
+    run_sites("a", {"a": {"before": look_and_start_b}}, steps=1, min_sites=2, log=tmp_path)
+    assert seen == [{"a": ["a waits for 2 sites"]}]
+    assert not list(tmp_path.glob("*.waiting"))
+
+
+def test_a_refusal_shows_no_frames_of_the_protocol():
+    def start_b(site):
+        if site.at("a", 1):
+            site.run.start("b")
+
+    error = run_sites("a", {"b": {"every": 7}}, failing="b", hook=start_b, steps=EVERY)["b"]
+    *_, last_frame, message = traceback.format_exception(error)
+    assert "b cannot join" in message
+    assert "in __enter__" in last_frame
+    assert "".join(traceback.format_exception(error)).count("Traceback") == 1

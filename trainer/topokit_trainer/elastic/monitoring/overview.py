@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import NamedTuple
 
@@ -103,6 +103,7 @@ class Overview:
         self.events: deque[str] = deque(maxlen=EVENTS)
         self.rates = LinkRates()
         self._has_members = True
+        self._notes: Mapping[str, Sequence[str]] = {}
         self._rounds: deque[Mapping[str, SiteReport]] = deque(maxlen=ROUNDS)
 
     def add(self, entry: Entry) -> None:
@@ -137,6 +138,22 @@ class Overview:
             if report.site in self.rows and report.replica not in quorum.refused:
                 self.rows[report.site].add(report)
 
+    def add_notes(self, notes: Mapping[str, Sequence[str]]) -> bool:
+        """Set what the sites wait for that were started after the last entry. Return whether that has changed."""
+        is_new = notes != self._notes
+        self._notes = notes
+        return is_new
+
+    def current_rows(self) -> list[SiteRow]:
+        """Return the rows by name. While a site waits for the run to resume, no site is training."""
+        rows = {site: SiteRow(site) for site in self._notes} | self.rows
+        for site, row in rows.items():
+            if site in self._notes:
+                rows[site] = replace(row, state="waiting")
+            elif self._notes and row.state in ("training", "joining"):
+                rows[site] = replace(row, state="unknown")
+        return [rows[site] for site in sorted(rows)]
+
     def has_ended(self, writers: Collection[str]) -> bool:
         """Return whether the log is complete: the run has ended, or all sites that write the log have finished."""
         finished = {site for site, row in self.rows.items() if row.state == FINISHED}
@@ -153,6 +170,8 @@ class Overview:
 
     def holdup(self) -> Holdup:
         """Return the site or link that delayed the last rounds most."""
+        if self._notes:
+            return Holdup("\n".join(dict.fromkeys(line for note in self._notes.values() for line in note)))
         rounds = list(self._rounds)
         if not rounds or not any(report.step_seconds for report in rounds[-1].values()):
             return Holdup("The log has no timings of a round.")

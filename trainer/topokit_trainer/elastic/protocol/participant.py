@@ -139,6 +139,7 @@ class Participant:
                 self.admission.tell_refusals(quorum)
                 if not told and not self._ranks.rank:
                     logger.info(f"{self._site} waits for {awaited}")
+                    self._log.note(f"{self._site} waits for {awaited}")
                 told = True
                 time.sleep(HEARTBEAT)
             elif quorum.resuming == set(quorum.accepted):
@@ -314,6 +315,7 @@ class Participant:
 
     def _begin(self, quorum: Quorum, name: str) -> None:
         self.began = time.monotonic()
+        self._log.clear_notes()
         self.admission.adopt(quorum)
         if self._announce and quorum.starting and quorum.leader.quorums and self._site in quorum.current:
             logger.info(f"{self._site} resumes from its checkpoint of step {self._state.position.step}")

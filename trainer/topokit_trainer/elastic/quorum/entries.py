@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from pydantic import BaseModel, ValidationError
@@ -14,7 +15,7 @@ from topokit_trainer.elastic.quorum.roles import Quorum, leader_of
 
 RECENT_LINES = 250  # the number of lines of the log that a joining site downloads
 LOG_FOLDER = "sites"  # the subfolder of a trainer's output folder in which the callbacks write the log
-NOTES = ".waiting"  # the suffix of the file in which a site notes refusals until the run has a log
+NOTES = ".waiting"  # the suffix of the file in which a site notes refusals, and what it waits for
 
 
 class Entry(BaseModel):
@@ -102,10 +103,21 @@ def parse_entries(lines: Iterable[bytes], path: Path) -> list[Entry]:
     return entries
 
 
-def _no_log(path: Path) -> InputError:
+def read_notes(path: Path) -> dict[str, list[str]]:
+    """Return the notes of each site that waits for the run at `path`. Notes that are older than a log are ignored."""
     files = sorted([*path.glob(f"*{NOTES}"), *path.glob(f"{LOG_FOLDER}/*{NOTES}")])
-    notes = [read_bytes(file).decode(errors="replace") for file in files]
-    if lines := dict.fromkeys(printable(line) for note in notes for line in note.splitlines()):
+    logged = max((log.stat().st_mtime for log in log_files(path) if log.exists()), default=0.0)
+    notes = {}
+    for file in [path.with_suffix(NOTES)] if path.is_file() else files:
+        with suppress(FileNotFoundError):  # a site removes its notes when its wait is over
+            if file.stat().st_mtime >= logged:
+                lines = file.read_bytes().decode(errors="replace").splitlines()
+                notes[file.stem] = list(dict.fromkeys(map(printable, lines)))
+    return notes
+
+
+def _no_log(path: Path) -> InputError:
+    if lines := dict.fromkeys(line for note in read_notes(path).values() for line in note):
         return InputError("\n".join([f"the run in {path} has not begun:", *lines]))
     return InputError(
         f"{path} holds no log of an elastic run; pass the Trainer's output folder, or that of ElasticMixer(log=...)"

@@ -29,11 +29,16 @@ class LogFile:
             raise InputError(f"a new run would replace {self._path}; use another log folder, or load a checkpoint")
 
     def note(self, text: str) -> None:
-        """Append `text` to the notes that ``topokit sites`` shows as long as the run has no log."""
+        """Append `text` to the notes that ``topokit sites`` shows while this site waits."""
         if self._path is not None:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             with self._path.with_suffix(NOTES).open("a", encoding="utf-8") as file:
                 file.write(f"{text}\n")
+
+    def clear_notes(self) -> None:
+        """Remove the notes, because the wait is over."""
+        if self._path is not None:
+            self._path.with_suffix(NOTES).unlink(missing_ok=True)
 
     def write(self, history: Sequence[str], *, anew: bool = False) -> None:
         """Append the lines of `history` that have not been written yet.
@@ -45,7 +50,6 @@ class LogFile:
         if anew or not self._written:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             write_text(self._path, _keep_earlier_lines(self._path, history[0]) + "".join(history))
-            self._path.with_suffix(NOTES).unlink(missing_ok=True)
         else:
             with self._path.open("a", encoding="utf-8", newline="") as file:
                 file.writelines(history[self._written :])
