@@ -63,6 +63,7 @@ def test_a_pinned_host_stays_where_it_is_when_nodes_are_placed(run):
     assert (order[0], order[6]) == (0, 6)
 
 
+@pytest.mark.slow
 def test_round_trips_take_their_bandwidth_from_the_option(run, tmp_path):
     (tmp_path / "ping.tsv").write_text("\ta\tb\na\t1ms\t200ms\nb\t200ms\t1ms\n")
     # One TCP window per round trip carries 168 Mbit/s here, so the bandwidth is the limit.

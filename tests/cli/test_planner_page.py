@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from support.cases.grids import fast_only
+
 PAGE = (Path(__file__).parents[2] / "docs" / "planner.md").read_text()
 SECTION = PAGE.partition("## What the planner recommends")[2].partition("\n## ")[0]
 ROWS = [line.strip("| ").split(" | ") for line in SECTION.splitlines() if line.startswith("| ")][2:]
@@ -14,7 +16,7 @@ def test_the_table_is_found():
     assert len(ROWS) >= 8
 
 
-@pytest.mark.parametrize("row", ROWS, ids=lambda row: row[0][:40])
+@pytest.mark.parametrize("row", fast_only(ROWS, *ROWS[:2]), ids=lambda row: row[0][:40])
 def test_the_planner_prints_the_recommendation_for_the_example(run, row):
     *_, code, example = row
     said = run("design", "--step-time", "1s", *example.strip("`").split()).stdout

@@ -43,6 +43,7 @@ def planned(run, monkeypatch):
     return runs_of
 
 
+@pytest.mark.slow
 def test_an_option_goes_to_the_algorithms_that_have_it(run):
     words = ("ring", "-n", 8, "--algorithm", "dsgd,choco-sgd", "--consensus-step", 0.1, *QUICK)
     outcome = run("train", *words, "--compressor", "top-k:0.01+sign", "--json")

@@ -67,6 +67,7 @@ def test_a_terminal_shows_how_far_a_run_is_on_a_line_that_is_gone_in_the_end(run
     assert "\r" not in run("--quiet", "train", "ring.json", *OPTIONS).stderr
 
 
+@pytest.mark.slow
 def test_the_search_for_active_nodes_marks_the_best_and_leaves_its_model(run, tmp_path):
     run("design", "--topology", "teleportation", "--nodes", "6", "--active", "2", "-p", "inner=ring", "-o", "s.json")
     search = ("train", "s.json", "--search-active", *OPTIONS)

@@ -6,7 +6,7 @@ constants of `topokit.planner` are fitted to the digits; MNIST, and text with Ad
 save, and what a short run loses of that, is fitted to the runs of `tuned_steps`.
 
 ``make reproduce NAME=plans MNIST=FOLDER TEXT=FOLDER`` runs what the results file does not hold yet, fits the constants,
-and draws the tables of docs/reproductions.md.
+and writes its tables beside the results.
 """
 
 import argparse

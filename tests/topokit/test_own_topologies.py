@@ -244,6 +244,7 @@ def test_a_matlab_file_that_crashes_scipy_is_refused(folder):
         as_schedule("w.mat")
 
 
+@pytest.mark.slow
 def test_damaged_files_are_mixing_matrices_or_refused_in_one_sentence(folder):
     random = np.random.default_rng(0)
     for file in write_all(folder):

@@ -32,6 +32,7 @@ def labelled(schedule, names):
     return replace(schedule, provenance={**schedule.provenance, "labels": list(names)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old_nodes", [4, 5, 6, 9])
 @pytest.mark.parametrize("name", NEW)
 def test_no_numbering_of_five_nodes_keeps_more(name, old_nodes):

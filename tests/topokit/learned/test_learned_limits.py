@@ -126,6 +126,7 @@ def as_sets(move):
     return tuple(frozenset(tuple(sorted(e)) for e in edges.tolist() if e[0] >= 0) for edges in (move[:2], move[2:]))
 
 
+@pytest.mark.slow
 @settings(max_examples=8, deadline=None)
 @given(limited(7), st.integers(0, 1000))
 def test_moves_are_all_those_that_keep_limits_and_no_others(limits, seed):

@@ -182,6 +182,7 @@ def test_overlapped_fragments_hide_their_messages_and_cost_steps():
     assert streamed.steps > blocking.steps
 
 
+@pytest.mark.slow
 def test_an_extrapolated_plan_comes_with_its_range():
     found = plan(16, network=Network.uniform(16, "10Mbit/s"), **TASK)
     _, first, second, *_ = found.caveats()
@@ -338,6 +339,7 @@ def two_sites(uplink):
     return replace(Network.uniform(8, 1e11), sites=sites)
 
 
+@pytest.mark.slow
 def test_between_sites_a_model_travels_once():
     found = plan(8, network=two_sites(1e8), pass_seconds=0, **TASK)
     best = found.best

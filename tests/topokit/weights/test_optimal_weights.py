@@ -120,6 +120,7 @@ def test_small_graphs_without_self_loops(step, first, objective):
                 optimal_weights(problem)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "objective", "upper", "self_loops"),
     [(5, "fdla", 0.1, True), (6, "fmmc", 0.4, True), (8, "fmmc", None, True), (7, "fdla", None, False)],

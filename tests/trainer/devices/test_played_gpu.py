@@ -56,6 +56,7 @@ def test_mixers_and_callbacks_with_gloo_and_nccl(name):
     assert_equal_runs(run_ranks(compare, 2, *ON_RANKS[name]))
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")
 def test_elastic_sites():

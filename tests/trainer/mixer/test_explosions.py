@@ -11,6 +11,7 @@ from topokit_cli.main import app
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.gossip import OuterStep
 
+from support.cases.grids import fast_only
 from support.elastic.threads import EVERY, LR, are_equal, assert_replays, events, run_sites, two_layers
 from support.gossip.workers import run_all
 from support.mixer.exploding import (
@@ -51,8 +52,11 @@ def left_out(log):
 # Elastic sites
 
 
-@pytest.mark.parametrize(("names", "method"), [("abc", "trees"), *(("ab", method) for method in METHODS)])
-def test_an_exploded_round_equals_a_round_without_steps_and_replays(names, method, tmp_path):
+@pytest.mark.parametrize(
+    "case", fast_only([("abc", "trees"), *(("ab", method) for method in METHODS)], ("ab", "error feedback"))
+)
+def test_an_exploded_round_equals_a_round_without_steps_and_replays(case, tmp_path):
+    names, method = case
     options = METHODS[method] | {"steps": 4 * EVERY}
     pace = EVERY // getattr(options["outer"], "fragments", 1)
     bad = range(2 * EVERY, 2 * EVERY + pace)

@@ -119,6 +119,7 @@ def find_apart(folder, stop):
         return trainer.algorithm.gamma, trainer.progress.step
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 def test_all_ranks_take_what_rank_0_has_found_and_keep_it(tmp_path):
     calls = [(find_apart, tmp_path, stop) for stop in (6, None)]

@@ -55,6 +55,7 @@ def test_slowmo_leaves_all_nodes_alike_to_the_bit(dtype):
     assert (found == found[0]).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("compressor", "name"), [("bf16", "one-peer-exponential"), ("fp16", "ring")])
 def test_packed_messages_are_smaller_and_keep_the_mean(compressor, name):
     changes = {"outer_compressor": compressor, "outer_overlap": 0, "steps": 60, "lr": 0.0}

@@ -96,6 +96,7 @@ def test_the_advice_is_what_there_is(tmp_path):
 # Errors are said once
 
 
+@pytest.mark.slow
 @pytest.mark.dist
 def test_ranks_say_an_error_once(schedule):
     design("ring", 3).save(schedule)

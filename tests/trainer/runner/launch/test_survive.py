@@ -154,6 +154,7 @@ def test_a_script_that_starts_ranks_is_not_run_by_them(tmp_path, monkeypatch, li
     assert [path.name for path in tmp_path.glob("*.ran")] == ["program.ran"]
 
 
+@pytest.mark.slow
 @LINUX
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_ranks_end_with_their_launcher(tmp_path, number):

@@ -73,6 +73,7 @@ def test_what_may_happen_to_a_rank():
         assert again.events == []
 
 
+@pytest.mark.slow
 def test_being_held_up_is_not_held_against_others():
     with peers_of(2) as (held_up, _):
         with held_up._changed:  # none of its threads gets on

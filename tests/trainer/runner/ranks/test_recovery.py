@@ -70,6 +70,7 @@ def test_a_rank_that_hangs_is_waited_for_and_then_left_behind():
     assert check_rounds(design("ring", 3), results) == 3
 
 
+@pytest.mark.slow
 def test_the_lowest_rank_left_writes_and_the_run_can_go_on_with_all(tmp_path):
     settings = {"out": str(tmp_path / "run"), "checkpoint_every": 6, "momentum": 0.9, "momentum_mixing": "mixed"}
     results = lose("one-peer-exponential", 8, 4, [(0, 7, "sent", KILL)], **settings)

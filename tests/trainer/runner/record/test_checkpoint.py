@@ -51,6 +51,7 @@ def one_cycle(optimizer):
 
 
 MOMENTUM = {"momentum": 0.9, "weight_decay": 0.01}
+FAST = ("sparse", "dropout, groups and one cycle")
 CASES = {
     "sparse": ({"algorithm": "sparse-isoloco", "local_steps": 2, "outer_compressor": "sparse:0.2"}, {}),
     "vmap in bfloat16": (MOMENTUM | {"gradients": "vmap", "clip": 0.5, "dtype": "bfloat16"}, {}),
@@ -123,7 +124,11 @@ def state_of(trainer):
 
 
 @pytest.mark.parametrize(
-    ("name", "how"), [*((name, "interrupt") for name in CASES), ("awc, adamw and cosine", "crash")]
+    ("name", "how"),
+    [
+        *(pytest.param(name, "interrupt", marks=() if name in FAST else pytest.mark.slow) for name in CASES),
+        ("awc, adamw and cosine", "crash"),
+    ],
 )
 def test_interrupted_runs_end_where_uninterrupted_ones_do(tmp_path, straight, name, how):
     whole, expected = straight(name)

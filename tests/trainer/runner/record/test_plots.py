@@ -112,6 +112,7 @@ def test_missing_runs_are_named(runs, tmp_path, count):
         plot_runs(compare_runs(runs), "los")
 
 
+@pytest.mark.slow
 def test_runs_with_gaps_are_drawn_also_over_bytes(runs, tmp_path):
     rows = [json.loads(line) for line in (runs / "ring" / "metrics.jsonl").read_text().splitlines()]
     for row in rows[1:]:
@@ -130,6 +131,7 @@ def test_runs_with_gaps_are_drawn_also_over_bytes(runs, tmp_path):
     assert "step" not in drawn
 
 
+@pytest.mark.slow
 def test_a_run_without_contractions_has_no_empty_panel(runs, tmp_path):
     rows = [json.loads(line) for line in (runs / "ring" / "metrics.jsonl").read_text().splitlines()]
     kept = [{key: value for key, value in row.items() if not key.startswith("contraction")} for row in rows]

@@ -22,6 +22,7 @@ from support.runner.workers import failing_setup, final_parameters
 RING = design("ring", 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"model": "cnn"}, {"partition": "dirichlet", "gradients": "vmap"}])
 def test_the_seed_decides_the_run(changes):
     runs = []
