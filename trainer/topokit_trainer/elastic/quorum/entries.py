@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 from pydantic import BaseModel, ValidationError
@@ -58,9 +59,14 @@ def quorum_of(line: str | bytes) -> Quorum:
 
 def first_number(lines: Sequence[str | bytes]) -> int:
     """Return the number of the quorum at which a log begins, or 0 if `lines` is not a log."""
+    return _number_of(lines[0]) if lines else 0
+
+
+@lru_cache(maxsize=8)  # a site asks for the first line of its log in every step
+def _number_of(line: str | bytes) -> int:
     try:
-        return Entry.model_validate_json(lines[0]).number
-    except (ValueError, IndexError):
+        return Entry.model_validate_json(line).number
+    except ValueError:
         return 0
 
 

@@ -261,6 +261,8 @@ def _difference(report: SiteReport, other: SiteReport, descriptions: Mapping[str
     if report.protocol != other.protocol:
         advice = "install the same version of topokit on all sites"
         return Difference("protocol version", str(report.protocol), str(other.protocol), advice)
+    if (report.described, report.settings) == (other.described, other.settings):
+        return None
     is_known = report.described != other.described and {report.described, other.described} <= descriptions.keys()
     here, there = (descriptions[r.described] if is_known else Description() for r in (report, other))
     return first_difference(here.with_settings(report.settings), there.with_settings(other.settings))
