@@ -28,6 +28,7 @@ nav:
       - Hugging Face and Lightning: callbacks.md
       - Launch on several machines: launch.md
       - Outer steps for slow links: outer-steps.md
+      - Unequal machines: unequal.md
       - The planner: planner.md
       - Measure a network: network.md
   - Train across sites:

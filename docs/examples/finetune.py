@@ -5,6 +5,7 @@
     torchrun --standalone --nproc-per-node 2 finetune.py texts         # on fixed ranks
     TOPOKIT_INVITE=invitation.txt python finetune.py texts --sites 3   # as one of several sites
 
+In each case it is the same training: the machines split each step's sequences by their speed.
 Run the same command again to resume.
 To load the result: peft.AutoPeftModelForCausalLM.from_pretrained("run/adapter")
 """
@@ -25,10 +26,11 @@ parser.add_argument("--model", default="distilbert/distilgpt2", help="a name on 
 parser.add_argument("--out", type=Path, default=Path("run"), help="the folder for checkpoints and the adapter")
 parser.add_argument("--sites", type=int, default=1, help="sites to wait for before the run begins or resumes")
 parser.add_argument("--steps", type=int, default=300)
-parser.add_argument("--every", type=int, default=10, help="steps between two rounds of averaging")
-parser.add_argument("--save-every", type=int, default=100, help="steps between two evaluations and checkpoints")
+parser.add_argument("--every", type=int, default=15, help="steps between two rounds of averaging")
+parser.add_argument("--save-every", type=int, default=75, help="steps between two evaluations and checkpoints")
 parser.add_argument("--length", type=int, default=256, help="tokens per sequence")
-parser.add_argument("--batch-size", type=int, default=4, help="sequences per rank and step")
+parser.add_argument("--batch-size", type=int, default=4, help="the most sequences in one forward pass")
+parser.add_argument("--accumulation", type=int, default=3, help="batches per step, on all machines together")
 parser.add_argument("--lr", type=float, default=1e-3)
 options = parser.parse_args()
 
@@ -55,6 +57,7 @@ arguments = TrainingArguments(
     max_steps=options.steps,
     learning_rate=options.lr,
     per_device_train_batch_size=options.batch_size,
+    gradient_accumulation_steps=options.accumulation,
     per_device_eval_batch_size=options.batch_size,
     logging_steps=options.every,
     eval_strategy="steps",
@@ -66,7 +69,7 @@ arguments = TrainingArguments(
 )
 trainer = Trainer(model, arguments, train_dataset=examples[:-held_out], eval_dataset=examples[-held_out:])
 callback = GossipCallback(
-    trainer, "tree-packing", every=options.every, outer="auto", compressor="int:4", min_sites=options.sites
+    trainer, "tree-packing", split_batch=True, every=options.every, compressor="int:4", min_sites=options.sites
 )
 trainer.add_callback(callback)
 

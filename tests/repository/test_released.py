@@ -33,11 +33,15 @@ FILES = json.loads((RELEASED / "rounds.json").read_text())
 
 # These default to None, since DiLoCo has other values; a test below holds SlowMo to the released ones.
 BY_METHOD = {"outer_momentum=0.5": "outer_momentum=None", "outer_lr=1.0": "outer_lr=None"}
+# The defaults of ElasticMixer depend on split_batch; a test below holds them to the released ones without it.
+BY_SPLIT = {"every=30": "every=None", "outer='gossip-diloco'": "outer=None"}
 
 
 def broken(before, now):
     """What someone who calls by the old signature would miss."""
     before = [BY_METHOD.get(word, word) for word in before]
+    if "split_batch=False" in now:
+        before = [BY_SPLIT.get(word, word) for word in before]
     before = [word.replace("=Method(", "=PlanMethod(") for word in before]  # the same default; its class is not public
     split = [[word.partition("=") for word in words] for words in (before, now)]
     old, new = ({name: default for name, _, default in words} for words in split)
@@ -208,3 +212,12 @@ def test_the_version_is_the_same_everywhere():
     assert f'\nversion = "{__version__}"\n' in (root / "pyproject.toml").read_text()
     assert f"\nversion: {__version__}\n" in (root / "CITATION.cff").read_text()
     assert f"\n## {__version__}\n" in (root / "CHANGELOG.md").read_text(encoding="utf-8")
+
+
+def test_a_site_has_the_released_defaults():
+    from torch import nn
+
+    from topokit_trainer.elastic import ElasticMixer
+
+    settings = ElasticMixer(nn.Linear(1, 1), "ring", state=[]).state_dict()["description"]["settings"]
+    assert (settings["number of local steps"], settings["outer step"]) == (30, "gossip-diloco")

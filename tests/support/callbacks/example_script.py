@@ -12,6 +12,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from support.mixer.split import CLOCK
 from support.processes.socket_bytes import bytes_sent
 
 EXAMPLE = Path(__file__).parents[3] / "docs" / "examples" / "finetune.py"
@@ -56,6 +57,7 @@ def run_script(folder: Path, out: Path) -> tuple[Any, dict[int, int]]:
     with (
         mock.patch.object(sys, "argv", [str(EXAMPLE), *words]),
         mock.patch.object(DefaultFlowCallback, "on_step_begin", note_bytes),
+        CLOCK.installed(),  # the ranks' shares then do not depend on timing
     ):
         trainer = runpy.run_path(str(EXAMPLE), run_name="__main__")["trainer"]
     barrier()

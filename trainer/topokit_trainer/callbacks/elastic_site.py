@@ -46,7 +46,7 @@ class ElasticSite(Driver[ElasticMixer]):
         last_step: int,
     ) -> None:
         self._splits = bool(options.get("split_batch"))
-        defaults: dict[str, Any] = {"outer": "auto" if self._splits else "average", "log": Path(output, LOG_FOLDER)}
+        defaults: dict[str, Any] = {"outer": None if self._splits else "average", "log": Path(output, LOG_FOLDER)}
         arguments = defaults | site_options(options)
         if not isinstance(schedule, str):
             raise InputError("an elastic run needs the name of a topology, such as 'tree-packing', not a schedule")

@@ -30,7 +30,7 @@ from topokit_trainer.mixer.core import Mixer, Round
 from topokit_trainer.mixer.master_weights import MasterWeights
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
-from topokit_trainer.mixer.settings import LOCAL_STEPS, Settings, positive
+from topokit_trainer.mixer.settings import Settings, positive
 from topokit_trainer.mixer.split.loading import SplitSource
 
 
@@ -47,10 +47,10 @@ class ElasticMixer(Mixer[SiteGroup]):
         mean along trees.
     state : sequence
         What a joining site needs besides the model: the optimizer, the scheduler, or any object with a ``state_dict``.
-    every : int
-        Local steps between two outer steps.
-    outer : OuterStep or str
-        As for `GossipMixer`.
+    every : int, optional
+        Local steps between two outer steps. Default: 30, or 15 with `split_batch`.
+    outer : OuterStep or str, optional
+        As for `GossipMixer`. Default: ``"gossip-diloco"``, or ``"auto"`` with `split_batch`.
     compressor : str, optional
         As for `GossipMixer`, such as ``"int:4"``. With any compressor except ``"bf16"``, every outer
         method uses the exact mean.
@@ -58,7 +58,7 @@ class ElasticMixer(Mixer[SiteGroup]):
         As for `GossipMixer`.
     split_batch : bool
         Treat the batch size of `loader` or `batches` as the batch of the whole run, and give each site a share in
-        proportion to its measured speed. With ``outer="auto"``, keep the steps and the learning rate of one machine.
+        proportion to its measured speed. Keep the steps and the learning rate of one machine.
     weight : float, optional
         This site's weight in the mean, such as the size of its private dataset. Pass it on all sites or on none. By
         default, a site is weighted by the samples that it has trained on in the round; see `report`.
@@ -134,8 +134,8 @@ class ElasticMixer(Mixer[SiteGroup]):
         topology: str,
         *,
         state: Sequence[Any],
-        every: int = LOCAL_STEPS,
-        outer: OuterStep | str = "gossip-diloco",
+        every: int | None = None,
+        outer: OuterStep | str | None = None,
         compressor: str | None = None,
         master_weights: MasterWeights | None = None,
         split_batch: bool = False,
@@ -153,8 +153,9 @@ class ElasticMixer(Mixer[SiteGroup]):
         timeout: float = 5.0,
     ) -> None:
         check_arguments(model, topology, state, seconds, timeout)
-        step = outer if isinstance(outer, OuterStep) else OuterStep(outer)
-        settings = Settings.of(every, step, compressor, split_batch)
+        if outer is None and not split_batch:
+            outer = "gossip-diloco"
+        settings = Settings.of(every, outer, compressor, split_batch)
         replayed = os.environ.get(REPLAY)
         options = SiteOptions(
             name=site_name(None if replayed else site),

@@ -69,7 +69,7 @@ class GossipMixer(Mixer[FixedGroup]):
         called in every round.
     split_batch : bool
         Treat the batch size of `loader` as the batch of the whole run, and give each rank a share in proportion to its
-        measured speed. Ranks are weighted by their samples, and `outer` defaults to ``"auto"``.
+        measured speed. Ranks are weighted by their samples. `outer` defaults to ``"auto"``, and `every` to 15.
 
     Attributes
     ----------

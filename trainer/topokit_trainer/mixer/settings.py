@@ -18,6 +18,7 @@ from topokit_trainer.common.specs import parse_compressor, parse_dense_compresso
 from topokit_trainer.mixer.agreement import plain
 
 LOCAL_STEPS = 30  # the default number of local steps between two outer steps
+SPLIT_LOCAL_STEPS = 15  # the same with a split batch, whose smaller shares drift apart sooner
 EVERY = "number of local steps"
 # A resumed run may change these settings, because the saved tensors keep their meaning.
 ADJUSTABLE = frozenset({EVERY, "outer lr", "outer momentum", "outer overlap"})
@@ -52,6 +53,8 @@ class Settings:
         """Return the settings for a user's arguments, or raise `InputError`."""
         if split_batch and outer is None:
             outer = "auto"
+        if split_batch and every is None:
+            every = SPLIT_LOCAL_STEPS
         if every is None:
             every = 1 if outer is None else LOCAL_STEPS
         step = outer if outer is None or isinstance(outer, OuterStep) else OuterStep(outer)
