@@ -1,0 +1,229 @@
+"""The loss with a split batch against that of one machine, at one machine's best learning rate.
+
+One machine is a plain PyTorch loop. The sites are threads with `ElasticMixer`, ``outer="auto"`` and ``int:4``; their
+speeds are simulated. Finished runs are kept in results/unequal-results.jsonl.
+"""
+
+import argparse
+import json
+import logging
+import sys
+from copy import deepcopy
+from functools import cache, partial
+from math import cos, pi
+from pathlib import Path
+from statistics import fmean
+from typing import NamedTuple
+from unittest import mock
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+from topokit_trainer.runner.local.gpt import GPT
+
+from support.elastic import threads
+from support.mixer.split import CLOCK
+
+RESULTS = Path(__file__).parent / "results" / "unequal-results.jsonl"
+SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+SPEEDS = {
+    "1:1": (1, 1),
+    "1:0.1": (1, 0.1),
+    "1:0.5:0.15": (1, 0.5, 0.15),
+    **{f"{sites} equal": (1,) * sites for sites in (3, 4, 6, 8)},
+}
+
+
+def text_of(folder):
+    files = sorted(path for path in folder.rglob("*") if path.suffix in (".md", ".txt"))
+    return " ".join(" ".join(path.read_text(encoding="utf-8") for path in files[:20]).split())
+
+
+class Pretraining(nn.Module):
+    """A GPT of 64,000 parameters on 32 characters. `forward` returns the loss of some samples, by their numbers."""
+
+    steps, batch, rates, held_out = 450, 24, (3e-3, 6e-3, 1.2e-2), 2048
+
+    def __init__(self, folder):
+        super().__init__()
+        self.rows = _characters(folder)
+        self.samples = len(self.rows)
+        self.gpt = GPT(128, 32, layers=2, heads=3, width=48)
+        for matrix in (parameter for parameter in self.parameters() if parameter.ndim == 2):
+            nn.init.normal_(matrix, std=0.06)  # GPT-2's 0.02 is too small for this width, also on one machine
+
+    def forward(self, numbers):
+        rows = self.rows[numbers]
+        return cross_entropy(self.gpt(rows[:, :-1]).flatten(0, 1), rows[:, 1:].flatten())
+
+
+@cache
+def _characters(folder):
+    return torch.tensor(list(text_of(folder).encode())).clamp(max=127).unfold(0, 33, 33)
+
+
+class FineTuning(nn.Module):
+    """LoRA on the last two layers of SmolLM2, on 16 tokens. The outputs of the other layers are computed once."""
+
+    steps, batch, rates, held_out, samples = 120, 12, (5e-3, 1e-2, 2e-2), 260, 1700
+
+    def __init__(self, folder):
+        from peft import LoraConfig, inject_adapter_in_model
+
+        super().__init__()
+        top, self.hidden, self.positions, self.head, self.targets = _frozen_part(folder, self.samples)
+        self.top = inject_adapter_in_model(LoraConfig(r=8, lora_alpha=16, target_modules=r".*_proj"), deepcopy(top))
+
+    def forward(self, numbers):
+        *layers, norm = self.top
+        hidden = self.hidden[numbers]
+        for layer in layers:
+            hidden = layer(hidden, position_embeddings=self.positions, attention_mask=None)
+        return cross_entropy((norm(hidden) @ self.head.T).flatten(0, 1), self.targets[numbers].flatten())
+
+
+@cache
+@torch.no_grad()
+def _frozen_part(folder, samples):
+    """Return the trained layers, their inputs, and the output layer cut to the tokens that occur."""
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    whole = AutoModelForCausalLM.from_pretrained(SMOL, dtype=torch.float32)
+    tokens = AutoTokenizer.from_pretrained(SMOL)(text_of(folder)[: 100 * samples], verbose=False).input_ids
+    rows = torch.tensor(tokens).unfold(0, 17, 17)[:samples]
+    body = whole.model
+    top = nn.ModuleList([*body.layers[-2:], body.norm])
+    body.layers = body.layers[:-2]
+    body.norm = nn.Identity()
+    hidden = torch.cat([body(some[:, :-1], use_cache=False).last_hidden_state for some in rows.split(64)])
+    vocabulary, targets = rows[:, 1:].unique(return_inverse=True)
+    return (
+        top,
+        hidden,
+        body.rotary_emb(hidden[:1], torch.arange(16)[None]),
+        whole.lm_head.weight.data[vocabulary],
+        targets,
+    )
+
+
+TASKS = {"pre-training": Pretraining, "fine-tuning": FineTuning}
+
+
+class Run(NamedTuple):
+    """`speeds` is a key of `SPEEDS`, or empty for one machine."""
+
+    task: str
+    lr: float
+    seed: int
+    speeds: str = ""
+    every: int = 0
+
+
+class Learner:
+    """A model with AdamW, a warm-up and a cosine schedule, and the seed's order of the data."""
+
+    def __init__(self, run, folder):
+        torch.manual_seed(run.seed)
+        self.model = model = TASKS[run.task](folder)
+        samples = torch.randperm(model.samples, generator=torch.Generator().manual_seed(0))
+        self.held_out, training = samples.tensor_split([model.held_out])
+        self.order = training[torch.randperm(len(training))]
+        self.trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        self.optimizer = torch.optim.AdamW(self.trained, run.lr, (0.9, 0.99), fused=True)
+        self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, self._factor)
+
+    def _factor(self, step):
+        progress = (step + 1) / self.model.steps
+        return min(12 * progress, 1) * (0.52 + 0.48 * cos(pi * progress))
+
+    def step(self, indices):
+        self.optimizer.zero_grad()
+        self.model(self.order[indices]).backward()
+        nn.utils.clip_grad_norm_(self.trained, 1.0)
+        self.optimizer.step()
+        self.scheduler.step()
+
+    @torch.no_grad()
+    def loss(self):
+        return round(float(self.model(self.held_out)), 4)
+
+
+class SplitSite(threads.Site):
+    def __init__(self, run, name, learner, speed, **options):
+        self.learner = learner
+        self._speed = speed
+        state = [learner.optimizer, learner.scheduler]
+        super().__init__(run, name, lambda: learner.model, lambda _: learner.optimizer, state=state, **options)
+
+    def train(self):
+        with self.mixer as mixer:
+            for indices in mixer.batches(len(self.learner.order), self.model.batch, steps=self.model.steps):
+                self.learner.step(indices)
+                CLOCK.advance(len(indices) / self._speed)
+                mixer.mix()
+
+
+def perform(run, folder):
+    """Return the held-out loss of a run."""
+    if not run.speeds:
+        learner = Learner(run, folder)
+        for indices in torch.arange(len(learner.order)).split(learner.model.batch)[: learner.model.steps]:
+            learner.step(indices)
+        return learner.loss()
+    own = {f"site{k}": {"learner": Learner(run, folder), "speed": speed} for k, speed in enumerate(SPEEDS[run.speeds])}
+    options = {"topology": "tree-packing", "outer": "auto", "compressor": "int:4", "split_batch": True}
+    with CLOCK.installed(), mock.patch.object(threads, "Site", SplitSite), mock.patch.object(threads, "WAIT", 3600):
+        return threads.run_sites(own, own, every=run.every, **options)["site0"].learner.loss()
+
+
+def stored(path):
+    lines = map(json.loads, path.read_text().splitlines() if path.exists() else [])
+    return {Run(*line["run"]): line["loss"] for line in lines}
+
+
+def loss_of(run, folder, path):
+    if run not in stored(path):
+        line = json.dumps({"run": run, "loss": perform(run, folder)})
+        with path.open("a") as file:
+            print(line, file=file)
+        print(line, flush=True)
+    return stored(path)[run]
+
+
+def changes(losses):
+    """Map (task, speeds, every) to the mean change of the loss against one machine in percent, and the seeds."""
+    found = {}
+    for key in {(run.task, run.speeds, run.every) for run in losses if run.speeds}:
+        runs = [run for run in losses if (run.task, run.speeds, run.every) == key]
+        alone = fmean(losses[run._replace(speeds="", every=0)] for run in runs)
+        found[key] = 100 * (fmean(losses[run] for run in runs) / alone - 1), len(runs)
+    return found
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--text", type=Path, required=True, help="a folder with .txt or .md files")
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
+    parser.add_argument("--speeds", nargs="+", choices=SPEEDS, default=list(SPEEDS))
+    parser.add_argument("--every", nargs="+", type=int, default=[15])
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--results", type=Path, default=RESULTS)
+    options = parser.parse_args()
+    logging.getLogger("topokit").setLevel(logging.WARNING)
+    loss = partial(loss_of, folder=options.text, path=options.results)
+    for task in options.tasks:
+        lr = min((Run(task, lr, 0) for lr in TASKS[task].rates), key=loss).lr
+        for seed in range(options.seeds):
+            loss(Run(task, lr, seed))
+            for every in options.every:
+                for speeds in options.speeds:
+                    loss(Run(task, lr, seed, speeds, every))
+    for (task, speeds, every), (percent, seeds) in sorted(changes(stored(options.results)).items()):
+        print(f"{task:13} {speeds:11} every {every:2}: {percent:+.1f} % ({seeds} seeds)")
+
+
+if __name__ == "__main__":
+    main()
