@@ -148,6 +148,6 @@ def test_a_site_that_may_only_join_does_not_train_alone(monkeypatch):
 
 
 def test_the_shared_loader_says_when_it_can_be_read():
-    loader = SharedLoader(DataLoader(DATA), ranks=1, endless_length=0)
+    loader = SharedLoader(DataLoader(DATA), {}, ranks=1, accumulation=1, max_steps=0, pads=False)
     with pytest.raises(InputError, match="only during training"):
         next(iter(loader))
