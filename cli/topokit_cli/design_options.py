@@ -205,8 +205,8 @@ class DesignOptions:
     invite: str | None = option(
         None,
         "--invite",
-        "Plan an elastic run, in which each host is a site; all sites reach the lighthouse at this name or address.",
-        "HOST",
+        "Plan an elastic run, in which each host is a site; all sites reach the lighthouse at HOST.",
+        "HOST[:PORT]",
     )
     explain: bool = option(False, "--explain", "Show the formulas and their inputs.")
 

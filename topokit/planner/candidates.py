@@ -28,7 +28,6 @@ from topokit.planner.exchanges import SIGNS, Exchanges
 from topokit.planner.machines import Machines
 from topokit.planner.methods import (
     ALL_REDUCE,
-    AVERAGE_ROUNDS,
     METHODS,
     PASS_SECONDS,
     STATE,
@@ -220,16 +219,20 @@ class Cluster:
             machines=self.machines,
             team=self.team,
             sharded=self.sharded,
-            final_seconds=self._final_seconds(method, messages, processing),
+            final_seconds=self._final_seconds(method, schedule, processing),
             firewalled=self.incomplete,
         )
 
-    def _final_seconds(self, method: PlanMethod, messages: float, processing: float) -> float:
+    def _final_seconds(self, method: PlanMethod, schedule: Schedule, processing: float) -> float:
         """Return the seconds of the averaged model after a whole number of rounds."""
         if method.ends_equal:
             return 0.0
-        # Replicas that share their slow weights send only their compressed differences from them.
-        return AVERAGE_ROUNDS * messages + processing if method.is_exact else self.exchanges.final_average
+        if not method.is_exact:
+            return self.exchanges.final_average
+        # Replicas that share their slow weights average their differences from them: in 4 bits after sparse steps, and
+        # otherwise in 8 bits.
+        in_4_bits = self.exchanges.along_trees(schedule, method._replace(options={}))
+        return processing + (1 if method.exchange == "sparse" else 2) * in_4_bits
 
     def _exact_plan(self, method: PlanMethod, schedule: Schedule, messages: float) -> Plan:
         # A mean that arrives T steps late leaves nodes as far apart, on average, as 2 T more local steps.

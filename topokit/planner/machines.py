@@ -95,7 +95,7 @@ def effective_sites(speeds: FloatArray) -> FloatArray:
     >>> effective_sites(np.array([1, 1, 0.5])).round(2).tolist()
     [1.0, 2.0, 2.78]
     """
-    return np.round(speeds.cumsum() ** 2 / (speeds**2).cumsum(), 9)
+    return np.asarray(np.round(speeds.cumsum() ** 2 / (speeds**2).cumsum(), 9))
 
 
 def fastest_sites(sites: list[Machines], pace: FloatArray, most: float) -> list[Machines]:

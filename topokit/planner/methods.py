@@ -26,7 +26,6 @@ PASSES: dict[str, int] = {"exact": 22, "trees": 43, "signs": 54, "sparse": 54}
 ISOTROPY_PASSES = 123  # on top of those
 STREAMED = 0.7  # model sizes by which the memory of an outer step peaks above what it keeps
 CODEC_SECONDS = 3e-3  # of every compressed exchange, however small the model is
-AVERAGE_ROUNDS = 2  # with an exact mean, the averaged model sends at most the bytes of this many rounds
 STEP_PASSES = 20  # assumed: a training step takes at least this many passes, which bounds a pass on a faster device
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import log, sqrt
 from statistics import NormalDist
 
-from topokit.planner.methods import AVERAGE_ROUNDS, CODEC_SECONDS, ISOTROPY_PASSES, PASSES, PlanMethod
+from topokit.planner.methods import CODEC_SECONDS, ISOTROPY_PASSES, PASSES, PlanMethod
 
 BUCKET = 25 * 2**20  # bytes that DistributedDataParallel reduces at once; the last bucket follows the backward pass
 
@@ -24,7 +24,7 @@ FORMULAS = (
     "  with the jitter j, c grows by the factor 1 + j m/sqrt(H), where m is the expected maximum of n standard normal",
     "  values for an exact mean of n nodes, at most sqrt(2 ln(p + 1)) for gossip with p peers, and 0 for async-gossip",
     "with --iterations, a plan also pays for the averaged model at its end: gossip for an all-reduce in float64,",
-    f"  and overlapped fragments for {AVERAGE_ROUNDS} x",
+    "  and overlapped fragments for one mean in 8 bits, or in 4 bits after sparse steps",
     "  a split batch begins with one round of equal shares on fixed ranks, and with two short rounds on sites",
 )
 

@@ -289,6 +289,8 @@ def test_a_short_run_pays_for_its_averaged_model_unless_it_ends_with_an_exact_me
     assert blocking.seconds == pytest.approx(blocking.total_steps * blocking.step_seconds)
     assert streamed.seconds == pytest.approx(streamed.total_steps * streamed.step_seconds + streamed.final_seconds)
     assert streamed.final_seconds == pytest.approx(2 * 1.5 * 4.5 / 32 * 8, rel=0.01)  # the bytes of two rounds
+    sparse = next(one for one in found.considered if one.method.exchange == "sparse" and one.method.overlap)
+    assert sparse.final_seconds == pytest.approx(1.5 * 4.5 / 32 * 8, rel=0.01)  # one mean in 4 bits
     gossip = next(one for one in found.considered if one.algorithm == "dsgd" and len(one.machines) == 4)
     assert gossip.final_seconds == pytest.approx(1.5 * 200 * 8 / 100)  # a ring in float64
 
