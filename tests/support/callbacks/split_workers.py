@@ -49,6 +49,8 @@ def with_transformers(model, data, folder, options, resume):
     trainer.add_callback(GossipCallback(trainer, **options))
     model.step = lambda: trainer.state.global_step
     trainer.train(str(folder / "checkpoint-3") if resume else None)
+    if resume:
+        trainer.train(str(folder / f"checkpoint-{STEPS}"))  # a finished run must take no further step
 
 
 def with_lightning(model, data, folder, options, resume):

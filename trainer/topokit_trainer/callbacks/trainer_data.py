@@ -36,7 +36,8 @@ class TrainerData:
             return
         TRANSFORMERS.wrap(patches, trainer, "get_train_dataloader", self._shared_loader)
         replace_attribute(patches, trainer.args, "ignore_data_skip", True)  # the run tracks the data position
-        private_names.skip_no_epochs(patches, trainer)
+        if as_site:
+            private_names.skip_no_epochs(patches, trainer)
         if options.get("split_batch"):
             TRANSFORMERS.wrap(patches, trainer, "get_batch_samples", self._batches_of_step)
             TRANSFORMERS.wrap(patches, trainer, "training_step", self._training_step)
