@@ -10,7 +10,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from topokit_trainer.gossip import GossipMixer
+from topokit_trainer.elastic import ElasticMixer
+from topokit_trainer.gossip import GossipMixer, init_process_group
 from topokit_trainer.mixer.split import share
 
 LR = 0.1
@@ -107,3 +108,15 @@ def on_fixed_ranks(costs, samples, batch, steps, every, schedule="tree-packing",
                 taken.append(step)  # noqa: PERF402
             state = mixer.state_dict()
     return taken, model.weight.detach().numpy()
+
+
+def as_only_site(samples, batch, steps, every):
+    """Return the samples of this rank, whose process group is the only site of an elastic run."""
+    taken = []
+    init_process_group()
+    model = nn.parallel.DistributedDataParallel(Centre())
+    with ElasticMixer(model, "tree-packing", state=[], every=every, split_batch=True) as mixer:
+        for numbers in mixer.batches(samples, batch, steps=steps):
+            taken += numbers
+            mixer.mix()
+    return taken

@@ -22,7 +22,7 @@ from topokit_trainer.mixer.split.plan import Pace, divide
 from support.callbacks.sites import Stream
 from support.elastic import threads
 from support.elastic.threads import Killed, assert_replays, run_sites
-from support.mixer.split import CLOCK, LR, Centre, by_round, expected_weights, on_fixed_ranks, train
+from support.mixer.split import CLOCK, LR, Centre, as_only_site, by_round, expected_weights, on_fixed_ranks, train
 from support.processes.ranks import error_of, in_turn, run_ranks
 
 BATCH = 24
@@ -198,6 +198,12 @@ def test_fixed_ranks_split_each_round_by_speed_and_resume():
     assert all("divides a batch of 2 among 3 ranks" in error for error in small)
 
 
+@pytest.mark.slow
+def test_a_single_site_reads_the_whole_batch_even_if_its_ranks_do_not_divide_it():
+    first, second = run_ranks(as_only_site, 2, 12, 3, 4, 2)
+    assert sorted(first + second) == list(range(12))
+
+
 def test_workers_and_accumulation_load_the_order_of_one_machine():
     mixer = GossipMixer(Centre(), "tree-packing", every=2, split_batch=True)
     seen = []
@@ -238,3 +244,9 @@ def test_a_loop_that_cannot_follow_the_shares_is_refused():
         GossipMixer(Centre(), "ring", outer="noloco", split_batch=True)
     with pytest.raises(InputError, match="weight is -1"):
         ElasticMixer(Centre(), "ring", state=[], weight=-1)
+
+
+def test_a_site_whose_first_step_is_a_long_warm_up_gets_its_share():
+    own = {"a": {"cost": 1}, "b": {"cost": lambda step: 1 if step else 1000}}
+    sites = run_sites(own, own, steps=40)
+    assert len(sites["a"].samples(30)) == len(sites["b"].samples(30))

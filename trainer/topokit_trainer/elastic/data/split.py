@@ -11,6 +11,7 @@ from topokit_trainer.mixer.split.share import Share
 
 LATE = 2  # a site ends its local steps when they have taken this many times as long as planned
 RETRY = 50  # a site without steps is measured again when that delays the run by about 1 / RETRY
+SECOND_CHANCE = 2  # idle rounds after which a first measurement is repeated, because it may have been a warm-up
 
 
 class SiteShare(Share):
@@ -21,6 +22,7 @@ class SiteShare(Share):
         self._queue = queue
         self._state = queue.state
         self._speed: float | None = None
+        self._measurements = 0
         self._idle_rounds = 0
 
     def declare(self, batch: int, least: int, data: list[int | str]) -> None:
@@ -39,7 +41,7 @@ class SiteShare(Share):
         ranks = self._queue.ranks.size
         if len(shares.dealt) == 1:
             steps = shares.steps or self._state.outer.pace
-            return steps, steps * max(self.batch // ranks, self.least)
+            return steps, max(steps * self.batch // ranks, steps * self.least)
         # A site whose speed is unknown takes one small step, for which the others need not wait long.
         samples = max(shares.hands.get(self._queue.site, 0) // ranks, self.least)
         return min(max(shares.steps, 1), samples // self.least), samples
@@ -76,14 +78,15 @@ class SiteShare(Share):
         return self._queue.shares.hands.get(self._queue.site) == 0 and not self._state.has_finished
 
     def take_pace(self) -> Pace | None:
-        """Return the pace for this site's report, or None if the site has never taken a step."""
+        """Return the pace for this site's report, or None to ask for one small step that measures it."""
         speed = self.take_speed()
         if speed is not None:
             self._speed = speed * self._queue.ranks.size
+            self._measurements += 1
             self._idle_rounds = 0
         elif self.is_idle:
             self._count_idle_round()
-        if self._speed is None:
+        if self._speed is None or (self._measurements == 1 and self._idle_rounds >= SECOND_CHANCE):
             return None
         hoped = self._speed * max(self._idle_rounds / RETRY, 1)
         return Pace(float(f"{hoped:.4g}"), self.batch, self._queue.ranks.size, self.least)
