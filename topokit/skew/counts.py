@@ -18,7 +18,7 @@ from topokit.errors import InputError, count, listed, located
 from topokit.files import as_text, read_bytes, read_json, read_table
 from topokit.matrix import FloatArray
 from topokit.sizes import COUNTED_CLASSES, COUNTED_NODES, COUNTS_FILE
-from topokit.skew.tables import Counted, by_class, table_counts
+from topokit.skew.tables import Counted, by_class, node_column, table_counts
 
 LabelCountsLike: TypeAlias = "LabelCounts | str | Path | ArrayLike | Mapping[Any, Any]"
 SHAPE = "expected one row per node and one column per class"
@@ -36,11 +36,14 @@ class LabelCounts:
         The name of each row's node.
     notes : tuple of str
         How a file was read.
+    numbered : bool
+        Whether the rows came with the node numbers 0 to n - 1, which `names` omits.
     """
 
     counts: FloatArray = field(repr=False)
     names: tuple[str, ...] | None = None
     notes: tuple[str, ...] = ()
+    numbered: bool = False
 
     @property
     def nodes(self) -> int:
@@ -60,6 +63,10 @@ class LabelCounts:
             turned = "; transpose the table" if self.counts.shape[1] == nodes else ""
             rows = count(self.nodes, "row")
             raise InputError(f"the label counts have {rows}, but there are {nodes} nodes; {SHAPE}{turned}")
+        if self.numbered and names is not None:  # a matrix file may list the nodes 0 to n - 1 in any order
+            numbers, listing = tuple(map(str, range(nodes))), tuple(map(str, names))
+            if listing != numbers and set(listing) == set(numbers):
+                return replace(self, names=numbers, numbered=False).of_nodes(nodes, names)
         if self.names is None or names is None:
             return self
         row_of = {name: row for row, name in enumerate(self.names)}
@@ -126,12 +133,26 @@ def _of_object(what: Any) -> Counted:
         what = list(what.values())
     elif hasattr(what, "columns") and hasattr(what, "index"):  # a DataFrame
         names = list(map(str, what.index))
+        if all(map(str.isdecimal, names)) and node_column(list(what.columns)) is not None:  # the index has no names
+            return _of_file(what.to_csv(index=False).encode())
     if isinstance(what, list | tuple) and what and all(isinstance(row, Mapping) for row in what):
+        if names is None:
+            names, what = _without_ids(what)
         what = by_class(what)
     try:
         return Counted(np.asarray(what, dtype=np.float64), names)
     except (TypeError, ValueError, OverflowError):
         raise InputError(f"the label counts must be numbers, equally many in each row; {SHAPE}") from None
+
+
+def _without_ids(records: Sequence[Mapping[Any, Any]]) -> tuple[list[str] | None, Sequence[Mapping[Any, Any]]]:
+    """Split records such as ``{"node": 3, "cat": 30}`` into the nodes' names and their counts."""
+    keys = list(records[0])
+    column = node_column(keys)
+    if column is None or not all(keys[column] in record for record in records):
+        return None, records
+    names = [str(record[keys[column]]) for record in records]
+    return names, [{key: value for key, value in record.items() if key != keys[column]} for record in records]
 
 
 def _validated(found: Counted) -> LabelCounts:
@@ -160,4 +181,4 @@ def _validated(found: Counted) -> LabelCounts:
     order = np.argsort(list(map(int, names)))
     numbers = tuple(names[row] for row in order)
     plain = numbers == tuple(map(str, range(len(names))))
-    return LabelCounts(counts[order], None if plain else numbers, tuple(found.notes))
+    return LabelCounts(counts[order], None if plain else numbers, tuple(found.notes), numbered=plain)

@@ -20,6 +20,7 @@ CLASS = re.compile(rf"(label|class|classe|category|target){NUMBERED}")
 COUNT = re.compile(r"counts?|n|size|samples|n(um)?[ _]samples|share|proportion")
 TOTAL = re.compile(r"(grand )?(totals?|sum|all)([ _]samples)?\W*")
 THOUSANDS = re.compile(r"[1-9][0-9]{0,2}([.,'\u2019\s])[0-9]{3}(\1[0-9]{3})*")
+ROW_NUMBERS = ("", "unnamed: 0")  # the heading of the index that pandas writes
 ROUNDED = 0.02  # shares may sum to 1 with this error
 
 
@@ -39,6 +40,12 @@ def by_class(nodes: Sequence[Mapping[Any, Any]]) -> list[list[Any]]:
     return [[node.get(label, 0) for label in labels] for node in nodes]
 
 
+def node_column(header: Sequence[object]) -> int | None:
+    """Return the first or the last column, if it has a heading such as ``node`` or ``client_id``."""
+    ends = (0, len(header) - 1) if header else ()
+    return next((k for k in ends if header[k] != "" and NODE.fullmatch(str(header[k]).casefold())), None)
+
+
 def table_counts(table: Table, lines: Sequence[str]) -> Counted:
     """Read the label counts in a table. `lines` are the lines of its text."""
     header, rows, notes = _header_and_rows([row for row in table.rows if not row[1][0].startswith("```")])
@@ -53,6 +60,8 @@ def table_counts(table: Table, lines: Sequence[str]) -> Counted:
         header = ["", *header]
     rows = _padded(rows, len(header), lines, table.separator)
     header, rows = _without_totals(header, rows, notes)
+    if header and header[0].casefold() in ROW_NUMBERS and _has_ids_beside_index(header, rows):
+        header, rows = _without_columns(header, rows, {0})
     named = 0 if turned else _column_of_names(header, rows)
     names = None if named is None else [cells[named].removesuffix(".0") for _, cells in rows]
     classes, rows = _without_columns(header, rows, {named})
@@ -184,6 +193,11 @@ def _without_columns(
         return [cell for k, cell in enumerate(cells) if k not in columns]
 
     return kept(header), [(line, kept(cells)) for line, cells in rows]
+
+
+def _has_ids_beside_index(header: Sequence[str], rows: list[Row]) -> bool:
+    """Return whether the first column only numbers the rows, and another column holds the nodes' ids."""
+    return node_column(header[1:]) is not None and all(cells[0].isdecimal() for _, cells in rows)
 
 
 def _column_of_names(header: Sequence[str], rows: list[Row]) -> int | None:

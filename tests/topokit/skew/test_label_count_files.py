@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from topokit import InputError
-from topokit.skew import as_label_counts
+from topokit import InputError, as_schedule, design
+from topokit.skew import as_label_counts, data_disagreement
 
 COUNTS = np.array([[1200, 0, 300], [0, 50, 50], [7, 21, 0], [2500, 0, 0]])
 NAMES = ("Zürich", "oslo", "lima", "pune")
@@ -19,6 +19,14 @@ FILES = {
     "pandas": (f",0,1,2\n{NUMBERED}", None),
     "crosstab": (f"hospital,0,1,2\n{NUMBERED}", None),
     "nodes out of order": ("client_id,a,b,c\n3,2500,0,0\n1,0,50,50\n0,1200,0,300\n2,7,21,0\n", None),
+    "pandas' index beside the nodes": (
+        ",node,a,b,c\n0,3,2500,0,0\n1,1,0,50,50\n2,0,1200,0,300\n3,2,7,21,0\n",
+        None,
+    ),
+    "json records": (
+        '[{"id": 1, "b": 5, "c": 5}, {"id": 0, "a": 4, "c": 1}, {"id": 2, "a": 7, "b": 21}, {"id": 3, "a": 2}]',
+        None,
+    ),
     "names": (NAMED, NAMES),
     "R": (f'"cat" "dog" "bird"\n{NAMED.replace(",", " ")}', NAMES),
     "titles and empty rows": (
@@ -60,6 +68,21 @@ def test_each_way_of_writing_the_table_gives_the_same_shares(tmp_path, text, nam
 def test_an_array_is_read_from_a_numpy_file(tmp_path):
     np.save(tmp_path / "counts.npy", COUNTS)
     assert as_label_counts(tmp_path / "counts.npy").counts.tolist() == COUNTS.tolist()
+
+
+def test_the_node_column_of_a_data_frame_is_no_class():
+    pandas = pytest.importorskip("pandas")
+    frame = pandas.DataFrame({"node": [3, 2, 1, 0], **dict(zip("abc", COUNTS[::-1].T, strict=True))})
+    assert as_label_counts(frame).counts.tolist() == COUNTS.tolist()
+
+
+def test_numbered_rows_follow_a_matrix_that_lists_its_nodes_in_another_order(tmp_path):
+    (tmp_path / "counts.csv").write_text(f"node,a,b,c\n{NUMBERED}")
+    (tmp_path / "W.csv").write_text(
+        ",0,2,1,3\n0,1/3,1/3,0,1/3\n2,1/3,1/3,1/3,0\n1,0,1/3,1/3,1/3\n3,1/3,0,1/3,1/3\n",
+    )
+    found = data_disagreement(as_schedule(tmp_path / "W.csv"), tmp_path / "counts.csv")
+    assert found.value == pytest.approx(data_disagreement(design("ring", 4), COUNTS[[0, 2, 1, 3]]).value)
 
 
 @pytest.mark.parametrize(
