@@ -11,8 +11,9 @@ from topokit.analysis.report import Report
 from topokit.convergence.averaging import AveragingProof
 from topokit.errors import InputError, ScheduleError, located
 from topokit.kinds import Cyclic
-from topokit.kinds.kind import is_matrix
-from topokit.kinds.rounding import unrounded
+from topokit.kinds.faults import mixing_fault
+from topokit.kinds.kind import is_matrix, rounds_of
+from topokit.kinds.rounding import notes_on_rounding, unrounded
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
 from topokit.skew import LabelCountsLike, data_disagreement
@@ -35,7 +36,7 @@ def analyze(
     ----------
     what : Schedule, str, Path, graph, matrix, or sequence of matrices
         Anything that `topokit.as_schedule` accepts. W[i, j] is the weight that node i gives to the value from node j,
-        and round 0 is applied first.
+        and round 0 is applied first. A single doubly stochastic matrix is analysed even if it is not connected.
     name : str, optional
         Name shown in the report. Default: the name of the schedule.
     seed : int, default 0
@@ -50,8 +51,8 @@ def analyze(
     InputError
         If a matrix is not square or not finite, or there is no such file or topology.
     ScheduleError
-        If neither the rows nor the columns sum to 1, the nodes are not connected, or the schedule's certificate of
-        optimal weights does not hold.
+        If neither the rows nor the columns sum to 1, a schedule is not connected, or its certificate of optimal weights
+        does not hold.
 
     Notes
     -----
@@ -70,7 +71,7 @@ def analyze(
     ('false', 0.2091, 19)
     """
     one_matrix = _is_one_matrix(what)
-    what = as_schedule(what, nodes)
+    what = _schedule_of(what, nodes)
     digest = None if one_matrix else what.content_hash
     name = name or ("matrix" if one_matrix else what.name)
     with located(name, ScheduleError):
@@ -89,6 +90,17 @@ def analyze(
         if isinstance(found, Mapping) and "summary" in found and not (part == "optimality" and optimality):
             figures["notes"] += (f"{told}, according to the file: {found['summary']}",)
     return Report(**figures)  # a new report, because the lazy one keeps all mixing matrices in memory
+
+
+def _schedule_of(what: ScheduleLike, nodes: int | None) -> Schedule:
+    """Like `as_schedule`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
+    try:
+        return as_schedule(what, nodes)
+    except ScheduleError:
+        W = unrounded(rounds_of(what)[0], "doubly-stochastic") if _is_one_matrix(what) else None
+        if W is None or mixing_fault(W, "doubly-stochastic") is not None:
+            raise
+        return Schedule(Cyclic([W]), {"notes": notes_on_rounding([W])})
 
 
 def _is_one_matrix(what: ScheduleLike) -> bool:
@@ -118,8 +130,7 @@ def spectral_gap(matrix: ScheduleLike, nodes: int | None = None) -> float:
     Raises
     ------
     InputError
-        If `analyze` would raise it, the matrix is not normal, or the schedule is random or does not average. For the
-        gap of a matrix that is not connected, such as one round of a sequence, use `topokit.spectral.spectral_gap`.
+        If `analyze` would raise it, the matrix is not normal, or the schedule is random or does not average.
     ConvergenceError
         If the eigensolver finds no useful bounds. See `topokit.spectral.spectrum`, which also returns the bounds.
 
@@ -128,7 +139,7 @@ def spectral_gap(matrix: ScheduleLike, nodes: int | None = None) -> float:
     >>> round(spectral_gap("hypercube", nodes=16), 12), spectral_gap("one-peer-exponential", nodes=16)
     (0.4, 1.0)
     """
-    schedule = as_schedule(matrix, nodes)
+    schedule = _schedule_of(matrix, nodes)
     if not isinstance(schedule.rule, Cyclic):
         raise InputError(
             f"{schedule.name} has random rounds, so it has no spectral gap; use its expected contraction instead"

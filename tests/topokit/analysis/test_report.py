@@ -129,7 +129,6 @@ def test_what_does_not_hold_comes_with_its_place(matrix, fact, fault):
     ("matrix", "fault"),
     [
         ([[0.5, 0.4], [0.5, 0.5]], "row 0 sums to 0.9"),
-        ([[1.0, 0.0], [0.0, 1.0]], "node 0 cannot reach node 1"),
         ([[1.0, 0.0], [0.5, 0.5]], "node 1 cannot reach node 0"),
     ],
 )
@@ -138,6 +137,12 @@ def test_a_matrix_is_refused_as_its_file_is(tmp_path, function, matrix, fault):
     for what in (np.array(matrix), tmp_path / "W.npy"):
         with pytest.raises(ScheduleError, match=fault):
             function(what)
+
+
+def test_a_matrix_that_is_not_connected_has_the_gap_0():
+    pairs = design("one-peer-hypercube", 4).round(0).to_dense()
+    assert spectral_gap(pairs) == pytest.approx(0, abs=1e-12)
+    assert "node 0 cannot reach node" in analyze(pairs).faults["connected"]
 
 
 def test_a_matrix_that_never_averages_says_so():
