@@ -113,7 +113,7 @@ def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
 
 def _latex_column(values: Sequence[object]) -> tuple[str, list[str]]:
     """Return the alignment of a column, and its cells."""
-    cells = ["--" if value is None else _latex_text(show(value)) for value in values]
+    cells = ["--" if value is None else latex_text(show(value)) for value in values]
     numbers = {k: found for k, value in enumerate(values) if (found := _finite(value)) is not None}
     if not numbers:
         return "l", cells
@@ -160,7 +160,8 @@ def _scientific(number: Mean) -> str:
     return rf"{digits}$\times 10^{{{exponent}}}$"
 
 
-def _latex_text(text: str) -> str:
+def latex_text(text: str) -> str:
+    """Escape text for LaTeX, except for its formulas ``$...$``."""
     return "".join(part if is_math else part.translate(LATEX_ESCAPES) for part, is_math in split_math(text))
 
 

@@ -95,6 +95,11 @@ def test_latex_has_few_columns_with_equal_decimals_and_keeps_mathematics():
     assert "& 9 of 20 &" in Runs(two_methods(finished=False)).to_latex()
 
 
+def test_latex_escapes_the_name_of_a_user_s_metric():
+    runs = [replace(run, rows=[run.rows[-1] | {"top_5 (%)": 90.0}]) for run in two_methods()]
+    assert r"run & top 5 (\%) \\" in Runs(runs).to_latex(["top_5 (%)"])
+
+
 def test_csv_has_means_and_deviations_at_full_precision():
     first, second = csv.DictReader(Runs(two_methods()).to_csv(["acc", "MB"]).splitlines())
     assert (first["run"], first["seeds"], first["MB sent per node"]) == ("$G_1$ & co", "2", "2.5")

@@ -17,7 +17,7 @@ from typing import Any
 from topokit.errors import InputError
 from topokit.files import read_bytes, write_text
 from topokit.schedule import Schedule
-from topokit.tables import Mean, distinct, find_column, format_table, is_number, to_csv, to_html, to_latex
+from topokit.tables import Mean, distinct, find_column, format_table, is_number, latex_text, to_csv, to_html, to_latex
 from topokit_trainer.runner.config import TrainConfig, config_from_arguments, stored_settings
 from topokit_trainer.runner.record.telemetry import DESIGNED_FILE, METHOD_FILE, Metrics, quality_of, read_metrics
 
@@ -148,7 +148,7 @@ class Runs:
     def to_latex(self, columns: Sequence[str] | None = None) -> str:
         """Return the table as LaTeX, which needs the booktabs package. The default columns fit the width of a page."""
         headings, rows = self._cells(columns or self._main_columns())
-        return to_latex([heading.replace("_", " ") for heading in headings], rows)
+        return to_latex([latex_text(heading.replace("_", " ")) for heading in headings], rows)
 
     def to_csv(self, columns: Sequence[str] | None = None) -> str:
         """Return the table as CSV at full precision. Each mean is followed by its sample standard deviation."""
