@@ -101,16 +101,24 @@ def read_table(text: str) -> Table:
     [(2, ['a', 'b']), (4, ['c;d', 'e'])]
     """
     lines = text.split("\n")
-    comments = [k for k, line in enumerate(lines) if line.lstrip().startswith("#")]
-    kept = [line if '"' in line else REMARK.sub("", line) for line in lines]
-    for k in comments:
-        kept[k] = ""
+    kept = list(map(_without_comment, lines))
     if markdown := any(map(MARKDOWN_RULE.fullmatch, kept)):
         kept = ["" if MARKDOWN_RULE.fullmatch(line) else MARKDOWN_MARKS.sub("", line) for line in kept]
     separator = "|" if markdown else _separator(kept)
     if kept[0].lower() == f"sep={separator}":  # Excel declares the separator in a first line such as "sep=;"
         kept[0] = ""
-    reader = csv.reader((line + "\n" for line in kept), delimiter=separator, skipinitialspace=True, strict=True)
+    return Table(_rows(kept, separator), separator, _notes_on_comments(lines, separator))
+
+
+def _without_comment(line: str) -> str:
+    if line.lstrip().startswith("#"):
+        return ""
+    return line if '"' in line else REMARK.sub("", line)
+
+
+def _rows(lines: list[str], separator: str) -> list[Row]:
+    """Split the lines into cells. Empty rows, and the empty cells at the end of a row, are dropped."""
+    reader = csv.reader((line + "\n" for line in lines), delimiter=separator, skipinitialspace=True, strict=True)
     rows, begin = [], 1
     try:
         for row in reader:
@@ -122,15 +130,20 @@ def read_table(text: str) -> Table:
             begin = reader.line_num + 1
     except csv.Error as error:
         raise InputError(f"line {begin}: the file is not CSV: {error}") from None
+    return rows
+
+
+def _notes_on_comments(lines: list[str], separator: str) -> list[str]:
+    """Return notes on the first comments that could be rows whose first cell begins with ``#``."""
+    comments = [k for k, line in enumerate(lines) if line.lstrip().startswith("#")]
     doubts = [k for k in comments if separator in lines[k].strip() and not lines[k].lstrip().startswith("# ")]
-    notes = [
+    return [
         (
             f"line {k + 1} begins with # and was skipped as a comment: {lines[k].strip()[:60]!r}; if it begins with a "
             "name, put the name in quotes"
         )
         for k in doubts[:3]
     ]
-    return Table(rows, separator, notes)
 
 
 def _separator(lines: list[str]) -> str:

@@ -13,8 +13,12 @@ from topokit_cli.output import out
 from topokit_cli.sources import check_figure, write_figure
 
 if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
     from topokit.network import Network
     from topokit_trainer.runner.record.runs import Runs
+
+AxisLimits = tuple[float | None, float | None]
 
 
 def compare_runs(
@@ -66,28 +70,15 @@ def compare_runs(
     """
     from topokit_trainer.runner.record.runs import compare_runs as read
 
-    for_plot = {"--metric": metrics, "--against": against != "step", "--xlim": xlim, "--ylim": ylim}
-    for name, passed in for_plot.items():
-        if passed and not plot:
-            refuse(name, "it only applies with --plot")
+    if not plot:
+        _refuse_without_plot({"--metric": metrics, "--against": against != "step", "--xlim": xlim, "--ylim": ylim})
     across = _limits("--xlim", xlim or ":")
     upward = [_limits("--ylim", text) for text in ylim]
-    if json + csv + latex > 1:
-        refuse("--latex" if latex else "--csv", "pass only one of --json, --csv and --latex")
-    if json and columns:
-        refuse("--columns", "it does not apply to --json, which prints all metrics of every run")
+    _check_format(columns, json=json, csv=csv, latex=latex)
     _check_prediction(against, step_time, bandwidth or links, latency)
     check_figure(plot)
     found = read(runs, labels)
-    keys = [key.strip() for key in columns.split(",")] if columns else None
-    if json:
-        out.json([{"run": run.name, "finished": run.finished, **run.rows[-1]} for run in found.records], indent=2)
-    elif csv or latex:
-        out.data(found.to_csv(keys) if csv else found.to_latex(keys))
-    else:
-        out.table(*found.table(keys))
-    for note in found.notes:
-        out.note(f"note: {note}")
+    _print_table(found, columns, json=json, csv=csv, latex=latex)
     if not plot:
         return
     from topokit_trainer.runner.record.plots import plot_details, plot_runs
@@ -98,14 +89,44 @@ def compare_runs(
         network = _network(found, bandwidth, latency, links)
         width = figure_width or 7.2
         figure = plot_runs(found, metrics, against, band=band, network=network, step_time=step_time or 0, width=width)
+    _set_limits(figure, across, upward)
+    write_figure(figure, plot)
+
+
+def _refuse_without_plot(options: dict[str, object]) -> None:
+    for name, passed in options.items():
+        if passed:
+            refuse(name, "it only applies with --plot")
+
+
+def _check_format(columns: str | None, *, json: bool, csv: bool, latex: bool) -> None:
+    if json + csv + latex > 1:
+        refuse("--latex" if latex else "--csv", "pass only one of --json, --csv and --latex")
+    if json and columns:
+        refuse("--columns", "it does not apply to --json, which prints all metrics of every run")
+
+
+def _print_table(runs: Runs, columns: str | None, *, json: bool, csv: bool, latex: bool) -> None:
+    keys = [key.strip() for key in columns.split(",")] if columns else None
+    if json:
+        out.json([{"run": run.name, "finished": run.finished, **run.rows[-1]} for run in runs.records], indent=2)
+    elif csv or latex:
+        out.data(runs.to_csv(keys) if csv else runs.to_latex(keys))
+    else:
+        out.table(*runs.table(keys))
+    for note in runs.notes:
+        out.note(f"note: {note}")
+
+
+def _set_limits(figure: Figure, across: AxisLimits, upward: list[AxisLimits]) -> None:
+    """Set the limits of the x-axis in all panels, and those of the y-axis in the first panels."""
     if len(upward) > len(figure.axes):
         refuse("--ylim", f"pass it at most once per panel; the plot has {len(figure.axes)}")
     for k, axes in enumerate(figure.axes):
         axes.set(xlim=across, ylim=upward[k] if k < len(upward) else (None, None))
-    write_figure(figure, plot)
 
 
-def _limits(name: str, text: str) -> tuple[float | None, float | None]:
+def _limits(name: str, text: str) -> AxisLimits:
     """Parse the limits ``A:B`` of an axis. An empty side stays automatic."""
     with suppress(ValueError):
         low, high = (float(side) if side else None for side in text.split(":"))

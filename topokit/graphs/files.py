@@ -23,7 +23,7 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import GraphError, InputError, count
-from topokit.files import MISSING, Table, as_text, read_bytes, read_json, read_table
+from topokit.files import MISSING, Row, Table, as_text, read_bytes, read_json, read_table
 from topokit.graphs import matrix_files
 from topokit.graphs.matrix_files import NUMBER, Matrices, named_numbers, read_number
 from topokit.graphs.pajek import Pajek
@@ -268,15 +268,23 @@ def _is_matrix(table: Table) -> bool:
     above, rows = matrix_files.split_header(table.rows)
     if not rows or any(SOURCE_NAMES & {cell.lower() for cell in cells} for _, cells in above):
         return False
+    return _begins_with_weights(rows) or _is_adjacency_matrix(rows, has_header=bool(above))
+
+
+def _begins_with_weights(rows: list[Row]) -> bool:
+    """Return whether the first two columns hold weights, where a list of edges has the names of nodes."""
     ends = [read_number(cell) for cell in {cell for _, cells in rows for cell in cells[:2]}]
     numbers = [end for end in ends if end is not None]
-    if any(0 < end < 1 for end in numbers) and 2 * len(numbers) > len(ends):  # weights, not names of nodes
-        return True
+    return any(0 < end < 1 for end in numbers) and 2 * len(numbers) > len(ends)
+
+
+def _is_adjacency_matrix(rows: list[Row], has_header: bool) -> bool:
+    """Return whether the rows are an adjacency matrix. Raise `GraphError` if they could also be three edges."""
     if len(rows) < 3 or any(len(cells) != len(rows) for _, cells in rows):
         return False
     matrix = np.array([[read_number(cell) for cell in cells] for _, cells in rows], dtype=np.float64)
     symmetric, hollow = (matrix == matrix.T).all(), not matrix.diagonal().any()
-    if not (symmetric or hollow or np.isin(matrix, (0, 1)).all()) or (above and len(rows) == 3 and not hollow):
+    if not (symmetric or hollow or np.isin(matrix, (0, 1)).all()) or (has_header and len(rows) == 3 and not hollow):
         return False
     if len(rows) == 3 and not (symmetric and hollow):
         raise GraphError(f"these numbers could be a 3 x 3 matrix or three edges; {CHOOSE}")
