@@ -71,7 +71,7 @@ class FriendlyToVmap(TorchFunctionMode):
     """
 
     def __init__(self, image_rules: bool) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self.image_rules = image_rules
 
     def __torch_function__(

@@ -43,7 +43,7 @@ class MergedNodes(torch.autograd.Function):
 
 
 def _apply(layer: Layer, *tensors: Tensor | None) -> Tensor:
-    output: Tensor = MergedNodes.apply(layer, *(t for t in tensors if t is not None))  # type: ignore[no-untyped-call]
+    output: Tensor = MergedNodes.apply(layer, *(t for t in tensors if t is not None))
     return output
 
 

@@ -36,7 +36,8 @@ class HalvingPool(nn.MaxPool2d):
     def forward(self, x: Tensor) -> Tensor:
         """Pool the images. Without gradients, the positions of the maxima are not needed."""
         if torch.is_grad_enabled():
-            return super().forward(x)
+            pooled: Tensor = super().forward(x)
+            return pooled
         rows = torch.maximum(x[..., :-1:2, :], x[..., 1::2, :])
         return torch.maximum(rows[..., :-1:2], rows[..., 1::2])
 
