@@ -45,7 +45,7 @@ def text_of(folder):
 class Pretraining(nn.Module):
     """A GPT of 64,000 parameters on 32 characters. `forward` returns the loss of some samples, by their numbers."""
 
-    steps, batch, rates, held_out = 450, 24, (3e-3, 6e-3, 1.2e-2), 2048
+    steps, batch, rates, held_out = 450, 24, (6e-3, 1.2e-2, 2.4e-2), 2048
 
     def __init__(self, folder):
         super().__init__()

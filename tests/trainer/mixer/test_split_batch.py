@@ -242,6 +242,8 @@ def test_a_loop_that_cannot_follow_the_shares_is_refused():
         next(GossipMixer(Centre(), "ring").loader(DataLoader(range(8), 2), steps=3))
     with pytest.raises(InputError, match="use outer='auto'"):
         GossipMixer(Centre(), "ring", outer="noloco", split_batch=True)
+    with pytest.raises(InputError, match="neither sparse outer steps nor overlap"):
+        ElasticMixer(Centre(), "ring", state=[], outer="sparseloco", split_batch=True)
     with pytest.raises(InputError, match="weight is -1"):
         ElasticMixer(Centre(), "ring", state=[], weight=-1)
 

@@ -376,7 +376,9 @@ class _AsSite:
         if control.should_training_stop:
             self.driver.finish()
             self._follow_step()
-        if control.should_evaluate and self.driver.skips_evaluation():
+        # Early stopping, the best checkpoint and a scheduler that waits for a plateau all need every evaluation.
+        is_needed = self._trainer.args.metric_for_best_model is not None
+        if control.should_evaluate and not is_needed and self.driver.skips_evaluation():
             control.should_evaluate = False
 
     def end(self) -> None:

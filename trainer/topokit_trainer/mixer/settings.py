@@ -45,6 +45,12 @@ class Settings:
             self.outer.check_compressor(self.compressor)
         elif self.compressor is not None:
             parse_dense_compressor(self.compressor, "compressor")
+        if self.split_batch and self.outer is not None and (self.outer.is_sparse or self.outer.overlap):
+            # A sparse mean takes an entry in full from its only sender, and overlap needs frequent steps on all nodes.
+            raise InputError(
+                "split_batch=True supports neither sparse outer steps nor overlap, with which a slow machine would "
+                "count too much or delay the others; use outer='auto' with compressor='int:4'"
+            )
 
     @classmethod
     def of(
@@ -75,7 +81,7 @@ class Settings:
         way = self.outer.way_of_averaging(self.compressor, along_trees=along_trees)
         if way == "compressed round":
             self.outer.require_whole()
-        if self.split_batch and way not in ("trees", "all-reduce", "gather"):
+        if self.split_batch and way not in ("trees", "all-reduce"):
             raise InputError(
                 f"split_batch=True weights each rank by its samples, which {self.outer.method} cannot do on this "
                 "schedule; use outer='auto', or the schedule 'tree-packing'"

@@ -77,6 +77,8 @@ class Shares:
         """`deal` the samples of a split batch, and plan the round that follows step `step`."""
         used = self._used()
         self.deal(quorum)
+        if len(self.dealt) == 1:  # no peer could repeat these samples, and the list would grow without end
+            self.unshared = {}
         paces = {site: r.pace for site, r in quorum.current.items() if r.pace is not None}
         steps = self._steps_until_round(quorum, step, every)
         if not paces:

@@ -83,7 +83,8 @@ class Share(ABC):
         if self._began is None:
             raise InputError(
                 "split_batch=True chooses the samples of each step, but this step has requested none; loop over "
-                "mixer.loader(loader, steps=...), and call mix() once after each step's batches"
+                "mixer.loader(loader, steps=...), and call mix() once after each step's batches. With a callback, each "
+                "step must have one optimizer step and the same gradient accumulation"
             )
         if self._device.type != "cpu":
             torch.get_device_module(self._device).synchronize()
