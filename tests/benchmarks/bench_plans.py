@@ -228,13 +228,14 @@ def final_seconds(one: Plan, world: World) -> float:
 
 
 def averaged_seconds(one: Plan, world: World) -> float:
-    """Time the averaged model of a plan with outer steps, after the ranks' models have moved apart."""
+    """Time the averaged model of a plan with outer steps, after a round in which the replicas move apart."""
     model = StandIn()
     mixer = names_of(one, model)["mixer"]
-    with torch.no_grad():
-        for weight in model.parameters():
-            weight.add_(torch.rand_like(weight), alpha=1e-4 * (world.rank // one.team))
-    mixer.mix()
+    for _ in range(one.method.local_steps):
+        with torch.no_grad():
+            for weight in model.parameters():
+                weight.mul_(1 + 1e-5 * (1 + world.rank // one.team))
+        mixer.mix()
     world.barrier()
     began = time.perf_counter()
     with mixer.averaged():
