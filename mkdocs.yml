@@ -50,6 +50,7 @@ nav:
           - topokit.network: api/topokit.network.md
           - topokit.pictures: api/topokit.pictures.md
           - topokit.registry: api/topokit.registry.md
+          - topokit.skew: api/topokit.skew.md
           - topokit.trees: api/topokit.trees.md
           - topokit.weights.optimal: api/topokit.weights.optimal.md
           - topokit_trainer: api/topokit_trainer.md
