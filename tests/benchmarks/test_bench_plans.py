@@ -15,6 +15,7 @@ def test_thirty_networks_are_held_out():
 
 @pytest.mark.slow
 @pytest.mark.namespaces
+@pytest.mark.timeout(400)
 def test_the_plan_one_machine_and_others_are_timed(tmp_path):
     counts = Counts()
     counts.path = tmp_path / "more.jsonl"
