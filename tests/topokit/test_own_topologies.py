@@ -85,7 +85,8 @@ def test_the_rounds_of_a_period_keep_their_order_in_every_format():
     np.savetxt("c.txt", np.vstack(rounds))
     scipy_io.savemat("d.mat", {"W": np.dstack(rounds)})
     scipy_io.savemat("e.mat", {"W": cells})
-    for file in ("a.npy", "b.npz", "c.txt", "d.mat", "e.mat"):
+    scipy_io.savemat("f.mat", {"W": np.array(rounds)})
+    for file in ("a.npy", "b.npz", "c.txt", "d.mat", "e.mat", "f.mat"):
         np.testing.assert_allclose(dense(as_schedule(file)), rounds, atol=1e-15, err_msg=file)
     with pytest.raises(InputError, match="11 matrices, but a graph is one"):
         read_graph("a.npy")

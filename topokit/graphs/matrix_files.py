@@ -248,8 +248,10 @@ def _mat(file: Any) -> dict[str, Any]:
             continue
         if value.dtype == object:  # a cell array
             arrays |= {f"{name}{k}": cell for k, cell in enumerate(value.ravel(), 1)}
-        else:  # MATLAB's rounds are W(:, :, t)
-            arrays[name] = np.moveaxis(value, -1, 0) if value.ndim == 3 else value
+        elif value.ndim == 3 and value.shape[0] == value.shape[1]:  # MATLAB's rounds are W(:, :, t)
+            arrays[name] = np.moveaxis(value, -1, 0)
+        else:
+            arrays[name] = value
     return arrays
 
 
