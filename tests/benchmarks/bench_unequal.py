@@ -2,7 +2,8 @@
 
 The sites are network namespaces with uploads of 40, 20 and 10 Mbit/s, 30 ms apart one way; the last two are behind NAT.
 Each runs unequal_site.py. Seconds count from the call of ``train`` until the last site has saved the adapter. In the
-run "faults", one site is killed and another slows to a third, and the run is replayed from its log.
+run "faults", one site is killed and another slows to a third, and the run is replayed from its log. The runs mostly
+sleep, so those of one batch in `TOGETHER` run at the same time.
 """
 
 import argparse
@@ -15,6 +16,7 @@ import time
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from functools import partial
+from multiprocessing import Manager
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -43,6 +45,7 @@ RUNS = {
     "1:1:1": (1, 1, 1),
     "faults": (1, 1, 1),
 }
+TOGETHER = (("alone", "1:0.01", "1:0.1", "1:0.5:0.15"), ("1:1:1", "faults"))
 
 
 def tokens_of(folder, samples):
@@ -71,7 +74,7 @@ def wait_for(paths, processes, folder):
         time.sleep(0.1)
 
 
-def train(folder, sites):
+def train(folder, sites, loaded):
     """Run the sites until those that survive have written their results, and return the time at which they began."""
     count = len(sites)
     uplink = Uplink((0,), UPLOADS[0], DOWNLOAD, LATENCY / 2)
@@ -93,6 +96,7 @@ def train(folder, sites):
             run(site, k, sys.executable, SCRIPT, str(folder), TOPOKIT_SITE=site) for k, site in enumerate(sites)
         ]
         wait_for([folder / f"{site}.ready" for site in sites], processes, folder)
+        loaded.wait(timeout=600)  # no run is timed while another one imports its libraries
         (folder / "go").touch()
         began = time.time()
         wait_for([folder / site / "result.json" for site in survivors(sites)], processes, folder)
@@ -129,11 +133,11 @@ def after_faults(folder, sites):
     }
 
 
-def measure(name, folder, settings):
+def measure(name, folder, settings, loaded):
     """Perform one of `RUNS` in a folder that has the tokens."""
     sites = sites_of(name, settings["steps"])
     (folder / "settings.json").write_text(json.dumps(settings | {"sites": sites}))
-    began = train(folder, sites)
+    began = train(folder, sites, loaded)
     results = [json.loads((folder / site / "result.json").read_text()) for site in survivors(sites)]
     found = results[0] | {"seconds": max(result["saved"] for result in results) - began}
     found["adapters"] = len({(folder / site / ADAPTER).read_bytes() for site in survivors(sites)})
@@ -141,7 +145,7 @@ def measure(name, folder, settings):
     return found | {"faults": after_faults(folder, sites)} if name == "faults" else found
 
 
-def row(name, found, alone, steps):
+def row(name, found, alone, steps, batch):
     speeds = RUNS[name]
     speed_up = alone["seconds"] / found["seconds"]
     cells = [name, f"{found['seconds']:.0f}", f"{speed_up:.2f}", "", "", f"{found['loss']:.3f}", found["adapters"]]
@@ -150,7 +154,12 @@ def row(name, found, alone, steps):
             "upload": [f"{rate:.0f}bit/s" for rate in UPLOADS[: len(speeds)]],
             "download": f"{DOWNLOAD:.0f}bit/s",
         }
-        run = {"step_seconds": alone["seconds"] / steps, "steps": steps, "every": SPLIT_LOCAL_STEPS}
+        run = {
+            "step_seconds": alone["seconds"] / steps,
+            "steps": steps,
+            "every": SPLIT_LOCAL_STEPS,
+            "batch_size": batch,
+        }
         predicted = split_batch_seconds(speeds, message_bytes=found["bytes"], latency=LATENCY, **run, **network)
         cells[3:5] = f"{speed_up / sum(speeds):.2f}", f"{predicted:.0f}"
     return f"| {' | '.join(map(str, cells))} |"
@@ -165,7 +174,6 @@ def main():
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--batch", type=int, default=12)
     parser.add_argument("--sample-seconds", type=float, default=0.1, help="the time of a sample at speed 1")
-    parser.add_argument("--parallel", type=int, default=2, help="runs at the same time; they mostly sleep")
     parser.add_argument("--keep", type=Path, help="a new folder that keeps the logs")
     options = parser.parse_args()
     settings = {
@@ -176,15 +184,19 @@ def main():
     }
     tokens = tokens_of(options.text, options.steps * options.batch + 256)
     names = ["alone", *options.runs]
-    with tempfile.TemporaryDirectory() as temporary, ProcessPoolExecutor(options.parallel) as pool:
-        folders = [(options.keep or Path(temporary)).resolve() / name for name in names]
-        for folder in folders:
-            folder.mkdir(parents=True)
-            torch.save(tokens, folder / "tokens.pt")
-        found = dict(zip(names, pool.map(partial(measure, settings=settings), names, folders), strict=True))
+    found = {}
+    with tempfile.TemporaryDirectory() as temporary, Manager() as manager, ProcessPoolExecutor(len(RUNS)) as pool:
+        for together in TOGETHER:
+            batch = [name for name in together if name in names]
+            folders = [(options.keep or Path(temporary)).resolve() / name for name in batch]
+            for folder in folders:
+                folder.mkdir(parents=True)
+                torch.save(tokens, folder / "tokens.pt")
+            run = partial(measure, settings=settings, loaded=manager.Barrier(max(len(batch), 1)))
+            found |= zip(batch, pool.map(run, batch, folders), strict=True)
     print("| speeds | seconds | speed-up | / summed speed | planner's seconds | held-out loss | different adapters |")
     for name in names:
-        print(row(name, found[name], found["alone"], options.steps))
+        print(row(name, found[name], found["alone"], options.steps, options.batch))
     for what, value in found.get("faults", {}).get("faults", {}).items():
         print(f"{what}: {value}")
 
