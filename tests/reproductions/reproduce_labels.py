@@ -1,8 +1,7 @@
 """Topologies designed for the data, against the usual ones and STL-FW, on Fashion-MNIST with LeNet.
 
-Each ring's learning rate is tuned on the first seed, for the reported accuracy: it is doubled or halved until neither
-helps. STL-FW and the learned graph share one rate. The script trains the runs that the results file lacks, and writes
-the table of docs/learned.md.
+Each method's learning rate is tuned on the first seed, for the reported accuracy: it is doubled or halved until neither
+helps. The script trains the runs that the results file lacks, and writes the table of docs/learned.md.
 """
 
 import argparse
@@ -43,7 +42,7 @@ SETTINGS = {
 
 @dataclass(frozen=True)
 class Method:
-    """A row of the table. With `tune`, tuning starts at `lr`. A method without a schedule is STL-FW."""
+    """A row of the table. Tuning starts at `lr`. A method without a schedule is STL-FW."""
 
     name: str
     degree: int
@@ -51,12 +50,11 @@ class Method:
     schedule: str | None = None
     for_data: str = "no"
     penalty: float | None = None
-    tune: bool = False
 
 
 METHODS = (
-    Method("ring", 2, 0.025, "ring", tune=True),
-    Method("ring, `--place`", 2, 0.025, "ring", "place", tune=True),
+    Method("ring", 2, 0.025, "ring"),
+    Method("ring, `--place`", 2, 0.025, "ring", "place"),
     Method("STL-FW", 2, 0.05, penalty=0.001),  # of 0.001, 0.1 and 10, this lambda has the lowest disagreement
     Method("`--learn`", 2, 0.05, "ring", "learn"),
 )
@@ -126,7 +124,7 @@ class Results:
             return self.of(replace(method, lr=lr), SEEDS[0])["node_accuracy_mean"]
 
         lr = method.lr
-        for factor in (2, 0.5) if method.tune else ():
+        for factor in (2, 0.5):
             while accuracy(factor * lr) > accuracy(lr):
                 lr *= factor
         return [self.of(replace(method, lr=lr), seed) for seed in SEEDS]
