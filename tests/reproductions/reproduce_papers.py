@@ -57,7 +57,14 @@ def table(results: PaperResults, paper: str) -> Table:
         runs = results.chosen(method)
         accuracies = [final(runs, key).text(1) for key in (ACCURACY, "accuracy")]
         megabytes = final(runs, "bytes_sent_per_node", 1e-6).mean
-        rows.append([method.label, f"{results.best_rate(method):g}", *accuracies, f"{megabytes:.3g}"])
+        rows.append(
+            [
+                method.label,
+                f"{results.best_rate(method):g}",
+                *accuracies,
+                f"{megabytes:,.{0 if megabytes > 10 else 2}f}",
+            ]
+        )
     return Table(["method", "lr", "nodes' models", "averaged model", "MB per node"], rows)
 
 
@@ -94,7 +101,7 @@ def _share_accuracy(every: Sequence) -> None:
     """Give the panels one y-axis, which is labelled once."""
     limits = [limit for axes in every for limit in axes.get_ylim()]
     for axes in every:
-        axes.set(ylim=(min(limits), max(limits)), ylabel="accuracy of the nodes' models" if axes is every[0] else "")
+        axes.set(ylim=(min(limits), max(limits)), ylabel="nodes' accuracy" if axes is every[0] else "")
         axes.tick_params(labelleft=axes is every[0])
 
 

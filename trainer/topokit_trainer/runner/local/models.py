@@ -8,7 +8,7 @@ from math import prod
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import pad, relu
+from torch.nn.functional import max_pool2d, pad, relu
 
 from topokit.errors import InputError
 
@@ -27,17 +27,13 @@ def mlp(shape: tuple[int, ...], classes: int, hidden: int = 128) -> nn.Module:
     )
 
 
-class HalvingPool(nn.MaxPool2d):
+class HalvingPool(nn.Module):
     """Max pooling over 2 x 2 pixels. PyTorch's kernel would take half of the time of an evaluation on a CPU."""
-
-    def __init__(self) -> None:
-        super().__init__(2)
 
     def forward(self, x: Tensor) -> Tensor:
         """Pool the images. Without gradients, the positions of the maxima are not needed."""
         if torch.is_grad_enabled():
-            pooled: Tensor = super().forward(x)
-            return pooled
+            return max_pool2d(x, 2)
         rows = torch.maximum(x[..., :-1:2, :], x[..., 1::2, :])
         return torch.maximum(rows[..., :-1:2], rows[..., 1::2])
 
