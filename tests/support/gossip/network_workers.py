@@ -51,7 +51,12 @@ def names_of(one: Plan, model: nn.Module) -> dict[str, Any]:
 
 def loop_of(one: Plan, model: nn.Module, inputs: torch.Tensor, lr: float = 1e-4) -> Callable[[int], None]:
     """Run the lines that a plan prints for a loop of one's own; return a step of that loop."""
-    names = names_of(one, model)
+    return _step_of(one, names_of(one, model), model, inputs, lr)
+
+
+def _step_of(
+    one: Plan, names: dict[str, Any], model: nn.Module, inputs: torch.Tensor, lr: float
+) -> Callable[[int], None]:
     lines = one.script_lines()
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
 
@@ -77,9 +82,12 @@ def weights_after_lines(one: Plan) -> list[list[float]]:
         for each in (one, Plan()):
             torch.manual_seed(0)
             model = nn.Sequential(*(nn.Linear(8, 8) for _ in range(3)))
-            step = loop_of(each, model, inputs, 0.01)
+            names = names_of(each, model)
+            step = _step_of(each, names, model, inputs, 0.01)
             for number in range(60):
                 step(number)
+            if "mixer" in names:  # gloo closes a connection if the buffers of an overlapped exchange are freed
+                names["mixer"].wait_for_messages()
             weights.append(nn.utils.parameters_to_vector(model.parameters()).tolist())
         world.barrier()
     return weights
