@@ -6,7 +6,6 @@ speeds are simulated. Finished runs are kept in results/unequal-results.jsonl.
 
 import argparse
 import json
-import logging
 import sys
 from copy import deepcopy
 from functools import cache, partial
@@ -29,12 +28,17 @@ from support.mixer.split import CLOCK
 
 RESULTS = Path(__file__).parent / "results" / "unequal-results.jsonl"
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-SPEEDS = {
-    "1:1": (1, 1),
-    "1:0.1": (1, 0.1),
-    "1:0.5:0.15": (1, 0.5, 0.15),
-    **{f"{sites} equal": (1,) * sites for sites in (3, 4, 6, 8)},
-}
+SPEEDS = {"1:0.5:0.15": (1, 0.5, 0.15), **{f"{sites} equal": (1,) * sites for sites in (3, 6, 8)}}
+ROWS = (  # the task, the speeds and the local steps
+    ("fine-tuning", "1:0.5:0.15", 15),
+    ("fine-tuning", "3 equal", 15),
+    ("fine-tuning", "8 equal", 15),
+    ("pre-training", "1:0.5:0.15", 15),
+    ("pre-training", "3 equal", 15),
+    ("pre-training", "3 equal", 5),
+    ("pre-training", "6 equal", 5),
+)
+SEEDS = (0, 1, 2)
 
 
 def text_of(folder):
@@ -53,7 +57,7 @@ class Pretraining(nn.Module):
         self.samples = len(self.rows)
         self.gpt = GPT(128, 32, layers=2, heads=3, width=48)
         for matrix in (parameter for parameter in self.parameters() if parameter.ndim == 2):
-            nn.init.normal_(matrix, std=0.06)  # GPT-2's 0.02 is too small for this width, also on one machine
+            nn.init.normal_(matrix, std=0.06)  # GPT-2's 0.02 is too small here: one machine ends 11 % higher
 
     def forward(self, numbers):
         rows = self.rows[numbers]
@@ -193,36 +197,23 @@ def loss_of(run, folder, path):
     return stored(path)[run]
 
 
-def changes(losses):
-    """Map (task, speeds, every) to the mean change of the loss against one machine in percent, and the seeds."""
-    found = {}
-    for key in {(run.task, run.speeds, run.every) for run in losses if run.speeds}:
-        runs = [run for run in losses if (run.task, run.speeds, run.every) == key]
-        alone = fmean(losses[run._replace(speeds="", every=0)] for run in runs)
-        found[key] = 100 * (fmean(losses[run] for run in runs) / alone - 1), len(runs)
-    return found
+def table(loss):
+    """Return the rows of the table in docs/unequal.md. `loss` returns the loss of a `Run`."""
+    lines = []
+    for task, speeds, every in ROWS:
+        lr = min((Run(task, lr, SEEDS[0]) for lr in TASKS[task].rates), key=loss).lr
+        alone = fmean(loss(Run(task, lr, seed)) for seed in SEEDS)
+        split = fmean(loss(Run(task, lr, seed, speeds, every)) for seed in SEEDS)
+        lines.append(f"| {task} | {speeds} | {every} | {100 * (split / alone - 1):+.1f} % |")
+    return "\n".join(lines)
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--text", type=Path, required=True, help="a folder with .txt or .md files")
-    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
-    parser.add_argument("--speeds", nargs="+", choices=SPEEDS, default=list(SPEEDS))
-    parser.add_argument("--every", nargs="+", type=int, default=[15])
-    parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--results", type=Path, default=RESULTS)
+    parser.add_argument("--results", type=Path, default=RESULTS, help="runs that this file has are not repeated")
     options = parser.parse_args()
-    logging.getLogger("topokit").setLevel(logging.WARNING)
-    loss = partial(loss_of, folder=options.text, path=options.results)
-    for task in options.tasks:
-        lr = min((Run(task, lr, 0) for lr in TASKS[task].rates), key=loss).lr
-        for seed in range(options.seeds):
-            loss(Run(task, lr, seed))
-            for every in options.every:
-                for speeds in options.speeds:
-                    loss(Run(task, lr, seed, speeds, every))
-    for (task, speeds, every), (percent, seeds) in sorted(changes(stored(options.results)).items()):
-        print(f"{task:13} {speeds:11} every {every:2}: {percent:+.1f} % ({seeds} seeds)")
+    print(table(partial(loss_of, folder=options.text, path=options.results)))
 
 
 if __name__ == "__main__":

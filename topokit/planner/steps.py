@@ -71,8 +71,8 @@ FEWEST_ROUNDS = 4  # of any run with local steps
 FEWEST_SPARSE_ROUNDS = 40  # a sparse step sends 3 % of the entries, and falls behind in a run with fewer rounds
 MOST_OUTER_NODES = 32  # the momentum of `auto` grows with the nodes; beyond this number, its plans are extrapolated
 
-# A split batch reaches the loss of one machine in the same steps, with these local steps and up to this many effective
-# sites: 1 / sum(w^2) for the shares w. docs/unequal.md has the runs.
+# A split batch is assumed to need the steps of one machine, with these local steps and up to this many effective sites:
+# 1 / sum(w^2) for the shares w. The limit lies between those of the fine-tuning and the pre-training in docs/unequal.md.
 SPLIT_STEPS = 15
 MOST_SPLIT_SITES = 4.0
 

@@ -1,0 +1,23 @@
+"""The losses with a split batch in docs/unequal.md."""
+
+from pathlib import Path
+
+import pytest
+import reproduce_unequal as unequal
+
+PAGE = Path(__file__).parents[2] / "docs" / "unequal.md"
+
+
+def test_the_page_shows_the_stored_runs():
+    assert unequal.table(unequal.stored(unequal.RESULTS).__getitem__) in PAGE.read_text(encoding="utf-8")
+
+
+@pytest.mark.slow
+def test_a_short_split_run_learns_as_one_machine_does(tmp_path, monkeypatch):
+    (tmp_path / "text.txt").write_text("all nodes send one message to one peer. " * 500)
+    monkeypatch.setattr(unequal.Pretraining, "steps", 30)
+    monkeypatch.setattr(unequal.Pretraining, "held_out", 50)
+    alone = unequal.Run("pre-training", 6e-3, 0)
+    untrained = unequal.Learner(alone, tmp_path).loss()
+    for run in (alone, alone._replace(speeds="1:0.5:0.15", every=5)):
+        assert unequal.perform(run, tmp_path) < untrained / 2
