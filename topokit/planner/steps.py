@@ -72,7 +72,7 @@ FEWEST_SPARSE_ROUNDS = 40  # a sparse step sends 3 % of the entries, and falls b
 MOST_OUTER_NODES = 32  # the momentum of `auto` grows with the nodes; beyond this number, its plans are extrapolated
 
 # A split batch is assumed to need the steps of one machine, with these local steps and up to this many effective sites:
-# 1 / sum(w^2) for the shares w. The limit lies between those of the fine-tuning and the pre-training in docs/unequal.md.
+# 1 / sum(w^2) for the shares w. The limit lies between those of the two tasks in docs/unequal.md.
 SPLIT_STEPS = 15
 MOST_SPLIT_SITES = 4.0
 

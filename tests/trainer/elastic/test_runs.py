@@ -53,9 +53,11 @@ def together(own, **common):
 
 def assert_equations(found, rounds, missed=()):
     expected = by_equations({site: result["batches"] for site, result in found.items()}, rounds, missed)
+    last_steps = rounds[-1][0]  # sites count in the averaged model as they did in the last round
+    mean = np.average([expected[site] for site in last_steps], axis=0, weights=list(last_steps.values()))
     for site, result in found.items():
         assert_allclose(result["weights"], expected[site], atol=1e-12)
-        assert_allclose(result["mean"], np.mean(list(expected.values()), axis=0), atol=1e-12)
+        assert_allclose(result["mean"], mean, atol=1e-12)
 
 
 @needs_torchft
