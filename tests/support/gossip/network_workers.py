@@ -40,7 +40,7 @@ def connections_after(schedule: Schedule, config: TrainConfig) -> tuple[float, s
 
 def names_of(one: Plan, model: nn.Module) -> dict[str, Any]:
     """Run the lines that a plan prints for the time before the loop; return the names that they define."""
-    names = {"model": model, "device": CPU}
+    names = {"model": model, "device": torch.device("cpu")}
     with TemporaryDirectory() as folder:
         one.schedule.save(file := f"{folder}/plan.json")
         before = takewhile(lambda line: not line.startswith(("mixer.", "for ")), one.script_lines(file))
