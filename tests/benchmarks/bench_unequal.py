@@ -35,7 +35,7 @@ SITES = ("oslo", "bonn", "lima")
 UPLOADS = (40e6, 20e6, 10e6)
 DOWNLOAD = 100e6
 LATENCY = 0.03
-LENGTH = 8  # tokens per sample; the time of a sample is padded, and its real work must fit into that
+LENGTH = 4  # tokens per sample; the time of a sample is padded, and its real work must fit into that
 ADAPTER = "adapter/adapter_model.safetensors"
 RUNS = {
     "alone": (1,),
@@ -141,7 +141,8 @@ def measure(name, folder, settings, loaded):
     results = [json.loads((folder / site / "result.json").read_text()) for site in survivors(sites)]
     found = results[0] | {"seconds": max(result["saved"] for result in results) - began}
     found["adapters"] = len({(folder / site / ADAPTER).read_bytes() for site in survivors(sites)})
-    print(f"{name}: {found['seconds']:.1f} s, loss {found['loss']:.4f}", file=sys.stderr, flush=True)
+    overrun = max(result["overrun"] for result in results)
+    print(f"{name}: {found['seconds']:.1f} s, loss {found['loss']:.4f}, {overrun:.1f} s over the padding", flush=True)
     return found | {"faults": after_faults(folder, sites)} if name == "faults" else found
 
 
@@ -171,8 +172,8 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--text", type=Path, required=True, help="a folder with .txt or .md files")
     parser.add_argument("--runs", nargs="+", choices=list(RUNS)[1:], default=list(RUNS)[1:])
-    parser.add_argument("--steps", type=int, default=300)
-    parser.add_argument("--batch", type=int, default=12)
+    parser.add_argument("--steps", type=int, default=150)
+    parser.add_argument("--batch", type=int, default=24)
     parser.add_argument("--sample-seconds", type=float, default=0.1, help="the time of a sample at speed 1")
     parser.add_argument("--keep", type=Path, help="a new folder that keeps the logs")
     options = parser.parse_args()

@@ -25,6 +25,8 @@ REPLAYS = REPLAY in os.environ
 class PaddedTrainer(Trainer):
     """`own` has this site's speed and faults, and `sample_seconds` is the time of a sample at speed 1."""
 
+    overrun = 0.0  # the seconds by which the real work did not fit into the padded time
+
     def training_step(self, model, inputs, *more):
         began = time.monotonic()
         loss = super().training_step(model, inputs, *more)
@@ -34,7 +36,9 @@ class PaddedTrainer(Trainer):
         if step >= self.own.get("killed at", inf):
             os.kill(os.getpid(), signal.SIGKILL)
         speed = self.own["speed"] / (3 if step >= self.own.get("slows at", inf) else 1)
-        time.sleep(max(began + len(inputs["input_ids"]) * self.sample_seconds / speed - time.monotonic(), 0))
+        left = began + len(inputs["input_ids"]) * self.sample_seconds / speed - time.monotonic()
+        self.overrun += max(-left, 0)
+        time.sleep(max(left, 0))
         return loss
 
 
@@ -79,6 +83,7 @@ def main(folder, site):
     trainer.train()
     model.save_pretrained(output / "adapter", save_embedding_layers=False)
     result = {"saved": time.time(), "bytes": sum(p.nbytes for p in model.parameters() if p.requires_grad)}
+    result["overrun"] = trainer.overrun
     if site == "oslo" and not REPLAYS:
         result["loss"] = trainer.evaluate(examples[:HELD_OUT])["eval_loss"]
     (output / "result.json").write_text(json.dumps(result))
