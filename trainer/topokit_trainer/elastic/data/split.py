@@ -6,10 +6,12 @@ from collections.abc import Sequence
 
 from topokit_trainer.common.messages import logger
 from topokit_trainer.elastic.data.batches import BatchQueue
+from topokit_trainer.elastic.site.shares import PROBE
 from topokit_trainer.mixer.split.plan import Pace, evenly
 from topokit_trainer.mixer.split.share import Share
 
 LATE = 2  # a site ends its local steps when they have taken this many times as long as planned
+LONG_PROBE = 2.0  # seconds; after a longer first step, the others would wait too long for a second one
 RETRY = 50  # a site without steps is measured again when that delays the run by about 1 / RETRY
 SECOND_CHANCE = 2  # idle rounds after which a first measurement is repeated, because it may have been a warm-up
 
@@ -42,9 +44,11 @@ class SiteShare(Share):
         if len(shares.dealt) == 1:
             steps = shares.steps or self._state.outer.pace
             return steps, max(steps * self.batch // ranks, steps * self.least)
-        # A site whose speed is unknown takes one small step, for which the others need not wait long.
-        samples = max(shares.hands.get(self._queue.site, 0) // ranks, self.least)
-        return min(max(shares.steps, 1), samples // self.least), samples
+        # A site whose speed is unknown takes the smallest steps, for which the others need not wait long.
+        planned = shares.hands.get(self._queue.site)
+        samples = PROBE * self.least if planned is None else max(planned // ranks, self.least)
+        steps = min(max(shares.steps, 1), samples // self.least)
+        return steps, steps * self.least if planned is None else samples
 
     def steps(self) -> list[Sequence[int]]:
         """Return this rank's places for each step of the round."""
@@ -68,9 +72,10 @@ class SiteShare(Share):
 
     @property
     def is_late(self) -> bool:
-        """Whether this site has become much slower, so that the others would wait for it."""
+        """Whether this site's steps take so long that the others would wait for the rest of them."""
         shares = self._queue.shares
-        return len(shares.dealt) > 1 and 0 < LATE * shares.seconds < self.seconds
+        limit = LATE * shares.seconds if self._queue.site in shares.hands else LONG_PROBE
+        return len(shares.dealt) > 1 and self.seconds > limit
 
     @property
     def is_idle(self) -> bool:
@@ -78,7 +83,7 @@ class SiteShare(Share):
         return self._queue.shares.hands.get(self._queue.site) == 0 and not self._state.has_finished
 
     def take_pace(self) -> Pace | None:
-        """Return the pace for this site's report, or None to ask for one small step that measures it."""
+        """Return the pace for this site's report, or None to ask for small steps that measure it."""
         speed = self.take_speed()
         if speed is not None:
             self._speed = speed * self._queue.ranks.size

@@ -16,7 +16,8 @@ from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.mixer.sampling import indices_at
 from topokit_trainer.mixer.split.plan import divide
 
-SECOND_ROUND = 3  # steps; speeds from a first step include its warm-up, so they are trusted only for a short round
+PROBE = 2  # the smallest steps with which a site measures its speed; the first one includes its warm-up
+SECOND_ROUND = 3  # steps; speeds from so few samples are trusted only for a short round
 CATCH_UP = 0.25  # the fraction by which the run's batch may grow or shrink, to make up for earlier rounds
 
 
@@ -83,10 +84,10 @@ class Shares:
         steps = self._steps_until_round(quorum, step, every)
         if not paces:
             self.hands = {}
-            self.steps = steps if len(self.dealt) == 1 else 1
+            self.steps = steps if len(self.dealt) == 1 else min(steps, PROBE)
             self.seconds = 0.0
             return
-        if not self.hands and self.steps == 1:
+        if not self.hands and self.steps <= PROBE:
             steps = min(steps, SECOND_ROUND)
         batch = next(iter(paces.values())).batch
         self.owed += batch * quorum.steps - (self._used() - used)
