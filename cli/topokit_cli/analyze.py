@@ -97,11 +97,7 @@ def analyze(
         if hosts is not None:
             report = report.having(prediction=predict(schedule, hosts, network.model_size or "", report=report))
         reports.append(report)
-    for report in reports:
-        if json:
-            out.json(report.to_dict())
-        else:
-            out.text(("" if report is reports[0] else "\n") + str(report))
+    _print(reports, json)
     if plot is not None:
         write_figure(topokit.plot_spectra(named), plot)
     if html is not None:
@@ -109,7 +105,23 @@ def analyze(
 
         save_page(html, list(map(PageEntry, schedules, reports)))
         out.note(f"wrote {html}")
-    if unmet := [f"{each.name}: {why}" for each in reports for why in _unmet(each, require, min_gap, max_contraction)]:
+    _check(reports, require, min_gap, max_contraction)
+
+
+def _print(reports: list[topokit.Report], json: bool) -> None:
+    for report in reports:
+        if json:
+            out.json(report.to_dict())
+        else:
+            out.text(("" if report is reports[0] else "\n") + str(report))
+
+
+def _check(
+    reports: list[topokit.Report], required: list[Property], min_gap: float | None, max_contraction: float | None
+) -> None:
+    """Raise `CheckError` with every requirement that a report does not meet."""
+    unmet = [f"{each.name}: {why}" for each in reports for why in _unmet(each, required, min_gap, max_contraction)]
+    if unmet:
         raise CheckError("\n".join(unmet))
 
 

@@ -56,8 +56,7 @@ def table_counts(table: Table, lines: Sequence[str]) -> Counted:
     turned = bool(words and CLASS.fullmatch(words[0]))
     (COUNTED_CLASSES if turned else COUNTED_NODES).check(len(rows) - _is_total(rows[-1][1][0]))
     (COUNTED_NODES if turned else COUNTED_CLASSES).check(len(rows[0][1]) - 2)  # without a name and a total
-    if header and all(len(cells) == len(header) + 1 for _, cells in rows):  # R writes no cell above the names
-        header = ["", *header]
+    header = _with_corner(header, rows)
     rows = _padded(rows, len(header), lines, table.separator)
     header, rows = _without_totals(header, rows, notes)
     if header and header[0].casefold() in ROW_NUMBERS and _has_ids_beside_index(header, rows):
@@ -69,6 +68,13 @@ def table_counts(table: Table, lines: Sequence[str]) -> Counted:
     if turned:
         counts, names, classes = counts.T, classes, names or []
     return Counted(counts, names if any(names or ()) else None, [*notes, _summary(counts, names, classes)])
+
+
+def _with_corner(header: list[str], rows: list[Row]) -> list[str]:
+    """Add the empty cell above the names, which R does not write."""
+    if header and all(len(cells) == len(header) + 1 for _, cells in rows):
+        return ["", *header]
+    return header
 
 
 def _summary(counts: FloatArray, names: Sequence[str] | None, classes: Sequence[str]) -> str:
@@ -213,16 +219,21 @@ def _column_of_names(header: Sequence[str], rows: list[Row]) -> int | None:
     return 0 if len(column) > 2 and len(rows[0][1]) > 2 and _counts_up(column) else None
 
 
+def _require_counts(rows: list[Row], values: Mapping[str, Any]) -> None:
+    """Raise `InputError` for the first cell whose value is negative, or is not a number."""
+    for line, row in rows:
+        if (wrong := next((cell for cell in row if values[cell] is None or values[cell] < 0), None)) is not None:
+            advice = "; write 0 for a class that a node lacks" if wrong.casefold() in MISSING else ""
+            raise InputError(f"line {line}: {wrong[:40]!r} is not a count; expected a number of at least 0{advice}")
+
+
 def _numbers(rows: list[Row]) -> FloatArray:
     """Convert the cells to numbers. An empty cell is 0, and 1.200 is 1200 if all other cells are whole numbers."""
     cells = {cell for _, row in rows for cell in row}
     grouped = {cell: float(re.sub(r"\D", "", cell)) for cell in cells if THOUSANDS.fullmatch(cell)}
     values: dict[str, Any] = {cell: read_number(cell.removesuffix("%").strip() or "0") for cell in cells}
     values |= {cell: number for cell, number in grouped.items() if values[cell] is None}
-    for line, row in rows:
-        if (wrong := next((cell for cell in row if values[cell] is None or values[cell] < 0), None)) is not None:
-            advice = "; write 0 for a class that a node lacks" if wrong.casefold() in MISSING else ""
-            raise InputError(f"line {line}: {wrong[:40]!r} is not a count; expected a number of at least 0{advice}")
+    _require_counts(rows, values)
 
     def table(known: Mapping[str, Any]) -> FloatArray:
         return np.array([[known[cell] for cell in row] for _, row in rows], dtype=np.float64)
