@@ -1,5 +1,7 @@
 """The rules on imports that the contracts of import-linter in `pyproject.toml` cannot express."""
 
+import ast
+import re
 from pathlib import Path
 from pkgutil import iter_modules
 
@@ -46,3 +48,16 @@ def test_the_architecture_lists_entries_in_the_order_of_imports(package):
     for place, row in enumerate(order):
         later = {entry for other in order[place + 1 :] for entry in other}
         assert not later & {target for entry in row for target in graph[entry]}, row
+
+
+def test_a_table_in_the_docstring_of_a_package_lists_its_modules():
+    tables = 0
+    for file in (file for package in (*PACKAGES, "cli") for file in (ROOT / package).rglob("__init__.py")):
+        docstring = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
+        _, *rows = re.split(r"^=+  =+$", docstring, flags=re.MULTILINE)
+        if rows:
+            first_column = " ".join(line.partition("  ")[0] for line in rows[0].splitlines())
+            modules = [module.name for module in iter_modules([file.parent])]
+            assert sorted(re.findall(r"`(\w+)`", first_column)) == sorted(modules), file
+            tables += 1
+    assert tables

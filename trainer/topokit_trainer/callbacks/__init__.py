@@ -6,6 +6,8 @@
 `driver`                       the interface through which a callback drives a mixer
 `fixed_ranks`, `elastic_site`  its two implementations
 `options`                      the callbacks' options, which select the implementation
+`shared_loader`                the DataLoader through which a trainer gets its share of the batches
+`trainer_data`                 using that DataLoader in Hugging Face's Trainer
 `checkpoint_transfer`          sending the ranks' states to and from a checkpoint on rank 0
 =============================  =========================================================================================
 """

@@ -6,6 +6,7 @@
 `ranks`, `sites`, `initial_sync`, `broadcast`  the process group, DDP inside a site, and the initial broadcast
 `coordinator`, `equal_steps`                   handling ranks that stop early; warning if ranks stay identical
 `averaged`                                     the mean of all models
+`split`                                        a rank's share of a split batch
 =============================================  =========================================================================
 """
 

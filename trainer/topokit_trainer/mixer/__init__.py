@@ -9,6 +9,7 @@
 `agreement`, `description`          comparing the models and settings of sites or ranks
 `loaded_weights`, `master_weights`  weights that are loaded into the model, or that the optimizer keeps
 `model_tensors`, `fingerprints`     the tensors that are synchronized, and their hashes
+`split`, `sampling`                 a split batch: each rank's share; the order in which a run reads a dataset
 `schedule_free`                     the optimizers that cannot be mixed
 ==================================  ====================================================================================
 """
