@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING
 import lazy_loader
 
 if TYPE_CHECKING:
+    from topokit_trainer.common.outer import OuterStep
+    from topokit_trainer.elastic.mixer import ElasticMixer
+    from topokit_trainer.gossip.mixer import GossipMixer
     from topokit_trainer.runner.config import TrainConfig
     from topokit_trainer.runner.local.data import Data
     from topokit_trainer.runner.loop import Trainer, train
@@ -15,10 +18,25 @@ if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Runs, compare_runs
     from topokit_trainer.runner.record.telemetry import RunResult
 
-__all__ = ["Data", "RunResult", "Runs", "TrainConfig", "Trainer", "compare_runs", "plot_runs", "train"]
+__all__ = [
+    "Data",
+    "ElasticMixer",
+    "GossipMixer",
+    "OuterStep",
+    "RunResult",
+    "Runs",
+    "TrainConfig",
+    "Trainer",
+    "compare_runs",
+    "plot_runs",
+    "train",
+]
 
 # Names are imported on first use, so the mixers do not load the runner, and the command line does not load PyTorch.
 _HOMES = {
+    "common.outer": ["OuterStep"],
+    "elastic.mixer": ["ElasticMixer"],
+    "gossip.mixer": ["GossipMixer"],
     "runner.config": ["TrainConfig"],
     "runner.local.data": ["Data"],
     "runner.loop": ["Trainer", "train"],

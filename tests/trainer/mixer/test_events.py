@@ -6,8 +6,8 @@ import runpy
 import pytest
 from torch import nn
 
+from topokit_trainer import ElasticMixer
 from topokit_trainer.common import messages
-from topokit_trainer.elastic import ElasticMixer
 
 EVENT = "oslo trains alone: neither TOPOKIT_INVITE nor TORCHFT_LIGHTHOUSE is set"
 
@@ -20,6 +20,7 @@ def logger(monkeypatch):
     logger.setLevel(logging.NOTSET)
     monkeypatch.setattr(logger, "handlers", [])
     monkeypatch.setattr(logger, "propagate", True)
+    monkeypatch.setattr(logging.root, "handlers", [])
     yield logger
     logger.setLevel(level)
 
@@ -33,10 +34,29 @@ def train_alone():
         pass
 
 
-def test_an_event_is_printed_once_as_plain_text(logger, capsys, monkeypatch):
-    monkeypatch.setattr(logging.root, "handlers", [logging.StreamHandler()])  # as after logging.basicConfig()
+def test_an_event_is_printed_once_as_plain_text(logger, capsys):
     import_topokit()
     train_alone()
+    assert capsys.readouterr() == ("", f"{EVENT}\n")
+
+
+@pytest.mark.parametrize(("level", "prefix"), [(logging.NOTSET, "INFO:topokit:"), (logging.WARNING, "")])
+def test_an_event_is_printed_once_if_the_script_logs_to_stderr(logger, capsys, level, prefix):
+    import_topokit()
+    logging.basicConfig()
+    logging.root.handlers[0].setLevel(level)
+    train_alone()
+    assert capsys.readouterr() == ("", f"{prefix}{EVENT}\n")
+
+
+@pytest.mark.parametrize("before_import", [False, True])
+def test_an_event_reaches_the_log_file_of_the_script_and_stderr(logger, capsys, tmp_path, before_import):
+    steps = [import_topokit, lambda: logging.basicConfig(filename=tmp_path / "train.log")]
+    for step in reversed(steps) if before_import else steps:
+        step()
+    train_alone()
+    logging.root.handlers[0].close()
+    assert (tmp_path / "train.log").read_text() == f"INFO:topokit:{EVENT}\n"
     assert capsys.readouterr() == ("", f"{EVENT}\n")
 
 

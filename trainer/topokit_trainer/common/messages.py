@@ -17,7 +17,17 @@ class _AboveProgressBars(logging.Handler):
     """Prints to stderr. Progress bars, such as the Trainer's, are cleared first and redrawn below the line."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        tqdm.write(self.format(record), file=sys.stderr)
+        if not _is_printed_by_script(record):
+            tqdm.write(self.format(record), file=sys.stderr)
+
+
+def _is_printed_by_script(record: logging.LogRecord) -> bool:
+    """Return whether one of the script's handlers prints the record, as that of ``logging.basicConfig()`` does."""
+    handlers = list(logger.handlers)
+    if logger.propagate:
+        handlers += logging.root.handlers
+    streams = [getattr(handler, "stream", None) for handler in handlers if record.levelno >= handler.level]
+    return sys.stderr in streams or sys.stdout in streams
 
 
 logger = logging.getLogger("topokit")
@@ -25,7 +35,6 @@ if logger.level == logging.NOTSET:  # a script may have configured the logger be
     logger.setLevel(logging.INFO)
 if not logger.handlers:
     logger.addHandler(_AboveProgressBars())
-    logger.propagate = False  # a handler of the root logger would print each event again
 
 
 def warn(message: str) -> None:
