@@ -36,7 +36,7 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "topokit" / "schedule" / "draws.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 ON_RANKS = {"gossip.md": 4}
-# Other tests run the Python of these pages: test_gossip_callbacks, where the libraries are loaded, and test_tutorials.
+# Other tests run the Python of these pages: test_fixed_ranks, where the libraries are loaded, and test_tutorials.
 ELSEWHERE = ["callbacks.md", "cluster.md"]
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 

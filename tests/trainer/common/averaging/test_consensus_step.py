@@ -84,7 +84,7 @@ class Matrix(nn.Module):
 
 
 @pytest.mark.slow
-def test_where_less_of_the_model_is_said_the_step_is_smaller(monkeypatch):
+def test_stronger_compression_gets_a_smaller_consensus_step(monkeypatch):
     monkeypatch.setattr(
         "topokit_trainer.common.averaging.compressed.NUMBERS", 1 << 14
     )  # a matrix with a side of some 45
@@ -93,7 +93,7 @@ def test_where_less_of_the_model_is_said_the_step_is_smaller(monkeypatch):
         trainer = Trainer(design("ring", 8), config, model=lambda side=side: Matrix(side), data=blobs())
         found[side] = trainer.algorithm.gamma
     assert found[30] in STEPS
-    assert 2 < found[30] / found[120] < 8  # a rank of one is of four times as many
+    assert 2 < found[30] / found[120] < 8  # rank 1 keeps a quarter as much of the larger matrix
 
 
 def test_large_models_are_tried_small():

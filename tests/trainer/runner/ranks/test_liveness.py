@@ -74,9 +74,9 @@ def test_what_may_happen_to_a_rank():
 
 
 @pytest.mark.slow
-def test_being_held_up_is_not_held_against_others():
+def test_a_paused_rank_does_not_count_its_peers_as_lost():
     with peers_of(2) as (held_up, _):
-        with held_up._changed:  # none of its threads gets on
+        with held_up._changed:  # this lock blocks all of its threads
             time.sleep(3 * LOST_AFTER)
             assert held_up.living() == {1}
         time.sleep(2 * LOST_AFTER)
