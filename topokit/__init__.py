@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from topokit.schedule import Claims, Schedule
     from topokit.spectral import beta, fiedler_value, slem
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "AveragingProof",

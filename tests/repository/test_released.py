@@ -40,7 +40,7 @@ BY_SPLIT = {"every=30": "every=None", "outer='gossip-diloco'": "outer=None"}
 def broken(before, now):
     """What someone who calls by the old signature would miss."""
     before = [BY_METHOD.get(word, word) for word in before]
-    if "split_batch=False" in now:
+    if "split_batch=False" in now and "split_batch=False" not in before:
         before = [BY_SPLIT.get(word, word) for word in before]
     before = [word.replace("=Method(", "=PlanMethod(") for word in before]  # the same default; its class is not public
     split = [[word.partition("=") for word in words] for words in (before, now)]
@@ -56,7 +56,12 @@ def broken(before, now):
 
 
 # Their trainers take seconds to import, and their hooks depend on the version of the trainer.
-CALLBACKS = ["topokit_trainer.gossip.hugging_face", "topokit_trainer.gossip.lightning"]
+CALLBACKS = [
+    "topokit_trainer.callbacks.hugging_face",
+    "topokit_trainer.callbacks.lightning",
+    "topokit_trainer.gossip.hugging_face",
+    "topokit_trainer.gossip.lightning",
+]
 # Two releases had different arguments in the same places. The later order holds; the earlier names work as keywords.
 BY_KEYWORD = [("a561b70", "topokit.Plan"), ("a561b70", "topokit.Plans")]
 
@@ -211,6 +216,7 @@ def test_the_version_is_the_same_everywhere():
     root = Path(__file__).parents[2]
     assert f'\nversion = "{__version__}"\n' in (root / "pyproject.toml").read_text()
     assert f"\nversion: {__version__}\n" in (root / "CITATION.cff").read_text()
+    assert f"version = {{{__version__}}}" in (root / "docs" / "bibliography.md").read_text(encoding="utf-8")
     assert f"\n## {__version__}\n" in (root / "CHANGELOG.md").read_text(encoding="utf-8")
 
 

@@ -22,11 +22,21 @@ from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_por
 from support.elastic.sites import FOREVER
 from support.processes.ranks import in_turn, run_ranks
 from support.released import runs, trainers
-from support.released.runs import ELASTIC, FOURTH, MIXERS, RELEASES, RUNS, SCHEDULES, THIRD, cases_of
+from support.released.runs import ELASTIC, FIFTH, FOURTH, MIXERS, RELEASES, RUNS, SCHEDULES, THIRD, cases_of
 
 # Leaves room for another order of sums. A lost momentum, error feedback or message changes results by 1e-3 or more.
 CLOSE = {"rel": 1e-4, "abs": 1e-5}
-ELASTIC_CASES = [(release, name) for release in RELEASES for name in cases_of(release, ELASTIC)]
+
+
+def elastic_cases():
+    """Return all cases. A case that an earlier release has too is slow, except for the simplest."""
+    for release in RELEASES:
+        for name in cases_of(release, ELASTIC):
+            is_repeated = ELASTIC[name][0] != release and name != "exact"
+            yield pytest.param(release, name, marks=[pytest.mark.slow] if is_repeated else [])
+
+
+ELASTIC_CASES = list(elastic_cases())
 
 
 @pytest.fixture(scope="module")
@@ -56,8 +66,9 @@ def test_links_files(stored, release):
     assert runs.contents_of(Network.load(folder / "links.csv")) == read(folder / "expected.json")["links.csv"]
 
 
-def test_an_invitation(stored):
-    file = stored[FOURTH] / "files" / "invitation"
+@pytest.mark.parametrize("release", [FOURTH, FIFTH])
+def test_an_invitation(stored, release):
+    file = stored[release] / "files" / "invitation"
     for given in (file, file.read_text()):
         invitation = Invitation.read(given)
         assert (invitation.address, invitation.secret) == runs.INVITATION
@@ -151,8 +162,9 @@ def assert_same_end(result, expected):
 @pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.parametrize("library", trainers.MODULES)
-def test_a_trainers_checkpoint_resumes_on_fixed_ranks(stored, library, tmp_path):
-    folder = stored[FOURTH] / "trainers" / library / "ranks"
+@pytest.mark.parametrize("release", [FOURTH, FIFTH])
+def test_a_trainers_checkpoint_resumes_on_fixed_ranks(stored, release, library, tmp_path):
+    folder = stored[release] / "trainers" / library / "ranks"
     results = run_ranks(trainers.resume, 2, library, folder, tmp_path, loaded=[trainers.MODULES[library]])
     for rank, result in enumerate(results):
         assert_same_end(result, read(folder / f"{rank}.json"))
@@ -161,8 +173,9 @@ def test_a_trainers_checkpoint_resumes_on_fixed_ranks(stored, library, tmp_path)
 @pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.parametrize("library", trainers.MODULES)
-def test_a_trainers_checkpoint_resumes_an_elastic_run(stored, library, tmp_path):
-    folder = stored[FOURTH] / "trainers" / library / "site"
+@pytest.mark.parametrize("release", [FOURTH, FIFTH])
+def test_a_trainers_checkpoint_resumes_an_elastic_run(stored, release, library, tmp_path):
+    folder = stored[release] / "trainers" / library / "site"
     server = coordination().LighthouseServer("127.0.0.1:0", 1, **FOREVER)
     try:
         address = f"127.0.0.1:{host_and_port(server.address())[1]}"
@@ -219,7 +232,7 @@ def test_an_elastic_log_replays(stored, release, name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.dist
-@pytest.mark.parametrize("release", [THIRD, FOURTH])
+@pytest.mark.parametrize("release", [THIRD, FOURTH, FIFTH])
 def test_the_command_replays_an_elastic_log(stored, release, capsys):
     log = stored[release] / "elastic" / "exact"
     assert main(["replay", str(log), "--", runs.__file__, "exact"]) == 0

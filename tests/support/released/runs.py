@@ -28,8 +28,8 @@ from topokit.network import Network
 from topokit_trainer import TrainConfig, train
 
 RELEASED = Path(__file__).resolve().parents[2] / "data" / "released"
-RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced"]
-FIRST, SECOND, THIRD, FOURTH = RELEASES
+RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced", "beedcdc"]
+FIRST, SECOND, THIRD, FOURTH, FIFTH = RELEASES
 STEPS = 24
 
 
@@ -57,6 +57,11 @@ def samples():
 
 def small_model():
     return nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 4))
+
+
+def layers():
+    """Return a model in which several tensors have the same shape."""
+    return nn.Sequential(nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 4))
 
 
 def weights_of(model):
@@ -158,6 +163,7 @@ RUNS = {
     "sparseloco,streamed,trees": (FOURTH, 1, "tree-packing", 4, STREAMED | {"outer_compressor": SPARSE}),
     "local-sgd,trees": (FOURTH, 1, "tree-packing", 4, OUTER),
     "diloco,int4,streamed,trees": (FOURTH, 1, "tree-packing", 4, INT4 | STREAMED),
+    "choco-sgd,int4": (FIFTH, 1, "ring", 4, {"compressor": "int:4"}),
 }
 
 
@@ -227,6 +233,14 @@ MIXERS = {
     "auto,int4,under-way,trees": (FOURTH, 4, "tree-packing", {"every": 6, "compressor": "int:4"}, OVERLAPPED),
     "sparseloco": (FOURTH, 3, "ring", {"every": 4, "compressor": SPARSE}, {}),
     "sparse-isoloco,under-way": (FOURTH, 3, "tree-packing", {"every": 6, "compressor": SPARSE}, OVERLAPPED),
+    "int4,layers": (FIFTH, 3, "ring", {"compressor": "int:4"}, None),
+    "qsgd,layers": (FIFTH, 3, "ring", {"compressor": "qsgd:16"}, None),
+    "sign,layers": (FIFTH, 3, "ring", {"compressor": "sign"}, None),
+    "rand-k,layers": (FIFTH, 3, "ring", {"compressor": "rand-k:0.3"}, None),
+    "low-rank,layers": (FIFTH, 3, "ring", {"compressor": "low-rank:1"}, None),
+    "auto,int4,layers": (FIFTH, 3, "tree-packing", {"every": 4, "compressor": "int:4"}, {}),
+    "sparse-isoloco,layers": (FIFTH, 3, "ring", {"every": 4, "compressor": SPARSE}, {}),
+    "auto,split": (FIFTH, 3, "tree-packing", {"every": 8, "split_batch": True}, {}),
 }
 
 
@@ -235,8 +249,23 @@ def is_isotropic(name):
 
 
 def mixer_dtype(release, name):
-    """Return float64 for isotropic steps, which amplify rounding errors. The files of 7966dce are all in float32."""
-    return torch.float64 if is_isotropic(name) and release != THIRD else torch.float32
+    """Return float64 where rounding errors are amplified. The files of 7966dce are all in float32."""
+    amplifies = is_isotropic(name) or "layers" in name
+    return torch.float64 if amplifies and release != THIRD else torch.float32
+
+
+def batches_of(mixer, name, resume):
+    """Yield the samples of each step before `SAVED_AT`, or after it."""
+    if "split" not in name:
+        for step in range(SAVED_AT, STEPS + 2) if resume else range(SAVED_AT):
+            yield slice(15 * mixer.rank + step % 3, 15 * mixer.rank + 15, 3)
+        return
+    # The stored speeds decide the shares until step 16. Later shares would depend on the clock.
+    loader = torch.utils.data.DataLoader(range(60), 12, shuffle=True)
+    for batch in mixer.loader(loader, steps=16 if resume else SAVED_AT):
+        if not resume:
+            time.sleep(0.02 * (1 + mixer.rank) * len(batch))
+        yield batch
 
 
 def run_mixer(name, folder, dtype, resume):
@@ -245,7 +274,7 @@ def run_mixer(name, folder, dtype, resume):
 
     _, _, topology, arguments, outer = MIXERS[name]
     torch.manual_seed(0)
-    model = small_model().to(dtype)
+    model = (layers() if "layers" in name else small_model()).to(dtype)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
     outer_step = None if outer is None else OuterStep(name.split(",")[0], **outer)
     mixer = GossipMixer(model, topology, outer=outer_step, **arguments)
@@ -255,8 +284,7 @@ def run_mixer(name, folder, dtype, resume):
         for key, state in torch.load(file, weights_only=True).items():
             parts[key].load_state_dict(state)
     x, y = samples()
-    for step in range(SAVED_AT, STEPS + 2) if resume else range(SAVED_AT):
-        batch = slice(15 * mixer.rank + step % 3, 15 * mixer.rank + 15, 3)
+    for batch in batches_of(mixer, name, resume):
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(x[batch].to(dtype)), y[batch]).backward()
         optimizer.step()
@@ -289,6 +317,10 @@ ELASTIC = {
     "exact,int4,under-way,trees": (FOURTH, "ab", TREES | {"every": 6, "compressor": "int:4"}, EXACT | OVERLAPPED),
     "exact,sparse": (FOURTH, "ab", TREES | {"every": 4, "compressor": SPARSE}, {"method": "sparseloco"}),
     "auto,int4,trees": (FOURTH, "abc", TREES | {"every": 4, "compressor": "int:4"}, {"method": "auto"}),
+    "exact,buffer": (FIFTH, "ab", {"every": 4}, EXACT),
+    "auto,int4,layers": (FIFTH, "ab", TREES | {"every": 4, "compressor": "int:4"}, {"method": "auto"}),
+    "sparse-isoloco,layers": (FIFTH, "ab", TREES | {"every": 4, "compressor": SPARSE}, {"method": "sparse-isoloco"}),
+    "average,split": (FIFTH, "abc", TREES | {"every": 4, "split_batch": True}, {"method": "average"}),
 }
 
 
@@ -297,19 +329,38 @@ def processor():
     return [platform.machine(), torch.backends.cpu.get_cpu_capability(), torch.__version__]
 
 
-def run_site(name, checkpoint=None, after_step=lambda mixer: None, **options):
-    """Pull a matrix towards the targets of each batch; return the weights, the rounds and the batches."""
+def site_model(name):
+    model = nn.Linear(4, 3, dtype=torch.float64)
+    if "layers" in name:
+        model.others = nn.ParameterList(torch.empty(shape).double() for shape in [(3, 4), (4, 3), (5,), (5,)])
+    if "buffer" in name:
+        model.register_buffer("last_target", torch.zeros(3, 4).double())
+    for parameter in model.parameters():
+        nn.init.zeros_(parameter)
+    model.bias.requires_grad = False
+    return model
+
+
+def set_gradients(model, trained, targets):
+    for number, parameter in enumerate(trained):
+        target = targets.mean(0).flatten().roll(5 * number)[: parameter.numel()]
+        parameter.grad = parameter.detach() - target.view_as(parameter)
+    if hasattr(model, "last_target"):  # the buffer differs between sites, and affects their steps
+        model.weight.grad -= model.last_target
+        model.last_target.copy_(targets[0])
+
+
+def run_site(name, checkpoint=None, after_step=lambda mixer: None, seconds_per_sample=0, **options):
+    """Pull the parameters towards the targets of each batch; return the weights, the rounds and the batches."""
     from topokit_trainer.elastic import ElasticMixer
     from topokit_trainer.gossip import OuterStep
 
     _, _, arguments, outer = ELASTIC[name]
-    model = nn.Linear(4, 3, dtype=torch.float64)
-    for parameter in model.parameters():
-        nn.init.zeros_(parameter)
-    model.bias.requires_grad = False
+    model = site_model(name)
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     targets = (torch.arange(40 * 12).square() % 17).double().view(40, 3, 4)
     exact = name.startswith("exact")
-    optimizer = torch.optim.SGD([model.weight], lr=0.5 if exact else 0.1, momentum=0 if exact else 0.6)
+    optimizer = torch.optim.SGD(trained, lr=0.5 if exact else 0.1, momentum=0 if exact else 0.6)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 1.0 if exact else 0.95)
     options = {"topology": "one-peer-exponential"} | arguments | options
     mixer = ElasticMixer(model, state=[optimizer, scheduler], outer=OuterStep(**outer), **options)
@@ -317,8 +368,9 @@ def run_site(name, checkpoint=None, after_step=lambda mixer: None, **options):
         mixer.load_state_dict(torch.load(checkpoint, weights_only=True))
     batches = []
     with mixer:
-        for batch in mixer.batches(len(targets), 1, steps=STEPS):
-            model.weight.grad = model.weight.detach() - targets[batch[0]]
+        for batch in mixer.batches(len(targets), 6 if "split" in name else 1, steps=STEPS):
+            set_gradients(model, trained, targets[batch])
+            time.sleep(seconds_per_sample * len(batch))
             optimizer.step()
             scheduler.step()
             mixer.mix()
@@ -354,6 +406,8 @@ def store_site(name, folder, scratch, address):
     while site == sites[-1] and not invitation.exists():
         time.sleep(0.05)
     options = {"site": site, "lighthouse": address, "min_sites": len(sites) - 1, "log": folder / name}
+    if "split" in name:  # so slow that a resumed round is never cut short for being late
+        options["seconds_per_sample"] = 0.2 * (1 + sites.index(site))
     result = run_site(name, after_step=after_step, **options)
     (folder / f"{name}.{site}.json").write_text(json.dumps(result | {"processor": processor()}))
     if site == "a":

@@ -3,6 +3,7 @@
 ======  ================================================================================================================
 0.1.0   `GossipMixer` states of version 1; elastic checkpoints without a rank; logs of protocol 1
 0.2.0   `GossipMixer` states of version 1; elastic checkpoints with settings as text; logs of protocols 2 and 3
+0.3.0   logs of protocol 4
 ======  ================================================================================================================
 
 A field that an old log lacks has a default in `SiteReport`.

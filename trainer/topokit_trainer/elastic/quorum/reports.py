@@ -11,7 +11,7 @@ from topokit_trainer.mixer.explosions import Update
 from topokit_trainer.mixer.split.plan import Pace
 
 FINISHED = "finished"
-PROTOCOL = 4  # sites with different protocol versions cannot exchange messages
+PROTOCOL = 5  # sites with different protocol versions cannot exchange messages
 VOTING = 4  # the first protocol in which the majority decides how a run begins
 BY_SAMPLES = 4  # the first protocol in which sites are weighted by their samples, and not by their steps
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # the pattern of a site's name, which is also its log's file name
