@@ -8,6 +8,7 @@ import signal
 import sys
 from contextlib import suppress
 from importlib import import_module
+from inspect import signature
 
 import pytest
 from _pytest.doctest import DoctestModule
@@ -73,3 +74,17 @@ def untimed_engines():
 def pytest_runtest_setup(item):
     if item.get_closest_marker("namespaces") and not import_module("support.processes.hosts").namespaces_allowed():
         pytest.skip("this machine or user may not make network namespaces")
+
+
+def pytest_pyfunc_call(pyfuncitem):
+    """Without a real device, run a `gpu` test in a process that has an emulated one. See `support.devices.gpus`."""
+    if not pyfuncitem.get_closest_marker("gpu") or pyfuncitem.get_closest_marker("dist"):
+        return None
+    from support.devices.gpus import REAL_GPUS, call_test
+    from support.processes.ranks import run_ranks
+
+    if REAL_GPUS:
+        return None
+    arguments = {name: pyfuncitem.funcargs[name] for name in signature(pyfuncitem.function).parameters}
+    run_ranks(call_test, 1, pyfuncitem.path, pyfuncitem.originalname, arguments, gpus=2)
+    return True

@@ -312,7 +312,7 @@ def held_up() -> int:
 
 def beside_other_groups(kind: str) -> tuple[list[str], bool]:
     """Overlap a round where NCCL has others to carry; give the warning, and whether messages are under way."""
-    x = nn.Parameter(torch.ones(3, device=kind))
+    x = nn.Parameter(torch.ones(3, device=join(kind)))
     mixer = GossipMixer([x], "ring", broadcast=False)
     mixer._group.exchange.timeout = None  # GPUs share no memory
     with mock.patch.object(World, "crowded", new=True):

@@ -86,7 +86,14 @@ class Ranks:
     `store` is the one that the ranks see through ``open_store``: a test and its ranks signal one another by its keys.
     """
 
-    def __init__(self, function: Callable[..., Any], size: int, arguments: tuple[Any, ...], timeout: float) -> None:
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        size: int,
+        arguments: tuple[Any, ...],
+        timeout: float,
+        context: Any = _context,
+    ) -> None:
         from torch.distributed import PrefixStore, TCPStore
 
         start_server()
@@ -96,7 +103,8 @@ class Ranks:
         )
         self.store = PrefixStore("topokit 0", self._server)
         self.size, self.timeout = size, timeout
-        self._queue: Any = _context.Queue()
+        self._context = context
+        self._queue: Any = context.Queue()
         self._common = (size, self._server.port, function, arguments, self._queue)
         self.processes: dict[int, Any] = {}
         self._results: dict[int, Any] = {}
@@ -104,7 +112,7 @@ class Ranks:
     def start(self, rank: int, loaded: Sequence[str] = ()) -> None:
         """Start a rank, again if need be; with modules to load, a process that all ranks are then forked from."""
         target, first = (_load_and_part, loaded) if loaded else (_rank, rank)
-        self.processes[rank] = _context.Process(target=target, args=(first, *self._common), daemon=True)
+        self.processes[rank] = self._context.Process(target=target, args=(first, *self._common), daemon=True)
         with _with_libraries() if loaded else nullcontext():
             self.processes[rank].start()
 
@@ -145,13 +153,29 @@ class Ranks:
 
 @contextmanager
 def mortal_ranks(
-    function: Callable[..., Any], size: int, *arguments: Any, timeout: float = 110.0, loaded: Sequence[str] = ()
+    function: Callable[..., Any],
+    size: int,
+    *arguments: Any,
+    timeout: float = 110.0,
+    loaded: Sequence[str] = (),
+    gpus: int = 0,
 ) -> Iterator[Ranks]:
     """Run a function of an importable module on ranks, with the environment of torchrun; all are gone at the end.
 
     Modules that need transformers, TRL or Lightning are `loaded` once, by a process that has these already.
+    With `gpus`, each rank sees that many CUDA devices, real or emulated; the test is skipped if there are none.
     """
-    group = Ranks(function, size, arguments, timeout)
+    context = _context
+    if gpus:
+        from support.devices.gpus import REAL_GPUS, call_with_gpus, require
+
+        require(gpus)
+        arguments = (gpus, function, *arguments)
+        function = call_with_gpus
+        if REAL_GPUS:  # CUDA does not survive a fork, and some libraries start it when they are imported
+            context = multiprocessing.get_context("spawn")
+            loaded = ()
+    group = Ranks(function, size, arguments, timeout, context)
     try:
         for rank in range(1 if loaded else size):
             group.start(rank, loaded)

@@ -23,6 +23,7 @@ from topokit import design
 from topokit_trainer.common.mixing import cpu_kernels
 from topokit_trainer.elastic.quorum.lighthouse import coordination
 
+from support.devices import gpus
 from support.processes import ranks
 from support.runner import workers
 

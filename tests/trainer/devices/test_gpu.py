@@ -17,7 +17,7 @@ from support.cases.own_schedules import own_schedules
 from support.cases.problems import CLASSES, FEATURES, blobs, image_blobs, settings
 from support.runner.workers import final_parameters
 
-pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")]
+pytestmark = [pytest.mark.gpu, pytest.mark.slow]
 
 MODELS = {
     "mlp": (lambda: mlp((FEATURES,), CLASSES, hidden=16), blobs),

@@ -19,7 +19,7 @@ from topokit_trainer.common.compression.sparse import largest_places
 
 from support.oracles.compressors import DTYPES, SHAPE, normal
 
-pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")]
+pytestmark = [pytest.mark.gpu, pytest.mark.slow]
 
 SAME = ["identity", "bf16", "fp16", "top-k:0.1", "top-k:0.4+bf16", "top-k:0.8+fp16", "rand-k:0.1", "rand-k:0.7+bf16"]
 CLOSE = ["sign", "top-k:0.07+sign", "rand-k:0.5+sign", "low-rank:1", "low-rank:3"]  # sums are rounded otherwise

@@ -11,7 +11,8 @@ from topokit import design
 from topokit.errors import InputError
 from topokit_trainer.gossip import GossipMixer, OuterStep
 
-from support.devices.queued_backend import fewer_steps, late_peer
+from support.devices.gpus import GPUS
+from support.devices.waits import fewer_steps, late_peer
 from support.gossip.uneven_loops import ends_early
 from support.gossip.workers import (
     ROUNDS,
@@ -33,9 +34,7 @@ from support.gossip.workers import (
 )
 from support.processes.ranks import KILL, mortal_ranks, run_ranks
 
-GPUS = torch.cuda.device_count()
-TWO_GPUS = [pytest.mark.gpu, pytest.mark.skipif(GPUS < 2, reason="needs two CUDA devices")]
-DEVICES = ["cpu", pytest.param("cuda", marks=TWO_GPUS)]
+DEVICES = ["cpu", pytest.param("cuda", marks=[pytest.mark.gpu, pytest.mark.slow])]
 PLAIN = {"every": 1, "outer": OuterStep(lr=1.0, momentum=0.0, offload=True)}  # these steps are gossip
 
 CASES = {
@@ -60,9 +59,10 @@ BUFFERS = {name for name, _ in Model().named_buffers()}
 @pytest.fixture(scope="module", params=DEVICES)
 def trained(request):
     """What each rank has before and after each round, by case."""
-    size = 4 if request.param == "cpu" else 1 << (GPUS.bit_length() - 1)
+    size = 4 if request.param == "cpu" or GPUS >= 4 else 2
     given = {name: c._replace(topology=design(c.topology, size)) for name, c in CASES.items() if not c.model}
-    return run_all(size, {name: (train, case, request.param) for name, case in (CASES | given).items()})
+    calls = {name: (train, case, request.param) for name, case in (CASES | given).items()}
+    return run_all(size, calls, gpus=size if request.param == "cuda" else 0)
 
 
 def stacked(states):
@@ -185,17 +185,17 @@ def test_a_rank_that_ends_early_is_named():
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize("device", DEVICES)
-def test_waits_of_a_gpu(device):
-    assert run_ranks(late_peer, 2, device, timeout=60)[0] >= 0.5
-    told = run_ranks(fewer_steps, 2, device, timeout=60)[0]
+@pytest.mark.gpu
+def test_waits_of_a_gpu():
+    assert run_ranks(late_peer, 2, gpus=2, timeout=60)[0] >= 0.5
+    told = run_ranks(fewer_steps, 2, gpus=2, timeout=60)[0]
     assert told.startswith("in round 7 of gossip, rank 0 waited for rank 1, which has ended")
 
 
 @pytest.mark.dist
 @pytest.mark.parametrize("device", DEVICES)
 def test_messages_are_through_before_other_groups_use_nccl(device):
-    for (told,), under_way in run_ranks(beside_other_groups, 2, device):
+    for (told,), under_way in run_ranks(beside_other_groups, 2, device, gpus=2 if device == "cuda" else 0):
         assert told.startswith("start() waits for the messages of gossip")
         assert not under_way
 

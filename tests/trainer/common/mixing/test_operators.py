@@ -191,7 +191,7 @@ def _use_pool() -> None:
 
 
 @pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
+@pytest.mark.slow
 def test_cuda_equals_cpu():
     for name, W in MATRICES.items():
         for dtype in (torch.float64, torch.float32, torch.bfloat16):

@@ -1,0 +1,262 @@
+"""Give this process emulated CUDA devices, on a CPU build of PyTorch. This cannot be undone.
+
+Tensors are ordinary tensors on ``cuda:N``, so autograd, autocast, DDP, FSDP2 and the training libraries run unchanged.
+The device keeps these rules of CUDA:
+
+- an operator refuses tensors on two devices, and a generator of the CPU; ``numpy()`` refuses a tensor on a device;
+- after a non-blocking copy to pinned memory, the host reads garbage until it synchronizes;
+- an event is not reached when it is first asked for;
+- each device has random numbers of its own;
+- gloo sends no CUDA tensors point to point. `strict_nccl` has the rules of NCCL.
+
+It counts launches, synchronizations and memory. It has no streams, and its kernels are the CPU's: it does not round
+as a GPU does, and it accepts dtypes that CUDA's kernels lack. The CPU's mixing kernel stands in for Triton's.
+"""
+
+import ctypes
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from functools import cache
+from types import SimpleNamespace
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from topokit_trainer.common.mixing.operators import MixingOperator
+
+from support.devices import build, strict_nccl
+from support.devices.strict_nccl import host_view
+
+NAME = "emulated CUDA device"
+MEMORY = 1 << 34  # bytes that a device claims to have
+
+
+@cache
+def _library() -> ctypes.CDLL:
+    library = ctypes.CDLL(str(build.library()))
+    for function in (library.synchronizations_so_far, library.allocated_bytes, library.peak_bytes):
+        function.restype = ctypes.c_long
+    return library
+
+
+def start(count: int) -> None:
+    """Add `count` devices to this process, which must not have run a backward pass yet."""
+    _library().start(count)
+    _complete_torch_cuda(count)
+    _complete_storages()
+    strict_nccl.install()
+    torch.cuda.default_generators = tuple(torch.Generator(f"cuda:{index}") for index in range(count))
+    for generator in torch.cuda.default_generators:
+        _library().add_default_generator(ctypes.c_void_p(generator._cdata))
+    dist.Logger.set_runtime_stats_and_log = _do_nothing  # DDP has no timer for this device
+    sys.modules["topokit_trainer.common.mixing.gpu_kernel"] = SimpleNamespace(mix_columns=_mix_columns)
+    _forget_that_there_was_no_gpu()
+
+
+# Counting
+
+
+@dataclass
+class Counts:
+    """The kernel launches and copies by operator, and the host's waits for the device by cause."""
+
+    launches: Counter[str] = field(default_factory=Counter)
+    synchronizations: Counter[str] = field(default_factory=Counter)
+
+
+@contextmanager
+def counted() -> Iterator[Counts]:
+    """Count what all threads of this process do inside the block. The counts are filled in at its end.
+
+    An operator counts as one launch, although CUDA needs several for a few, such as ``sort``. Views and allocations
+    count as none. A ``_foreach`` operator takes one launch for 64 tensors, if CUDA would fuse it. NCCL is not counted.
+    """
+    counts = Counts()
+    launches = _counts_so_far(launches=True)
+    synchronizations = _counts_so_far(launches=False)
+    yield counts
+    counts.launches = _counts_so_far(launches=True) - launches
+    counts.synchronizations = _counts_so_far(launches=False) - synchronizations
+
+
+def _counts_so_far(launches: bool) -> Counter[str]:
+    counts: Counter[str] = Counter()
+
+    @ctypes.CFUNCTYPE(None, ctypes.c_char_p, ctypes.c_long)
+    def report(name: bytes, count: int) -> None:
+        counts[name.decode()] = count
+
+    _library().report_counts(launches, report)
+    return counts
+
+
+# What a CPU build lacks in torch.cuda
+
+
+class Event:
+    """The host runs ahead of a GPU: an event is reached after a synchronization, or when it is asked for again."""
+
+    def __init__(self, *_, **__) -> None:
+        self._is_recorded = False
+
+    def record(self, stream=None) -> None:
+        self._time = time.perf_counter()
+        self._awaited = strict_nccl.QUEUE.awaited
+        self._synchronizations = _library().synchronizations_so_far()
+        self._was_asked = False
+        self._is_recorded = True
+
+    def query(self) -> bool:
+        if not self._is_recorded:
+            return True
+        if self._awaited is not None and not self._awaited.is_completed():
+            return False
+        is_reached = self._was_asked or _library().synchronizations_so_far() > self._synchronizations
+        self._was_asked = True
+        if is_reached:
+            _library().complete_late_copies()
+        return is_reached
+
+    def synchronize(self) -> None:
+        _synchronize_stream()
+
+    def wait(self, stream=None) -> None:
+        pass
+
+    def elapsed_time(self, later: "Event") -> float:
+        return 1e3 * (later._reached_at() - self._reached_at())
+
+    def _reached_at(self) -> float:
+        return self._time if self._awaited is None else max(self._time, self._awaited.ended_at)
+
+
+class Stream:
+    """All streams of a device are the same one."""
+
+    def __init__(self, device=None, *_, **__) -> None:
+        self.device = torch.device("cuda", _index_of(device))
+
+    def synchronize(self) -> None:
+        _synchronize_stream()
+
+    def record_event(self, event: Event | None = None) -> Event:
+        event = event or Event()
+        event.record()
+        return event
+
+    def wait_event(self, event: Event) -> None:
+        pass
+
+    def wait_stream(self, stream: "Stream") -> None:
+        pass
+
+
+def _synchronize_stream() -> None:
+    if strict_nccl.QUEUE.awaited is not None:
+        strict_nccl.QUEUE.awaited.complete()
+    _library().synchronize_device()
+
+
+def _synchronize_device() -> None:
+    strict_nccl.QUEUE.complete_all()
+    _library().synchronize_device()
+
+
+def _do_nothing(*_, **__) -> None:
+    pass
+
+
+def _index_of(device) -> int:
+    return torch.cuda._get_device_index(device, optional=True)
+
+
+def _exchange_device(index: int) -> int:
+    if index >= torch.cuda.device_count():
+        raise RuntimeError("CUDA error: invalid device ordinal")
+    before = _library().get_device()
+    if index >= 0:
+        _library().set_device(index)
+    return before
+
+
+def _properties(device=None) -> SimpleNamespace:
+    return SimpleNamespace(name=NAME, uuid=f"emulated-{_index_of(device)}", major=7, minor=5, total_memory=MEMORY)
+
+
+def _complete_torch_cuda(count: int) -> None:
+    library = _library()
+    vars(torch._C).update(
+        _cuda_getDeviceCount=lambda: count,
+        _cuda_getDevice=lambda: library.get_device(),
+        _cuda_setDevice=_exchange_device,
+        _cuda_synchronize=_synchronize_device,
+        _cuda_emptyCache=_do_nothing,
+        _nccl_version=lambda: 2 << 32,
+        _nccl_version_suffix=lambda: b"emulated",
+    )
+    vars(torch.cuda).update(
+        _initialized=True,
+        _cached_device_count=count,
+        _exchange_device=_exchange_device,
+        _maybe_exchange_device=_exchange_device,
+        Event=Event,
+        Stream=Stream,
+        current_stream=lambda device=None: Stream(device),
+        default_stream=lambda device=None: Stream(device),
+        stream=lambda stream: nullcontext(),
+        is_current_stream_capturing=lambda: False,
+        is_bf16_supported=lambda including_emulation=True: True,
+        get_device_properties=_properties,
+        memory_allocated=lambda device=None: library.allocated_bytes(),
+        memory_reserved=lambda device=None: library.allocated_bytes(),
+        max_memory_allocated=lambda device=None: library.peak_bytes(),
+        reset_peak_memory_stats=lambda device=None: library.reset_peak_bytes(),
+        mem_get_info=lambda device=None: (MEMORY - library.allocated_bytes(), MEMORY),
+    )
+    Tensor.record_stream = _do_nothing
+
+
+def _complete_storages() -> None:
+    """Let storages on a device be copied, loaded from files, and resized, as FSDP2 does."""
+    clone = torch.UntypedStorage.clone
+    resize = torch.UntypedStorage.resize_
+
+    def copy_to(storage, device):
+        return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage).to(device, copy=True)
+
+    def clone_anywhere(storage):
+        return copy_to(storage, storage.device).untyped_storage() if storage.is_cuda else clone(storage)
+
+    def resize_anywhere(storage, size):
+        if not storage.is_cuda:
+            return resize(storage, size)
+        _library().resize_storage(ctypes.c_void_p(storage._cdata), ctypes.c_size_t(size))
+        return storage
+
+    def restore(storage, location):
+        return copy_to(storage, location).untyped_storage() if location.startswith("cuda") else None
+
+    torch.UntypedStorage.clone = clone_anywhere
+    torch.UntypedStorage.resize_ = resize_anywhere
+    torch.serialization.register_package(1, _do_nothing, restore)
+
+
+def _mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, Tensor, Tensor]) -> None:
+    """Do what `gpu_kernel.mix_columns` does, in one launch."""
+    assert {tensor.device for tensor in (x, received, *edges)} == {out.device}
+    operator = MixingOperator(len(x), *(host_view(part).numpy() for part in edges))
+    host_view(out).copy_(operator.correction(host_view(x), host_view(received)))
+    _library().count_launch(b"mix_columns")
+
+
+def _forget_that_there_was_no_gpu() -> None:
+    """Clear the answers that transformers has cached when it was imported."""
+    checks = sys.modules.get("transformers.utils.import_utils")
+    for name, check in vars(checks).items() if checks else ():
+        if ("cuda" in name or "gpu" in name) and hasattr(check, "cache_clear"):
+            check.cache_clear()
