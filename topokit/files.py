@@ -11,6 +11,8 @@ import unicodedata
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from fractions import Fraction
+from math import isfinite
 from pathlib import Path
 from secrets import token_hex
 from typing import Any, BinaryIO, NamedTuple, TypeAlias
@@ -19,6 +21,8 @@ from topokit.errors import InputError
 
 BRACES = re.compile(r"\{[^{}\n]*\}")  # attributes of an edge, as networkx writes them
 REMARK = re.compile(r"\s+#\s.*$")
+DECIMAL_COMMA = re.compile(r"[-+]?(?![1-9][0-9]{0,2},[0-9]{3}$)[0-9]*,[0-9]+(?:[eE][-+]?[0-9]+)?")  # not "1,000"
+FRACTION = re.compile(r"[-+]?[0-9]+/[0-9]+")
 MARKDOWN_RULE = re.compile(r" *\|?(?: *:?-{3,}:? *\|)+(?: *:?-{3,}:?)? *")  # the line below a header
 MARKDOWN_MARKS = re.compile(r"^ *\||\*\*|`")  # the left border of a table, bold and code
 MISSING = {"n/a", "na", "#n/a", "<na>", "nan", "null", "none", "-", "--", "?"}  # cells without a value, in lower case
@@ -87,6 +91,16 @@ def read_json(text: str, *, finite: bool = True) -> Any:
         raise InputError(f"line {error.lineno}, column {error.colno}: the file is not JSON: {error.msg}") from None
     except (RecursionError, ValueError) as error:  # nested too deeply, or a number of thousands of digits
         raise InputError(f"the file is JSON that cannot be read: {error}") from None
+
+
+def read_number(text: str) -> Fraction | float | None:
+    """Read a finite number, which may be a fraction or have a decimal comma. Return None for any other text."""
+    with suppress(ValueError, ZeroDivisionError, OverflowError):
+        decimal = text.replace(",", ".") if DECIMAL_COMMA.fullmatch(text) else text
+        number = Fraction(text) if FRACTION.fullmatch(text) else float(decimal.replace("\N{MINUS SIGN}", "-"))
+        if isfinite(number):
+            return number
+    return None
 
 
 def read_table(text: str) -> Table:

@@ -16,7 +16,7 @@ from topokit.kinds.kind import is_matrix, rounds_of
 from topokit.kinds.rounding import notes_on_rounding, unrounded
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
-from topokit.skew import LabelCountsLike, data_disagreement
+from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
 from topokit.spectral import spectral_gap as gap_of_matrix
 from topokit.trees.proof import prove_trees
 from topokit.weights.optimal.recheck import check_optimality
@@ -77,10 +77,13 @@ def analyze(
     with located(name, ScheduleError):
         optimality = check_optimality(what)
         trees = prove_trees(what)
-    disagreement = None if label_counts is None else data_disagreement(what, label_counts)
+    counts = None if label_counts is None else as_label_counts(label_counts)
+    disagreement = None if counts is None else data_disagreement(what, counts)
     figures = Report.of(what.rule, name=name, seed=seed, hash=digest, optimality=optimality, trees=trees).figures()
     figures["disagreement"] = disagreement
     figures["notes"] = (*what.notes, *figures["notes"], *_advice_on_proof(what, figures["exact_averaging"]))
+    if counts is not None and counts is not label_counts:  # the caller has not seen how they were read
+        figures["notes"] += tuple(f"label counts: {note}" for note in counts.notes)
     if what.unchecked:
         figures["notes"] += (
             f"these claims were not checked, because that would take too long: {', '.join(what.unchecked)}",
@@ -122,8 +125,8 @@ def spectral_gap(matrix: ScheduleLike, nodes: int | None = None) -> float:
     Parameters
     ----------
     matrix : Schedule, str, Path, graph, matrix, or sequence of matrices
-        Anything that `topokit.as_schedule` accepts. For several rounds, the result is the gap per round: 1 -
-        ||W^(tau-1) ... W^(0) - J||_2^(1/tau). If only rows or only columns sum to 1, it is 1 - |lambda_2|^(1/tau).
+        Anything that `topokit.as_schedule` accepts. For several rounds, the result is `Report.gap_per_round`. If only
+        rows or only columns sum to 1, that is 1 - |lambda_2|^(1/tau).
     nodes : int, optional
         Number of nodes. Required if `matrix` is the name of a topology.
 

@@ -23,10 +23,11 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import GraphError, InputError, count
-from topokit.files import MISSING, Row, Table, as_text, read_bytes, read_json, read_table
+from topokit.files import MISSING, Row, Table, as_text, read_bytes, read_json, read_number
 from topokit.graphs import matrix_files
-from topokit.graphs.matrix_files import NUMBER, Matrices, named_numbers, read_number
+from topokit.graphs.matrix_files import NUMBER, Matrices, named_numbers
 from topokit.graphs.pajek import Pajek
+from topokit.graphs.table_extras import beside_matrix, explained, refuse, totals_row, units_row
 from topokit.matrix import Graph
 
 SOURCE_NAMES = {"source", "from", "src"}
@@ -60,8 +61,8 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
     networkx.Graph or networkx.DiGraph
         A graph with nodes 0 to n - 1 (see `relabel`) and their names in the attribute ``label``. If the file has
         weights, edges have the attribute ``weight``: a float, or a Fraction if it is written as one ("1/3"). An edge u
-        -> v means that u sends to v. Duplicate edges are merged. Warnings about ambiguous input are in
-        ``graph["notes"]``.
+        -> v means that u sends to v. Duplicate edges are merged, and self-loops without a weight are dropped.
+        Warnings about ambiguous input are in ``graph["notes"]``.
 
     Examples
     --------
@@ -162,6 +163,7 @@ class _Draft:
         """Validate the collected edges, and return the graph with its nodes numbered 0 to n - 1."""
         if not self.edges:
             raise GraphError("the file contains no edges")
+        self._drop_plain_loops()
         names = self._typed_names()
         graph = self._graph(names)
         self._note_spellings(names.values())
@@ -177,6 +179,13 @@ class _Draft:
             nx.set_node_attributes(result, dict(enumerate(called)), "label")
         result.graph["notes"] = self.notes
         return result
+
+    def _drop_plain_loops(self) -> None:
+        """Drop the self-loops without a weight, such as the ones on the diagonal of an adjacency matrix."""
+        kept = [(u, v, place, weight) for u, v, place, weight in self.edges if u != v or weight is not None]
+        if dropped := len(self.edges) - len(kept):
+            self.notes.append(f"{count(dropped, 'self-loop')} dropped: the rule for the weights sets the self weights")
+        self.edges = kept
 
     def _typed_names(self) -> dict[Hashable, Any]:
         """Map each node's name in the file to its name in the graph: an integer if all names are integers."""
@@ -252,13 +261,15 @@ def _weight(value: Any, place: str) -> Fraction | float:
 
 
 def _read_table(draft: _Draft, data: bytes) -> None:
-    table = read_table(as_text(data))
-    if _is_matrix(table):
-        draft.add_matrices(matrix_files.table_matrices(table))
-        return
-    draft.notes += table.notes
-    if table.rows:
-        _read_edges(draft, _without_count(draft, table))
+    table = matrix_files.table_of(as_text(data))
+    with explained(table.rows, units_row, totals_row, beside_matrix):
+        if _is_matrix(table):
+            draft.add_matrices(matrix_files.table_matrices(table))
+            return
+        refuse(totals_row(table.rows))  # its label would become a node
+        draft.notes += table.notes
+        if table.rows:
+            _read_edges(draft, _without_count(draft, table))
 
 
 def _is_matrix(table: Table) -> bool:
@@ -364,6 +375,8 @@ def _unnamed_columns(draft: _Draft, table: Table) -> tuple[int, list[str]]:
         return 0, ["source", "target"]
     if len(cells) > 3 and not cells[2].startswith("{"):
         raise GraphError(f"line {line}: {len(cells)} columns without a header; {CHOOSE}")
+    if all(row[2:] and row[2][:1].isalpha() and row[2].lower() not in MISSING for _, row in table.rows):
+        raise GraphError(f"column 3 holds text, such as {cells[2][:40]!r}; remove it, or add the header source,target")
     return 0, ["source", "target", "weight"]
 
 
@@ -430,10 +443,16 @@ def _read_pajek(draft: _Draft, data: bytes) -> None:
 
 
 def _read_json(draft: _Draft, data: bytes) -> None:
+    if matrix_files.NESTED.match(as_text(data)):
+        _read_table(draft, data)
+        return
     document = read_json(as_text(data), finite=False)
     lists = [key for key in ("edges", "links") if isinstance(document, dict) and isinstance(document.get(key), list)]
     if not lists or not isinstance(document.get("nodes"), list):
-        raise GraphError("node-link data must be an object with a list 'nodes' and a list 'edges'")
+        raise GraphError(
+            "node-link data must be an object with a list 'nodes' and a list 'edges'; save a matrix or a list of "
+            "edges alone, as a JSON list of rows or as CSV"
+        )
     if len(lists) > 1:
         raise GraphError("the file has both 'edges' and 'links'; keep one")
     if not isinstance(directed := document.get("directed", False), bool):

@@ -9,26 +9,27 @@ import subprocess
 import sys
 import zipfile
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from fractions import Fraction
-from math import isfinite, prod
+from math import prod
 from pathlib import Path
+from string import digits
 from typing import Any, NamedTuple
 
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import InputError, count
-from topokit.files import Row, Table, as_text, matrix_rows, read_table
+from topokit.errors import InputError, count, listed
+from topokit.files import Row, Table, as_text, matrix_rows, read_number, read_table
+from topokit.graphs.table_extras import beside_matrix, explained, margins, refuse, totals_row, units_row
 from topokit.sizes import DENSE, PERIOD, SCHEDULE, UNPACKED
 
-DECIMAL_COMMA = re.compile(r"[-+]?(?![1-9][0-9]{0,2},[0-9]{3}$)[0-9]*,[0-9]+(?:[eE][-+]?[0-9]+)?")  # not "1,000"
-FRACTION = re.compile(r"[-+]?[0-9]+/[0-9]+")
 NUMBER = re.compile(r"[-+0-9.,/eE]+")
 TITLES = 3  # the most lines that are skipped above a matrix
 TRY_MAT = "import io, sys, scipy.io; scipy.io.loadmat(io.BytesIO(sys.stdin.buffer.read()))"
 TEXT = (".csv", ".tsv", ".txt", ".dat")
+NESTED = re.compile(r"\s*(\w+\()?\[\s*\[")  # the start of a list of rows: in JSON, or as NumPy and PyTorch print it
+ALONE = "save the matrix alone, as .npy or CSV"
 
 
 class Matrices(NamedTuple):
@@ -59,6 +60,8 @@ def unpacked(data: bytes) -> bytes:
 
 def holds_matrices(path: str | Path, data: bytes) -> bool:
     """Return whether a file is one for `read_matrices`. An ``.npz`` archive with a header is a schedule file."""
+    if suffix_of(path) == ".json":
+        return bool(NESTED.match(data[:1000].decode("utf-8-sig", errors="ignore")))
     if suffix_of(path) != ".npz":
         return suffix_of(path) in (*TEXT, *BINARY) and not data.lstrip().startswith(b"{")
     with suppress(Exception):  # zipfile raises many different exceptions on damaged data
@@ -78,10 +81,12 @@ def read_matrices(data: bytes, suffix: str) -> Matrices:
         text = as_text(data)
         lines = text.strip().split("\n")
         DENSE.check(len(lines) * len(re.findall(r"[^\s,;|]+", lines[-1])))  # before millions of cells are split
-        return table_matrices(read_table(text))
+        table = table_of(text)
+        with explained(table.rows, units_row, totals_row, beside_matrix):
+            return table_matrices(table)
     what, read = BINARY[suffix]
     try:
-        return _chosen(read(io.BytesIO(data)))
+        return _chosen(read(io.BytesIO(data)), is_matlab=suffix == ".mat")
     except InputError:
         raise
     except Exception as error:  # these readers raise many different exceptions on damaged files
@@ -89,14 +94,26 @@ def read_matrices(data: bytes, suffix: str) -> Matrices:
         raise InputError(f"the file is not {what}: {reason}") from None
 
 
-def read_number(text: str) -> Fraction | float | None:
-    """Read a finite number, which may be a fraction or have a decimal comma. Return None for any other text."""
-    with suppress(ValueError, ZeroDivisionError, OverflowError):
-        decimal = text.replace(",", ".") if DECIMAL_COMMA.fullmatch(text) else text
-        number = Fraction(text) if FRACTION.fullmatch(text) else float(decimal.replace("\N{MINUS SIGN}", "-"))
-        if isfinite(number):
-            return number
-    return None
+def table_of(text: str) -> Table:
+    r"""Read a table, or a list of rows in brackets.
+
+    Examples
+    --------
+    >>> table_of("[[0.5 0.5]\n [0.5 0.5]]").rows
+    [(1, ['0.5', '0.5']), (2, ['0.5', '0.5'])]
+    """
+    if not NESTED.match(text):
+        return read_table(text)
+    if "..." in text:
+        raise InputError(f"the printed matrix is shortened with '...'; {ALONE}")
+    if text.count("[") != text.count("]"):
+        raise InputError("the list of rows is incomplete: its brackets do not match")
+    rows, line, position = [], 1, 0
+    for row in re.finditer(r"\[([^\[\]]*)\]", text):
+        line, position = line + text.count("\n", position, row.start()), row.start()
+        if cells := re.findall(r"""[^\s,"']+""", row[1]):
+            rows.append((line, cells))
+    return Table(rows, ",", [])
 
 
 def named_rows(rows: list[Row]) -> list[Row]:
@@ -117,7 +134,9 @@ def named_rows(rows: list[Row]) -> list[Row]:
 def table_matrices(table: Table) -> Matrices:
     """Read a table as a matrix, with or without names, or as several matrices one below the other."""
     if named := named_rows(table.rows):
-        return Matrices([named_numbers(named)], [cells[0] for _, cells in named], table.notes)
+        matrix = named_numbers(named)
+        refuse(margins(matrix) or totals_row(named))
+        return Matrices([matrix], [cells[0] for _, cells in named], table.notes)
     above, rows = split_header(table.rows)
     if not rows:
         raise InputError("the file has no row of numbers")
@@ -130,6 +149,8 @@ def table_matrices(table: Table) -> Matrices:
     numbers = np.array([_row(line, cells) for line, cells in rows])
     if len(rows) % size:
         raise InputError(f"a matrix must be square, but there are {count(len(rows), 'row')} of {count(size, 'number')}")
+    if len(rows) == size:
+        refuse(margins(numbers))
     header = above[-1][1] if above else []
     names = header if len(set(header)) == len(header) == size else None
     notes = [f"line {line} was skipped as a title" for line, _ in (above[:-1] if names else above)]
@@ -168,17 +189,36 @@ def _row(line: int, cells: Sequence[str]) -> Any:
     return np.array(numbers)
 
 
-def _chosen(arrays: dict[str, Any]) -> Matrices:
-    """Choose the matrices among a file's variables: the only one, or those that are numbered like W1, W2."""
+def _chosen(arrays: dict[str, Any], is_matlab: bool) -> Matrices:
+    """Choose the matrices among a file's variables: the only square one, or those that are numbered like W1, W2."""
     large = {name: array for name, array in arrays.items() if array.ndim > 1 and min(array.shape[-2:]) > 1} or arrays
-    stems = {name.rstrip("0123456789") for name in large}
+    square = [name for name, array in large.items() if len(set(array.shape)) < array.ndim] or list(large)
+    stems = {name.rstrip(digits) for name in square}
     if len(stems) != 1:
         raise InputError(
-            f"expected one matrix, or numbered rounds such as W1 and W2, but the file has the variables {list(large)}"
+            f"expected one matrix, or numbered rounds such as W1 and W2, but the file has the variables {square}; "
+            f"{ALONE}"
         )
-    names = sorted(large, key=lambda name: (len(name), name))
-    rounds = [matrix for name in names for matrix in _square(large[name])]
-    return Matrices(rounds, notes=[f"the rounds were read in the order {', '.join(names)}"] if names[1:] else [])
+    names = sorted((name for name in large if name.rstrip(digits) in stems), key=lambda name: (len(name), name))
+    notes = [f"the rounds were read in the order {', '.join(names)}"] if names[1:] else []
+    if skipped := [name for name in large if name not in names]:
+        notes.append(f"{listed(names, most=4)} was read, and not {listed(skipped, most=4)}")
+    rounds = [matrix for name in names for matrix in _square(_rounds_first(large[name], is_matlab, notes))]
+    return Matrices(rounds, notes=notes)
+
+
+def _rounds_first(array: Any, is_matlab: bool, notes: list[str]) -> Any:
+    """Give stacked rounds the shape (rounds, n, n). NumPy users write W[t], and MATLAB users W(:, :, t)."""
+    if array.ndim != 3 or array.shape[0] != array.shape[1] or array.dtype.kind not in "bifu":
+        return array
+    if array.shape[1] != array.shape[2]:
+        return np.moveaxis(array, -1, 0)
+    # With n rounds on n nodes, the sums decide: they are 1 along a round's rows or columns, and seldom across rounds.
+    first, last = (np.allclose(array.sum(axis=axis), 1, atol=0.02) for axis in (0, 2))
+    is_last = is_matlab if first == last else first
+    taken = "last axis, as in W(:, :, t)" if is_last else "first axis, as in W[t]"
+    notes.append(f"there are as many rounds as nodes; the rounds were read along the {taken}")
+    return np.moveaxis(array, -1, 0) if is_last else array
 
 
 def _square(array: Any) -> list[Any]:
@@ -242,17 +282,22 @@ def _mat(file: Any) -> dict[str, Any]:
     )
     if trial.returncode not in (0, 1):
         raise InputError("the MATLAB file is damaged")
-    arrays: dict[str, Any] = {}
-    for name, value in loadmat(file).items():
-        if name.startswith("__"):
-            continue
-        if value.dtype == object:  # a cell array
-            arrays |= {f"{name}{k}": cell for k, cell in enumerate(value.ravel(), 1)}
-        elif value.ndim == 3 and value.shape[0] == value.shape[1]:  # MATLAB's rounds are W(:, :, t)
-            arrays[name] = np.moveaxis(value, -1, 0)
-        else:
-            arrays[name] = value
-    return arrays
+    variables = {name: value for name, value in loadmat(file).items() if not name.startswith("__")}
+    return dict(pair for name, value in variables.items() for pair in _arrays_in(name, value))
+
+
+def _arrays_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the arrays in a MATLAB variable, with names for the fields of structs and the cells of cell arrays."""
+    if value.dtype.names:
+        for field in value.dtype.names:
+            yield from _arrays_in(f"{name}.{field}", value[field])
+    elif value.dtype != object:
+        yield name, value
+    else:
+        # MATLAB counts cells down the columns, so that W2 is its W{2}.
+        for k, cell in enumerate(value.ravel(order="F"), 1):
+            if hasattr(cell, "dtype"):  # the fields of an empty struct are None
+                yield from _arrays_in(f"{name}{k}" if value.size > 1 else name, cell)
 
 
 BINARY: dict[str, tuple[str, Callable[[io.BytesIO], dict[str, Any]]]] = {

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Any, TypeAlias
 
 from topokit.errors import InputError, located
-from topokit.files import Row, matrix_rows, read_table
-from topokit.graphs.matrix_files import read_number
+from topokit.files import Row, matrix_rows, read_number, read_table
+from topokit.graphs.table_extras import explained, is_total, refuse, totals_row, units_row
 from topokit.network.columns import (
     LINKS,
     MEASURED,
@@ -41,8 +41,9 @@ def read_tables(text: str, measurements: Measurements) -> dict[str, Rows]:
     )
     reader = _Reader(rows, decimal_comma, measurements)
     position = 0
-    while position < len(rows):
-        position += reader.read(position)
+    with explained(rows, units_row):
+        while position < len(rows):
+            position += reader.read(position)
     reader.finish()
     return reader.tables
 
@@ -75,6 +76,7 @@ class _Reader:
         """Read the row at `position`, or the whole matrix that starts there. Return the number of rows consumed."""
         line, cells = self.rows[position]
         if matrix := matrix_rows(self.rows, position):
+            refuse(totals_row([(line, cells), *matrix]))
             self._read_matrix(line, cells, matrix)
             return 1 + len(matrix)
         with located(f"line {line}"):
@@ -118,6 +120,9 @@ class _Reader:
         return bool(header_of(self.rows[position + 1][1]) or matrix_rows(self.rows, position + 1))
 
     def _read_row(self, line: int, cells: Sequence[str]) -> None:
+        name = next(filter(None, cells))
+        if is_total(name) and sum(name in other for _, other in self.rows) == 1:  # otherwise, it names a host
+            raise InputError(f"this is a row of totals ({name}); remove it")
         if not self.table:
             raise InputError(f"a table starts with its header, for instance {','.join(LINKS)}, not with {cells[0]!r}")
         if len(cells) > len(self.columns):
@@ -216,9 +221,11 @@ class _Reader:
             )
         beside = [cells[0] for _, cells in self.rows[position + 1 : position + 1 + len(above)]]
         if (_unit_in(corner) or not self.table) and len(above) > 1 and _share_names(above, beside):
-            odd = (name for name in above + beside if not above.count(name) == beside.count(name) == 1)
+            odd = next((name for name in above + beside if not above.count(name) == beside.count(name) == 1), corner)
+            if is_total(odd):
+                raise InputError(f"the column {odd} holds totals; remove it")
             raise InputError(
-                f"a matrix needs the same names for its rows and its columns, each once; see {next(odd, corner)!r}; "
+                f"a matrix needs the same names for its rows and its columns, each once; see {odd!r}; "
                 "give a host that only sends or only receives an empty column or row, or remove it"
             )
 

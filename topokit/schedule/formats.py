@@ -306,11 +306,12 @@ def parse(document: Any) -> ScheduleFile:
     """Validate a parsed JSON document, and return it as the pydantic model of its schedule kind."""
     if not isinstance(document, dict):
         raise ScheduleError(f"a mixing schedule must be a JSON object, got {_shown(document)}")
+    advice = "" if "format" in document else "; save another program's matrix alone, as a JSON list of rows or as CSV"
     for key, expected in (("format", "topokit-schedule"), ("version", 1)):
         if document.get(key) != expected or isinstance(document[key], bool):
             raise ScheduleError(
                 f"not a mixing schedule that this version of topokit reads: {key} is {_shown(document.get(key))}; "
-                f"expected {_shown(expected)}"
+                f"expected {_shown(expected)}{advice}"
             )
     kind = document.get("kind")
     if not isinstance(kind, str) or kind not in KINDS:

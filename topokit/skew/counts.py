@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -18,10 +19,14 @@ from topokit.errors import InputError, count, listed, located
 from topokit.files import as_text, read_bytes, read_json, read_table
 from topokit.matrix import FloatArray
 from topokit.sizes import COUNTED_CLASSES, COUNTED_NODES, COUNTS_FILE
+from topokit.skew.extras import without_extras
 from topokit.skew.tables import Counted, by_class, node_column, table_counts
 
 LabelCountsLike: TypeAlias = "LabelCounts | str | Path | ArrayLike | Mapping[Any, Any]"
 SHAPE = "expected one row per node and one column per class"
+MAPPING = 'JSON of the form {node: {label: count}}, such as {"0": {"cat": 30, "dog": 5}, "1": {"dog": 20}}'
+LOGGED = re.compile(r"\{\s*([0-9]+|'[^']*')\s*:")  # the start of a dictionary, as Python prints it
+FEWEST_INDICES = 20  # lists of sample indices are recognised from this length
 
 
 @dataclass(frozen=True, eq=False)
@@ -89,12 +94,14 @@ def as_label_counts(what: LabelCountsLike) -> LabelCounts:
     what : array_like of shape (nodes, classes), DataFrame, mapping, str or Path
         Counts or shares. A mapping has the form ``{node: {label: count}}`` or ``{node: [counts]}``. A file is ``.npy``,
         ``.json``, or a text table with one row per node, with or without a header and node names. A table with the
-        header ``node,label,count`` has one row per node and class.
+        header ``node,label,count`` has one row per node and class. Totals, sizes and indices are left out with a note,
+        except in a plain array or list.
 
     Raises
     ------
     InputError
-        If a count is negative or not a number, a node has no samples, or there are more than 1,024 nodes.
+        If a count is negative or not a number, a node has no samples, there are more than 1,024 nodes, or it is
+        unclear whether a column is a class.
 
     Examples
     --------
@@ -105,12 +112,13 @@ def as_label_counts(what: LabelCountsLike) -> LabelCounts:
     if isinstance(what, LabelCounts):
         return what
     if not isinstance(what, str | os.PathLike):
-        return _validated(_of_object(what))
+        found = _of_object(what)
+        return _validated(_classes_only(found) if found.classes else found)
     with located(os.fspath(what)), suppress(OSError):
         COUNTS_FILE.check(os.path.getsize(what))
     data = read_bytes(os.fspath(what))
     with located(os.fspath(what)):
-        return _validated(_of_file(data))
+        return _validated(_classes_only(_of_file(data)))
 
 
 def _of_file(data: bytes) -> Counted:
@@ -121,28 +129,62 @@ def _of_file(data: bytes) -> Counted:
             raise InputError(f"the file is not an array of numbers: {error}") from None
         return _of_object(array)
     text = as_text(data)
-    if text.lstrip().startswith(("{", "[")):
-        return _of_object(read_json(text))
-    return table_counts(read_table(text), text.split("\n"))
+    try:
+        if text.lstrip().startswith(("{", "[")):
+            return _of_object(read_json(text))
+        return table_counts(read_table(text), text.split("\n"))
+    except InputError:
+        if LOGGED.search(text):
+            raise InputError(f"the file has a printed dictionary; use json.dump to save it as {MAPPING}") from None
+        raise
 
 
 def _of_object(what: Any) -> Counted:
-    names = None
+    names, classes = None, list[str]()
     if isinstance(what, Mapping):
         names = list(map(str, what))
         what = list(what.values())
     elif hasattr(what, "columns") and hasattr(what, "index"):  # a DataFrame
-        names = list(map(str, what.index))
-        if all(map(str.isdecimal, names)) and node_column(list(what.columns)) is not None:  # the index has no names
+        names, classes = list(map(str, what.index)), list(map(str, what.columns))
+        if all(map(str.isdecimal, names)) and node_column(classes) is not None:  # the index has no names
             return _of_file(what.to_csv(index=False).encode())
     if isinstance(what, list | tuple) and what and all(isinstance(row, Mapping) for row in what):
         if names is None:
             names, what = _without_ids(what)
-        what = by_class(what)
+        what, classes = by_class(what)
     try:
-        return Counted(np.asarray(what, dtype=np.float64), names)
+        return Counted(np.asarray(what, dtype=np.float64), names, classes=classes)
     except (TypeError, ValueError, OverflowError):
-        raise InputError(f"the label counts must be numbers, equally many in each row; {SHAPE}") from None
+        raise InputError(f"the label counts must be numbers, equally many in each row; {SHAPE}, or {MAPPING}") from None
+
+
+def _classes_only(found: Counted) -> Counted:
+    """Leave out what is no node or no class, and say what was read."""
+    _require_table(found.counts)
+    if not found.classes and _are_indices(found.counts):
+        raise InputError(
+            "no number occurs twice, so the rows seem to list the indices of samples; count each node's labels, for "
+            f"instance with np.bincount(labels[indices], minlength=classes), and save a table or {MAPPING}"
+        )
+    if not np.isfinite(found.counts).all():
+        return found  # the validation names the count
+    with np.errstate(over="ignore", invalid="ignore"):  # the sums of huge counts overflow, and then match nothing
+        counts, names, notes, classes = without_extras(found)
+    of_nodes, of_classes = (f" ({listed(each, most=4)})" if each else "" for each in (names, classes))
+    summary = f"read {count(len(counts), 'node')}{of_nodes} and {counts.shape[1]} classes{of_classes}"
+    return Counted(counts, names, [*notes, summary], classes)
+
+
+def _are_indices(counts: FloatArray) -> bool:
+    """Return whether the numbers are whole and all differ, although so many counts of that size would repeat."""
+    if counts.shape[1] < FEWEST_INDICES or not np.array_equal(counts, counts.round()):
+        return False
+    return bool(len(np.unique(counts)) == counts.size and counts.size**2 > 40 * counts.max())
+
+
+def _require_table(counts: FloatArray) -> None:
+    if counts.ndim != 2 or min(counts.shape) < 2:
+        raise InputError(f"the label counts have shape {counts.shape}; {SHAPE}, and at least 2 of each, or {MAPPING}")
 
 
 def _without_ids(records: Sequence[Mapping[Any, Any]]) -> tuple[list[str] | None, Sequence[Mapping[Any, Any]]]:
@@ -157,8 +199,7 @@ def _without_ids(records: Sequence[Mapping[Any, Any]]) -> tuple[list[str] | None
 
 def _validated(found: Counted) -> LabelCounts:
     counts, names = found.counts, found.names
-    if counts.ndim != 2 or min(counts.shape) < 2:
-        raise InputError(f"the label counts have shape {counts.shape}; {SHAPE}, and at least 2 of each")
+    _require_table(counts)
     COUNTED_NODES.check(len(counts))
     COUNTED_CLASSES.check(counts.shape[1])
     called = names or range(len(counts))

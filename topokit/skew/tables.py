@@ -1,16 +1,16 @@
-"""Find the label counts in a text table: with or without titles, a header, node names and totals."""
+"""Find the label counts in a text table: with or without titles, a header, units and node names."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from topokit.errors import InputError, count, listed
-from topokit.files import MISSING, Row, Table
-from topokit.graphs.matrix_files import read_number
+from topokit.errors import InputError, count
+from topokit.files import MISSING, Row, Table, read_number
+from topokit.graphs.table_extras import are_units, is_total
 from topokit.matrix import FloatArray
 from topokit.sizes import COUNTED_CLASSES, COUNTED_NODES
 
@@ -18,26 +18,27 @@ NUMBERED = r"s?([\W_]*(id|name|index|number|no))?\W*"
 NODE = re.compile(rf"|unnamed: 0|id|name|index|(node|client|worker|rank|site|host|machine|party|user|device){NUMBERED}")
 CLASS = re.compile(rf"(label|class|classe|category|target){NUMBERED}")
 COUNT = re.compile(r"counts?|n|size|samples|n(um)?[ _]samples|share|proportion")
-TOTAL = re.compile(r"(grand )?(totals?|sum|all)([ _]samples)?\W*")
+HEADING = re.compile(r"(?i)(?!nan|null|none)[^\W\d]{3}")  # a word, unlike a missing value or a typo
 THOUSANDS = re.compile(r"[1-9][0-9]{0,2}([.,'\u2019\s])[0-9]{3}(\1[0-9]{3})*")
 ROW_NUMBERS = ("", "unnamed: 0")  # the heading of the index that pandas writes
 ROUNDED = 0.02  # shares may sum to 1 with this error
 
 
 class Counted(NamedTuple):
-    """Label counts that are not validated yet, the names of their rows, and notes on how they were read."""
+    """Label counts that are not validated yet, with the names of their rows and columns, and notes on reading them."""
 
     counts: FloatArray
     names: Sequence[str] | None = None
     notes: Sequence[str] = ()
+    classes: Sequence[str] = ()
 
 
-def by_class(nodes: Sequence[Mapping[Any, Any]]) -> list[list[Any]]:
-    """Convert one ``{label: count}`` per node to rows of equal length. A missing label counts as 0."""
+def by_class(nodes: Sequence[Mapping[Any, Any]]) -> tuple[list[list[Any]], list[str]]:
+    """Convert one ``{label: count}`` per node to rows of equal length, and their labels. A missing label counts 0."""
     labels = sorted({label for node in nodes for label in node}, key=repr)
     COUNTED_NODES.check(len(nodes))
     COUNTED_CLASSES.check(len(labels))
-    return [[node.get(label, 0) for label in labels] for node in nodes]
+    return [[node.get(label, 0) for label in labels] for node in nodes], list(map(str, labels))
 
 
 def node_column(header: Sequence[object]) -> int | None:
@@ -48,26 +49,29 @@ def node_column(header: Sequence[object]) -> int | None:
 
 def table_counts(table: Table, lines: Sequence[str]) -> Counted:
     """Read the label counts in a table. `lines` are the lines of its text."""
-    header, rows, notes = _header_and_rows([row for row in table.rows if not row[1][0].startswith("```")])
-    notes = [*table.notes, *notes]
+    units = [line for line, cells in table.rows[1:] if are_units(cells)][:1]
+    kept = [(line, cells) for line, cells in table.rows if line not in units and not cells[0].startswith("```")]
+    header, rows, notes = _header_and_rows(kept)
+    notes = [*table.notes, *(f"line {line} was skipped as a row of units" for line in units), *notes]
     words = [cell.casefold() for cell in header]
+    rows = _without_totals(rows, notes)
     if columns := _long_columns(words):
         return _of_long_table(rows, columns, notes)
     turned = bool(words and CLASS.fullmatch(words[0]))
-    (COUNTED_CLASSES if turned else COUNTED_NODES).check(len(rows) - _is_total(rows[-1][1][0]))
+    (COUNTED_CLASSES if turned else COUNTED_NODES).check(len(rows))
     (COUNTED_NODES if turned else COUNTED_CLASSES).check(len(rows[0][1]) - 2)  # without a name and a total
     header = _with_corner(header, rows)
     rows = _padded(rows, len(header), lines, table.separator)
-    header, rows = _without_totals(header, rows, notes)
     if header and header[0].casefold() in ROW_NUMBERS and _has_ids_beside_index(header, rows):
-        header, rows = _without_columns(header, rows, {0})
+        header, rows = _without_column(header, rows, 0)
     named = 0 if turned else _column_of_names(header, rows)
-    names = None if named is None else [cells[named].removesuffix(".0") for _, cells in rows]
-    classes, rows = _without_columns(header, rows, {named})
+    _refuse_text_columns(header, rows, named)
+    names = [] if named is None else [cells[named].removesuffix(".0") for _, cells in rows]
+    classes, rows = _without_column(header, rows, named)
     counts = _numbers(rows)
     if turned:
-        counts, names, classes = counts.T, classes, names or []
-    return Counted(counts, names if any(names or ()) else None, [*notes, _summary(counts, names, classes)])
+        counts, names, classes = counts.T, classes, names
+    return Counted(counts, names if any(names) else None, notes, classes)
 
 
 def _with_corner(header: list[str], rows: list[Row]) -> list[str]:
@@ -77,18 +81,8 @@ def _with_corner(header: list[str], rows: list[Row]) -> list[str]:
     return header
 
 
-def _summary(counts: FloatArray, names: Sequence[str] | None, classes: Sequence[str]) -> str:
-    """Say what was read, so that the user notices if node ids were taken for a class."""
-    of_nodes, of_classes = (f" ({listed(each, most=4)})" if each else "" for each in (names, classes))
-    return f"read {count(len(counts), 'node')}{of_nodes} and {counts.shape[1]} classes{of_classes}"
-
-
 def _is_number(cell: str) -> bool:
     return read_number(cell.removesuffix("%")) is not None or bool(THOUSANDS.fullmatch(cell))
-
-
-def _is_total(cell: str) -> bool:
-    return bool(TOTAL.fullmatch(cell.casefold()))
 
 
 def _counts_up(cells: Sequence[str]) -> bool:
@@ -104,9 +98,15 @@ def _header_and_rows(rows: list[Row]) -> tuple[list[str], list[Row], list[str]]:
         raise InputError("the file has no row of counts; expected one row per node and one column per class")
     first, last = numeric[0], numeric[-1]
     width = max(len(cells) for _, cells in rows[first : last + 1])
-    while first < last and _is_text(rows[first][1]) and not _is_header(rows[first : last + 1]):
+    first += _titles(rows[first : last + 1], width)
+    notes = []
+    line, (corner, *_) = rows[first]
+    is_labelled = not corner or bool(NODE.fullmatch(corner.casefold()) or CLASS.fullmatch(corner.casefold()))
+    is_below_header = first > 0 and len(rows[first - 1][1]) == width  # then 1, 2, 3 are a node's counts
+    if first < last and (is_labelled or not is_below_header) and _is_header(rows[first : last + 1]):
         first += 1
-    first += first < last and _is_header(rows[first : last + 1])
+        if not is_labelled:
+            notes.append(f"line {line} was read as the header, because it counts up")
     while last > first and _is_text(rows[last][1]) and len(rows[last][1]) < width:
         last -= 1
     # A last row without numbers may still be a node: a name without counts, or a full row with typos.
@@ -116,8 +116,18 @@ def _header_and_rows(rows: list[Row]) -> tuple[list[str], list[Row], list[str]]:
     if len(header) < width - 1:
         header = []
     skipped = [*rows[: first - bool(header)], *rows[last + 1 :]]
-    notes = [f"line {line} was skipped as text: {' '.join(cells)[:40]!r}" for line, cells in skipped[:4]]
+    notes += [f"line {line} was skipped as text: {' '.join(cells)[:40]!r}" for line, cells in skipped[:4]]
     return header, rows[first : last + 1], notes
+
+
+def _titles(rows: list[Row], width: int) -> int:
+    """Count the titles at the top of some rows that contain numbers."""
+    if all(len(cells) == width and _is_text(cells) for _, cells in rows):  # these are counts beside columns of text
+        return 0
+    titles = 0
+    while titles < len(rows) - 1 and _is_text(rows[titles][1]) and not _is_header(rows[titles:]):
+        titles += 1
+    return titles
 
 
 def _is_text(cells: Sequence[str]) -> bool:
@@ -128,7 +138,9 @@ def _is_text(cells: Sequence[str]) -> bool:
 def _is_header(rows: list[Row]) -> bool:
     """Return whether the first row names the columns, although it contains numbers."""
     (_, (corner, *others)), below = rows[0], [cells[0] for _, cells in rows[1:]]
-    others = [cell for cell in others if not _is_total(cell)]
+    # Numbered classes may stand beside the headings of totals.
+    beside_numbers = sum(map(_is_number, others)) > 1
+    others = [cell for cell in others if not (is_total(cell) or (beside_numbers and HEADING.match(cell)))]
     if _is_number(corner):
         return len(others) > 1 and _counts_up([corner, *others])
     if not corner:
@@ -163,8 +175,8 @@ def _of_long_table(rows: list[Row], columns: Sequence[int], notes: list[str]) ->
         if cells[label] in nodes.setdefault(cells[node], {}):
             raise InputError(f"line {line}: node {cells[node]} already has a count for the label {cells[label]}")
         nodes[cells[node]][cells[label]] = value
-    counts = np.array(by_class(list(nodes.values())))
-    return Counted(counts, list(nodes), [*notes, _summary(counts, list(nodes), [])])
+    counts, classes = by_class(list(nodes.values()))
+    return Counted(np.array(counts), list(nodes), notes, classes)
 
 
 def _padded(rows: list[Row], columns: int, lines: Sequence[str], separator: str) -> list[Row]:
@@ -182,21 +194,18 @@ def _padded(rows: list[Row], columns: int, lines: Sequence[str], separator: str)
     return [(line, cells + [""] * (width - len(cells))) for line, cells in rows]
 
 
-def _without_totals(header: list[str], rows: list[Row], notes: list[str]) -> tuple[list[str], list[Row]]:
-    """Drop a last row and any columns that are called "total", and add a note."""
-    if _is_total(rows[-1][1][0]):
-        notes.append(f"line {rows[-1][0]} was skipped as a total")
-        rows = rows[:-1]
-    totals = {k for k, cell in enumerate(header) if _is_total(cell)}
-    notes += [f"the column {header[k]} was skipped as a total" for k in sorted(totals)]
-    return _without_columns(header, rows, totals)
+def _without_totals(rows: list[Row], notes: list[str]) -> list[Row]:
+    """Drop the last rows if they begin with a word such as "Total". They need not be complete, or hold numbers."""
+    end = len(rows)
+    while end > 1 and is_total(next(filter(None, rows[end - 1][1]))):
+        end -= 1
+    notes += [f"line {line} was skipped as a total" for line, _ in rows[end:]]
+    return rows[:end]
 
 
-def _without_columns(
-    header: list[str], rows: list[Row], columns: Collection[int | None]
-) -> tuple[list[str], list[Row]]:
+def _without_column(header: list[str], rows: list[Row], column: int | None) -> tuple[list[str], list[Row]]:
     def kept(cells: Sequence[str]) -> list[str]:
-        return [cell for k, cell in enumerate(cells) if k not in columns]
+        return [cell for k, cell in enumerate(cells) if k != column]
 
     return kept(header), [(line, kept(cells)) for line, cells in rows]
 
@@ -207,16 +216,32 @@ def _has_ids_beside_index(header: Sequence[str], rows: list[Row]) -> bool:
 
 
 def _column_of_names(header: Sequence[str], rows: list[Row]) -> int | None:
-    """Return the column that holds the nodes' names or numbers, or None if all columns are classes."""
-    column = [cells[0] for _, cells in rows]
-    if _are_names(column) or (header and NODE.fullmatch(header[0].casefold())):
+    """Return the column that has a heading such as ``node``, or else the first column of text, or None."""
+    if _are_names([cells[0] for _, cells in rows]) or (header and NODE.fullmatch(header[0].casefold())):
         return 0
-    if header and NODE.fullmatch(header[-1].casefold()):
+    if header and NODE.fullmatch(header[-1].casefold()) and len({cells[-1] for _, cells in rows}) == len(rows):
         return len(header) - 1
-    stems = [cell.removesuffix(".0").rstrip("0123456789") for cell in header]
-    if len(set(stems[1:])) == 1 and len(stems) > 2:  # numbered classes, such as class_0 and class_1
-        return None if stems[0] == stems[1] else 0
-    return 0 if len(column) > 2 and len(rows[0][1]) > 2 and _counts_up(column) else None
+    return next((k for k in _text_columns(rows) if len({cells[k] for _, cells in rows}) == len(rows)), None)
+
+
+def _text_columns(rows: list[Row]) -> list[int]:
+    """Return the columns that have words, and no number."""
+
+    def is_text(column: Sequence[str]) -> bool:
+        return not any(map(_is_number, column)) and any(cell and cell.casefold() not in MISSING for cell in column)
+
+    return [k for k, column in enumerate(zip(*(cells for _, cells in rows), strict=True)) if is_text(column)]
+
+
+def _refuse_text_columns(header: Sequence[str], rows: list[Row], named: int | None) -> None:
+    """Raise `InputError` if a column other than the nodes' names holds text."""
+    for k in _text_columns(rows):
+        if k != named:
+            called = f"the column {header[k]}" if header and header[k] else f"column {k + 1}"
+            example = next(cells[k] for _, cells in rows if cells[k])
+            raise InputError(
+                f"{called} holds text, such as {example[:40]!r}; keep only the nodes' names and the counts"
+            )
 
 
 def _require_counts(rows: list[Row], values: Mapping[str, Any]) -> None:

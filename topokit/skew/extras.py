@@ -1,0 +1,258 @@
+"""Leave out the totals, sizes and indices that reports print beside the label counts.
+
+A class can equal such a column by chance, so the evidence of its values and of its heading is added up. With enough
+evidence, the column is left out with a note. With some, an error asks the user. With less, it stays, with a note.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from itertools import product
+from typing import NamedTuple
+
+import numpy as np
+
+from topokit.errors import InputError
+from topokit.graphs.table_extras import is_total
+from topokit.matrix import FloatArray
+from topokit.skew.tables import NODE, Counted
+
+DOUBTFUL, CERTAIN = 1, 2  # the evidence that leads to an error, and to leaving out
+NAMED = 4  # the evidence of a heading that cannot mean a class
+MARGIN = 3  # the most columns at each end of a table that are tested together
+ADDITIONS = 4  # a sum that holds over this many additions of nonzero numbers is no coincidence
+MOST_ROUNDING = 0.1  # the largest relative error of a sum of rounded shares
+
+# A heading names a size if it has only these words, and one of SIZES, or "n" or "num" with one of PARTS.
+SIZES = {"total", "totals", "sum", "size", "amount", "samples", "examples", "images", "instances", "len"}
+NUMBERS = {"n", "num", "number", "count"}
+PARTS = {"train", "test", "val", "data", "dataset", "sample", "classes", "labels"}
+FILLERS = {"of", "all", "grand", "row", "per", "local", "client", "node", "class", "label"}
+INDEX = re.compile(r"unnamed: \d+|#|([a-z]+[\W_])?(c?id|idx|index)")
+DECLARED = {"column": re.compile("class|label"), "row": re.compile("node|client")}
+
+
+class _Finding(NamedTuple):
+    """A column that may not be a class, or a row that may not be a node."""
+
+    place: int
+    why: str
+    evidence: int
+
+
+def without_extras(found: Counted) -> Counted:
+    """Return the counts without the rows and columns that are totals, sizes or indices, and with notes on those.
+
+    Examples
+    --------
+    >>> counts = np.array([[9.0, 1, 10], [2, 5, 7], [3, 3, 6], [1, 8, 9]])
+    >>> without_extras(Counted(counts, classes=["cat", "dog", "Menge"])).notes
+    ['the column Menge was left out, because it is the sum of the others']
+    """
+    found = _without_rows(found, _named_sizes(found.names or ()))
+    if len(found.counts) < 2:
+        return found
+    found = _without_indices(found)
+    found = _without_columns(found, _named_sizes(found.classes))
+    if len(found.counts) > 3:  # two nodes need no topology, so the third of three rows is a node
+        found = _without_rows(found, _sums(found.counts.T))
+    return _without_columns(found, _sums(found.counts) or _sizes(found.counts) or _several_sizes(found.counts))
+
+
+def _without_rows(found: Counted, findings: Sequence[_Finding]) -> Counted:
+    places, notes = _judged(findings, found.names or (), "row")
+    names = found.names and [name for k, name in enumerate(found.names) if k not in places]
+    return Counted(np.delete(found.counts, places, axis=0), names, [*found.notes, *notes], found.classes)
+
+
+def _without_columns(found: Counted, findings: Sequence[_Finding]) -> Counted:
+    places, notes = _judged(findings, found.classes, "column")
+    classes = [name for k, name in enumerate(found.classes) if k not in places]
+    return Counted(np.delete(found.counts, places, axis=1), found.names, [*found.notes, *notes], classes)
+
+
+def _without_indices(found: Counted) -> Counted:
+    """Leave out the columns that number the rows. The first of them names the nodes, if they have no names yet."""
+    findings = _indices(found)
+    places, _ = _judged(findings, found.classes, "column")
+    if places and found.names is None:
+        found = found._replace(names=[f"{number:.0f}" for number in found.counts[:, places[0]]])
+    return _without_columns(found, findings)
+
+
+def _judged(findings: Sequence[_Finding], headings: Sequence[str], line: str) -> tuple[list[int], list[str]]:
+    """Return the places of the rows or columns to leave out, and notes. Raise `InputError` for a doubtful one."""
+    meaning = {"column": "class", "row": "node"}[line]
+    places, notes = [], []
+    for place, why, evidence in findings:
+        heading = headings[place] if headings else ""
+        called = f"the {line} {heading[:40]}" if heading else f"{line} {place + 1} of the numbers"
+        is_declared = DECLARED[line].match(heading.casefold()) and evidence < NAMED
+        evidence += _evidence_of_heading(heading, headings)
+        if is_declared or evidence < DOUBTFUL:
+            notes.append(f"{called} was read as a {meaning}, although it {why}")
+        elif evidence < CERTAIN:
+            raise InputError(
+                f"{called} {why}, so it may not be a {meaning}; remove it, or give it a name that begins with "
+                f"{meaning}_ if it is one"
+            )
+        else:
+            places.append(place)
+            notes.append(f"{called} was left out, because it {why}")
+    return places, notes
+
+
+def _evidence_of_heading(heading: str, headings: Sequence[str]) -> int:
+    """Return 1 if a heading suggests that its column is no class, -1 if it is numbered like the classes, or else 0."""
+    if _is_numbered(heading, headings):
+        return -1
+    is_odd = _common_stem(headings) is not None
+    is_hint = is_total(heading) or heading.casefold() in NUMBERS or bool(heading and NODE.fullmatch(heading.casefold()))
+    return int(is_odd or is_hint)
+
+
+def _stem(heading: str) -> str | None:
+    """Return the text before the number that ends a heading, or None if there is no such number."""
+    stem = heading.removesuffix(".0").rstrip("0123456789")
+    return None if stem == heading else stem
+
+
+def _common_stem(headings: Sequence[str]) -> str | None:
+    """Return the stem of numbered headings such as class0 and class1, if at least half of all are numbered so."""
+    stems = Counter(stem for stem in map(_stem, headings) if stem is not None)
+    return next((stem for stem, times in stems.most_common(1) if times > 1 and 2 * times >= len(headings)), None)
+
+
+def _is_numbered(heading: str, headings: Sequence[str]) -> bool:
+    return _stem(heading) is not None and _stem(heading) == _common_stem(headings)
+
+
+def _is_size(heading: str) -> bool:
+    """Return whether a heading can only mean a number of samples. "N", "ALL" and "train" are classes in some data."""
+    words = {word.casefold() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+|\d+", heading)}
+    return words <= SIZES | NUMBERS | PARTS | FILLERS and bool(words & SIZES or (words & NUMBERS and words & PARTS))
+
+
+def _named_sizes(headings: Sequence[str]) -> list[_Finding]:
+    why = "is named like a total or a size"
+    return [_Finding(place, why, NAMED) for place, heading in enumerate(headings) if _is_size(heading)]
+
+
+def _indices(found: Counted) -> list[_Finding]:
+    """Find the columns that number the rows."""
+    counts, headings = found.counts, found.classes
+    # If a total includes all columns, or all nodes have the same size, a column that counts up does so by chance.
+    if counts.shape[1] < 3 or _sums(counts) or not np.ptp(counts.sum(axis=1)):
+        return []
+    steps = np.diff(np.sort(counts, axis=0), axis=0)
+    findings = []
+    for place in np.flatnonzero((steps > 0).all(axis=0) & (counts % 1 == 0).all(axis=0)).tolist():
+        if headings and INDEX.fullmatch(headings[place].casefold()):
+            findings.append(_Finding(place, "is named like an index", NAMED))
+        elif evidence := _evidence_of_index(found, place):
+            # Nodes that have names need no index.
+            findings.append(_Finding(place, "seems to number the nodes", evidence - (found.names is not None)))
+    return findings
+
+
+def _evidence_of_index(found: Counted, place: int) -> int:
+    """Return how surely a column of distinct whole numbers is an index."""
+    column, headings = found.counts[:, place], found.classes
+    is_usual_place = place == 0 and found.names is None and not (headings and _is_numbered(headings[0], headings))
+    is_gapless = np.ptp(column) == len(column) - 1
+    if is_gapless and column.min() <= 1 and len(column) > 2 and (np.diff(column) == 1).all():
+        return DOUBTFUL + (len(column) > 3) + is_usual_place
+    if is_gapless and len(column) > 4:  # in another order, or from another start
+        return DOUBTFUL + bool(column.min() <= 1) + is_usual_place
+    # A first column with its own heading beside numbered classes holds ids, unless it holds sizes.
+    is_beside_classes = is_usual_place and headings and all(_is_numbered(name, headings) for name in headings[1:3])
+    return int(bool(is_beside_classes and not _is_size(headings[0]) and not _sizes(found.counts)))
+
+
+def _rounding(counts: FloatArray) -> float:
+    """Return the largest likely error in the sum of a row, if its numbers were rounded to their last digit."""
+    unit = next((unit for unit in (1, 0.1, 0.01, 0.001) if np.allclose(counts / unit, np.round(counts / unit))), 1e-4)
+    return float(unit * np.sqrt(counts.shape[1]))
+
+
+def _is_whole(counts: FloatArray) -> bool:
+    return not (counts % 1).any()
+
+
+def _has_no_skew(counts: FloatArray) -> bool:
+    """Return whether all rows are proportional. One column is then often the sum of the others, and does no harm."""
+    return np.allclose(counts * counts.sum(), np.outer(counts.sum(axis=1), counts.sum(axis=0)))
+
+
+def _evidence_of_sum(terms: FloatArray) -> int:
+    additions = np.maximum(np.count_nonzero(np.unique(terms, axis=0), axis=1) - 1, 0).sum()
+    return CERTAIN if additions >= ADDITIONS else DOUBTFUL
+
+
+def _sums(counts: FloatArray) -> list[_Finding]:
+    """Find the column that is the sum of all others."""
+    if counts.shape[1] < 3 or _has_no_skew(counts):
+        return []
+    place = int(counts.sum(axis=0).argmax())
+    others = np.delete(counts, place, axis=1)
+    error = 0 if _is_whole(counts) else _rounding(counts)
+    if not np.allclose(others.sum(axis=1), counts[:, place], rtol=0, atol=min(error, MOST_ROUNDING * counts.max())):
+        return []
+    return [_Finding(place, "is the sum of the others", _evidence_of_sum(others))]
+
+
+def _whole_of(shares: FloatArray) -> int | None:
+    """Return 1 or 100 if all rows have that sum up to rounding, and otherwise None."""
+    sums, error = shares.sum(axis=1), _rounding(shares)
+    return next((w for w in (1, 100) if np.abs(sums - w).max() <= min(error, MOST_ROUNDING * w)), None)
+
+
+def _evidence_of_shares(shares: FloatArray, beside: FloatArray) -> int:
+    """Return how surely some columns are shares or percentages, so that the columns `beside` them are no classes."""
+    whole = _whole_of(shares)
+    if whole is None or not beside.any():
+        return 0
+    if whole == 1 or not _is_whole(shares):
+        return CERTAIN
+    # Whole percentages resemble counts. Similar nodes often have about 100 samples in some of their classes.
+    is_skewed = np.ptp(shares, axis=0).max() > 10
+    if not beside.all(axis=0).any() or beside.max() < (50 if is_skewed else 110):
+        return 0
+    return CERTAIN if is_skewed and len(np.unique(shares, axis=0)) > 5 else DOUBTFUL
+
+
+def _sizes(counts: FloatArray) -> list[_Finding]:
+    """Find the column that has other units than the rest: sizes beside shares, or fractions beside whole counts."""
+    if counts.shape[1] < 3 or _has_no_skew(counts) or _whole_of(counts):
+        return []
+    rest = counts.sum(axis=1, keepdims=True) - counts
+    for whole in (1, 100):
+        place = int(np.abs(rest - whole).max(axis=0).argmin())
+        if evidence := _evidence_of_shares(np.delete(counts, place, axis=1), counts[:, [place]]):
+            return [_Finding(place, "stands beside shares that are complete without it", evidence)]
+    fractional = np.flatnonzero((counts % 1).any(axis=0))
+    if len(fractional) == 1:
+        return [_Finding(int(fractional[0]), "has fractions, unlike the others", DOUBTFUL)]
+    return []
+
+
+def _several_sizes(counts: FloatArray) -> list[_Finding]:
+    """Find two or more columns at the ends, if those between them are complete shares, or have their sum among them."""
+    width = counts.shape[1]
+    if _has_no_skew(counts) or _whole_of(counts):
+        return []
+    for left, right in sorted(product(range(MARGIN + 1), repeat=2), key=sum):
+        if not 2 <= left + right <= width - 2:
+            continue
+        places = [*range(left), *range(width - right, width)]
+        inner, outer = counts[:, left : width - right], counts[:, places]
+        if _evidence_of_shares(inner, outer) == CERTAIN:
+            return [_Finding(place, "stands beside shares that are complete without it", CERTAIN) for place in places]
+        is_sum = (outer == inner.sum(axis=1, keepdims=True)).all(axis=0)
+        # Many groups of columns are tried, so only a sum over many rows counts.
+        if is_sum.any() and np.count_nonzero(np.unique(inner, axis=0)) >= len(counts) + 2 * ADDITIONS:
+            total, other = ("is the sum of the classes", CERTAIN), ("is not part of the rows' totals", DOUBTFUL)
+            return [_Finding(place, *(total if sums else other)) for place, sums in zip(places, is_sum, strict=True)]
+    return []
