@@ -6,9 +6,10 @@ message must be understandable without a traceback.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 __all__ = [
     "CheckError",
@@ -74,14 +75,27 @@ def by_name(message: str, labels: Sequence[int | str] | None) -> str:
 def how_to_install(extra: str) -> str:
     """Return the advice for a missing optional dependency.
 
-    The advice installs from a clone, because the name topokit on PyPI belongs to another project.
+    The advice names the wheel, repository or folder that topokit was installed from, because the name topokit on PyPI
+    belongs to another project.
 
     Examples
     --------
-    >>> how_to_install("plot")
-    'run pip install -e ".[plot]" in your clone of topokit'
+    >>> "[plot]" in how_to_install("plot")
+    True
     """
-    return f'run pip install -e ".[{extra}]" in your clone of topokit'
+    from importlib import metadata
+
+    origin = {}
+    with suppress(metadata.PackageNotFoundError, ValueError):
+        origin = json.loads(metadata.distribution(__package__).read_text("direct_url.json") or "{}")
+    if origin.get("dir_info", {}).get("editable"):
+        return f'run pip install -e ".[{extra}]" in your clone of topokit'
+    if "url" not in origin:
+        return f"install topokit again from the same source, with the extra [{extra}]"
+    url = origin["url"]
+    if repository := origin.get("vcs_info"):
+        url = f"{repository['vcs']}+{url}@{repository['commit_id']}"
+    return f'run pip install "{__package__}[{extra}] @ {url}"'
 
 
 def count(number: int, noun: str) -> str:

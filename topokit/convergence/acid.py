@@ -38,7 +38,6 @@ MAX_DENSE = 5000  # maximum nodes for the dense method: 200 MB per matrix, and a
 # For the bounds on mu_2; the upper bound, which is the one used, is far more accurate than this tolerance.
 GOAL = Goal(tolerance=1e-4, max_seconds=20.0)
 MAX_WIDTH = 1e-2  # no value is returned if the bounds on mu_2 have a larger relative width
-TRAINING_GAIN = 2  # speed-up in training on rings, as the paper reports it; docs/papers.md finds less
 
 
 @dataclass(frozen=True)
@@ -169,8 +168,6 @@ class AcidConstants:
         if not self.exact:
             text += f" (an upper bound; the lower bound is {self.chi2_bounds[0]:.6g})"
         gain = f"averaging is {self.acceleration:.4g} times faster in theory"
-        if self.acceleration > TRAINING_GAIN:
-            gain += f", training at most about {TRAINING_GAIN} times faster"
         return f"{text}: eta {self.eta:.6g}, alpha 1/2, alpha~ {self.alpha_tilde:.6g}; {gain}"
 
 
