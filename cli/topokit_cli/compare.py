@@ -240,7 +240,8 @@ def _print_text(table: Comparison, swept: bool) -> None:
         return
     for row in table.compared:
         for note in () if row.report is None else row.report.notes:
-            out.note(f"{row.name}: {note}")
+            if f"{row.name}: {note}" not in table.left_out:
+                out.note(f"{row.name}: {note}")
 
 
 def _figure(table: Comparison, swept: bool, width: float, seed: int, band: Band, *, shorten: bool) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import product
+from itertools import permutations, product
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
@@ -15,6 +15,7 @@ from scipy import sparse
 from topokit.analysis.analyzer import analyze
 from topokit.analysis.figures import Cell, Column
 from topokit.analysis.figures import columns as all_columns
+from topokit.analysis.rates import ONE_PERIOD
 from topokit.analysis.report import Report
 from topokit.analysis.table import NAME, VARIED, Compared, Comparison, columns_named, is_transient
 from topokit.convergence.transient import transient_iterations
@@ -164,6 +165,8 @@ def compare(
         rows.append(_analysed(name, schedule, chosen, seed, network, size))
         tell("analysed", len(rows))
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
+    if not chosen or any(column.key == "gap_per_round" for column in chosen):
+        left_out += _notes_on_gaps([row.report for row in rows if row.report is not None and row.report.period])
     if network is not None and size is not None:
         rows += _competitors(schedules, network, size, sigma, zeta, left_out)
     return Comparison(tuple(rows), _shown_columns(rows, schedules, chosen, swept), tuple(left_out), bool(chosen))
@@ -260,6 +263,33 @@ def _with_transient(row: Compared, sigma: float, zeta: float, *, shown: bool) ->
     unit = row.report.transient
     scaled = transient_iterations(unit.nodes, unit.h, noise=sigma, heterogeneity=zeta)
     return replace(row, report=row.report.having(transient=scaled), shows_transient=shown)
+
+
+def _notes_on_gaps(reports: Sequence[Report]) -> list[str]:
+    """Return notes on the gaps that are too small, and on the first pair that the gap ranks unlike the rounds."""
+    notes = list(dict.fromkeys(f"{report.name}: {ONE_PERIOD}" for report in reports if ONE_PERIOD in report.notes))
+    counted = [report for report in reports if ONE_PERIOD not in report.notes]
+    for one, other in permutations(counted, 2):
+        if one.nodes == other.nodes and _is_underrated(one, other):
+            notes.append(
+                f"on {one.nodes} nodes, {one.name} has a smaller gap than {other.name}, but reduces the error "
+                f"1000-fold in fewer rounds ({one.worst_case_rounds} against {other.worst_case_rounds}): rank them by "
+                "the column worst_case_rounds"
+            )
+            break
+    return notes
+
+
+def _is_underrated(one: Report, other: Report) -> bool:
+    """Return whether a schedule has a smaller gap than another, but needs fewer rounds."""
+    if one.gap_per_round is None or other.gap_per_round is None or one.gap_per_round > other.gap_per_round - 1e-9:
+        return False
+    # Counting rounds takes time. Those of normal matrices follow from their gaps, and an exact period bounds them.
+    if (one.slem is not None and other.slem is not None) or one.worst_case_rounds is None:
+        return False
+    if other.contraction_per_round == 0 and one.worst_case_rounds >= (other.period or 0):
+        return False
+    return one.worst_case_rounds < (other.worst_case_rounds or 0)
 
 
 def _competitors(

@@ -10,10 +10,9 @@ from scipy import sparse
 from topokit.analysis.figures import FACTOR, Column, figure
 from topokit.analysis.rates import Rates
 from topokit.convergence.acid import AcidConstants, Resistances, acid_constants_of, effective_resistances, natural_rates
-from topokit.convergence.averaging import simulated_rounds, worst_case_rounds
+from topokit.convergence.averaging import simulated_rounds
 from topokit.convergence.messages import DRAWN, busiest_messages, expected_rounds
 from topokit.convergence.neighbours import EffectiveNeighbours, effective_neighbours
-from topokit.convergence.push_sum import rounds_to_agree
 from topokit.convergence.transient import MixingTime, Transient, effective_mixing_time, transient_iterations
 from topokit.errors import InputError
 from topokit.graphs.adjacency import adjacency_of_edges
@@ -24,7 +23,6 @@ from topokit.spectral.periods import squared_symbols
 from topokit.trees.proof import TreeBounds, TreeProof
 
 # Limits for metrics that have no closed form or other shortcut. Beyond these limits, they would take minutes.
-MAX_NODES_SEARCH = 1000
 MAX_SIMULATED_WORK = 5e9  # multiplications
 SIMULATED_DIM = 64
 
@@ -98,24 +96,6 @@ class Costs(Rates):
             return None
         what = "the effective mixing time"
         return self._attempt(what, effective_mixing_time, self._rule, contraction=self.contraction)
-
-    @cached_property
-    def worst_case_rounds(self) -> int | None:
-        """Rounds needed to reduce the consensus error 1000-fold in the worst case."""
-        if self._one_sided:
-            push_sum = self.mixing == "column-stochastic"
-            return self._attempt("the worst case", rounds_to_agree, self._cycle, FACTOR, push_sum=push_sum)
-        if not self._averages:
-            return None
-        if self.copies > 1 and self.nodes > MAX_NODES_SEARCH:
-            self._note(f"the worst case of a schedule with two copies is not computed above {MAX_NODES_SEARCH} nodes")
-            return None
-        worst = self._attempt("the worst case", worst_case_rounds, self._cycle, FACTOR, copies=self.copies)
-        if worst is None:
-            self._note(
-                f"the worst-case consensus error did not drop {FACTOR}-fold in any number of rounds that was tried"
-            )
-        return worst
 
     @cached_property
     def simulated_rounds(self) -> int | None:

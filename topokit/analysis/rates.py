@@ -5,34 +5,37 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
-from math import sqrt
+from math import ceil, sqrt
 from typing import Any, ParamSpec, Self, TypeVar
 
 import numpy as np
 
-from topokit.analysis.figures import Column, figure
-from topokit.convergence.averaging import AveragingProof, prove_exact_averaging
+from topokit.analysis.figures import FACTOR, Column, figure
+from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, worst_case_rounds
 from topokit.convergence.expectation import Expectation, expectation_or_reason
 from topokit.convergence.messages import DRAWN
 from topokit.convergence.perron import perron_vector
 from topokit.convergence.proofs.numerical import run_contraction
 from topokit.convergence.proofs.push_pull import PushPullProof, prove_push_pull
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
-from topokit.convergence.push_sum import asymptotic_rate, dense_product
+from topokit.convergence.push_sum import asymptotic_rate, dense_product, rounds_to_agree
 from topokit.errors import ConvergenceError, GraphError, ScheduleError, count, factor
 from topokit.kinds import Cyclic, Kind
 from topokit.kinds.faults import EXPECTED, check_connected, first_fault
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit.matrix.traffic import Traffic
 from topokit.schedule.claims import averages, compute_claims
-from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, spectrum
+from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, is_normal, period_product, spectrum
+from topokit.spectral.periods import contraction_over, squared_symbols
 from topokit.weights.optimal.recheck import Optimality
 
 MAX_PROOF_WORK = 2e10  # limit on the multiplications of a proof; more would take minutes
+MAX_NODES_SEARCH = 1000  # limit for the worst case of two copies, which has no shortcut
 IMAGINARY = 1e-12  # imaginary parts up to this size are treated as 0
 ROUNDING = 1e-13  # approximate rounding error of a computed norm near 1
 CLOSE = 1e-5  # bounds that are closer than this, relative to the spectral gap, are not printed
 LISTED = 8  # maximum number of rounds whose values are printed one by one
+ONE_PERIOD = "the gap is that of a single period, and later periods may contract faster; compare the rounds instead"
 
 P = ParamSpec("P")
 ValueT = TypeVar("ValueT")
@@ -248,6 +251,8 @@ class Rates:
         """
         if self._one_sided and self.gap_per_round is not None:
             return f"{self.gap_per_round:.4g} per round, in the long run"
+        if self.slem is None and (self.gap_per_round or 0) > 1 - (self.contraction_per_round or 0) + CLOSE:
+            return f"{self.gap_per_round:.4g} per round, on average until the error is {FACTOR} times smaller"
         if self.slem is None or self.beta is None:
             return None
         return f"{self.spectral_gap:.4g} (SLEM {factor(self.slem)}, beta {factor(self.beta)})"
@@ -321,11 +326,53 @@ class Rates:
         return float(self.contraction ** (1 / self.period))
 
     @cached_property
+    def worst_case_rounds(self) -> int | None:
+        """Rounds needed to reduce the consensus error 1000-fold in the worst case."""
+        if self._one_sided:
+            push_sum = self.mixing == "column-stochastic"
+            return self._attempt("the worst case", rounds_to_agree, self._cycle, FACTOR, push_sum=push_sum)
+        if not self._averages:
+            return None
+        if self.copies > 1 and self.nodes > MAX_NODES_SEARCH:
+            self._note(f"the worst case of a schedule with two copies is not computed above {MAX_NODES_SEARCH} nodes")
+            return None
+        worst = self._attempt("the worst case", worst_case_rounds, self._cycle, FACTOR, copies=self.copies)
+        if worst is None:
+            self._note(
+                f"the worst-case consensus error did not drop {FACTOR}-fold in any number of rounds that was tried"
+            )
+        return worst
+
+    def _sustained_contraction(self) -> float | None:
+        """Return the contraction per round over `worst_case_rounds`, or None if that of one period applies."""
+        if not (self._cycle and self._plain and self.contraction_per_round) or self._is_known_as_normal():
+            return None
+        if self.nodes > DENSE_LIMIT:
+            self._note(ONE_PERIOD)
+            return None
+        product = period_product(self._cycle)
+        if is_normal(product) or self.worst_case_rounds is None:
+            return None
+        periods = ceil(self.worst_case_rounds / len(self._cycle))
+        return float(contraction_over(product, periods) ** (1 / len(self._cycle)))
+
+    def _is_known_as_normal(self) -> bool:
+        """Return whether the product of a period is normal, as far as that is known without computing it."""
+        if self.period == 1:
+            return self.spectrum is not None and self.spectrum.normal
+        return squared_symbols(self._cycle) is not None
+
+    @cached_property
     def gap_per_round(self) -> float | None:
-        """1 - `contraction_per_round`. For a single normal matrix, this is the spectral gap."""
+        """1 - `contraction_per_round`. For a single normal matrix, this is the spectral gap.
+
+        If the product of a period is not normal, later periods contract more than the worst case of a single one. The
+        contraction is then the geometric mean over the periods that reduce the error 1000-fold.
+        """
         if self.contraction_per_round is None:
             return None
-        gap = 1 - self.contraction_per_round
+        sustained = self._sustained_contraction()
+        gap = 1 - (self.contraction_per_round if sustained is None else sustained)
         return 0.0 if abs(gap) < ROUNDING else gap
 
     @property

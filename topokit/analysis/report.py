@@ -209,8 +209,8 @@ def _quality(r: Report) -> str:
         return f"Exact: every node provably holds the average after {count(rounds, 'round')}."
     if r.push_pull is not None:
         return f"For push-pull methods: {r.push_pull.sentence()}."
-    if r.period is not None and r.contraction_per_round is not None:
-        rate = f"Not exact: the consensus error is multiplied by {r.contraction_per_round:.4g} per round"
+    if r.period is not None and r.gap_per_round is not None:
+        rate = f"Not exact: the consensus error is multiplied by {1 - r.gap_per_round:.4g} per round"
         worst = r.worst_case_rounds
         return rate + (
             f", and drops 1000-fold within {count(worst, 'round')} in the worst case." if worst is not None else "."

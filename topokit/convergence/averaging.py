@@ -120,7 +120,7 @@ class AveragingProof:
 def contraction_words(contraction: float) -> str:
     """Describe the worst-case contraction of a period. A factor above 1 is reported as divergence."""
     if contraction > 1 + 1e-9:
-        return f"a period can multiply the error by {contraction:.4g}, so the values diverge"
+        return f"a period can multiply the error by {contraction:.4g}, so the values may diverge"
     return f"each period multiplies the error by at most {factor(contraction)}"
 
 

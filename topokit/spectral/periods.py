@@ -20,6 +20,7 @@ from topokit.spectral.one_matrix import is_normal, is_symmetric
 
 PRODUCT_LIMIT = 2000  # default limit on the nodes for which a period's product is formed as a dense matrix
 MAX_RESTARTS = 1000  # maximum number of restarts of ARPACK
+ROUNDING = 1e-13  # a smaller norm is a rounding error, whose root would be meaningless
 
 Rounds = Sequence[MixingMatrix]
 
@@ -91,6 +92,22 @@ def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
     mean = np.abs(values - 1).argmin()
     others = np.delete(values.real if symmetric else values, mean)
     return np.concatenate(([1.0], others[np.argsort(-(others if symmetric else np.abs(others)), kind="stable")]))
+
+
+def contraction_over(product: FloatArray, periods: int) -> float:
+    """Return the worst-case contraction per period over several periods, ||(P - J)^k||_2^(1/k).
+
+    It lies between the SLEM and ||P - J||_2. Unlike eigenvalues, it is accurate for matrices that are not normal.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> product = period_product(design("de-bruijn", 8).rounds)
+    >>> round(contraction_over(product, 1), 6), contraction_over(product, 3)
+    (1.0, 0.0)
+    """
+    norm = float(np.linalg.norm(np.linalg.matrix_power(product - 1 / len(product), periods), 2))
+    return 0.0 if norm < ROUNDING else float(norm ** (1 / periods))
 
 
 def squared_symbols(rounds: Rounds) -> FloatArray | None:
@@ -171,7 +188,7 @@ def iterative_norm(apply: Apply, transposed: Apply, nodes: int) -> tuple[float, 
     """
     start = np.random.default_rng(0).standard_normal(nodes)
     size = float(np.linalg.norm(apply(start)) / np.linalg.norm(start))
-    if size < 1e-13:
+    if size < ROUNDING:
         # Lanczos has nothing to start from: the operator is zero up to rounding.
         return size, 0.0
 

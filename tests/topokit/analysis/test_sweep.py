@@ -44,7 +44,7 @@ def test_only_what_is_asked_for_is_computed(monkeypatch):
     def refuse(*_, **__):
         pytest.fail("nobody asked for this")
 
-    for name in ("costs.worst_case_rounds", "costs.simulated_rounds", "costs.fiedler_value", "rates.eigenvalues"):
+    for name in ("rates.worst_case_rounds", "costs.simulated_rounds", "costs.fiedler_value", "rates.eigenvalues"):
         monkeypatch.setattr(f"topokit.analysis.{name}", refuse)
     assert len(topokit.compare("ring", [8, 16]).rows) == 2
     assert topokit.compare("ring", 8, columns=["gap", "symmetric"]).rows[0]["symmetric"] is True
@@ -71,7 +71,34 @@ def test_cells_follow_from_each_other(name, exact):
     h = effective_mixing_time(schedule).value
     assert (row["transient_iid"], row["transient_non_iid"]) == pytest.approx((16**3 * h**2, 16**3 * h**4), rel=1e-9)
     assert row["bytes_per_node"] == pytest.approx(5e7 * row["messages_per_node_and_round"])
-    assert row["gap_per_round"] == pytest.approx(1 - row["contraction"] ** (1 / (schedule.period or 1)))
+    of_one_period = 1 - row["contraction"] ** (1 / (schedule.period or 1))
+    assert row["gap_per_round"] == pytest.approx(1 if name == "de-bruijn" else of_one_period)
+
+
+def test_gaps_of_directed_matrices_are_in_the_order_of_their_rounds():
+    random, eye = np.random.default_rng(5), np.eye(30)
+    matrices = [0.4 * eye + 0.35 * eye[random.permutation(30)] + 0.25 * eye[random.permutation(30)] for _ in range(3)]
+    period = [(eye + np.roll(eye, 1, 1)) / 2, (eye + np.roll(eye, 5, 1) + np.roll(eye, -5, 1)) / 3]
+    reports = [topokit.analyze(what) for what in (*matrices, period)]
+    assert sorted(reports, key=lambda r: -r.gap_per_round) == sorted(reports, key=lambda r: r.worst_case_rounds)
+    for W, report in zip(matrices, reports, strict=False):
+        errors = [eye - 1 / 30]
+        while np.linalg.norm(errors[-1], 2) > 1e-3:
+            errors.append(W @ errors[-1])
+        assert report.gap_per_round == pytest.approx(1 - np.linalg.norm(errors[-1], 2) ** (1 / (len(errors) - 1)))
+        assert 1 - report.beta < report.gap_per_round < 1 - max(abs(np.linalg.eigvals(W - 1 / 30)))
+
+
+def test_a_large_directed_matrix_keeps_the_gap_of_one_round_with_a_note():
+    table = topokit.compare("de-bruijn", 1024, columns=["gap"])
+    assert table.rows[0]["gap_per_round"] == pytest.approx(0, abs=1e-9)
+    assert "later periods may contract faster" in table.left_out[0]
+
+
+def test_a_note_says_if_a_smaller_gap_needs_fewer_rounds():
+    dense = 0.1 * np.eye(25) + 0.9 / 25
+    (note,) = topokit.compare({"dense": dense, "exact": "base-2"}, 25, columns=["gap"]).left_out
+    assert "dense has a smaller gap than exact, but reduces the error 1000-fold in fewer rounds (3 against 9)" in note
 
 
 def test_columns_without_anything_to_say_are_left_out():
