@@ -21,6 +21,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cache
+from importlib import import_module
 from types import SimpleNamespace
 
 import torch
@@ -46,6 +47,7 @@ def _library() -> ctypes.CDLL:
 
 def start(count: int) -> None:
     """Add `count` devices to this process, which must not have run a backward pass yet."""
+    import_module("torch._dynamo")  # optimizers import it, and it would ask for more of CUDA if it found a device
     _library().start(count)
     _complete_torch_cuda(count)
     _complete_storages()
