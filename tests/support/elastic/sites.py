@@ -16,7 +16,7 @@ from torch import nn
 from topokit import design
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.connections.routes import GATEWAY_RELAY, Dialer, PeerRoute
-from topokit_trainer.elastic.quorum.lighthouse import coordination
+from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 from topokit_trainer.elastic.routing import schedules
 
 from support.elastic.threads import on_send
@@ -27,6 +27,17 @@ FOREVER = {"join_timeout_ms": 10**6, "heartbeat_timeout_ms": 10**6}  # only the 
 CONTEXT = multiprocessing.get_context("forkserver")
 FEW = 4  # sites up to which a new process designs schedules
 TWO_RANKS = ({}, {"outer": "isoloco", "compressor": "int:8"})
+
+
+@contextmanager
+def lighthouses(sites):
+    """Yield the addresses of two lighthouses, one for a run and one for its resumption, which wait for all sites."""
+    servers = [coordination().LighthouseServer("127.0.0.1:0", sites, **FOREVER) for _ in range(2)]
+    try:
+        yield [f"127.0.0.1:{host_and_port(server.address())[1]}" for server in servers]
+    finally:
+        for server in servers:
+            server.shutdown()
 
 
 def train(site, steps=12, hook=None, wrap=None, saved=None, batch_size=2, dropout=0.0, **options):

@@ -8,7 +8,6 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.callbacks.driver import Driver, is_first_rank, warn_on_first_rank
 from topokit_trainer.callbacks.options import site_options
@@ -48,9 +47,8 @@ class ElasticSite(Driver[ElasticMixer]):
         self._splits = bool(options.get("split_batch"))
         defaults: dict[str, Any] = {"outer": None if self._splits else "average", "log": Path(output, LOG_FOLDER)}
         arguments = defaults | site_options(options)
-        if not isinstance(schedule, str):
-            raise InputError("an elastic run needs the name of a topology, such as 'tree-packing', not a schedule")
-        super().__init__(ElasticMixer(model, schedule, state=state, **arguments), options)
+        topology: Any = schedule  # the mixer refuses anything but a name
+        super().__init__(ElasticMixer(model, topology, state=state, **arguments), options)
         self.last_step = last_step
         self.is_member = False
         self._has_skipped_evaluation = False

@@ -19,10 +19,10 @@ from topokit_trainer.elastic.transfers import encoding
 LIGHTEST = 1e-15
 
 
-def check_arguments(model: Any, topology: Any, state: Sequence[Any], seconds: float | None, timeout: float) -> None:
+def check_arguments(model: Any, state: Sequence[Any], seconds: float | None, timeout: float) -> None:
     """Raise InputError if an argument cannot be used."""
-    if not isinstance(model, nn.Module) or not isinstance(topology, str):
-        raise InputError("ElasticMixer needs a model and the name of a topology, such as 'one-peer-exponential'")
+    if not isinstance(model, nn.Module):
+        raise InputError(f"the first argument of ElasticMixer must be the model; got a {type(model).__name__}")
     if not (timeout >= 0.5 and (seconds is None or seconds > 0)):
         raise InputError(
             f"timeout must be at least 0.5, and the argument 'seconds' must be above 0; got {timeout} and {seconds}"

@@ -51,6 +51,7 @@ class SiteOptions:
 
     name: str
     topology: str
+    gossips: bool
     network: Network | None
     access: Access
     replayed: Path | None
@@ -123,11 +124,11 @@ class SiteGroup(Group):
         )
 
     def _averagings(self, tensors: ModelTensors, settings: Settings) -> QuorumAveragings:
-        network = self._options.network
-        always_gossips = False
-        if self._replay:
-            network, always_gossips = formats.recorded_averaging(self._replay.protocol, network)
-        return QuorumAveragings(self._options.topology, settings, network, tensors, always_gossips=always_gossips)
+        options = self._options
+        protocol = self._replay.protocol if self._replay else PROTOCOL
+        network, always_gossips = formats.recorded_averaging(protocol, options.network)
+        gossips = options.gossips or always_gossips
+        return QuorumAveragings(options.topology, settings, network, tensors, gossips=gossips, protocol=protocol)
 
     @property
     def rounds(self) -> int:

@@ -26,6 +26,7 @@ from topokit_trainer.elastic.data.loaders import Source, source_of
 from topokit_trainer.elastic.group import SiteGroup, SiteOptions
 from topokit_trainer.elastic.quorum.replay import REPLAY
 from topokit_trainer.elastic.site.access import Access
+from topokit_trainer.mixer.combinations import combine
 from topokit_trainer.mixer.core import Mixer, Round
 from topokit_trainer.mixer.master_weights import MasterWeights
 from topokit_trainer.mixer.model_tensors import ModelTensors
@@ -106,9 +107,10 @@ class ElasticMixer(Mixer[SiteGroup]):
     - A round follows `every` steps after the previous round, and after the run's last step.
     - Any site may unfreeze a layer. The first round of that layer is a plain mean.
     - Each round reseeds PyTorch from the run's seed, the site, the rank and the step.
-    - If a gossip topology does not exist for the number of sites, or loses its exact averaging, ``euclid`` is used.
-    - With `seconds`, `step` and the schedulers in `state` advance to the fastest site's step. Gossip then preserves
-      the mean only if all sites have taken the same number of steps.
+    - If a gossip topology does not exist for the number of sites, or loses its exact averaging, ``euclid`` is used,
+      and an event says so.
+    - With `seconds`, `step` and the schedulers in `state` advance to the fastest site's step.
+    - With gossip, a site weights only its neighbours, so unequal weights or samples hold only approximately.
 
     Buffers are averaged only by `averaged` and `save_average`. Parameters that DDP ignores stay on their site, and are
     not in checkpoints. Weights that are loaded inside the ``with`` block replace the model that the site has
@@ -152,14 +154,16 @@ class ElasticMixer(Mixer[SiteGroup]):
         log: str | Path | None = None,
         timeout: float = 5.0,
     ) -> None:
-        check_arguments(model, topology, state, seconds, timeout)
+        check_arguments(model, state, seconds, timeout)
         if outer is None and not split_batch:
             outer = "gossip-diloco"
         settings = Settings.of(every, outer, compressor, split_batch)
         replayed = os.environ.get(REPLAY)
+        combination = combine(topology, settings, "replay" if replayed else "sites")
         options = SiteOptions(
             name=site_name(None if replayed else site),
             topology=topology,
+            gossips=combination.way == "round",
             network=Network.load(links) if isinstance(links, str | Path) else links,
             access=Access(replays=True) if replayed else Access.of(lighthouse, invite, port, public_address),
             replayed=Path(replayed) if replayed else None,

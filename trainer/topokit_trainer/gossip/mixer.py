@@ -17,15 +17,17 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.utils.data import DataLoader
 
 from topokit.errors import InputError
-from topokit.names import ScheduleLike
+from topokit.names import ScheduleLike, is_name
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.gossip.group import FixedGroup, GossipGroup
-from topokit_trainer.gossip.ranks import ranks_of, schedule_on
+from topokit_trainer.gossip.ranks import on_working_links, ranks_of
+from topokit_trainer.mixer.combinations import combine
 from topokit_trainer.mixer.core import Mixer, Round
 from topokit_trainer.mixer.master_weights import MasterWeights
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.replica import Replica
-from topokit_trainer.mixer.settings import Settings, is_along_trees, positive
+from topokit_trainer.mixer.settings import Settings, positive
 from topokit_trainer.mixer.split.loading import SplitSource
 
 
@@ -85,7 +87,8 @@ class GossipMixer(Mixer[FixedGroup]):
     Raises
     ------
     InputError
-        If the schedule does not fit the ranks, or the ranks have different settings. All ranks raise the error.
+        If the schedule does not fit the ranks, or the ranks have different settings. All ranks raise the error. A
+        single rank refuses what works for no number of ranks.
 
     Notes
     -----
@@ -125,24 +128,20 @@ class GossipMixer(Mixer[FixedGroup]):
         split_batch: bool = False,
     ) -> None:
         settings = Settings.of(every, outer, compressor, split_batch)
-        if split_batch and mesh is not None:
-            raise InputError(
-                "split_batch=True needs one rank per node, so it cannot be used with mesh=; remove mesh=, or run each "
-                "group of ranks as a site of an elastic run"
-            )
         tensors = ModelTensors(model)
         world = ranks_of(mesh, tensors.device)
         self.model = tensors.model
         self.rank = world.rank
         self.size = world.size
-        self.schedule = schedule_on(world, schedule)
+        combination = combine(schedule, settings, world.size, has_mesh=mesh is not None)
+        self.schedule = combination.schedule
+        if is_name(schedule) and combination.schedule is not None:
+            self.schedule = on_working_links(world, combination.schedule)
         self._paused = False
+        replica = Replica(tensors, master_weights, combination.settings)
         if self.schedule is None:
-            settings.require_fit(along_trees=is_along_trees(schedule))  # a mistake must show on one rank too
-            replica = Replica(tensors, master_weights, settings)
             group = FixedGroup(world, None, replica)
         else:
-            replica = Replica(tensors, master_weights, settings.on(self.schedule))
             group = GossipGroup(world, self.schedule, replica, broadcast=broadcast, consensus_step=consensus_step)
         super().__init__(replica, group)
 
@@ -288,7 +287,27 @@ class GossipMixer(Mixer[FixedGroup]):
 
         Each rank must save its own state.
         """
-        return self._group.state_dict()
+        return self._group.state_dict() | {"rank": self.rank}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore this rank's result of `state_dict`. Load the model after creating the mixer, before or after this.
+
+        This warns if another rank saved the state, or if ``every``, the outer learning rate, the outer momentum or the
+        overlap differs from the saved run.
+
+        Raises
+        ------
+        InputError
+            If the state is not from a `GossipMixer`, or was saved with another model, schedule, outer step or
+            compressor.
+        """
+        super().load_state_dict(state)
+        if state.get("rank", self.rank) != self.rank:
+            warn(
+                f"rank {self.rank} has loaded the mixer's state of rank {state['rank']}, so the run does not resume "
+                "exactly. Each rank must save and load its own model, optimizer and mixer; Accelerator.save_state "
+                "writes only those of the main process"
+            )
 
     # For trainer callbacks
 

@@ -13,7 +13,6 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from topokit.errors import InputError
 from topokit.kinds.trees import Trees
-from topokit.names import ScheduleLike, is_name
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
@@ -23,7 +22,6 @@ from topokit_trainer.common.ranks.default_group import backends_of, count_ranks,
 from topokit_trainer.common.ranks.error_file import record_errors
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.mixer.settings import schedule_for
 
 TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # PyTorch's default time-outs for gloo and NCCL, in seconds
 
@@ -136,16 +134,11 @@ def sum_over_shards(parameters: Sequence[nn.Parameter], device: torch.device, nu
     return number
 
 
-def schedule_on(world: World, schedule: ScheduleLike) -> Schedule | None:
-    """Resolve a schedule for the ranks of `world`, as `schedule_for` does.
-
-    If the name of a tree topology is given and some ranks cannot connect, the trees use only the working links.
-    """
-    found = schedule_for(schedule, world.size)
-    by_name = is_name(schedule) and found is not None and found.trees is not None
-    if by_name and world.firewalled is not None:
-        return Schedule.of(Trees(shallowest_trees(world.size, world.linked)), provenance={"topology": TREE_PACKING})
-    return found
+def on_working_links(world: World, schedule: Schedule) -> Schedule:
+    """Return `schedule`, or if it has trees and some ranks cannot connect, trees that use only the working links."""
+    if schedule.trees is None or world.firewalled is None:
+        return schedule
+    return Schedule.of(Trees(shallowest_trees(world.size, world.linked)), provenance={"topology": TREE_PACKING})
 
 
 def require_links(world: World, schedule: Schedule) -> None:

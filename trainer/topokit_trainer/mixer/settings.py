@@ -1,17 +1,14 @@
-"""The settings of a mixer: their validation, the schedules that they accept, and their comparison."""
+"""The settings of a mixer: their defaults, their validation and their comparison."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from math import inf
 from numbers import Real
 from typing import Any
 
 from topokit.errors import InputError
-from topokit.names import Name, ScheduleLike, as_schedule, is_name
-from topokit.schedule import Schedule
-from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.specs import parse_compressor, parse_dense_compressor, parse_sparsity
@@ -65,27 +62,6 @@ class Settings:
             every = 1 if outer is None else LOCAL_STEPS
         step = outer if outer is None or isinstance(outer, OuterStep) else OuterStep(outer)
         return cls(positive("every", every, "steps"), step, compressor, bool(split_batch))
-
-    def on(self, schedule: Schedule) -> Settings:
-        """Return the settings for fixed ranks with this schedule, or raise `InputError` if they do not fit it."""
-        if self.outer is None:
-            # With this outer step, the trees carry weight changes, which can be compressed.
-            return self if schedule.trees is None else replace(self, outer=OuterStep("average"))
-        self.require_fit(along_trees=schedule.trees is not None)
-        return self
-
-    def require_fit(self, *, along_trees: bool) -> None:
-        """Raise `InputError` if fixed ranks cannot use these settings on a schedule of trees, or of rounds."""
-        if self.outer is None:
-            return
-        way = self.outer.way_of_averaging(self.compressor, along_trees=along_trees)
-        if way == "compressed round":
-            self.outer.require_whole()
-        if self.split_batch and way not in ("trees", "all-reduce"):
-            raise InputError(
-                f"split_batch=True weights each rank by its samples, which {self.outer.method} cannot do on this "
-                "schedule; use outer='auto', or the schedule 'tree-packing'"
-            )
 
     @property
     def needs_state(self) -> bool:
@@ -151,31 +127,3 @@ def positive(name: str, value: int, unit: str) -> int:
     if not isinstance(value, Real) or not 1 <= value < inf or int(value) != value:
         raise InputError(f"{name} is {value!r}; it must be a number of {unit}, at least 1")
     return int(value)
-
-
-def is_along_trees(source: ScheduleLike) -> bool:
-    """Return whether `source` names or holds a schedule of trees. Raise `InputError` if it is no schedule at all."""
-    if is_name(source):
-        return Name.read(source).topology == TREE_PACKING
-    return as_schedule(source).trees is not None
-
-
-def schedule_for(source: ScheduleLike, size: int) -> Schedule | None:
-    """Resolve anything that `as_schedule` accepts into a schedule for `size` ranks, and validate it.
-
-    Return None if there is only one rank.
-    """
-    if size == 1:
-        return None
-    schedule = as_schedule(source, size)
-    if schedule.nodes != size:
-        raise InputError(
-            f"{schedule.name} has {schedule.nodes} nodes, but {size} ranks gossip, and each rank is one node; start "
-            f"{schedule.nodes} ranks, or use a schedule of {size} nodes"
-        )
-    if schedule.kind in ("teleport", "pairwise") or schedule.copies != 1 or schedule.mixing != "doubly-stochastic":
-        raise InputError(
-            f"{schedule.name} ({schedule.kind}, {schedule.mixing}) needs an algorithm of its own, which only `topokit "
-            "train` provides; a mixer needs rounds that preserve the mean, such as those of 'one-peer-exponential'"
-        )
-    return schedule

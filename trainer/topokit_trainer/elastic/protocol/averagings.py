@@ -1,54 +1,66 @@
-"""Choose how the sites of each quorum average.
-
-CHOCO-SGD's public estimates and the periods of exact schedules both need a fixed set of sites. Where a run with fixed
-ranks would use either method, an elastic run computes the exact mean of the outer gradients along trees instead.
-"""
+"""Build the averaging of each quorum: a round of gossip, or the exact mean along trees."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from topokit.network import Network
-from topokit.topologies.tree_packing import TREE_PACKING
 from topokit.trees import Tree, sparse_message_bytes
 from topokit_trainer.common.averaging.gather import SparseGather
 from topokit_trainer.common.averaging.gossip import gossip_dtype
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.trees import TreeMean, bytes_per_number
+from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.specs import parse_sparsity
 from topokit_trainer.elastic.protocol.joining import trees_as_lists, trees_of_lists
 from topokit_trainer.elastic.protocol.members import QuorumGossip, QuorumMembers
 from topokit_trainer.elastic.quorum.reports import BY_SAMPLES
 from topokit_trainer.elastic.routing.links import relayed_pairs
-from topokit_trainer.elastic.routing.schedules import QuorumSchedules
+from topokit_trainer.elastic.routing.schedules import FALLBACK, QuorumSchedules, obstacle
 from topokit_trainer.elastic.transfers.encoding import AtMost
 from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.settings import Settings
 
+WEIGHT_TOLERANCE = 0.01  # a smaller `weight_error` is not reported
+
 
 class QuorumAveragings:
-    """Decides whether a run uses gossip or an exact mean, and builds the `Averaging` for each quorum.
+    """Builds the `Averaging` for each quorum, and reports where gossip departs from the script's arguments.
 
     Parameters
     ----------
     tensors : ModelTensors
         The model, whose size determines the trees.
-    always_gossips : bool
-        Whether to gossip even with a method that needs the exact mean, in order to replay a run that did so.
+    gossips : bool
+        Whether the sites gossip, instead of computing the exact mean.
+    protocol : int
+        The current protocol, or that of a recorded run.
     """
 
     def __init__(
-        self, topology: str, settings: Settings, network: Network | None, tensors: ModelTensors, *, always_gossips: bool
+        self,
+        topology: str,
+        settings: Settings,
+        network: Network | None,
+        tensors: ModelTensors,
+        *,
+        gossips: bool,
+        protocol: int,
     ) -> None:
         assert settings.outer is not None
         self._step = settings.outer
         self._compressor = settings.compressor
-        way = self._step.way_of_averaging(self._compressor, along_trees=topology.partition(":")[0] == TREE_PACKING)
-        self._gossips = way == "round" or always_gossips
+        self._topology = topology
+        self._gossips = gossips
+        self._protocol = protocol
+        self._replaced_sizes: set[int] = set()
+        self._has_told_weights = False
         numbers = sum(parameter.numel() for parameter in tensors.parameters if parameter.requires_grad)
         size = _message_bytes(self._step, self._compressor, numbers // self._step.fragments)
         name = "complete" if self._step.all_reduces else topology
-        self.schedules = QuorumSchedules(name, network, max(size, 1), self._step.is_sparse)
+        self.schedules = QuorumSchedules(name, network, max(size, 1), self._step.is_sparse, protocol)
         if self._gossips:
             self.schedules.prepare_gossip()
 
@@ -57,7 +69,11 @@ class QuorumAveragings:
         weights = members.quorum.weights()
         if self._gossips:
             turn = (round_number - 1) // self._step.fragments
-            return QuorumGossip(members, self.schedules.all_weights(turn, weights), gossip_dtype(self._compressor))
+            rows = self.schedules.all_weights(turn, weights)
+            if len(weights) > 1 and not members.ranks.rank:
+                self._tell_replacement(members)
+                self._tell_inexact_weights(members, rows)
+            return QuorumGossip(members, rows, gossip_dtype(self._compressor))
         trees = self._trees(members)
         members.channel = short_hash(repr(trees))
         mean = (SparseGather if self._step.is_sparse else TreeMean)(members, trees, self._compressor)
@@ -65,6 +81,28 @@ class QuorumAveragings:
         mean.weights = [weights[site] / unit for site in members.sites]
         mean.counts_nodes = members.quorum.leader.protocol < BY_SAMPLES
         return mean
+
+    def _tell_replacement(self, members: QuorumMembers) -> None:
+        """Log, once for each number of sites, that another topology is used."""
+        sites = len(members.sites)
+        reason = obstacle(self._topology, sites, self._protocol)
+        if reason and sites not in self._replaced_sizes:
+            self._replaced_sizes.add(sites)
+            logger.info(f"{members.site} gossips on {FALLBACK}, because {self._topology} {reason}")
+
+    def _tell_inexact_weights(self, members: QuorumMembers, rows: Mapping[str, Mapping[str, float]]) -> None:
+        """Say once that gossip does not preserve the mean with the sites' weights, if it does not."""
+        if self._has_told_weights or weight_error(rows, members.quorum.weights()) <= WEIGHT_TOLERANCE:
+            return
+        self._has_told_weights = True
+        problem = (
+            f"only approximately, because a site weights only its neighbours when it gossips on {self._topology}; for "
+            "the exact weighted mean, use the topology 'tree-packing'"
+        )
+        if members.quorum.current[members.site].weight is not None:
+            warn(f"the sites count by their weight= {problem}")
+        else:  # any run can have such a round, for example when a site leaves early
+            logger.info(f"{members.site} sees sites with unequal numbers of samples. They count by these {problem}")
 
     def _trees(self, members: QuorumMembers) -> tuple[Tree, ...]:
         """Return this quorum's trees. One site designs them for all, because solvers can differ between machines."""
@@ -77,6 +115,25 @@ class QuorumAveragings:
             elif (trees := members.fetch("trees", members.sites[0], like=AtMost(0))) is not None:
                 return trees_of_lists(trees)
         return self.schedules.trees(members.sites, relayed)
+
+
+def weight_error(rows: Mapping[str, Mapping[str, float]], weights: Mapping[str, float]) -> float:
+    """Return the fraction of the weighted mean that a round moves from some sites to others.
+
+    `rows` has the mixing weights that each site gives to its peers. The result is 0 if the round preserves the mean.
+
+    Examples
+    --------
+    >>> halves = {"a": {"b": 0.5}, "b": {"a": 0.5}}
+    >>> weight_error(halves, {"a": 1, "b": 1}), weight_error(halves, {"a": 3, "b": 1})
+    (0.0, 0.25)
+    """
+    gains = dict.fromkeys(weights, 0.0)
+    for site, row in rows.items():
+        for peer, mixing_weight in row.items():
+            gains[peer] += weights[site] * mixing_weight
+            gains[site] -= weights[site] * mixing_weight
+    return sum(gain for gain in gains.values() if gain > 0) / sum(weights.values())
 
 
 def _message_bytes(step: OuterStep, compressor: str | None, numbers: int) -> int:

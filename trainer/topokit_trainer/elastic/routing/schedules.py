@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from fractions import Fraction
 from functools import cache
@@ -21,28 +20,52 @@ from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit.trees import Tree, gather_seconds, pack_trees, tree_seconds
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
-from topokit_trainer.elastic.quorum.reports import Routes
+from topokit_trainer.elastic.quorum.reports import KEEPS_TOPOLOGY, PROTOCOL, Routes
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.links import Pair, host_name, relayed_pairs, site_of_host, usable_links, with_links
-from topokit_trainer.mixer.settings import schedule_for
+from topokit_trainer.mixer.combinations import require_schedule
 
+FALLBACK = "euclid"  # it exists for every number of sites, and averages exactly
 PREPARED = 16  # schedules for up to this many sites are designed in advance
 ASSUMED_LATENCY = 0.02  # seconds, used without a links file; it keeps trees shallow, which suits high-latency links
 
 
 @cache
-def schedule_of(topology: str, sites: int) -> Schedule:
-    """Return the schedule of a named topology for `sites` nodes, falling back to the ``euclid`` topology.
+def schedule_of(topology: str, sites: int, protocol: int = PROTOCOL) -> Schedule:
+    """Return the schedule of a named topology for `sites` nodes, or that of `FALLBACK` if there is an `obstacle`."""
+    if obstacle(topology, sites, protocol):
+        return design(FALLBACK, sites)
+    schedule = _if_it_exists(topology, sites)
+    assert schedule is not None
+    return schedule
 
-    The fallback is used if the topology does not exist at this size, or if it normally averages exactly but does not at
-    this size.
+
+def obstacle(topology: str, sites: int, protocol: int = PROTOCOL) -> str:
+    """Return why `sites` sites do not gossip on a topology, or an empty string if they do.
+
+    Examples
+    --------
+    >>> obstacle("one-peer-exponential", 3), obstacle("petersen", 3), obstacle("petersen", 10)
+    ('does not average exactly on 3 sites', 'does not exist for 3 sites', '')
     """
-    with suppress(GraphError):
-        schedule = as_schedule(topology, sites)
-        schedule_for(schedule, sites)
-        if schedule.claims.exact_averaging or not as_schedule(topology, PREPARED).claims.exact_averaging:
-            return schedule
-    return design("euclid", sites)
+    schedule = _if_it_exists(topology, sites)
+    if schedule is None:
+        return f"does not exist for {sites} sites"
+    require_schedule(schedule, "round")
+    if schedule.claims.exact_averaging:
+        return ""
+    usual = _if_it_exists(topology, PREPARED)
+    # Earlier protocols also replaced a topology that exists for these sites, but not for `PREPARED` sites.
+    should_be_exact = protocol < KEEPS_TOPOLOGY if usual is None else usual.claims.exact_averaging
+    return f"does not average exactly on {sites} sites" if should_be_exact else ""
+
+
+@cache
+def _if_it_exists(topology: str, sites: int) -> Schedule | None:
+    try:
+        return as_schedule(topology, sites)
+    except GraphError:
+        return None
 
 
 class QuorumSchedules:
@@ -52,23 +75,36 @@ class QuorumSchedules:
     ----------
     gathers : bool
         Whether the trees forward each site's sparse message, instead of carrying sums.
+    protocol : int
+        The current protocol, or that of a recorded run.
     """
 
-    def __init__(self, topology: str, network: Network | None, message_bytes: int, gathers: bool = False) -> None:
+    def __init__(
+        self,
+        topology: str,
+        network: Network | None,
+        message_bytes: int,
+        gathers: bool = False,
+        protocol: int = PROTOCOL,
+    ) -> None:
         TOPOLOGIES.read(topology)  # only registered names: text from an invitation must never import a module
         if network is not None and len(network.hosts) != network.nodes:
             raise InputError("the links file has a host with several nodes; each site must be one host with one node")
         self._topology = topology
         self._network = None if network is None else _without_window(network)
         self._gathers = gathers
+        self._protocol = protocol
         self.message_bytes = message_bytes
         self._order = cache(self._placed)
         self._default_trees = cache(self._designed)
 
+    def _gossip_schedule(self, sites: int) -> Schedule:
+        return schedule_of(self._topology, sites, self._protocol)
+
     def prepare_gossip(self) -> None:
         """Design the schedules that are likely to be needed, so that a bad topology is refused before the run."""
         for sites in range(2, 1 + (self._network.nodes if self._network else PREPARED)):
-            schedule_of(self._topology, sites)
+            self._gossip_schedule(sites)
         if self._network is not None:
             self._order(tuple(sorted(_sites_of(self._network))))
 
@@ -81,8 +117,9 @@ class QuorumSchedules:
         if len(sizes) == 1:
             return {site: {} for site in sizes}
         order = self._order(tuple(sorted(sizes)))
+        schedule = self._gossip_schedule(len(order))
         found = {}
-        for site, row in zip(order, schedule_of(self._topology, len(order)).round(number).to_dense(), strict=True):
+        for site, row in zip(order, schedule.round(number).to_dense(), strict=True):
             weights = {peer: float(w) * sizes[peer] for peer, w in zip(order, row, strict=True) if w}
             total = sum(weights.values())
             found[site] = {peer: weight / total for peer, weight in weights.items() if peer != site}
@@ -101,8 +138,9 @@ class QuorumSchedules:
         if not self.knows_links(sites):
             return sites
         network = self._network_of(sites)
+        schedule = self._gossip_schedule(len(sites))
         try:
-            found = place(schedule_of(self._topology, len(sites)), network, self.message_bytes, restarts=2)
+            found = place(schedule, network, self.message_bytes, restarts=2)
         except LinkError:
             return sites
         names = _sites_of(network)

@@ -1,0 +1,195 @@
+"""Decide which topology, outer step, compressor and kind of group go together. Every mixer calls `combine`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import chain, islice
+from typing import Literal
+
+from topokit.errors import GraphError, InputError
+from topokit.names import Name, ScheduleLike, as_schedule, is_name
+from topokit.registry import TOPOLOGIES
+from topokit.schedule import Schedule
+from topokit.topologies.tree_packing import TREE_PACKING
+from topokit_trainer.common.averaging.channels import require_channels
+from topokit_trainer.common.averaging.period import order_of_rounds
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.outer import OuterStep
+from topokit_trainer.common.outer.step import Way
+from topokit_trainer.mixer.settings import Settings
+
+# A topology is first tried on this many nodes. On fewer, most are complete graphs, which every method accepts.
+TYPICAL_NODES = 4
+MOST_NODES = 16_384  # a topology that exists for no smaller number of nodes is a mistake
+TRIED_SIZES = 8  # the number of schedules that are built before a combination is refused
+
+
+@dataclass(frozen=True)
+class Combination:
+    """The settings of a mixer, and the way in which its group averages.
+
+    Attributes
+    ----------
+    schedule : Schedule or None
+        The schedule of two or more fixed ranks. Sites build one for each quorum.
+    """
+
+    settings: Settings
+    way: Way
+    schedule: Schedule | None = None
+
+
+def combine(
+    topology: ScheduleLike, settings: Settings, group: int | Literal["sites", "replay"], *, has_mesh: bool = False
+) -> Combination:
+    """Return how a group averages on a topology with these settings, or raise `InputError` if it cannot.
+
+    A single rank is a trial for any number of ranks, and the number of sites changes. For these groups, a topology is
+    refused only if it works for no number of nodes.
+
+    Parameters
+    ----------
+    group : int, "sites" or "replay"
+        The number of fixed ranks, the sites of an elastic run, or those of a recorded run. A replay is never refused,
+        because an earlier release may have recorded it.
+    has_mesh : bool
+        Whether the fixed ranks are one axis of a device mesh.
+
+    Examples
+    --------
+    >>> settings = Settings.of(30, "gossip-diloco", "int:4")
+    >>> combine("ring", settings, 4).way, combine("ring", settings, "sites").way
+    ('compressed round', 'trees')
+    """
+    if settings.split_batch and has_mesh:
+        raise InputError(
+            "split_batch=True needs one rank per node, so it cannot be used with mesh=; remove mesh=, or run each "
+            "group of ranks as a site of an elastic run"
+        )
+    if isinstance(group, str):
+        return _on_sites(topology, settings, is_replay=group == "replay")
+    if group == 1:
+        way = _way_on_ranks(settings, along_trees=_is_along_trees(topology))
+        _require_some_size(topology, way)
+        return Combination(settings, way)
+    schedule = as_schedule(topology, group)
+    if schedule.nodes != group:
+        raise InputError(
+            f"{schedule.name} has {schedule.nodes} nodes, but {group} ranks gossip, and each rank is one node; start "
+            f"{schedule.nodes} ranks, or use a schedule of {group} nodes"
+        )
+    way = _way_on_ranks(settings, along_trees=schedule.trees is not None)
+    require_schedule(schedule, way)
+    if way == "trees" and settings.outer is None:
+        # With this outer step, the trees carry weight changes, which can be compressed.
+        settings = replace(settings, outer=OuterStep("average"))
+    return Combination(settings, way, schedule)
+
+
+def _way_on_ranks(settings: Settings, *, along_trees: bool) -> Way:
+    if settings.outer is None:
+        if along_trees:
+            return "trees"
+        return "round" if settings.compressor is None else "compressed round"
+    way = settings.outer.way_of_averaging(settings.compressor, along_trees=along_trees)
+    if way == "compressed round":
+        settings.outer.require_whole()
+    _require_weighted_mean(settings, way)
+    return way
+
+
+def _on_sites(topology: ScheduleLike, settings: Settings, *, is_replay: bool) -> Combination:
+    if not isinstance(topology, str):
+        raise InputError(
+            "an elastic run needs the name of a topology, such as 'tree-packing', because its number of sites changes; "
+            f"got a {type(topology).__name__}"
+        )
+    assert settings.outer is not None
+    way = settings.outer.way_of_averaging(settings.compressor, along_trees=topology.partition(":")[0] == TREE_PACKING)
+    if way not in ("round", "gather"):
+        # CHOCO-SGD's public estimates, the periods of exact schedules and an all-reduce all need a fixed set of nodes.
+        way = "trees"
+    if is_replay:
+        return Combination(settings, way)
+    if not settings.outer.all_reduces:
+        TOPOLOGIES.read(topology)  # sites build only registered topologies, not files or searches
+    if topology != "complete":  # sites weight their neighbours, which gives the right mean if all are neighbours
+        _require_weighted_mean(settings, way)
+    _require_some_size(topology, way)
+    return Combination(settings, way)
+
+
+def _require_weighted_mean(settings: Settings, way: Way) -> None:
+    if settings.split_batch and way not in ("trees", "all-reduce"):
+        assert settings.outer is not None
+        raise InputError(
+            f"split_batch=True weights each machine by its samples, which {settings.outer.method} cannot do on this "
+            "schedule; use outer='auto', or the schedule 'tree-packing'"
+        )
+
+
+def require_schedule(schedule: Schedule, way: Way) -> None:
+    """Raise `InputError` unless a mixer can average on `schedule` in this way."""
+    if schedule.kind in ("teleport", "pairwise") or schedule.copies != 1 or schedule.mixing != "doubly-stochastic":
+        raise InputError(
+            f"{schedule.name} ({schedule.kind}, {schedule.mixing}) needs an algorithm of its own, which only `topokit "
+            "train` provides; a mixer needs rounds that preserve the mean, such as those of 'one-peer-exponential'"
+        )
+    if way == "compressed round":
+        require_channels(schedule, "compressed gossip")
+    if way == "period":
+        order_of_rounds(schedule)
+
+
+def _is_along_trees(topology: ScheduleLike) -> bool:
+    if is_name(topology):
+        return Name.read(topology).topology == TREE_PACKING
+    return as_schedule(topology).trees is not None
+
+
+def _require_some_size(topology: ScheduleLike, way: Way) -> None:
+    """Raise `InputError` if a topology works for no number of nodes, and warn if it works only for some."""
+    refusals: list[InputError] = []
+    for schedule in _examples_of(topology):
+        try:
+            require_schedule(schedule, way)
+        except InputError as error:
+            refusals.append(error)
+            continue
+        if refusals:
+            warn(f"these settings work on {schedule.nodes} nodes, but not on every number of nodes: {refusals[0]}")
+        return
+    if refusals:
+        raise refusals[0]
+
+
+def _examples_of(topology: ScheduleLike) -> Iterator[Schedule]:
+    """Yield schedules of a topology for a few numbers of nodes, or the schedule itself if its size is fixed."""
+    if not is_name(topology):
+        yield as_schedule(topology)
+        return
+    name = Name.read(topology)
+    # A search takes long, and a user's function or the links file of trees may fit only one number of nodes.
+    if name.learned or not TOPOLOGIES.knows(name.topology) or name.topology == TREE_PACKING:
+        return
+    for nodes in islice(_sizes_of(name), TRIED_SIZES):
+        with suppress(GraphError):  # a sparse random graph may be connected only on more nodes
+            yield name.schedule(nodes)
+
+
+def _sizes_of(name: Name) -> Iterator[int]:
+    """Yield the numbers of nodes for which a topology exists. Raise `InputError` if there is none."""
+    entry, preset = TOPOLOGIES.resolve(name.topology)
+    arguments = entry.arguments({**preset, **name.parameters})
+    with suppress(GraphError):  # only the size is wrong; other errors are about the parameters
+        entry.require(TYPICAL_NODES, **arguments)
+    exists = False
+    for nodes in chain(range(TYPICAL_NODES, 1, -1), range(TYPICAL_NODES + 1, MOST_NODES + 1)):
+        if entry.obstacle(nodes, **arguments) is None:
+            exists = True
+            yield nodes
+    if not exists:
+        reason = entry.obstacle(TYPICAL_NODES, **arguments)
+        raise InputError(f"{name.topology} {reason}; with these parameters, it exists for no number of nodes")
