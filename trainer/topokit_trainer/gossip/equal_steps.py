@@ -16,7 +16,9 @@ EQUAL = (
     "all ranks hold exactly the same parameters after a local step. Either the ranks communicate in every step, so "
     "that gossip saves nothing (DistributedDataParallel over the ranks that gossip, ZeroRedundancyOptimizer, or "
     "another optimizer that reduces gradients), or they all train on the same data. Do not wrap the gossiping ranks in "
-    "DDP, use an optimizer that does not communicate, and give each rank different data"
+    "DDP, use an optimizer that does not communicate, and give each rank different data. With an Accelerator, "
+    "prepare the model with accelerator.prepare_model(model, evaluation_mode=True), which keeps mixed precision and "
+    "checkpoints, and omits only DDP"
 )
 
 

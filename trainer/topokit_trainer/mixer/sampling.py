@@ -42,6 +42,11 @@ class IndexedLoader:
     """
 
     def __init__(self, loader: DataLoader[Any], advice: str) -> None:
+        if type(loader).__module__.partition(".")[0] == "accelerate":
+            raise InputError(
+                "the mixer divides the data itself, so it cannot use a DataLoader that Accelerate has prepared; leave "
+                "the DataLoader out of accelerator.prepare(), and move each batch to accelerator.device"
+            )
         if type(loader).__iter__ is not DataLoader.__iter__:
             raise InputError(
                 f"shares of the data are loaded with a plain DataLoader, which would ignore the __iter__ of "

@@ -3,7 +3,7 @@
 import pytest
 from torch.optim.lr_scheduler import LambdaLR
 
-from support.elastic.threads import EVERY, LR, run_sites, sgd
+from support.elastic.threads import EVERY, LR, run_sites, sgd, two_layers
 
 
 class Wrapper:
@@ -40,6 +40,18 @@ def test_a_scheduler_that_accelerate_has_wrapped_catches_up(monkeypatch, process
     monkeypatch.setattr(module, "AcceleratorState", type("State", (), {"num_processes": processes}))
     rates = last_rates(lambda scheduler: module.AcceleratedScheduler(scheduler, [], split_batches=split_batches))
     assert rates == pytest.approx([LR * (1 - per_step * 3 * EVERY / 100)] * 2)
+
+
+def test_a_site_whose_prepared_scheduler_steps_more_often_is_refused(monkeypatch):
+    module = pytest.importorskip("accelerate.scheduler")
+    monkeypatch.setattr(module, "AcceleratorState", type("State", (), {"num_processes": 2}))
+
+    def options(split_batches):
+        scheduler = LambdaLR(sgd(two_layers()), lambda _: 1)
+        return {"state": [module.AcceleratedScheduler(scheduler, [], split_batches=split_batches)]}
+
+    sites = run_sites("abc", {"a": options(True), "b": options(True), "c": options(False)}, failing="c")
+    assert "if Accelerate prepares the scheduler) is 2" in str(sites["c"])
 
 
 def test_a_scheduler_that_cannot_be_advanced_is_named():

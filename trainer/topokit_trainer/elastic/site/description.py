@@ -13,6 +13,7 @@ from topokit.errors import InputError
 from topokit.network import Network
 from topokit_trainer.common.torch_private import private_scheduler_settings
 from topokit_trainer.elastic.site.ranks import SiteRanks
+from topokit_trainer.elastic.site.schedulers import steps_per_call
 from topokit_trainer.elastic.site.state import IMPLEMENTATION, RunState
 from topokit_trainer.mixer.agreement import Description, first_difference, short_hash
 from topokit_trainer.mixer.description import describe_model, fingerprint_of_all
@@ -23,6 +24,7 @@ from topokit_trainer.mixer.settings import Settings, check_resumed
 NOT_COMPARED = frozenset({*IMPLEMENTATION, "differentiable", "train_mode", "last_epoch", "verbose"})
 # The constants that PyTorch's schedulers keep in the optimizer's groups, and in attributes that no argument names.
 SET_BY_SCHEDULERS = ("initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum")
+SCHEDULER_PACE = "number of scheduler steps per optimizer step (one per process, if Accelerate prepares the scheduler)"
 DERIVED_FROM_ARGUMENTS = ("max_lrs", "min_lrs", "total_size", "step_ratio")
 
 
@@ -78,6 +80,8 @@ def _training_settings(state: RunState) -> dict[str, Any]:
         settings |= _optimizer_settings(name, optimizer, has_trained=bool(state.position.step or optimizer.state))
     for number, scheduler in enumerate(schedulers):
         settings |= _scheduler_settings(f"scheduler {number}" if number else "scheduler", scheduler)
+    # A site that joins continues from its donor's count of the scheduler's steps, which must mean the same.
+    settings[SCHEDULER_PACE] = max(map(steps_per_call, state.objects), default=1)
     return settings
 
 

@@ -42,12 +42,22 @@ def advance_schedulers(objects: Sequence[Any], now: int, steps: int) -> None:
             _step_scheduler(one.scheduler, (now + steps) // one.period - now // one.period)
 
 
+def steps_per_call(scheduler: Any) -> int:
+    """Return how often a scheduler advances in one step. One that Accelerate has prepared does so for each process."""
+    if _is_prepared(scheduler) and scheduler.step_with_optimizer and not scheduler.split_batches:
+        return int(sys.modules["accelerate.scheduler"].AcceleratorState().num_processes)
+    return 1
+
+
+def _is_prepared(scheduler: Any) -> bool:
+    accelerate = sys.modules.get("accelerate.scheduler")
+    return accelerate is not None and isinstance(scheduler, accelerate.AcceleratedScheduler)
+
+
 def _step_scheduler(scheduler: Any, steps: int) -> None:
     """Advance `scheduler` by `steps` training steps. Do nothing for other objects, or for a schedule by a metric."""
-    accelerate = sys.modules.get("accelerate.scheduler")
-    if accelerate is not None and isinstance(scheduler, accelerate.AcceleratedScheduler):
-        if scheduler.step_with_optimizer and not scheduler.split_batches:  # it then steps once for each process
-            steps *= accelerate.AcceleratorState().num_processes
+    steps *= steps_per_call(scheduler)
+    if _is_prepared(scheduler):
         scheduler = scheduler.scheduler
     if isinstance(scheduler, ReduceLROnPlateau | Optimizer):
         return
