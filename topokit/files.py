@@ -107,7 +107,7 @@ def read_table(text: str) -> Table:
     r"""Read a table. The separator is the most frequent of comma, semicolon, tab and ``|``, or else a space.
 
     Empty rows and comments are skipped. A comment is a line that begins with ``#``, or the text after a ``#`` that is
-    surrounded by spaces. A Markdown table is read without its borders.
+    surrounded by spaces. A Markdown table is read without its borders and code fences.
 
     Examples
     --------
@@ -125,7 +125,7 @@ def read_table(text: str) -> Table:
 
 
 def _without_comment(line: str) -> str:
-    if line.lstrip().startswith("#"):
+    if line.lstrip().startswith(("#", "```")):
         return ""
     return line if '"' in line else REMARK.sub("", line)
 

@@ -37,6 +37,8 @@ def are_units(cells: Sequence[str]) -> bool:
     >>> are_units(["", "-", "Mbit/s", "[ms]"]), are_units(["oslo", "-", "-"])
     (True, False)
     """
+    if set(cells) == {"", "-"}:  # no column has a unit
+        return True
     filled = [cell.casefold() for cell in cells[1:] if cell and cell.casefold() not in MISSING]
     return bool(filled) and all(map(UNIT.fullmatch, filled)) and read_number(cells[0]) is None
 
@@ -94,7 +96,8 @@ def beside_matrix(rows: Sequence[Row]) -> str | None:
 
 def _ends_in_sums(numbers: Any) -> bool:
     """Return whether the last row is the sum of the other rows."""
-    return bool(numbers[-1].any() and np.allclose(numbers[:-1].sum(axis=0), numbers[-1], rtol=ROUNDED))
+    with np.errstate(over="ignore", invalid="ignore"):
+        return bool(numbers[-1].any() and np.allclose(numbers[:-1].sum(axis=0), numbers[-1], rtol=ROUNDED))
 
 
 def refuse(cause: str | None) -> None:

@@ -50,7 +50,7 @@ def node_column(header: Sequence[object]) -> int | None:
 def table_counts(table: Table, lines: Sequence[str]) -> Counted:
     """Read the label counts in a table. `lines` are the lines of its text."""
     units = [line for line, cells in table.rows[1:] if are_units(cells)][:1]
-    kept = [(line, cells) for line, cells in table.rows if line not in units and not cells[0].startswith("```")]
+    kept = [(line, cells) for line, cells in table.rows if line not in units]
     header, rows, notes = _header_and_rows(kept)
     notes = [*table.notes, *(f"line {line} was skipped as a row of units" for line in units), *notes]
     words = [cell.casefold() for cell in header]

@@ -120,6 +120,7 @@ LINKS = "from,to,bandwidth [Mbit/s]\n{}a,b,10\nb,a,20\n{}"
         (read_graph, "source,target,weight\n-,-,%\na,b,5", "line 2 is a row of units"),
         (read_graph, "source,target,weight\n0,1,5\n1,2,4\nTotal,2,9", r"line 4 is a row of totals \(Total\)"),
         (read_graph, "source,target,weight\n0,1,5\n1,2,4\nSum,,9", r"line 4 is a row of totals \(Sum\)"),
+        (read_graph, "source,target,weight\n,,-\na,b,5", "line 2 is a row of units"),
         (read_graph, "0,1,fibre\n1,2,copper", "column 3 holds text, such as 'fibre'"),
         (Network.load, LINKS.format(",,Mbit/s\n", ""), "line 2 is a row of units"),
         (Network.load, LINKS.format("", "Total,all,30"), "line 4: this is a row of totals"),
