@@ -1,4 +1,4 @@
-"""Outer steps without tuning, and sparse ones, against one machine, DDP, plain averaging and tuned DiLoCo.
+"""Outer steps without tuning, and sparse ones, against one machine, DDP, plain averaging and DiLoCo.
 
 All methods see the same number of samples on virtual nodes, with AdamW at the learning rate that is best for DDP. Only
 DiLoCo is tuned: its learning rate, outer learning rate and outer momentum, for each number of nodes and of local steps,
@@ -20,7 +20,7 @@ from results_page import Reproduction, command, parser, run, seeds_of
 from training_runs import RESULTS_FOLDER, Result, Results, Run, Spread, Table
 
 AUTO = "outer-auto"
-DILOCO = "tuned DiLoCo"
+DILOCO = "DiLoCo"
 SPARSER = "sparse:0.028"  # the runs of the pretrained models send a little less than the default, 0.03125
 SHORT_ROUND = 15  # the local steps of the rows that the page shows
 OUTER_RATES = (0.4, 0.7, 1.0, 1.4, 2.0)

@@ -26,7 +26,7 @@ KINDS = ("static", "sequence", "random")
 
 COMPARED = ("ring", "torus", "exponential", "one-peer-exponential", "base-2", "base-3", "base-4", "base-5", "ceca-2p")
 COMPARED_AT = (8, 16, 24, 25, 32, 64, 100)
-SHOWN = (*COMPARED[:5], "euclid", "base-3")
+SHOWN = (*COMPARED[:5], "euclid", "base-3", "ceca-2p")
 SHOWN_AT = (8, 16, 24, 64, 100)
 TIMED = ("ring", "torus", "star", *COMPARED[2:8], "od-equidyn")
 TIMED_AT = (8, 16, 24, 25, 32, 64, 100, 128, 256)

@@ -89,8 +89,9 @@ def test_what_the_page_claims_of_outer_steps():
     assert len(rows) == 17
     assert max(above_averaging) < 0
     assert sum(percent < 0 for percent in above_diloco) == 16
+    assert sum(float(diloco) > float(averaging) for averaging, diloco in (row[-5:-3] for row in rows)) == 7
     methods = reproduce_outer.methods(results, range(3), reproduce_outer.GPT)
-    sparse, dense = ([run.last("loss") for run in results.of(methods[m])] for m in ("`sparse-isoloco`", "tuned DiLoCo"))
+    sparse, dense = ([run.last("loss") for run in results.of(methods[m])] for m in ("`sparse-isoloco`", "DiLoCo"))
     assert len(sparse) == len(dense) == 3
     assert max(sparse) < min(dense)
 
