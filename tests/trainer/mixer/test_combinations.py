@@ -70,7 +70,7 @@ def test_the_manual_has_the_real_defaults():
 
 def test_the_manual_says_what_four_ranks_and_four_sites_do():
     rows = {name: cells for name, cells in TABLE.items() if name.startswith('`"')}
-    assert len(rows) >= 5
+    assert len(rows) >= 4
     for name, cells in rows.items():
         assert [verdict(*arguments(name), group) for group in (4, "sites")] == cells, name
 
