@@ -306,7 +306,7 @@ def complex_weights(options):
     model.register_buffer("phase", torch.zeros(2, dtype=torch.complex64))
     mixer = mixer_of(model, **options)
     model.weight.data += rank() * (1 - 2j)
-    model.phase += rank() * 1j
+    model.phase += (rank() + 1.5) * 1j
     mixer.mix()
     return model.weight.detach().numpy(), mixer.average_state_dict()["phase"].numpy()
 
@@ -336,17 +336,20 @@ class Elsewhere(torch.Tensor):
 
 
 def on_another_device():
-    """Return a weight after an outer step, and a buffer in the averaged model. The device stays in the process."""
+    """Return a weight after an outer step, an averaged buffer and a copied one. The device stays in the process."""
     torch.utils.backend_registration._setup_privateuseone_for_python_backend()
     device = "privateuseone:0"
     model = nn.Module()
     model.weight = nn.Parameter(Elsewhere(torch.full((3,), 1.0 + rank()), device))
-    model.register_buffer("mean", Elsewhere(torch.full((3,), 1.0 + rank()), device))
+    model.track_running_stats = True
+    for name in ("running_mean", "codes"):
+        model.register_buffer(name, Elsewhere(torch.full((3,), 1.0 + rank()), device))
     mixer = mixer_of(model, every=1, outer=OuterStep(lr=1.0, momentum=0.0))
     model.weight.held += rank()
-    model.mean.held += 2 * rank()
+    model.running_mean.held += 2 * rank()
+    model.codes.held += 1 + rank()
     mixer.mix()
-    return model.weight.held.tolist(), mixer.average_state_dict()["mean"].tolist()
+    return model.weight.held.tolist(), mixer.average_state_dict()["running_mean"].tolist(), model.codes.held.tolist()
 
 
 def averaged_after(steps):

@@ -83,7 +83,7 @@ def test_each_step_takes_the_gradient_of_the_rank_and_then_mixes(found):
 def test_the_average_is_evaluated_saved_and_left(found):
     for run in found[0]["runs"]:
         mean = expected(found, run).mean(axis=1)
-        seen = np.mean([sum(x.sum(axis=0) for _, x, _ in one["runs"][run]["trained"]) for one in found], axis=0)
+        seen = sum(x.sum(axis=0) for _, x, _ in found[0]["runs"][run]["trained"])  # the buffer follows rank 0
         for one in found:
             close(one["runs"][run]["weight"], mean[-1])
             if run not in ("resumed", "inside"):

@@ -193,7 +193,7 @@ def test_complex_weights_are_averaged(done, name):
 
 @pytest.mark.skipif(torch.__version__ < "2.10", reason="needs devices that are written in Python")
 def test_a_model_on_another_device_is_mixed():
-    assert run_ranks(workers.on_another_device, 4) == [([2.5] * 3, [4.0] * 3)] * 4
+    assert run_ranks(workers.on_another_device, 4) == [([2.5] * 3, [4.0] * 3, [2.0] * 3)] * 4
 
 
 class Scaled(nn.Linear):

@@ -92,18 +92,17 @@ def test_first_mild_and_overflowing_explosions_leave_the_mean_of_the_others(fact
 def test_an_exploded_site_restores_its_buffers_and_clears_its_momentum():
     def model():
         layers = two_layers()
-        layers.register_buffer("statistic", torch.zeros(()))
-        return layers
+        return layers.append(torch.nn.BatchNorm1d(1, affine=False))
 
     def hook(site):
         b_has(300, range(4, 8))(site)
-        site.model.statistic += 1
+        site.model[2].running_mean += 1
 
     with pytest.warns(RuntimeWarning, match="b is left out"):
         sites = run_sites(
             "ab", model=model, optimizer=lambda m: torch.optim.SGD(m.parameters(), LR, 0.9), hook=hook, steps=8
         )
-    assert [float(site.model.statistic) for site in sites.values()] == [8, 4]
+    assert [float(site.model[2].running_mean) for site in sites.values()] == [8, 4]
     assert [bool(site.optimizer.state) for site in sites.values()] == [True, False]
 
 

@@ -63,6 +63,7 @@ class FixedRanks(Driver[GossipMixer]):
         self._average_fingerprints: dict[str, str] = {}
         self._initial_buffers = {} if _is_alone() else _fingerprints(self._saved_buffers())
         self._trained_names: set[str] = set()
+        self._changed_names: set[str] = set()  # of frozen parameters, such as a moving average
         self._note_trained()
 
     def end_step(self) -> None:
@@ -91,6 +92,7 @@ class FixedRanks(Driver[GossipMixer]):
             # Do not leave the `averaged` context open. After an exception, the garbage collector would close it at some
             # later time, which would overwrite the weights that the model holds by then.
             with self.mixer.averaged(exact=self._exact_average):
+                self._note_changed()
                 average = _copies(self._changing_tensors())
             self._own_values = _copies(self._changing_tensors())
             self._write(average)
@@ -121,6 +123,14 @@ class FixedRanks(Driver[GossipMixer]):
         """Remember which parameters are trained: a layer that is frozen later still differs between ranks."""
         self._trained_names.update(name for name, value in self.model.named_parameters() if value.requires_grad)
 
+    def _note_changed(self) -> None:
+        changed = set(self.mixer.changed_frozen_parameters())
+        self._changed_names.update(name for name, value in self.model.named_parameters() if value in changed)
+
+    def _changing_parameters(self) -> dict[str, Tensor]:
+        names = self._trained_names | self._changed_names
+        return {name: value for name, value in self.model.named_parameters() if name in names}
+
     def _trained_parameters(self) -> dict[str, Tensor]:
         return {name: value for name, value in self.model.named_parameters() if name in self._trained_names}
 
@@ -129,7 +139,7 @@ class FixedRanks(Driver[GossipMixer]):
         return {name: value for name, value in self.model.named_buffers() if name in saved}
 
     def _changing_tensors(self) -> dict[str, Tensor]:
-        return self._trained_parameters() | dict(self.model.named_buffers())
+        return self._changing_parameters() | dict(self.model.named_buffers())
 
     @torch.no_grad()
     def _write(self, values: Mapping[str, Tensor]) -> None:
@@ -145,11 +155,11 @@ class FixedRanks(Driver[GossipMixer]):
     def checkpoint(self) -> RankState:
         """Return the state that this rank needs to resume, in addition to the averaged model.
 
-        All ranks must call this, after `show_average` for the same step. Frozen parameters and constant buffers are
+        All ranks must call this, after `show_average` for the same step. Constant parameters and buffers are
         omitted.
         """
         own = self._own_values if self.shows_average else _copies(self._changing_tensors())
-        weights = {name: own[name] for name in self._trained_parameters()}
+        weights = {name: own[name] for name in self._changing_parameters()}
         for name in self._saved_buffers().keys() & own.keys():
             if fingerprint(own[name]).hex() != self._initial_buffers.get(name):
                 weights[name] = own[name]
@@ -203,6 +213,7 @@ class FixedRanks(Driver[GossipMixer]):
     def _restore(self, state: RankState) -> str | None:
         """Load this rank's state. If the mixer's part is rejected, keep the averaged model and return the reason."""
         self._trained_names.update(state["average"])
+        self._changed_names.update(state["weights"].keys() - self._trained_names)
         average = _copies(self._changing_tensors())
         self._write(state["weights"])
         try:

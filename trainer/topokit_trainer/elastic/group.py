@@ -21,8 +21,9 @@ from topokit_trainer.compat import formats
 from topokit_trainer.elastic.data.batches import BatchQueue
 from topokit_trainer.elastic.data.split import SiteShare
 from topokit_trainer.elastic.protocol.averagings import QuorumAveragings
-from topokit_trainer.elastic.protocol.members import QuorumMembers
+from topokit_trainer.elastic.protocol.members import QuorumGossip, QuorumMembers
 from topokit_trainer.elastic.protocol.participant import Participant
+from topokit_trainer.elastic.protocol.site_means import AveragedModel
 from topokit_trainer.elastic.quorum.lighthouse import PATIENCE, Lighthouse
 from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.replay import Replay
@@ -154,6 +155,7 @@ class SiteGroup(Group):
         participant = self.participant
         if not state.history:  # weights may have been loaded since the mixer was created
             state.outer.follow(self._replica.stacks())
+            self._replica.untrained.restart(0)
         self._note_initial_buffers()
         self._described = describe_checkpoint(state, self.ranks, self._settings)
         if self._address:
@@ -263,20 +265,36 @@ class SiteGroup(Group):
 
     # The averaged model
 
-    def mean_values(self, *, exact: bool) -> list[Tensor]:
-        """Return the mean of this site's `SiteReplica.values`, and of the other sites' after the last round."""
+    def _mean_model(self, *, exact: bool, final: bool) -> AveragedModel:
+        """Return the mean of this site's model, and of the other sites' after the last round."""
         self._replica.wait_for_messages()  # a peer may need this site's messages before it can publish its model
-        return self.participant.model.mean(self._replica.values(), exact=exact)
+        averaging = self._replica.outer.averaging
+        if isinstance(averaging, QuorumGossip) and not averaging.is_complete and not self.ranks.rank:
+            self._replica.untrained.warn_of_misfit("one site")
+        return self.participant.model.mean(exact=exact, final=final or self.state.has_finished)
+
+    def _load(self, model: AveragedModel) -> None:
+        self._replica.put([*model.rows, *self._replica.buffers()])
+        self._replica.untrained.write(model.state)
+
+    def load_mean(self, *, exact: bool) -> None:
+        """Replace the model by the final mean of all sites' models."""
+        self._load(self._mean_model(exact=exact, final=True))
 
     @contextmanager
-    def mean(self, *, exact: bool) -> Iterator[None]:
-        """Put `mean_values` into the model inside the context."""
+    def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
+        """Put the mean of all sites' models into the model inside the context."""
+        untrained = self._replica.untrained
+        mean = self._mean_model(exact=exact, final=final)
         own = [x.clone() for x in self._replica.values()]
+        own_state = {name: x.clone() for name, x in untrained.values(mean.state).items()}
         try:
-            self._replica.put(self.mean_values(exact=exact))
+            self._load(mean)
+            del mean  # it is as large as the model
             yield
         finally:
             self._replica.put(own)
+            untrained.write(own_state)
 
     # Checkpoints
 

@@ -112,9 +112,8 @@ class ElasticMixer(Mixer[SiteGroup]):
     - With `seconds`, `step` and the schedulers in `state` advance to the fastest site's step.
     - With gossip, a site weights only its neighbours, so unequal weights or samples hold only approximately.
 
-    Buffers are averaged only by `averaged` and `save_average`. Parameters that DDP ignores stay on their site, and are
-    not in checkpoints. Weights that are loaded inside the ``with`` block replace the model that the site has
-    downloaded, and reset its outer momentum.
+    Parameters that DDP ignores stay on their site, and are not in checkpoints. Weights that are loaded inside the
+    ``with`` block replace the model that the site has downloaded, and reset its outer momentum.
 
     Examples
     --------
@@ -353,4 +352,4 @@ class ElasticMixer(Mixer[SiteGroup]):
     def load_average(self, *, exact: bool = False) -> None:
         """Share this site's last steps, and keep the mean of all sites' models. Call this just before leaving."""
         self._group.share_last_steps()
-        self._state.replica.put(self._group.mean_values(exact=exact))
+        self._group.load_mean(exact=exact)

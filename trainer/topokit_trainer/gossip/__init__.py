@@ -2,10 +2,10 @@
 
 =============================================  =========================================================================
 `mixer`, `hooks`                               `GossipMixer`, called by hand or by the optimizer
-`group`, `memory`                              one rank's rounds; keeping the ranks' outer state consistent
+`counting`, `group`, `memory`                  one rank's steps and rounds; keeping the ranks' outer state consistent
 `ranks`, `sites`, `initial_sync`, `broadcast`  the process group, DDP inside a site, and the initial broadcast
 `coordinator`, `equal_steps`                   handling ranks that stop early; warning if ranks stay identical
-`averaged`                                     the mean of all models
+`averaged`, `followed`                         the mean of all models; copying the state that has no mean
 `split`                                        a rank's share of a split batch
 =============================================  =========================================================================
 """

@@ -1,4 +1,4 @@
-"""Compute the averaged model: the mean of the parameters and buffers over all ranks."""
+"""Compute the averaged model: the mean of the parameters over all ranks, and the state that goes with it."""
 
 from __future__ import annotations
 
@@ -8,28 +8,34 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from topokit.errors import listed
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.all_reduce import AllReduce
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.averaging.trees import TreeMean
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import blocks, node_mean
 from topokit_trainer.common.mixing.finite import finite_rows
 from topokit_trainer.common.outer.differences import average_differences_, compressor_for_mean
 from topokit_trainer.common.parameters.rows import real_values
+from topokit_trainer.common.parameters.untrained import NAMED, Kind
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.gossip.broadcast import copy_from_first, find_differing
+from topokit_trainer.gossip.broadcast import copy_from, find_differing
+from topokit_trainer.mixer.agreement import short_hash
+from topokit_trainer.mixer.description import form_of
 from topokit_trainer.mixer.fingerprints import plain_tensors
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.untrained import UntrainedState, has_nan
 
 
 @contextmanager
 def averaged(
-    replica: Replica, engine: RoundEngine, schedule: Schedule, *, weight: float, exact: bool
+    replica: Replica, engine: RoundEngine, schedule: Schedule, weight: float, leader: int, *, exact: bool
 ) -> Iterator[None]:
-    """Replace the parameters and buffers by their means over all ranks, and restore them on exit.
+    """Replace the model by the mean over all ranks, and restore it on exit.
 
     A rank whose values are not finite is left out of the mean, and keeps the mean on exit. See also `Mixer.averaged`.
 
@@ -38,20 +44,25 @@ def averaged(
     weight : float
         The weight of this rank, in any unit that all ranks use. A rank that passes 0 is left out, and gets its own
         values back, for the next round to judge.
+    leader : int
+        The rank whose state that has no mean is used, unless that rank is left out.
     exact : bool
         Whether to average the parameters in float64, even if the ranks share their slow weights. One rank suffices.
     """
     world = engine.world
     rows = replica.rows
     stacks = rows.gather()
-    buffers = plain_tensors(replica.tensors.buffers())
-    # Skip buffers that are equal on all ranks, such as lookup tables and masks, which can be large.
-    differing = find_differing(world, buffers)
-    floating = [real_values(buffers[index]) for index in differing if _has_mean(buffers[index])]
-    discrete = {index: ranks for index, ranks in differing.items() if not _has_mean(buffers[index])}
+    state = _differing_state(world, replica.untrained)
+    means = [real_values(x) for name, x in state.items() if replica.untrained.kind(name).has_mean(x)]
+    copied = {name: x for name, x in state.items() if not replica.untrained.kind(name).has_mean(x)}
     share = _share(world, stacks, weight)
-    share_of_buffers = _share(world, [_as_row(buffer, world) for buffer in floating], weight)
-    restored = [x for index, x in enumerate(buffers) if share_of_buffers or not weight or index not in differing]
+    share_of_state = _share(world, [_as_row(x, world) for x in means], 0.0 if has_nan(copied.values()) else weight)
+    source = _source(world, leader, is_sound=bool(share and share_of_state)) if copied else leader
+
+    restored = [*plain_tensors(replica.tensors.buffers()), *state.values()]
+    if weight and not share_of_state:  # this rank's state is not finite
+        broken = {x.data_ptr() for x in state.values()}
+        restored = [x for x in restored if x.data_ptr() not in broken]
     if share or not weight:
         restored += stacks
     own = [tensor.clone() for tensor in restored]
@@ -61,10 +72,12 @@ def averaged(
                 _average_differences(replica, engine, schedule, share)
             else:
                 _average_exactly(world, _unequal(world, stacks), share)
-            for buffer in floating:
-                mean = node_mean([_as_row(buffer, world)], share_of_buffers, world)[0]
-                buffer.copy_(mean.to(buffer.dtype).view(buffer.shape))
-            copy_from_first(world, buffers, discrete)
+            for tensor in means:
+                mean = node_mean([_as_row(tensor, world)], share_of_state, world)[0]
+                tensor.copy_(mean.to(tensor.dtype).view(tensor.shape))
+            if copied:
+                tensors = list(copied.values())
+                copy_from(world, tensors, find_differing(world, tensors, source), source)
             rows.scatter()
         yield
     finally:
@@ -72,6 +85,27 @@ def averaged(
             for tensor, value in zip(restored, own, strict=True):
                 tensor.copy_(value)
             rows.scatter()
+
+
+def _differing_state(world: World, untrained: UntrainedState) -> dict[str, Tensor]:
+    """Return the saved buffers, and the frozen parameters that have changed, unless they are equal on all ranks."""
+    buffers = set(untrained.buffer_names())
+    changed = set().union(*world.gather(untrained.changed() - buffers))
+    state = untrained.values(name for name in untrained.names(*Kind) if name in buffers or name in changed)
+    forms = {name: form_of(x) for name, x in state.items()}
+    if len(set(world.gather(short_hash(repr(list(forms.values())))))) > 1:  # ranks may name their layers differently
+        everyone = world.gather(forms)
+        state = {name: state[name] for name in everyone[0] if len({theirs.get(name) for theirs in everyone}) == 1}
+        if unequal := [name for name in forms if name not in state]:
+            warn(f"ranks differ in the shape of {listed(unequal, NAMED)}, so each keeps its own in the averaged model")
+    names = list(state)
+    return {names[index]: state[names[index]] for index in find_differing(world, list(state.values()))}
+
+
+def _source(world: World, leader: int, *, is_sound: bool) -> int:
+    """Return `leader` if it is sound, and otherwise the first rank that is."""
+    sound = world.gather(is_sound)
+    return leader if sound[leader] or not any(sound) else sound.index(True)
 
 
 def _share(world: World, stacks: Sequence[Tensor], weight: float) -> Tensor:
@@ -134,10 +168,6 @@ def _unequal(world: World, stacks: Sequence[Tensor]) -> list[Tensor]:
         return list(stacks)
     # The fast fingerprints can miss a difference, so a slower hash confirms that the stacks are equal.
     return [stacks[index] for index in find_differing(world, stacks)]
-
-
-def _has_mean(buffer: Tensor) -> bool:
-    return buffer.is_floating_point() or buffer.is_complex()
 
 
 def _as_row(buffer: Tensor, world: World) -> Tensor:

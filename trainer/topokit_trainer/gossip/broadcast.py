@@ -1,4 +1,4 @@
-"""A broadcast from rank 0 that sends each tensor only to the ranks on which it differs."""
+"""A broadcast from one rank that sends each tensor only to the ranks on which it differs."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ BUCKET = 1 << 26
 ONLY_ROW = np.array([0])
 
 
-def find_differing(world: World, tensors: Sequence[Tensor]) -> dict[int, tuple[int, ...]]:
-    """Compare tensors across ranks. Map the index of each unequal tensor to the ranks that differ from rank 0."""
+def find_differing(world: World, tensors: Sequence[Tensor], root: int = 0) -> dict[int, tuple[int, ...]]:
+    """Compare tensors across ranks. Map the index of each unequal tensor to the ranks that differ from `root`."""
     forms = [form_of(tensor) for tensor in tensors]
     everyone = world.gather((sha256(repr(forms).encode()).digest(), digests(tensors)))
     if len({all_forms for all_forms, _ in everyone}) > 1:
         _refuse_forms(world.gather(forms))
-    return differing([values for _, values in everyone])
+    return differing([values for _, values in everyone], root)
 
 
 def _refuse_forms(everyone: list[list[str]]) -> None:
@@ -41,11 +41,11 @@ def _refuse_forms(everyone: list[list[str]]) -> None:
                 )
 
 
-def copy_from_first(world: World, tensors: Sequence[Tensor], receivers: Mapping[int, tuple[int, ...]]) -> None:
-    """Overwrite tensors with rank 0's values, on the ranks listed in `receivers`, the result of `find_differing`."""
+def copy_from(world: World, tensors: Sequence[Tensor], receivers: Mapping[int, tuple[int, ...]], root: int = 0) -> None:
+    """Overwrite tensors with the values of `root`, on the ranks in `receivers`, the result of `find_differing`."""
     groups: dict[tuple[int, ...], list[Tensor]] = {}
     for index, ranks in receivers.items():
-        groups.setdefault((0, *ranks), []).append(tensors[index])
+        groups.setdefault((root, *ranks), []).append(tensors[index])
     for members, group in groups.items():
         steps = _binomial_steps(world.rank, members) if world.firewalled is None else _linked_steps(world, members)
         for bucket in _buckets(group) if steps else ():
@@ -84,10 +84,10 @@ def _binomial_steps(rank: int, members: tuple[int, ...]) -> list[Route]:
 def _linked_steps(world: World, members: tuple[int, ...]) -> list[Route]:
     """Like `_binomial_steps`, but along the tree of working links.
 
-    Ranks that are not in `members` already have rank 0's values, so they only send.
+    Ranks that are not in `members` already have the values, so they only send.
     """
     assert world.firewalled is not None
-    parent, children = world.firewalled.parent_and_children(world.rank)
+    parent, children = world.firewalled.parent_and_children(world.rank, members[0])
     steps = [Route({child: ONLY_ROW}, {}) for child in children if child in members]
     if parent is not None and world.rank in members:
         steps.insert(0, Route({}, {parent: ONLY_ROW}))

@@ -1,10 +1,10 @@
-"""The `Group` of `GossipMixer`: the fixed ranks of a process group, or a single rank without peers."""
+"""The `Group` of `GossipMixer`: the fixed ranks of a process group."""
 
 from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -21,147 +21,18 @@ from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import version_of
 from topokit_trainer.common.transport.exchange import CROWDED
-from topokit_trainer.compat import formats
 from topokit_trainer.gossip import initial_sync
 from topokit_trainer.gossip.averaged import averaged
 from topokit_trainer.gossip.coordinator import AVERAGE, JOIN, LOAD, UNFREEZE, Coordinator
+from topokit_trainer.gossip.counting import FixedGroup
 from topokit_trainer.gossip.equal_steps import EqualSteps
+from topokit_trainer.gossip.followed import FollowedState
 from topokit_trainer.gossip.memory import Memory
 from topokit_trainer.gossip.ranks import TIMEOUTS, require_links, require_whole, sum_over_shards
 from topokit_trainer.gossip.sites import SiteExchange
-from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.mixer.explosions import Update, explosion
-from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.guard import Guard
 from topokit_trainer.mixer.replica import Replica
-from topokit_trainer.mixer.settings import check_resumed
-
-
-class FixedGroup(Group):
-    """Counts the steps and rounds of a fixed rank. That is all for a rank without peers, even with outer steps.
-
-    Attributes
-    ----------
-    under_way : RoundUnderWay, OuterSteps or None
-        The round that `start` has begun, and `finish_round` has not ended.
-    """
-
-    under_way: RoundUnderWay | OuterSteps | None = None
-    share: RankShare | None
-
-    def __init__(self, world: World, schedule: Schedule | None, replica: Replica) -> None:
-        self.world = world
-        self._schedule = schedule
-        self._replica = replica
-        self._settings = replica.settings
-        self._steps = 0
-        self._rounds = 0
-        self.share = RankShare(world, replica, weakref.proxy(self)) if self._settings.split_batch else None
-
-    @property
-    def steps(self) -> int:
-        """The number of steps that have been counted."""
-        return self._steps
-
-    @property
-    def rounds(self) -> int:
-        """The number of completed rounds."""
-        return self._rounds
-
-    @property
-    def bytes_sent(self) -> int:
-        """All bytes that this rank has sent to its peers."""
-        return round(self.world.traffic.bytes)
-
-    def count_step(self) -> bool:
-        """Count an optimizer step, and the round that would follow it."""
-        self._replica.unfreeze(self._replica.trained_since_start())
-        self._steps += 1
-        if self._steps % self._settings.every == 0:
-            self._rounds += 1
-            if self.share is not None:
-                self.share.end_round()
-        return False
-
-    def run_round(self) -> None:
-        """Do nothing, as no round is ever due."""
-
-    def start(self) -> None:
-        """Do nothing, as there are no peers."""
-
-    def count_started_step(self) -> bool:
-        """Count an optimizer step that follows `start`, and return whether `finish_round` is due."""
-        return self.count_step()
-
-    def finish_round(self) -> None:
-        """Do nothing, as no round is ever due."""
-
-    def consensus_distance(self, sample: int | None) -> float:
-        """Return the distance of the only model from the mean."""
-        return 0.0
-
-    def mean(self, *, exact: bool) -> AbstractContextManager[None]:
-        """Return a context that changes nothing."""
-        return nullcontext()
-
-    def shadow_others(self) -> None:
-        """Do nothing, as there are no peers."""
-
-    # Checkpoints
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the counters, and what a mixer must have in common with this one to load them."""
-        return {
-            "version": 2,
-            "schedule": None if self._schedule is None else self._schedule.content_hash,
-            "name": None if self._schedule is None else self._schedule.name,
-            "settings": self._settings.values(),
-            "steps": self._steps,
-            "rounds": self._rounds,
-            "unfrozen": self._replica.unfrozen,
-            "speeds": None if self.share is None else self.share.speeds,
-            "compressed": None,
-            "outer": None,
-        }
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume from the result of `state_dict`."""
-        if not {"schedule", "steps", "rounds", "compressed"} <= state.keys():
-            raise InputError("the state does not come from GossipMixer.state_dict()")
-        state = formats.current_gossip_state(state)
-        self._require_schedule(state)
-        check_resumed(state["settings"], self._settings.values())
-        self._load_tensors(state)
-        self._steps = state["steps"]
-        self._rounds = state["rounds"]
-        if self.share is not None and state.get("speeds"):
-            self.share.speeds = list(state["speeds"])
-
-    def _load_tensors(self, state: dict[str, Any]) -> None:
-        self._replica.unfreeze(state["unfrozen"])
-
-    def _require_schedule(self, state: dict[str, Any]) -> None:
-        saved = state["schedule"]
-        if self._schedule is None:
-            fits = saved is None
-            own = "none (None)"
-        else:
-            fits = saved is not None and self._schedule.has_hash(saved)
-            own = f"{self._schedule.name} ({self._schedule.content_hash})"
-        if not fits:
-            raise InputError(
-                f"the state was saved with the schedule {state['name']} ({saved}), but this mixer has {own}; use "
-                "the schedule that the run was started with, or begin with a new mixer"
-            )
-
-    def skip_to(self, steps: int) -> None:
-        """Set the step and round counters as if `steps` steps had been taken."""
-        state = self.state_dict()
-        state["steps"] = steps
-        state["rounds"] = steps // self._settings.steps_per_round
-        if state["outer"] is not None:
-            state["outer"]["rounds"] = state["rounds"]
-        self.load_state_dict(state)
 
 
 class GossipGroup(FixedGroup):
@@ -177,13 +48,17 @@ class GossipGroup(FixedGroup):
         outer = self._settings.outer
         require_whole(world, tensors.parameters)
         initial_sync.verify_across_ranks(world, schedule, replica, self._settings.values() | {"broadcast": broadcast})
-        if outer is None or not outer.all_reduces or schedule.trees is not None:
-            require_links(world, schedule)  # outer steps that all-reduce do not use the schedule's links
+        uses_links = outer is None or not outer.all_reduces or schedule.trees is not None
+        if uses_links:
+            require_links(world, schedule)
         self.coordinator = Coordinator(world)
         weakref.finalize(self, self.coordinator.close)
         self._overwritten = initial_sync.broadcast_model(world, replica) if broadcast else None
 
         self.exchange = SiteExchange(world, TIMEOUTS["cpu"], tensors)
+        replica.untrained.restart(0)
+        self._followed = FollowedState(self.exchange, schedule if uses_links else None, replica.untrained)
+        self._is_shadowing = False
         self._engine = RoundEngine(schedule, self.exchange)
         self._memory = Memory(schedule, self._engine, replica, consensus_step, in_sync=broadcast)
         self._guard = Guard(replica, partial(sum_over_shards, tensors.parameters, world.device))
@@ -223,6 +98,8 @@ class GossipGroup(FixedGroup):
         if outer is not None:
             begins = self._steps % outer.pace == 0
             self._discard_bad_update(stacks, begins=begins)
+            if begins:
+                self._copy_followed_state()
             with self.coordinator.waiting(number):
                 if begins and self.share is not None:
                     outer.averaging.weights = self.share.end_round()
@@ -233,6 +110,8 @@ class GossipGroup(FixedGroup):
             self.replaced = self._finite.replaced
         else:
             self._finish_gossip(self._start_gossip(stacks, keep=False), stacks)
+        if outer is None:
+            self._copy_followed_state()
         self._end_round()
 
     def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
@@ -247,6 +126,13 @@ class GossipGroup(FixedGroup):
         with under_way:
             under_way.add_to(stacks, self._finite.mix_)
         self.replaced = self._finite.replaced
+
+    def _copy_followed_state(self) -> None:
+        number = self._steps // self._settings.steps_per_round
+        if self._followed.is_due(number):
+            with self.coordinator.waiting(self._rounds + 1):
+                self._replica.wait_for_messages()  # messages have no tags, so two exchanges cannot run at once
+                self._followed.follow(number, can_lead=not (self.replaced or self._is_shadowing))
 
     def _end_round(self) -> None:
         self._replica.write_back()
@@ -324,6 +210,7 @@ class GossipGroup(FixedGroup):
             for parameter in self._replica.tensors.parameters:
                 if parameter.grad is not None:  # it was computed from the parameters that were just replaced
                     parameter.grad.zero_()
+        self._copy_followed_state()
         self._end_round()
 
     # Bad updates
@@ -424,7 +311,7 @@ class GossipGroup(FixedGroup):
             return consensus_distance(stacks, weight, self.world)
 
     @contextmanager
-    def mean(self, *, exact: bool) -> Iterator[None]:
+    def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
         """Wait for all ranks, and replace this rank's weights by the mean over all ranks inside the context."""
         if self.under_way is not None:
             raise InputError("a round is in progress; call finish() before you request the averaged model")
@@ -442,16 +329,27 @@ class GossipGroup(FixedGroup):
     def _mean_of_all(self, *, exact: bool) -> Iterator[None]:
         tensors = self._replica.tensors
         why = self._explosion_since_last_round()
+        weight = 1.0 if self.share is None else self.share.weight
         if why:
             warn(f"rank {self.world.rank} is left out of the averaged model: {why}")
-        weight = 1.0 if self.share is None else self.share.weight
+            weight = 0.0
+        if self.world.rank == self._followed.leader and not self._rounds_agree():
+            self._replica.untrained.warn_of_misfit(f"rank {self.world.rank}")
         exact = exact or not self._steps  # before the first step, weights may have been set in place
         try:
-            with averaged(self._replica, self._engine, self._schedule, weight=0.0 if why else weight, exact=exact):
+            with averaged(self._replica, self._engine, self._schedule, weight, self._followed.leader, exact=exact):
                 tensors.reshard()
                 yield
         finally:
             tensors.reshard()
+
+    def _rounds_agree(self) -> bool:
+        """Return whether a round gives all ranks the same weights."""
+        outer = self._replica.outer
+        if outer is not None and (outer.averaging.exact or outer.step.all_reduces):
+            return True
+        size = self.world.size
+        return self._memory.compressed is None and self._schedule.round(0).messages == size * (size - 1)
 
     def shadow_others(self) -> None:
         """Keep taking part in the other ranks' rounds and averages, without training, until all their loops end."""
@@ -473,8 +371,10 @@ class GossipGroup(FixedGroup):
 
     @torch.no_grad()
     def _shadow(self, count_step: Callable[[], bool], run_round: Callable[[], None]) -> None:
+        self._is_shadowing = True
         if count_step():
             run_round()
+        self._is_shadowing = False
         self.end_step()
 
     # Checkpoints
@@ -484,11 +384,12 @@ class GossipGroup(FixedGroup):
         if self.under_way is not None:
             raise InputError("a round is in progress; call finish() before the state is saved")
         own = {"weights": initial_sync.fingerprint_of(self._replica), "updates": self._guard.state_dict()}
-        return super().state_dict() | own | self._memory.state_dict()
+        return super().state_dict() | own | {"followed": self._followed.state_dict()} | self._memory.state_dict()
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
         if self._overwritten is not None:
             self._overwritten.require_not_lost(self._replica, state)
         self._memory.load_state_dict(state)
         self._guard.load_state_dict(state["updates"])
+        self._followed.load_state_dict(state.get("followed"), state["rounds"])
         self.coordinator.resume(state["steps"])

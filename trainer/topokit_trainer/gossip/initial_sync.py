@@ -14,7 +14,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.gossip.broadcast import copy_from_first, find_differing
+from topokit_trainer.gossip.broadcast import copy_from, find_differing
 from topokit_trainer.mixer.agreement import SHOWN, Description, first_difference
 from topokit_trainer.mixer.description import (
     adapter_settings,
@@ -112,7 +112,7 @@ def broadcast_model(world: World, replica: Replica) -> Overwritten | None:
     frozen = [(names[parameter], part) for parameter in model.frozen for part in plain_tensors([parameter])]
     tensors = [*(part for _, part in frozen), *(slot.place for slot in rows.slots), *plain_tensors(model.buffers())]
     receivers = find_differing(world, tensors)
-    copy_from_first(world, tensors, receivers)
+    copy_from(world, tensors, receivers)
     rows.scatter()
     replaced = [name for index, (name, _) in enumerate(frozen) if world.rank in receivers.get(index, ())]
     if replaced:  # an adapter's file does not show which base model it was trained on

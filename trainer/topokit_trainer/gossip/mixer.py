@@ -20,7 +20,8 @@ from topokit.errors import InputError
 from topokit.names import ScheduleLike, is_name
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
-from topokit_trainer.gossip.group import FixedGroup, GossipGroup
+from topokit_trainer.gossip.counting import FixedGroup
+from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.ranks import on_working_links, ranks_of
 from topokit_trainer.mixer.combinations import combine
 from topokit_trainer.mixer.core import Mixer, Round

@@ -16,12 +16,12 @@ from topokit.kinds.trees import Trees
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
-from topokit_trainer.common.mixing.rounds import off_diagonal
 from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, make_group
 from topokit_trainer.common.ranks.error_file import record_errors
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.broadcast import pairs_of
 
 TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # PyTorch's default time-outs for gloo and NCCL, in seconds
 
@@ -145,7 +145,7 @@ def require_links(world: World, schedule: Schedule) -> None:
     """Raise `InputError` if the schedule sends messages between two ranks that cannot connect."""
     if world.firewalled is None:
         return
-    pairs = _pairs_of(schedule)
+    pairs = pairs_of(schedule)
     if pairs is None:
         pairs = [world.firewalled.blocked_pair()]
     for one, other in pairs:
@@ -155,17 +155,3 @@ def require_links(world: World, schedule: Schedule) -> None:
                 f"firewall or NAT blocks; use \"{TREE_PACKING}\", the outer step 'diloco' or 'isoloco', or a schedule "
                 "from `topokit design --links` with the links file that `topokit measure` writes"
             )
-
-
-def _pairs_of(schedule: Schedule) -> list[tuple[int, int]] | None:
-    """Return the pairs of nodes that exchange messages, or None if a random round can connect any pair."""
-    if schedule.trees is not None:
-        return [(node, parent) for tree in schedule.trees for node, parent in enumerate(tree.parents) if parent >= 0]
-    matrices = schedule.rule.connections()
-    if matrices is None:
-        return None
-    pairs: list[tuple[int, int]] = []
-    for matrix in matrices:
-        targets, sources, _ = off_diagonal(matrix)
-        pairs += zip(targets.tolist(), sources.tolist(), strict=True)
-    return pairs

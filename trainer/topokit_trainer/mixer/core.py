@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import torch.distributed as dist
+from torch import nn
 
 from topokit.errors import InputError
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
@@ -73,6 +74,7 @@ class Mixer(Generic[G]):
         self._require_ready()
         if self._group.share is not None:
             self._group.share.end_step()
+        self._replica.untrained.after_step()
         is_due = count_step()
         self._undone.after_step()
         if is_due:
@@ -99,10 +101,11 @@ class Mixer(Generic[G]):
     def averaged(self, *, exact: bool = False) -> Iterator[None]:
         """Replace the model by the mean of all models inside the block, and restore it afterwards.
 
-        Floating-point buffers, such as BatchNorm's statistics, are averaged too.
+        BatchNorm's statistics and a moving average of the weights are averaged too. Other buffers and frozen parameters
+        that change, such as a codebook, have the values of one replica, as with DistributedDataParallel.
 
         All fixed ranks must enter the block. A rank that has taken fewer steps first takes part in up to ten missed
-        rounds, with a warning; see `GossipMixer.join`. Other buffers are copied from rank 0.
+        rounds, with a warning; see `GossipMixer.join`.
 
         A site of an elastic run can enter the block alone. It gets the mean of its own weights and the other sites'
         weights of the last round.
@@ -132,8 +135,13 @@ class Mixer(Generic[G]):
         >>> with GossipMixer(model, "ring").averaged():
         ...     outputs = model(torch.ones(1, 4))
         """
+        with self._averaged(exact=exact, final=False):
+            yield
+
+    @contextmanager
+    def _averaged(self, *, exact: bool, final: bool) -> Iterator[None]:
         self._require_ready()
-        with self._group.mean(exact=exact):
+        with self._group.mean(exact=exact, final=final):
             self._holds_average = True
             self._replica.ignore_loads(True)
             try:
@@ -145,9 +153,10 @@ class Mixer(Generic[G]):
     def average_state_dict(self, *, frozen: bool = True, exact: bool = False) -> dict[str, Any]:
         """Return the state dict of the averaged model, on the CPU; all ranks call this together.
 
-        FSDP shards are gathered. With ``frozen=False``, parameters that were never trained are left out; load the
+        FSDP shards are gathered. With ``frozen=False``, frozen parameters that never changed are left out; load the
         result with ``strict=False``. A site that has run steps since the last round first runs a round with the other
-        sites, so that the result has the steps of all sites. See `averaged` for `exact`.
+        sites, so that the result has the steps of all sites. All ranks, and all sites that call this after the same
+        step, get the same bits. See `averaged` for `exact`.
         """
         model = self._replica.tensors.model
         if model is None:
@@ -157,7 +166,7 @@ class Mixer(Generic[G]):
             )
         self._require_ready()
         self._group.share_last_steps()
-        with self.averaged(exact=exact):
+        with self._averaged(exact=exact, final=True):
             return full_state_dict(model, without=() if frozen else self._replica.frozen_names())
 
     def save_average(self, path: str | Path, *, frozen: bool = True, exact: bool = False) -> None:
@@ -189,3 +198,7 @@ class Mixer(Generic[G]):
         """Count on from step `steps`, for a run that resumes without the mixer's state. No weights are changed."""
         if steps:
             self._group.skip_to(steps)
+
+    def changed_frozen_parameters(self) -> list[nn.Parameter]:
+        """Return the frozen parameters that have changed since the first step, such as a moving average."""
+        return self._replica.untrained.parameters(self._replica.untrained.changed())

@@ -39,8 +39,8 @@ def digests(tensors: Iterable[Tensor]) -> list[bytes]:
     return [digest(tensor) for tensor in tensors]
 
 
-def differing(everyone: Sequence[Sequence[bytes]]) -> dict[int, tuple[int, ...]]:
-    """Map the index of each tensor that is not equal everywhere to the machines that differ from machine 0.
+def differing(everyone: Sequence[Sequence[bytes]], reference: int = 0) -> dict[int, tuple[int, ...]]:
+    """Map the index of each tensor that is not equal everywhere to the machines that differ from `reference`.
 
     Examples
     --------
@@ -49,7 +49,7 @@ def differing(everyone: Sequence[Sequence[bytes]]) -> dict[int, tuple[int, ...]]
     """
     found = {}
     for index, values in enumerate(zip(*everyone, strict=True)):
-        machines = tuple(machine for machine, value in enumerate(values) if value != values[0])
+        machines = tuple(machine for machine, value in enumerate(values) if value != values[reference])
         if machines:
             found[index] = machines
     return found

@@ -52,8 +52,11 @@ class Group(ABC):
         """Make sure that the peers' `mean` includes this replica's steps since the last round."""
 
     @abstractmethod
-    def mean(self, *, exact: bool) -> AbstractContextManager[None]:
-        """Return a context in which the model holds the mean of all replicas; see `Mixer.averaged`."""
+    def mean(self, *, exact: bool, final: bool) -> AbstractContextManager[None]:
+        """Return a context in which the model holds the mean of all replicas; see `Mixer.averaged`.
+
+        A `final` model must have the same bits on all replicas, even if that takes more bytes.
+        """
 
     @abstractmethod
     def skip_to(self, steps: int) -> None:

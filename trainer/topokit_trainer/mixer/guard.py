@@ -15,6 +15,7 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.finite import CLEAR_OPTIMIZER, REPEATED, finite_rows
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.rows import real_values, writable
+from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.mixer.explosions import Update, UpdateHistory
 from topokit_trainer.mixer.replica import Replica
 
@@ -44,6 +45,7 @@ class Guard:
         self._optimizers = optimizers
         self._history = UpdateHistory()
         self._good_buffers: list[Tensor] = []
+        self._good_others: dict[str, Tensor] = {}  # frozen parameters and integer buffers that change
 
     @property
     def _outer(self) -> OuterSteps:
@@ -83,20 +85,31 @@ class Guard:
             optimizers = ", and its optimizer is reset" if self._optimizers else f"; {CLEAR_OPTIMIZER}"
             warn(f"{problem}{again}; it returns to its last outer step{optimizers}")
 
-    # Buffers, such as BatchNorm's statistics, are spoilt together with the parameters.
+    # Buffers and frozen parameters that change, such as BatchNorm's statistics, are spoilt with the parameters.
 
     def _buffers(self) -> list[Tensor]:
         floating = [x for x in self._replica.tensors.buffers() if x.is_floating_point() and x.layout == torch.strided]
         return [writable(real_values(x)) for x in floating]
 
     def remember_buffers(self) -> None:
-        """Copy the buffers to the CPU, to restore them if the next update is discarded."""
+        """Copy the state that is not trained to the CPU, to restore it if the next update is discarded."""
         self._good_buffers = [buffer.to("cpu", copy=True) for buffer in self._buffers()]
+        state = self._replica.untrained
+        changing = state.known_to_change()
+        rounds = self._outer.rounds + 1
+        if state.is_due(rounds):
+            averages = state.changes(name for name in state.names(Kind.MOVING_AVERAGE) if name not in changing)
+            state.record(averages, rounds)
+            changing.update(averages)
+        floating = {name for name, x in state.values(state.buffer_names()).items() if x.is_floating_point()}
+        others = state.values(changing - floating)
+        self._good_others = {name: x.to("cpu", copy=True) for name, x in others.items()}
 
     def _restore_buffers(self) -> None:
         for buffer, good in zip(self._buffers(), self._good_buffers, strict=False):
             if buffer.shape == good.shape and not buffer.is_inference():  # otherwise it is a cache
                 buffer.copy_(good)
+        self._replica.untrained.write(self._good_others)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the history of the updates."""

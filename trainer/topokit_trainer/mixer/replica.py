@@ -15,6 +15,7 @@ from topokit_trainer.mixer.loaded_weights import LoadedWeights
 from topokit_trainer.mixer.master_weights import MasterWeights, masters_of
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.settings import Settings
+from topokit_trainer.mixer.untrained import UntrainedState, warn_of_unfrozen_average
 
 
 class Replica:
@@ -30,6 +31,8 @@ class Replica:
         The slow weights and the outer optimizer's state, after `start_outer_steps`.
     loaded : LoadedWeights or None
         The weights that were loaded since the last step, after `watch_loads`.
+    untrained : UntrainedState
+        The buffers and the frozen parameters, and which of them change.
     """
 
     def __init__(self, tensors: ModelTensors, master_weights: MasterWeights | None, settings: Settings) -> None:
@@ -41,6 +44,7 @@ class Replica:
         self.outer: OuterSteps | None = None
         self.loaded: LoadedWeights | None = None
         self._masters = masters_of(master_weights, tensors.given)
+        self.untrained = UntrainedState(tensors, self.still_frozen, settings.steps_per_round)
 
     # Rows
 
@@ -95,9 +99,9 @@ class Replica:
         return [parameter for k, parameter in self.frozen.items() if k not in trained]
 
     def frozen_names(self) -> set[str]:
-        """Return the keys of `still_frozen` in the model's state dict."""
+        """Return the keys in the model's state dict of the parameters that are `still_frozen`, and have not changed."""
         assert self.tensors.model is not None
-        frozen = set(self.still_frozen())
+        frozen = set(self.still_frozen()) - set(self.untrained.parameters(self.untrained.changed()))
         state = self.tensors.model.state_dict(keep_vars=True)
         return {name for name, value in state.items() if isinstance(value, Tensor) and value in frozen}
 
@@ -109,7 +113,9 @@ class Replica:
         earlier = self.outer
         layout = Layout.of_rows(self.rows, self.tensors.model)
         self.outer = OuterSteps(self.settings.outer, self.settings.every, slow, averaging, layout)
-        if earlier is not None:
+        if earlier is None:
+            warn_of_unfrozen_average(self.tensors.owner)
+        else:
             self.outer.inherit(earlier)
         return self.outer
 

@@ -153,9 +153,10 @@ def assemble(
     evaluator.split_eval = config.split_eval
     evaluator.validation = split.test if config.validate else None
     notes = [] if config.for_data == "no" else [schedule.provenance["search"]["summary"]]
-    if traits.changing_buffers:
-        buffer = traits.changing_buffers[0]
-        notes.append(f"each node keeps its own {buffer} (BatchNorm); the averaged model uses their mean")
+    if averaged := [name for name, rows in stacks.buffers.items() if stacks.kinds[name].has_mean(rows)]:
+        notes.append(f"each node keeps its own {averaged[0]}; the averaged model uses their mean")
+    if stacks.followed:
+        notes.append(f"{stacks.followed[0]} has no mean, so the first node's is used, as with DistributedDataParallel")
     used = {"data": data.train, "model": model, "optimizer": template, "scheduler": given.scheduler, "loss": given.loss}
     names = {what: _name(part) for what, part in used.items() if getattr(given, what) is not getattr(Overrides, what)}
     return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule)

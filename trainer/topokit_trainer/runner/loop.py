@@ -152,6 +152,7 @@ class Trainer:
         self.on_step = on_step
         self.recovery: Recovery | None = None
         self.lost: list[dict[str, Any]] = []
+        self._is_copy_due = False
         self.folder = RunFolder(config.out if self.world.rank == 0 else None)
         with self.world.agreed():
             if config.on_failure == "reweight":
@@ -303,9 +304,21 @@ class Trainer:
             self.on_step(self.progress.step)
         if self.progress.step == self.config.steps:
             self.algorithm.finish()
+        self._copy_followed_state()
         if self._is_due(self.progress.step, self.config.eval_every):
             with self._untimed():
                 self._evaluate()
+
+    def _copy_followed_state(self) -> None:
+        """After each round, once its messages have arrived, give all nodes the first node's state that has no mean."""
+        algorithm = self.algorithm
+        step = self.progress.step
+        if not self.nodes.stacks.followed or algorithm.idles or self.config.algorithm in ASYNCHRONOUS:
+            return  # those algorithms have no rounds in which all nodes take part
+        self._is_copy_due |= step % algorithm.local_steps == 0
+        if self._is_copy_due and algorithm.at_rest(step):
+            self._is_copy_due = False
+            self.nodes.copy_followed_state()
 
     @contextmanager
     def _untimed(self) -> Iterator[None]:
@@ -411,6 +424,8 @@ class Trainer:
     def _finish(self) -> None:
         self._meet("finish")
         model = self._average()
+        if self.nodes.stacks.followed and not self.nodes.agree() and self.world.rank == 0:
+            self.evaluator.warn_of_misfit()
         if (out := self.config.out) is not None and self.world.rank == 0:
             write_state_dict(out / "averaged-model.pt", full_state_dict(model))
             summary = {"finished": True, "engine": self.engine_reason, "ranks": self.world.size, **self.folder.rows[-1]}

@@ -16,6 +16,7 @@ from topokit.schedule.survivors import Survivors
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.mixing.consensus import consensus_distance, row_norms, sum_type
 from topokit_trainer.common.ranks.world import PeerLostError, World
+from topokit_trainer.common.transport.broadcast import Branch, BroadcastTrees, pairs_of, receive_tensors_, send_tensors
 from topokit_trainer.common.transport.distributed import ring_bytes
 from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.runner.local.data import NodeBatches
@@ -81,6 +82,7 @@ class Nodes(RoundEngine):
         self.recovery: Recovery | None = None  # if ranks are lost during a round, repeats it without them
         self.lost: tuple[int, ...] = ()
         self._overlap: Overlap | None = None
+        self._branch: Branch | None = None  # in the tree from rank 0
 
     # Algorithm state
 
@@ -198,6 +200,34 @@ class Nodes(RoundEngine):
         exchange.bytes_sent = self.exchange.bytes_sent
         self.take_over(left, exchange)
         self.lost = left.lost
+        self._branch = None
+
+    def copy_followed_state(self) -> None:
+        """Give all nodes the first node's state that has no mean, such as a codebook. No round may be in flight."""
+        stacks = [self.stacks.buffers[name] for name in self.stacks.followed if self.stacks.buffers[name].numel()]
+        first = [stack[0] for stack in stacks]
+
+        def act() -> None:
+            parent, children = self._branch = self._branch or BroadcastTrees(self.world, self._linked_ranks()).branch(0)
+            transport = self.exchange.transport(first)
+            if parent is not None:
+                receive_tensors_(transport, parent, first)
+            send_tensors(transport, self.world.device, children, first)
+            for stack in stacks:
+                stack[1:] = stack[0]
+
+        self.run_round(act, [])
+        self._rolled_back()
+        self.count_messages(self.living - 1, stacks)
+
+    def _linked_ranks(self) -> list[tuple[int, int]] | None:
+        """Return the pairs of ranks that the schedule connects, or None if messages may need other links."""
+        pairs = pairs_of(self.schedule)
+        if pairs is None or self.lost or self.world.firewalled is not None:
+            return None
+        nodes = self.schedule.nodes  # rows beyond this number are further copies of the nodes
+        share = nodes // self.world.size
+        return [(one % nodes // share, other % nodes // share) for one, other in pairs]
 
     @contextmanager
     def measured(self) -> Iterator[None]:
@@ -218,11 +248,18 @@ class Nodes(RoundEngine):
         self.bytes_per_node += ring_bytes(self.living, size)
         self.exchange.bytes_sent += round(ring_bytes(self.world.size, size))
 
+    def agree(self) -> bool:
+        """Return whether the nodes' parameters differ only by rounding. All ranks must call this."""
+        distance = self._distance(self.parameters)
+        return not self.stacks.rows or distance <= self._rounding()
+
     def _note_contraction(self, before: float, after: float) -> None:
         if self.stacks.rows:
-            # A distance below the rounding error of the mean counts as consensus.
-            size = torch.stack([x[0].norm().double() * torch.finfo(x.dtype).eps for x in self.parameters]).sum()
-            self.contraction = after / before if before > float(size) else None
+            self.contraction = after / before if before > self._rounding() else None
+
+    def _rounding(self) -> float:
+        """Return the rounding error of the mean. A smaller distance counts as consensus."""
+        return float(torch.stack([x[0].norm().double() * torch.finfo(x.dtype).eps for x in self.parameters]).sum())
 
     def _distance(self, stacks: Sequence[Tensor]) -> float:
         return consensus_distance(stacks, self.uniform, self.world)

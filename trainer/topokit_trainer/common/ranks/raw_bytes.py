@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from hashlib import sha256
 
 import torch
@@ -25,9 +26,26 @@ def fingerprint(tensor: Tensor) -> bytes:
     >>> fingerprint(x) == fingerprint(x.clone()), fingerprint(x) == fingerprint(x.flip(0))
     (True, False)
     """
+    return fingerprints([tensor])[0]
+
+
+def fingerprints(tensors: Iterable[Tensor]) -> list[bytes]:
+    """Return the `fingerprint` of each tensor. This waits for a GPU only once."""
+    summaries = [_summary(tensor) for tensor in tensors]
+    if not summaries:
+        return []
+    device = summaries[0][0].device
+    joined = torch.cat([part.to(device) for parts in summaries for part in parts]).cpu()
+    sizes = [sum(map(len, parts)) for parts in summaries]
+    return [sha256(part.numpy().tobytes()).digest() for part in joined.split(sizes)]
+
+
+def _summary(tensor: Tensor) -> list[Tensor]:
+    """Return the bytes that are hashed: the sum of each whole block, and the rest as it is."""
     data = as_bytes(tensor.contiguous())
+    whole = len(data) // BLOCK * BLOCK
+    if not whole:
+        return [data]
     if data.storage_offset() % 8:
         data = data.clone()
-    whole = len(data) // BLOCK * BLOCK
-    sums = data[:whole].view(torch.int64).view(-1, BLOCK // 8).sum(1)
-    return sha256(sums.cpu().numpy().tobytes() + data[whole:].cpu().numpy().tobytes()).digest()
+    return [as_bytes(data[:whole].view(torch.int64).view(-1, BLOCK // 8).sum(1)), data[whole:]]

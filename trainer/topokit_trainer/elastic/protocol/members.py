@@ -163,12 +163,18 @@ class QuorumGossip(Averaging):
         For each site, the mixing weight that it gives to each of its peers.
     dtype : torch.dtype or None
         The dtype to send, or None for that of the values.
+
+    Attributes
+    ----------
+    is_complete : bool
+        Whether each site averages with all others.
     """
 
     def __init__(
         self, members: QuorumMembers, weights: Mapping[str, Mapping[str, float]], dtype: torch.dtype | None
     ) -> None:
         super().__init__(members)
+        self.is_complete = all(len(weights[site].keys() - {site}) == members.living - 1 for site in members.sites)
         self._dtype = dtype
         self._sources = {members.sites.index(peer): weight for peer, weight in weights[members.site].items()}
         self._targets = [node for node, site in enumerate(members.sites) if members.site in weights[site]]

@@ -22,6 +22,7 @@ from topokit_trainer.elastic.monitoring.activity import Activity
 from topokit_trainer.elastic.protocol import joining
 from topokit_trainer.elastic.protocol.admission import Admission
 from topokit_trainer.elastic.protocol.averagings import QuorumAveragings
+from topokit_trainer.elastic.protocol.followed import FollowedState
 from topokit_trainer.elastic.protocol.guard import SiteGuard
 from topokit_trainer.elastic.protocol.joining import Joining
 from topokit_trainer.elastic.protocol.members import QuorumMembers
@@ -93,6 +94,7 @@ class Participant:
         self.began = time.monotonic()
         self._stale = False  # whether the slow weights or the outer momentum may differ from those of other sites
         self.guard = SiteGuard(identity.site, state, members.ranks)
+        self._followed = FollowedState(state.replica.untrained, members.ranks)
         self._site = identity.site
         self._ranks: SiteRanks = members.ranks
         self._state = state
@@ -181,6 +183,7 @@ class Participant:
     def leave(self) -> None:
         """Leave the run. This site attends one more quorum, so that its peers can receive its last messages."""
         with self.activity.during("exchange"):
+            self.model.publish_last_state()
             quorum = self._meet(leaves=FINISHED)
         if quorum.leader.head == self.head:
             self._record(quorum)
@@ -222,6 +225,7 @@ class Participant:
             "fingerprint": self._fingerprint(),
             "segments": segment_fingerprints(state.outer, self._ranks) if state.outer.averaging.exact else "",
             "stale": self._is_stale(),
+            "followed": self._followed.inspect(state.position.rounds + 1) if state.position.local_steps else "",
             "unfrozen": state.replica.trained_since_start(),
             "download": None if self._joining is None else self._joining.progress(),
             "closing": closing,
@@ -272,6 +276,7 @@ class Participant:
             "fetched": self.members.fetched,
             "lost at": self.members.lost_at,
             "updates": self.guard.state_dict(),
+            "changes": self._state.replica.untrained.state_dict(),
             "random": [torch.get_rng_state(), *on_gpu] if training else None,
         }
 
@@ -280,6 +285,9 @@ class Participant:
         state = self._state
         state.load(checkpoint)
         self._stale = True
+        state.replica.untrained.restart(state.position.rounds)
+        if "changes" in checkpoint:
+            state.replica.untrained.load_state_dict(checkpoint["changes"])
         saver = checkpoint["site"]
         if saver == self._site:
             self.head = checkpoint["head"]
@@ -296,6 +304,7 @@ class Participant:
     def follow(self, stacks: list[Tensor]) -> None:
         """Make weights that the script has loaded the slow weights, so that the change is no outer gradient."""
         self._state.outer.follow(stacks)
+        self._state.replica.untrained.restart(self._state.position.rounds)
         self._stale = True
 
     def _resume(self, quorum: Quorum) -> None:
@@ -352,6 +361,7 @@ class Participant:
     def _average(self, quorum: Quorum) -> None:
         state = self._state
         self.guard.follow(quorum)
+        self._followed.follow(self.members)
         state.end_local_steps(quorum.steps)
         if state.outer.averaging.exact:
             repair(self.members, state.outer, state.replica.stacks())
@@ -421,6 +431,7 @@ class Participant:
             return False
         if quorum.starting:  # the download must not use up the `seconds` of the first round
             self.began = time.monotonic()
+        self._state.replica.untrained.restart(self._state.position.rounds)
         self._stale = late  # the donor's state may have been repaired during the download
         self._log.write(self._state.history, anew=True)
         self._tell(Entry.model_validate_json(self._state.history[-1]))

@@ -2,29 +2,45 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.messages import logger
+from topokit.errors import listed
+from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.mixing.consensus import sum_type
 from topokit_trainer.common.outer.differences import ROUNDS, DifferenceCodec, compressor_for_mean
-from topokit_trainer.common.ranks.raw_bytes import fingerprint
+from topokit_trainer.common.parameters.untrained import NAMED, Kind
+from topokit_trainer.common.ranks.raw_bytes import fingerprints
+from topokit_trainer.elastic.protocol.followed import template_of
 from topokit_trainer.elastic.protocol.members import QuorumMembers
+from topokit_trainer.elastic.quorum.reports import FOLLOWING
 from topokit_trainer.elastic.site.ranks import SiteRanks
 from topokit_trainer.elastic.site.replica import SiteReplica
 from topokit_trainer.elastic.transfers.encoding import AtMost
+from topokit_trainer.mixer.agreement import short_hash
+from topokit_trainer.mixer.untrained import UntrainedState, has_nan
 
 COMPRESSED = "compressed model"
+LAST_STATE = "last buffers"
+
+
+class AveragedModel(NamedTuple):
+    """The rows of the parameters, and the buffers and frozen parameters that differ between sites, by name."""
+
+    rows: list[Tensor]
+    state: dict[str, Tensor]
 
 
 class PublishedModel:
     """Publishes this site's model after a round, so that any site can compute the averaged model on its own.
 
     If sites share their slow weights, the model is also published as its compressed difference from them. Only
-    fragments and overlap leave such a difference after a round.
+    fragments and overlap leave such a difference after a round. Of the buffers and frozen parameters, only those that
+    change are published.
 
     Parameters
     ----------
@@ -38,6 +54,8 @@ class PublishedModel:
         self, members: QuorumMembers, replica: SiteReplica, weights: Mapping[str, float] | None, *, is_stale: bool
     ) -> None:
         self._members = members
+        self._replica = replica
+        self._averages_buffers = members.quorum.leader.protocol < FOLLOWING  # all of them, in the replay of an old log
         self._weights = weights or dict.fromkeys(members.sites, 1.0)
         outer = replica.outer
         outer.wait_for_device()
@@ -50,15 +68,25 @@ class PublishedModel:
             slow if is_slow and slow.dtype == stack.dtype else stack.to("cpu", copy=True)
             for stack, slow in zip(stacks, outer.slow, strict=True)
         ]
-        buffers = [buffer.to("cpu", copy=True) for buffer in replica.buffers()]
-        self._parts: dict[str, list[Any]] = {"model": rows, "buffers": buffers}
-        self._summary = {what: _site_fingerprint(members.ranks, part) for what, part in self._parts.items()}
+        state = self._own_state(replica.untrained.known_to_change())
+        self._parts: dict[str, Any] = {"model": rows, "buffers": {k: x.to("cpu", copy=True) for k, x in state.items()}}
+        self._summary = {"model": _site_fingerprint(members.ranks, rows), "buffers": self._hash(state)}
         self._summary |= {"slow": None, "stale": is_stale}
         if weights is not None and outer.averaging.exact and members.living > 1:
             self._compress(replica, is_slow=is_slow)
         for what, part in self._parts.items():
             members.ranks.publish(what, part, borrowed=True)
         members.ranks.publish("fingerprints", self._summary)
+
+    def _own_state(self, changed: set[str]) -> dict[str, Tensor]:
+        untrained = self._replica.untrained
+        if self._averages_buffers:
+            return untrained.values(untrained.buffer_names())
+        return untrained.values(sorted(changed.union(untrained.names(Kind.STATISTIC))))
+
+    def _hash(self, state: Mapping[str, Tensor]) -> str:
+        ranks = self._members.ranks
+        return short_hash(repr(ranks.gather(short_hash(b"".join(fingerprints(state.values()))))[: ranks.shards]))
 
     def _compress(self, replica: SiteReplica, *, is_slow: bool) -> None:
         outer = replica.outer
@@ -67,68 +95,114 @@ class PublishedModel:
         rounds = max(ROUNDS * 2 / self._members.living, 1)  # never coarser than the run's own compressor
         self._codec = DifferenceCodec(outer, compressor_for_mean(outer.step, replica.settings.compressor, rounds))
         if is_slow:
-            self._slow = rows
+            self._parts["slow"] = rows
             self._parts[COMPRESSED] = [None] * len(self._codec.template())
             self._summary["slow"] = self._summary["model"]
         else:  # copy the slow weights, which an overlapped exchange changes when it ends
-            self._slow = [slow.to("cpu", row.dtype, copy=True) for slow, row in zip(outer.slow, rows, strict=True)]
+            copies = [slow.to("cpu", row.dtype, copy=True) for slow, row in zip(outer.slow, rows, strict=True)]
+            self._parts["slow"] = copies
             self._parts[COMPRESSED] = list(self._codec.encode(replica.rows.stacks, outer.slow))
-            self._summary["slow"] = _site_fingerprint(self._members.ranks, self._slow)
+            self._summary["slow"] = _site_fingerprint(self._members.ranks, copies)
 
-    def mean(self, own: Sequence[Tensor], *, exact: bool) -> list[Tensor]:
-        """Return the mean of `own` and the models that the other sites published after the last round.
+    def publish_last_state(self) -> dict[str, Tensor]:
+        """Publish and return the untrained state as it is now. A script may update a moving average after ``mix``."""
+        state = self._own_state(self._replica.untrained.changed())
+        self._members.ranks.publish(LAST_STATE, state)
+        return state
 
-        `own` holds this site's current parameter rows and buffers. Sites whose models cannot be downloaded are left
-        out.
+    def mean(self, *, exact: bool, final: bool) -> AveragedModel:
+        """Return the mean of this site's present model and of those that the others published after the last round.
+
+        Sites whose models cannot be downloaded are left out. Sites that have taken no step since the round get the same
+        bits of a `final` model. For that, they download the slow weights of one site if their hardware rounds
+        differently.
         """
         members = self._members
+        untrained = self._replica.untrained
+        own_rows = self._replica.stacks()
+        own_state = self.publish_last_state() if final else self._own_state(untrained.known_to_change())
+        # If this site has changed its state since the round, so will the others, which run the same script.
+        awaits_state = final and self._hash(own_state) != self._summary["buffers"]
         # A site that has just joined has its donor's model, plus its own steps since then.
         place = members.quorum.donors.get(members.site, members.site)
+        summaries = self._summaries(place)
+        slow = None if exact else self._slow_weights(summaries, final)
+        rows = [_Mean() for _ in own_rows]
+        state = _StateMean(untrained, final=final, averages_all=self._averages_buffers)
+        for site in members.sites:
+            if site == place:
+                model: AveragedModel | None = AveragedModel(self._as_peers_see(own_rows, slow), own_state)
+            else:
+                model = self._fetch(site, summaries.get(site), slow, awaits_state)
+            if model is not None and _are_finite(members.ranks, model.rows):
+                factor = self._weights[site] / max(self._weights.values())  # equal weights then add no rounding
+                _add(rows, model.rows, factor)
+                state.add(model.state, factor)
+        return AveragedModel(_results(rows, own_rows), state.result())
+
+    def _summaries(self, place: str) -> dict[str, Mapping[str, Any]]:
+        """Return the summary of each site that has answered. This site's stands for that of `place`."""
+        members = self._members
         like = dict.fromkeys(self._summary, AtMost(0))
-        summaries = {site: members.fetch("fingerprints", site, like) for site in members.sites if site != place}
-        compressed = not exact and self._is_compression_useful([one for one in summaries.values() if one is not None])
-        mine = self._as_peers_see(own) if compressed else own
-        everyone = (mine if site == place else self._fetch(site, summaries[site], compressed) for site in members.sites)
-        weights = [self._weights[site] for site in members.sites]
-        return _mean(members.ranks, own, everyone, weights, checked=len(self._parts["model"]))
+        found = {
+            site: self._summary if site == place else members.fetch("fingerprints", site, like)
+            for site in members.sites
+        }
+        return {site: summary for site, summary in found.items() if summary is not None}
 
-    def _is_compression_useful(self, others: Sequence[Mapping[str, Any]]) -> bool:
-        """Return whether some model differs from this site's, and all sites have the same slow weights.
-
-        Slow weights that differ only by the rounding of different hardware count as the same.
-        """
+    def _slow_weights(self, summaries: Mapping[str, Mapping[str, Any]], final: bool) -> list[Tensor] | None:
+        """Return the slow weights to which the compressed differences are added, or None to average whole models."""
         own = self._summary
-        if own["slow"] is None or all(other["model"] == own["model"] for other in others):
-            return False
-        return all(other["slow"] == own["slow"] or not (other["stale"] or own["stale"]) for other in others)
+        if own["slow"] is None or all(other["model"] == own["model"] for other in summaries.values()):
+            return None
+        everyone = [summary["slow"] for summary in summaries.values()]
+        reference = max(summaries, key=lambda site: everyone.count(summaries[site]["slow"]))
+        if everyone.count(own["slow"]) < len(everyone) and any(other["stale"] for other in summaries.values()):
+            return None  # they may differ by more than rounding
+        slow: list[Tensor] | None = self._parts["slow"]
+        if final and summaries[reference]["slow"] != own["slow"]:
+            slow = self._members.fetch("slow", reference, slow)
+        return slow
 
-    def _as_peers_see(self, own: Sequence[Tensor]) -> Sequence[Tensor]:
+    def _as_peers_see(self, own: list[Tensor], slow: list[Tensor] | None) -> list[Tensor]:
         """Return `own`, with the error of compression if it is the published model, so that all get the same bits."""
-        rows = self._parts["model"]
-        if not all(torch.equal(row, x.to(row.device)) for row, x in zip(rows, own, strict=False)):
+        pairs = zip(self._parts["model"], own, strict=True)
+        if slow is None or not all(torch.equal(row, x.to(row.device)) for row, x in pairs):
             return own
-        return [*self._codec.decode(self._parts[COMPRESSED], self._slow), *own[len(rows) :]]
+        return self._codec.decode(self._parts[COMPRESSED], slow)
 
-    def _fetch(self, site: str, summary: Mapping[str, Any] | None, compressed: bool) -> list[Tensor] | None:
-        tensors = None if summary is None else self._fetch_parts(site, summary, compressed)
-        if tensors is None and not self._members.ranks.rank:
+    def _fetch(
+        self, site: str, summary: Mapping[str, Any] | None, slow: list[Tensor] | None, awaits_state: bool
+    ) -> AveragedModel | None:
+        rows = None if summary is None else self._fetch_rows(site, summary, slow)
+        state = None if summary is None or rows is None else self._fetch_state(site, summary, awaits_state)
+        if rows is not None and state is not None:
+            return AveragedModel(rows, state)
+        if not self._members.ranks.rank:
             logger.info(f"{self._members.site} got no model from {site}, and averages the other sites' models")
-        return tensors
+        return None
 
-    def _fetch_parts(self, site: str, summary: Mapping[str, Any], compressed: bool) -> list[Tensor] | None:
-        """Download a site's model and buffers, skipping either if its fingerprints match this site's."""
+    def _fetch_rows(self, site: str, summary: Mapping[str, Any], slow: list[Tensor] | None) -> Any:
+        if slow is None:
+            return self._part("model", site, self._parts["model"], self._is_own(summary, "model"))
+        messages = self._part(COMPRESSED, site, self._codec.template(), self._is_own(summary, "model", "slow"))
+        return None if messages is None else self._codec.decode(messages, slow)
 
-        def fetch(what: str, fingerprinted: str, like: Any) -> Any:
-            is_known = summary[fingerprinted] == self._summary[fingerprinted]
-            return self._parts[what] if is_known else self._members.fetch(what, site, like)
+    def _fetch_state(self, site: str, summary: Mapping[str, Any], awaits_state: bool) -> Any:
+        members = self._members
+        like = template_of(self._replica.untrained)
+        if awaits_state:  # a site that goes on to its next round publishes none, which is no lost message
+            request = members.ranks.request(LAST_STATE, members.quorum.accepted[site], members.meter(site), like)
+            if (state := members.ranks.received(request.result())) is not None:
+                return state
+        return self._part("buffers", site, like, self._is_own(summary, "buffers"))
 
-        if compressed:
-            messages = fetch(COMPRESSED, "model", self._codec.template())
-            rows = None if messages is None else self._codec.decode(messages, self._slow)
-        else:
-            rows = fetch("model", "model", self._parts["model"])
-        buffers = None if rows is None else fetch("buffers", "buffers", self._parts["buffers"])
-        return None if rows is None or buffers is None else [*rows, *buffers]
+    def _is_own(self, summary: Mapping[str, Any], *parts: str) -> bool:
+        return all(summary[part] == self._summary[part] for part in parts)
+
+    def _part(self, what: str, site: str, like: Any, is_own: bool) -> Any:
+        """Download a part of a site's model, unless this site has published the same."""
+        return self._parts[what] if is_own else self._members.fetch(what, site, like)
 
 
 @torch.no_grad()
@@ -141,48 +215,82 @@ def average_unfrozen(members: QuorumMembers, replica: SiteReplica) -> None:
     members.ranks.publish("layers", own)
     left_out = members.quorum.exploded()
     sound = [site for site in members.sites if site not in left_out]
-    everyone = (own if site == members.site else members.fetch("layers", site, own) for site in sound)
-    for tensor, mean in zip(
-        own, _mean(members.ranks, own, everyone, [1.0] * len(sound), checked=len(own)), strict=True
-    ):
+    means = [_Mean() for _ in own]
+    for site in sound:
+        layers = own if site == members.site else members.fetch("layers", site, own)
+        if layers is not None and _are_finite(members.ranks, layers):
+            _add(means, layers, 1.0)
+    for tensor, mean in zip(own, _results(means, own), strict=True):
         tensor.copy_(mean)
     replica.unfreeze(members.quorum.unfrozen)
     replica.write_back()
 
 
-def _mean(
-    ranks: SiteRanks,
-    own: Sequence[Tensor],
-    everyone: Iterable[Sequence[Tensor] | None],
-    weights: Sequence[float],
-    checked: int,
-) -> list[Tensor]:
-    """Average the tensors of the sites whose values have arrived. Integer tensors keep this site's values.
+class _Mean:
+    """The weighted mean of one tensor. It is computed on the CPU, whose sums and products are equal on all sites."""
 
-    So do tensors that are equal on all sites, which a sum and a division would change by rounding.
+    def __init__(self) -> None:
+        self.weight = 0.0
 
-    Parameters
-    ----------
-    checked : int
-        A site counts only if its first `checked` tensors are finite. Later tensors are buffers, such as -inf masks.
-    """
-    totals = [torch.zeros_like(x, dtype=sum_type(x.dtype), device="cpu") for x in own]
-    differing: set[int] = set()
-    count = 0.0
-    for tensors, weight in zip(everyone, weights, strict=True):
-        factor = weight / max(weights)  # equal weights then add no rounding
-        if tensors is not None and all(ranks.gather(not any(map(_is_broken, tensors[:checked])))):
-            count += factor
-            for number, (total, x, tensor) in enumerate(zip(totals, own, tensors, strict=True)):
-                total.add_(tensor.to(total) * factor)
-                if x.is_floating_point() and number not in differing and not torch.equal(x, tensor.to(x.device)):
-                    differing.add(number)
-    return [totals[number].div_(count) if number in differing else x for number, x in enumerate(own)]
+    def add(self, tensor: Tensor, weight: float) -> None:
+        tensor = tensor.cpu()
+        if not self.weight:
+            self._total = torch.zeros_like(tensor, dtype=sum_type(tensor.dtype))
+            self._common: Tensor | None = tensor
+        elif self._common is not None and not torch.equal(self._common, tensor):
+            self._common = None
+        self._total.add_(tensor.to(self._total) * weight)
+        self.weight += weight
+
+    def result(self) -> Tensor:
+        """Return the mean. A tensor that is equal on all sites is returned as it is, without the rounding of a sum."""
+        return self._total.div_(self.weight) if self._common is None else self._common
 
 
-def _is_broken(tensor: Tensor) -> bool:
-    return not bool(tensor.isfinite().all())
+class _StateMean:
+    """Combines the sites' untrained tensors. Those without a mean come from the first site if the model is `final`."""
+
+    def __init__(self, untrained: UntrainedState, *, final: bool, averages_all: bool) -> None:
+        self._averages_all = averages_all
+        self._untrained = untrained
+        self._final = final
+        self._means: dict[str, _Mean] = defaultdict(_Mean)
+        self._first: dict[str, Tensor] = {}
+        self._unequal: set[str] = set()
+
+    def add(self, state: Mapping[str, Tensor], weight: float) -> None:
+        for name, own in self._untrained.values(state).items():
+            tensor = state[name]
+            if tensor.shape != own.shape:
+                self._unequal.add(name)
+            elif has_nan([tensor]):
+                continue
+            elif self._untrained.kind(name).has_mean(own) or (self._averages_all and own.is_floating_point()):
+                self._means[name].add(tensor, weight)
+            elif self._final:
+                self._first.setdefault(name, tensor)
+
+    def result(self) -> dict[str, Tensor]:
+        if self._unequal:
+            names = listed(sorted(self._unequal), NAMED)
+            warn(f"sites differ in the shape of {names}, so each keeps its own in the averaged model")
+        found = self._first | {name: mean.result() for name, mean in self._means.items()}
+        return {name: tensor for name, tensor in found.items() if name not in self._unequal}
+
+
+def _add(means: Sequence[_Mean], tensors: Sequence[Tensor], weight: float) -> None:
+    for mean, tensor in zip(means, tensors, strict=True):
+        mean.add(tensor, weight)
+
+
+def _results(means: Sequence[_Mean], own: Sequence[Tensor]) -> list[Tensor]:
+    """Return the means, or `own` if no site's tensors were finite."""
+    return [mean.result() if mean.weight else x for mean, x in zip(means, own, strict=True)]
+
+
+def _are_finite(ranks: SiteRanks, tensors: Iterable[Tensor]) -> bool:
+    return all(ranks.gather(all(bool(x.isfinite().all()) for x in tensors)))
 
 
 def _site_fingerprint(ranks: SiteRanks, tensors: Sequence[Tensor]) -> Any:
-    return ranks.gather([fingerprint(tensor).hex()[:16] for tensor in tensors])[: ranks.shards]
+    return ranks.gather([found.hex()[:16] for found in fingerprints(tensors)])[: ranks.shards]

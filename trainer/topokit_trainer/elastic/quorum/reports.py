@@ -15,6 +15,7 @@ PROTOCOL = 5  # sites with different protocol versions cannot exchange messages
 VOTING = 4  # the first protocol in which the majority decides how a run begins
 BY_SAMPLES = 4  # the first protocol in which sites are weighted by their samples, and not by their steps
 KEEPS_TOPOLOGY = 5  # the first protocol in which sites use a topology such as petersen wherever it exists
+FOLLOWING = 5  # the first protocol in which state without a mean is copied from one site, and not averaged
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # the pattern of a site's name, which is also its log's file name
 DATA = "data (samples, batch size)"  # a key of `SiteReport.settings`
 
@@ -90,6 +91,7 @@ class SiteReport(BaseModel):
     fingerprint: str = ""  # a hash of the site's parameters
     segments: str = ""  # with an exact mean, the hash of each segment of the site's slow weights and outer momentum
     stale: bool = False  # whether those tensors may differ from other sites' by more than rounding
+    followed: str = ""  # a hash of the state without a mean that has changed, such as a codebook; see `followed`
     unfrozen: list[int] = []  # the parameters that were frozen at the start and are trained now
     download: Download | None = None
     closing: bool = False  # whether the site requests an early round, in order to save the model or to leave

@@ -135,16 +135,18 @@ class SiteReplica(Replica):
     def saved_frozen(self, *, whole: bool) -> list[Tensor | str]:
         """Return the checkpoint's entry for each of `frozen_tensors`.
 
-        The entry is the tensor itself if `whole` is set, or if it now requires gradients, and otherwise its
-        fingerprint. It is an empty string for a tensor that is already saved with the averaged parameters.
+        The entry is the tensor itself if `whole` is set, or if it has changed or now requires gradients, and otherwise
+        its fingerprint. It is an empty string for a tensor that is already saved with the averaged parameters.
         """
         saved: list[Tensor | str] = []
+        changed = set(self.untrained.parameters(self.untrained.changed()))
         for k, parameter in self.frozen.items():
             for tensor in plain_tensors([parameter]):
                 if k in self.unfrozen:  # already saved with the flat parameter rows
                     saved.append("")
                 else:
-                    saved.append(tensor if whole or parameter.requires_grad else digest(tensor).hex())
+                    is_needed = whole or parameter.requires_grad or parameter in changed
+                    saved.append(tensor if is_needed else digest(tensor).hex())
         return saved
 
     @torch.no_grad()

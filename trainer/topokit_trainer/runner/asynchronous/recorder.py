@@ -163,7 +163,8 @@ class Recorder:
         if not found:
             return 0.0, found
         stacked = {name: torch.stack([one["buffers"][name] for one in found]) for name in found[0]["buffers"]}
-        buffers = {name: x.double().mean(0) if x.is_floating_point() else x.amax(0) for name, x in stacked.items()}
+        kinds = self.evaluator.stacks.kinds
+        buffers = {name: x.double().mean(0) if kinds[name].has_mean(x) else x[0] for name, x in stacked.items()}
         self.evaluator.stacks.load_average(self.evaluator.average, means, buffers)
         self._averaged = step
         return math.sqrt(squares / len(found)), found
@@ -173,6 +174,7 @@ class Recorder:
         step, size = self.config.steps, self.schedule.nodes
         if self._averaged != step:
             self._average(step, ranks)
+        self.evaluator.warn_of_misfit()
         write_state_dict(self.out / "averaged-model.pt", full_state_dict(self.evaluator.average))
         newest = (self.snapshots.at(rank, step) for rank in range(size))
         summary = {

@@ -59,6 +59,7 @@ class LoopGradients:
             with nullcontext() if self.random_key is None else seeded(self.random_key(row, step), y.device):
                 loss = self.loss(module(x), y)
             loss.backward()
+        self.stacks.gather_buffers(row)
         return loss.detach()
 
 

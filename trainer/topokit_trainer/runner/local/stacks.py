@@ -2,26 +2,31 @@
 
 Every algorithm works on these stacks, so the same code runs with one node per rank or with a thousand. A stack holds
 the parameters of one optimizer group and one dtype, and the parameters are views into it. Tied parameters appear once,
-and frozen ones not at all. Buffers that change in training, such as BatchNorm's statistics, also have one row per node.
+and frozen ones not at all. Buffers and frozen parameters that change in training, such as BatchNorm's statistics, also
+have one row per node; `common.parameters.untrained` has their rule.
 """
 
 from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from topokit.errors import InputError
+from topokit.errors import InputError, listed
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.untrained import NAMED, Kind, kinds_of
+from topokit_trainer.common.torch_private import persistent_buffers
 
 LossFunction = Callable[[Any, Tensor], Tensor]
 
 
 class ModelTraits(NamedTuple):
-    """Whether a model's forward pass draws random numbers, and which buffers it changes."""
+    """Whether a model's forward pass draws random numbers, and which buffers and frozen parameters it changes."""
 
     random: bool
     changing_buffers: tuple[str, ...]
@@ -30,7 +35,9 @@ class ModelTraits(NamedTuple):
 def model_traits(model: nn.Module, inputs: Any) -> ModelTraits:
     """Detect a model's side effects by running one forward pass of a copy in training mode."""
     trial = copy.deepcopy(model).train()
-    before = {name: b.clone() for name, b in trial.named_buffers()}
+    for parameter in trial.parameters():
+        if parameter.requires_grad and not is_lazy(parameter):
+            parameter.detach().add_(0.01)  # a moving average of the weights changes only once they have changed
     devices = list({p.device for p in trial.parameters() if p.is_cuda})
 
     def generator_states() -> list[Tensor]:
@@ -40,8 +47,36 @@ def model_traits(model: nn.Module, inputs: Any) -> ModelTraits:
         states = generator_states()
         trial(inputs)
         drew = any(not torch.equal(a, b) for a, b in zip(states, generator_states(), strict=True))
-    changed = tuple(name for name, b in trial.named_buffers() if not torch.equal(b, before[name]))
+    before = _untrained_tensors(model)
+    after = _untrained_tensors(trial)
+    changed = tuple(name for name, x in before.items() if name in after and not _are_equal(x, after[name]))
     return ModelTraits(random=drew, changing_buffers=changed)
+
+
+def _untrained_tensors(model: nn.Module) -> dict[str, Tensor]:
+    frozen = {name: parameter for name, parameter in model.named_parameters() if not parameter.requires_grad}
+    return {name: x for name, x in (dict(model.named_buffers()) | frozen).items() if not is_lazy(x)}
+
+
+def _saved_untrained_tensors(model: nn.Module) -> dict[str, Tensor]:
+    saved = {x for module in model.modules() for x in persistent_buffers(module)}
+    return {name: x for name, x in _untrained_tensors(model).items() if x in saved or isinstance(x, nn.Parameter)}
+
+
+def _are_equal(one: Tensor, other: Tensor) -> bool:
+    if one.layout != torch.strided:  # a sparse tensor cannot be compared, and counts as constant
+        return True
+    return torch.equal(one, other) or (one.shape == other.shape and torch.equal(one.nan_to_num(), other.nan_to_num()))
+
+
+def _rebind(model: nn.Module, name: str, values: Tensor) -> None:
+    """Make a buffer or frozen parameter of `model` use the memory of `values`."""
+    path, _, attribute = name.rpartition(".")
+    module = model.get_submodule(path)
+    if isinstance(parameter := getattr(module, attribute, None), nn.Parameter):
+        parameter.data = values
+    else:
+        setattr(module, attribute, values)
 
 
 class StackSlot(NamedTuple):
@@ -54,7 +89,17 @@ class StackSlot(NamedTuple):
 
 
 class NodeStacks:
-    """The parameters, gradients and changing buffers of several nodes, initialized from a template model."""
+    """The parameters, gradients and changing buffers of several nodes, initialized from a template model.
+
+    Attributes
+    ----------
+    buffers : dict
+        The rows of each buffer or frozen parameter that the forward pass changes.
+    kinds : dict
+        The `Kind` of each of them.
+    followed : list of str
+        The names of those that all nodes copy from the first node in every round.
+    """
 
     def __init__(
         self,
@@ -98,9 +143,18 @@ class NodeStacks:
                 self.group_of.append(group)
         if not self.stacks:
             raise InputError("the model has no parameters to train")
-        own = dict(model.named_buffers())
-        self.buffers = {name: torch.stack([own[name].detach()] * rows) for name in changing_buffers}
+        self._add_buffers(changing_buffers)
         self._modules: list[nn.Module] = []
+        self._changed_late: set[str] = set()
+
+    def _add_buffers(self, names: Sequence[str]) -> None:
+        model = self.template
+        own = _untrained_tensors(model)
+        kinds = kinds_of(model, {model.get_parameter(slot.name) for slot in self.slots})
+        saved = _saved_untrained_tensors(model)
+        self.buffers = {name: torch.stack([own[name].detach()] * self.rows) for name in names}
+        self.kinds = {name: kinds[own[name]] for name in names}
+        self.followed = [name for name in names if self.kinds[name] is Kind.FOLLOWED and name in saved]
 
     @property
     def gradients(self) -> list[Tensor]:
@@ -149,14 +203,43 @@ class NodeStacks:
             parameter.grad = self.gradients[slot.stack][row, slot.columns].view(slot.shape)
             copies[id(parameters[slot.name])] = parameter
         for name, rows in self.buffers.items():
-            copies[id(buffers[name])] = rows[row]
+            if name in parameters:
+                copies[id(parameters[name])] = nn.Parameter(rows[row], requires_grad=False)
+            else:
+                copies[id(buffers[name])] = rows[row]
         return copy.deepcopy(self.template, copies)
+
+    @torch.no_grad()
+    def gather_buffers(self, row: int) -> None:
+        """After a forward pass, move into `buffers` the tensors that a node's module has replaced by new ones."""
+        module = self._modules[row]
+        for name, rows in self.buffers.items():
+            if self.kinds[name] is not Kind.STATISTIC:  # those are numerous, and change in place
+                now = attrgetter(name)(module)
+                if now.data_ptr() != rows[row].data_ptr() and now.shape == rows[row].shape:
+                    _rebind(module, name, rows[row].copy_(now))
 
     @torch.no_grad()
     def load_average(self, module: nn.Module, means: Sequence[Tensor], buffers: dict[str, Tensor]) -> None:
         """Write averaged parameters (one flat tensor per stack) and buffers into a copy of the template model."""
-        parameters, own = dict(module.named_parameters()), dict(module.named_buffers())
+        parameters, own = dict(module.named_parameters()), _untrained_tensors(module)
         for slot in self.slots:
             parameters[slot.name].copy_(means[slot.stack][slot.columns].view(slot.shape))
         for name, value in buffers.items():
             own[name].copy_(value)
+        self._load_late_changes(module, own)
+
+    def _load_late_changes(self, module: nn.Module, own: dict[str, Tensor]) -> None:
+        """Give `module` the first node's values of the tensors that have changed, although they have no rows."""
+        first = _saved_untrained_tensors(self._modules[0] if self._modules else self.template)
+        late = [name for name in first if name in own and name not in self.buffers]
+        late = [name for name in late if not _are_equal(first[name], own[name])]
+        for name in late:
+            _rebind(module, name, first[name].detach().clone())
+        if new := [name for name in late if name not in self._changed_late]:
+            self._changed_late.update(new)
+            warn(
+                f"training has changed {listed(new, NAMED)}, which the first forward pass did not. The nodes of a "
+                "process share such state, other processes do not get it, and a resumed run loses it; the averaged "
+                "model has the values of the first node. Train this model in your own loop, with GossipMixer"
+            )

@@ -242,11 +242,13 @@ def state_of_node(nodes: Nodes, row: int) -> dict[str, Any]:
 def load_node_states(nodes: Nodes, states: list[dict[str, Any]], example: dict[str, Any] | None = None) -> None:
     """Load the states of all local nodes. State that all nodes share is read from `example`."""
     # A model or optimizer that is passed from Python is not in the stored settings, so compare the saved state itself.
-    here = [stack.shape[1] for stack in nodes.stacks.stacks], list(nodes.stacks.buffers), nodes.optimizer.kind
+    here = [stack.shape[1] for stack in nodes.stacks.stacks], nodes.optimizer.kind
     for row, state in enumerate(states):
-        if here != ([len(values) for values in state["parameters"]], list(state["buffers"]), state["kind"]):
+        # Released versions found fewer of the buffers that change, and no frozen parameters.
+        has_buffers = state["buffers"].keys() <= nodes.stacks.buffers.keys()
+        if here != ([len(values) for values in state["parameters"]], state["kind"]) or not has_buffers:
             raise InputError(
-                f"the checkpoint is for a different model or optimizer ({state['kind']}, not {here[2]}); pass the "
+                f"the checkpoint is for a different model or optimizer ({state['kind']}, not {here[1]}); pass the "
                 "original ones, a different --out, or --overwrite"
             )
         for stack, values in zip(nodes.stacks.stacks, state["parameters"], strict=True):

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from topokit.errors import InputError
 from topokit_trainer.common.mixing.consensus import consensus_distance, node_mean
+from topokit_trainer.common.parameters.untrained import warn_of_misfit
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.local.calls import Outputs, answer, collate, placed
@@ -108,14 +109,18 @@ class Evaluator:
         buffers = {}
         for name, every in self.stacks.buffers.items():
             stack = every[: self.stacks.rows]
-            if stack.is_floating_point():
+            if self.stacks.kinds[name].has_mean(stack) and not stack.is_complex():
                 flat = stack.reshape(len(stack), stack.shape[1:].numel())
                 buffers[name] = node_mean([flat], weights, self.world)[0].view(stack.shape[1:])
-            else:  # counters cannot be averaged
-                largest = [t for t in self.world.gather(stack.cpu()) if len(t)]
-                buffers[name] = torch.cat(largest).amax(0).to(stack.device)
+            else:
+                buffers[name] = torch.cat(self.world.gather(stack[:1].to("cpu", copy=True)))[0].to(stack.device)
         self.stacks.load_average(model or self.average, means, buffers)
         return means
+
+    def warn_of_misfit(self) -> None:
+        """Warn if the averaged model has state of the first node. Call this if the nodes' parameters differ."""
+        if names := [name for name in self.stacks.followed if self.stacks.buffers[name].is_floating_point()]:
+            warn_of_misfit(names, "the first node")
 
     @torch.no_grad()
     def own_figures(self, taken: Collection[str]) -> dict[str, float]:

@@ -1,0 +1,197 @@
+"""What four ranks on a ring do with state that changes without being trained. Rank r adds r + 1 to it in each step."""
+
+import copy
+import warnings
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+
+from topokit_trainer.common.parameters.rows import local_part
+from topokit_trainer.gossip import GossipMixer, OuterStep
+from topokit_trainer.mixer import untrained
+
+from support.gossip.workers import designed, mesh_of, rank
+
+FOLLOWED = ("in_place", "through_data", "rebound", "counter", "frozen")
+OPTIONS = {
+    "every step": {},
+    "compressed": {"every": 2, "compressor": "top-k:0.5", "consensus_step": 0.5},
+    "streamed": {"every": 4, "outer": OuterStep("diloco", fragments=2, overlap=1)},
+}
+
+
+class Stateful(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net = nn.Linear(4, 4)
+        self.average = copy.deepcopy(self.net).requires_grad_(False)
+        self.norm = nn.InstanceNorm1d(2, track_running_stats=True)
+        self.frozen = nn.Parameter(torch.zeros(2), requires_grad=False)
+        self.base = nn.Parameter(torch.ones(50_000), requires_grad=False)
+        for name in ("in_place", "through_data", "rebound", "ignored"):
+            self.register_buffer(name, torch.zeros(2))
+        self.register_buffer("counter", torch.tensor(0))
+        self.register_buffer("mask", torch.ones(50_000, dtype=torch.bool))
+        self.register_buffer("cache", torch.zeros(1), persistent=False)
+        self._ddp_params_and_buffers_to_ignore = ["ignored"]
+
+    @torch.no_grad()
+    def step(self, amount, trains=True):
+        for tensor in (self.in_place, self.through_data.data, self.counter, self.ignored, self.norm.running_mean):
+            tensor += amount
+        for parameter in (self.frozen, self.average.bias):
+            local_part(parameter).data.add_(amount)
+        local_part(self.net.bias).add_(amount * trains)
+        self.rebound = self.rebound + amount
+        self.cache = torch.zeros(len(self.cache) + amount)
+
+    def followed(self):
+        """Return the set of all values of the state that has no mean."""
+        return {value for name in FOLLOWED for value in local_part(getattr(self, name)).flatten().tolist()}
+
+
+def mixer_of(model, **options):
+    return GossipMixer(model, designed("ring", 4), **options)
+
+
+def noting_warnings(function, *arguments):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        return function(*arguments), [str(each.message) for each in caught]
+
+
+def plain_run(name):
+    """Return the state after each of 8 steps, the averaged model without constants, and this rank's own at the end."""
+    model = Stateful()
+    mixer = mixer_of(model, **OPTIONS.get(name, {}))
+    history = []
+    for _ in range(8):
+        if name == "start and finish":
+            mixer.start()
+        model.step(rank() + 1)
+        mixer.finish() if name == "start and finish" else mixer.mix()
+        history.append(model.followed())
+    model.step(rank() + 1)
+    saved = mixer.average_state_dict(frozen=False)
+    return history, {name: x.tolist() for name, x in saved.items() if name != "mask"}, model.followed()
+
+
+def costs():
+    """Return the peers and bytes of 64 rounds, and how often the constant base was hashed in them."""
+    model = Stateful()
+    mixer = mixer_of(model)
+    with (
+        mock.patch.object(untrained, "fingerprints", wraps=untrained.fingerprints) as hashed,
+        mock.patch.object(dist, "batch_isend_irecv", wraps=dist.batch_isend_irecv) as posted,
+    ):
+        for _ in range(64):
+            model.step(rank() + 1)
+            mixer.mix()
+        with mock.patch.multiple(dist, all_reduce=None, all_gather_object=None, broadcast=None, barrier=None):
+            model.step(rank() + 1)
+            mixer.mix()
+    peers = {operation.peer for call in posted.call_args_list for operation in call.args[0]}
+    hashes = sum(any(x.data_ptr() == model.base.data_ptr() for x in call.args[0]) for call in hashed.call_args_list)
+    return peers, mixer.bytes_sent, hashes
+
+
+def with_batch_norm():
+    """Return how often a model with only BatchNorm's state is hashed in its rounds, and the bytes of each round."""
+    model = nn.BatchNorm1d(4)
+    mixer = mixer_of(model)
+    mixer.mix()  # the first round also sets up shared memory
+    sent = set()
+    with mock.patch.object(untrained, "fingerprints", wraps=untrained.fingerprints) as hashed:
+        for _ in range(4):
+            model(torch.randn(3, 4))
+            model.bias.data += rank()
+            before = mixer.bytes_sent
+            mixer.mix()
+            sent.add(mixer.bytes_sent - before)
+    return sum(len(call.args[0]) for call in hashed.call_args_list), sent
+
+
+def changing_late():
+    """Return the state after each of 20 steps, of which the first ten leave it alone."""
+    model = Stateful()
+    mixer = mixer_of(model)
+    history = []
+    for step in range(20):
+        model.step((rank() + 1) * (step >= 10))
+        mixer.mix()
+        history.append(model.followed())
+    return history
+
+
+def with_bad_leader(name):
+    """Return the last state and the saved moving average, if rank 0 gets NaN in step 5 of 12."""
+    model = Stateful()
+    mixer = mixer_of(model, **OPTIONS[name])
+    for step in range(1, 13):
+        model.step(rank() + 1)
+        if (rank(), step) == (0, 5):
+            for tensor in (model.net.weight, model.in_place, model.average.bias):
+                tensor.data.fill_(torch.nan)
+        mixer.mix()
+    return model.followed(), model.average.bias.tolist(), mixer.average_state_dict()["average.bias"].tolist()
+
+
+def with_short_loops():
+    """Return the last state, if ranks 0 and 1 run out of data after 2 of 8 steps."""
+    model = Stateful()
+    mixer = mixer_of(model)
+    with mixer.join():
+        for _ in range(2 if rank() < 2 else 8):
+            model.step(rank() + 1)
+            mixer.mix()
+    return model.followed()
+
+
+def resumed():
+    """Return the states of steps 6 to 16, without and with a restart. The state changes in every third step."""
+
+    def run(model, mixer, steps):
+        for step in steps:
+            model.step((rank() + 1) * (step % 3 == 0))
+            mixer.mix()
+            yield model.followed()
+
+    model = Stateful()
+    mixer = mixer_of(model)
+    list(run(model, mixer, range(5)))
+    saved = copy.deepcopy((model.state_dict(), mixer.state_dict()))
+    whole = list(run(model, mixer, range(5, 16)))
+    model = Stateful()
+    mixer = mixer_of(model)
+    model.load_state_dict(saved[0])
+    mixer.load_state_dict(saved[1])
+    return whole, list(run(model, mixer, range(5, 16)))
+
+
+def with_growing_buffer():
+    """Return the state and the length of a saved buffer that grows differently on each rank."""
+    model = Stateful()
+    model.register_buffer("table", torch.zeros(1))
+    mixer = mixer_of(model)
+    for _ in range(3):
+        model.step(rank() + 1)
+        model.table = torch.zeros(len(model.table) + rank() % 3 + 1)
+        mixer.mix()
+    return model.followed(), len(mixer.average_state_dict()["table"])
+
+
+def sharded():
+    """Return the state after 4 steps on two hosts with two shards each, and the saved moving average's change."""
+    mesh = mesh_of("cpu", (2, 2), mesh_dim_names=("gossip", "shard"))
+    model = Stateful()
+    start = model.average.bias.clone()
+    fully_shard(model, mesh=mesh["shard"])
+    mixer = GossipMixer(model, "ring", mesh=mesh["gossip"])
+    for _ in range(4):
+        model.step(mixer.rank + 1)
+        mixer.mix()
+    return model.followed(), (mixer.average_state_dict()["average.bias"] - start).tolist()

@@ -1,0 +1,91 @@
+"""Virtual nodes copy state without a mean from the first node, and the kinds of state are told apart."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+from torch.optim.swa_utils import AveragedModel
+
+from topokit import design
+from topokit_trainer import Trainer
+from topokit_trainer.common.parameters.untrained import Kind, kinds_of
+from topokit_trainer.elastic import ElasticMixer
+
+from support.cases.problems import CLASSES, FEATURES, blobs, settings
+
+
+class Summing(nn.Module):
+    """Adds up its inputs in several ways, from its batch number `first` on."""
+
+    def __init__(self, first=0):
+        super().__init__()
+        self.net = nn.Linear(FEATURES, CLASSES)
+        self.average = copy.deepcopy(self.net).requires_grad_(False)
+        self.frozen = nn.Parameter(torch.zeros(()), requires_grad=False)
+        self.register_buffer("rebound", torch.zeros(()))
+        self.waits = first
+
+    def forward(self, x):
+        self.waits -= self.training
+        if self.training and self.waits < 0:
+            self.frozen.data = self.frozen + x.sum()
+            self.rebound = self.rebound + x.sum()
+            self.average.bias.data.lerp_(self.net.bias.data, 0.5)
+        return self.net(x)
+
+
+def trainer_of(topology="complete", model=Summing, **changes):
+    return Trainer(design(topology, 4), settings(**{"steps": 6} | changes), data=blobs(), model=model)
+
+
+@pytest.mark.parametrize("changes", [{}, {"algorithm": "allreduce"}, {"algorithm": "diloco", "local_steps": 3}])
+def test_all_nodes_and_the_averaged_model_have_the_sums_of_the_first_node(changes):
+    trainer = trainer_of(**changes)
+    saved = trainer.run().model
+    expected = sum(trainer.nodes.batches(step)[0][0].sum() for step in range(6))
+    nodes = trainer.nodes.stacks.modules
+    for model in (saved, *nodes):
+        torch.testing.assert_close([model.frozen.data, model.rebound], [expected] * 2)
+    torch.testing.assert_close(saved.average.bias, torch.stack([node.average.bias for node in nodes]).mean(0))
+    assert not torch.equal(saved.average.bias, trainer.nodes.stacks.template.average.bias)
+
+
+def test_a_run_resumes_with_frozen_parameters_that_change(tmp_path):
+    trainer_of(steps=3, out=tmp_path, checkpoint_every=3).run()
+    resumed = trainer_of(out=tmp_path, checkpoint_every=3).run().model
+    torch.testing.assert_close(resumed.state_dict(), trainer_of().run().model.state_dict(), rtol=0, atol=0)
+
+
+def test_gossip_that_never_agrees_names_the_copied_tensors():
+    with pytest.warns(RuntimeWarning, match="takes rebound and frozen from the first node"):
+        trainer_of("ring").run()
+
+
+def test_state_that_begins_to_change_late_is_saved_and_named():
+    trainer = trainer_of(model=lambda: Summing(first=2))
+    with pytest.warns(RuntimeWarning, match="training has changed rebound, frozen and average.bias"):
+        saved = trainer.run().model
+    assert saved.rebound == trainer.nodes.stacks.modules[0].rebound != 0
+
+
+def test_the_kinds_of_state():
+    net = nn.ModuleDict({"tokens": nn.Embedding(4, 4), "head": nn.Linear(4, 4)})
+    model = nn.ModuleDict({"net": net, "swa": AveragedModel(net), "codes": nn.Embedding(4, 4)})
+    model.update({"norm": nn.SyncBatchNorm(4, affine=False), "shadow": nn.Module(), "normalizer": nn.Module()})
+    model["shadow"].register_buffer("headweight", torch.zeros(4, 4))  # as in latent diffusion
+    model["shadow"].register_buffer("weight", torch.zeros(4, 4))
+    model["normalizer"].register_buffer("running_mean", torch.zeros(4))  # training reads it
+    kinds = kinds_of(model, set(net.parameters()))
+    named = {name: kinds[x] for name, x in model.state_dict(keep_vars=True).items() if x in kinds}
+    assert {kind: {name for name in named if named[name] is kind} for kind in Kind} == {
+        Kind.STATISTIC: {"norm.running_mean", "norm.running_var", "norm.num_batches_tracked"},
+        Kind.MOVING_AVERAGE: {"shadow.headweight", *(f"swa.module.{name}" for name in net.state_dict())},
+        Kind.FOLLOWED: {"swa.n_averaged", "codes.weight", "shadow.weight", "normalizer.running_mean"},
+    }
+
+
+def test_outer_steps_warn_of_an_averaged_model_that_looks_trained():
+    net = nn.Linear(2, 2)
+    with pytest.warns(RuntimeWarning, match=r"AveragedModel swa require gradients.*requires_grad_\(False\)"):
+        ElasticMixer(nn.ModuleDict({"net": net, "swa": AveragedModel(net)}), "ring", state=[], outer="diloco")

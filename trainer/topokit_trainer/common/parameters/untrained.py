@@ -1,0 +1,101 @@
+"""The rule for a model's state that changes without being trained: its saved buffers, and its frozen parameters.
+
+DistributedDataParallel copies the buffers of rank 0 before every step. The mixers and the runner do the same in every
+round, because the mean of unrelated codes or singular vectors is useless. There are two exceptions, which need no
+messages in rounds, and which the averaged model averages:
+
+- The running statistics of normalization layers, because training does not read them.
+- A moving average of the weights, because it stays as close to those of other replicas as the weights do.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator
+from enum import Enum
+
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from topokit.errors import listed
+from topokit_trainer.common.messages import warn
+
+STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+NAMED = 4  # the most tensors that a message names
+
+
+class Kind(Enum):
+    """What happens to a tensor that changes without being trained."""
+
+    STATISTIC = "each replica keeps its own, and the averaged model has their mean"
+    MOVING_AVERAGE = "like a statistic, but it may also be a frozen layer that never changes"
+    FOLLOWED = "all replicas take the values of one replica in every round, and so does the averaged model"
+
+    def has_mean(self, tensor: Tensor) -> bool:
+        """Return whether the averaged model has the mean of a tensor of this kind. Integers have no mean."""
+        return self is not Kind.FOLLOWED and (tensor.is_floating_point() or tensor.is_complex())
+
+
+def kinds_of(model: nn.Module, trained: Collection[Tensor]) -> dict[Tensor, Kind]:
+    """Return the kind of each buffer and parameter of `model` that is not among the `trained` parameters.
+
+    A tensor counts as a moving average if it has the shape of a trained parameter, and either has the same place in a
+    layer of the same class, or is named after that parameter's path.
+
+    Examples
+    --------
+    >>> model = nn.ModuleDict({"net": nn.Linear(4, 4), "ema": nn.Linear(4, 4), "codes": nn.Embedding(4, 4)})
+    >>> kinds = kinds_of(model, set(model["net"].parameters()))
+    >>> kinds[model["ema"].weight].name, kinds[model["codes"].weight].name
+    ('MOVING_AVERAGE', 'FOLLOWED')
+    """
+    originals: set[object] = set()
+    for path, module, name, tensor in _tensors_of(model):
+        if tensor in trained:
+            originals.add(_place(path, module, name, tensor))
+            originals.update((flat, tensor.shape) for flat in _flat_names(path, name))
+    kinds = {}
+    for path, module, name, tensor in _tensors_of(model):
+        if tensor in trained:
+            continue
+        if name in STATISTICS and hasattr(module, "track_running_stats"):
+            kinds[tensor] = Kind.STATISTIC
+        elif originals & {_place(path, module, name, tensor), (_flat(name), tensor.shape)}:
+            kinds[tensor] = Kind.MOVING_AVERAGE
+        else:
+            kinds[tensor] = Kind.FOLLOWED
+    return kinds
+
+
+def _tensors_of(model: nn.Module) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
+    for path, module in model.named_modules():
+        for name, tensor in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)):
+            if not is_lazy(tensor):
+                yield path, module, name, tensor
+
+
+def _place(path: str, module: nn.Module, name: str, tensor: Tensor) -> object:
+    """Return what a parameter has in common with its counterpart in a copy of the network."""
+    # A codebook is often a frozen embedding, next to a trained embedding of its codes that has the same shape.
+    layer = path.rpartition(".")[2] if isinstance(module, nn.Embedding) else ""
+    # FSDP and parametrizations create a subclass for each layer, with the same name for equal layers.
+    return type(module).__name__.removeprefix("FSDP"), layer, name, tensor.shape
+
+
+def _flat_names(path: str, name: str) -> list[str]:
+    """Return the names that a buffer may have after a parameter's path. A buffer's name cannot have dots."""
+    parts = path.split(".") if path else []
+    return [_flat("".join([*parts[first:], name])) for first in range(len(parts))]
+
+
+def _flat(name: str) -> str:
+    return re.sub(r"[\W_]", "", name)
+
+
+def warn_of_misfit(names: Iterable[str], source: str) -> None:
+    """Warn that the averaged model has followed tensors of the replica `source`, whose parameters are not the mean."""
+    warn(
+        f"the averaged model takes {listed(names, NAMED)} from {source}, because such state has no mean. The rounds "
+        f"do not leave all models equal, so it fits the parameters of {source}, and may not fit their mean. Compare "
+        "the losses of the two models, or use rounds that compute the exact mean, as 'tree-packing' does"
+    )

@@ -1,0 +1,91 @@
+"""Pass tensors from one rank to the others, along a spanning tree of the links that the ranks already use."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import networkx as nx
+import torch
+from torch import Tensor
+
+from topokit.schedule import Schedule
+from topokit_trainer.common.mixing.rounds import off_diagonal
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.torch_private import copy_each_
+from topokit_trainer.common.transport.distributed import RankTransport
+
+
+class Branch(NamedTuple):
+    """A rank's neighbours in a tree. The root has no parent, and neither has a rank that the tree does not reach."""
+
+    parent: int | None
+    children: list[int]
+
+
+class BroadcastTrees:
+    """The trees of shortest paths from each rank.
+
+    Parameters
+    ----------
+    pairs : iterable of (int, int), optional
+        The pairs of ranks that may exchange messages. By default, any pairs that can connect.
+
+    Examples
+    --------
+    >>> ring = BroadcastTrees(World(rank=1, size=5), [(k, (k + 1) % 5) for k in range(5)])
+    >>> ring.branch(root=0), ring.branch(root=3)
+    (Branch(parent=0, children=[2]), Branch(parent=2, children=[]))
+    """
+
+    def __init__(self, world: World, pairs: Iterable[tuple[int, int]] | None = None) -> None:
+        if pairs is None and world.firewalled is not None:
+            pairs = world.firewalled.tree.edges
+        elif pairs is None:
+            pairs = [((rank - 1) // 2, rank) for rank in range(1, world.size)]
+        self._rank = world.rank
+        self._links = nx.empty_graph(world.size)
+        self._links.add_edges_from(sorted(pairs))
+        self._branches: dict[int, Branch] = {}
+
+    def branch(self, root: int) -> Branch:
+        """Return this rank's neighbours in the tree from `root`."""
+        if root not in self._branches:
+            parents = {child: parent for parent, child in nx.bfs_edges(self._links, root)}
+            children = [child for child, parent in parents.items() if parent == self._rank]
+            self._branches[root] = Branch(parents.get(self._rank), children)
+        return self._branches[root]
+
+    def next_after(self, root: int) -> int:
+        """Return the next rank in cyclic order that the tree from `root` reaches."""
+        reached: set[int] = nx.node_connected_component(self._links, root)
+        return min(reached, key=lambda rank: (rank <= root, rank))
+
+
+def pairs_of(schedule: Schedule) -> list[tuple[int, int]] | None:
+    """Return the pairs of nodes that exchange messages, or None if a random round can connect any pair."""
+    if schedule.trees is not None:
+        return [(node, parent) for tree in schedule.trees for node, parent in enumerate(tree.parents) if parent >= 0]
+    matrices = schedule.rule.connections()
+    if matrices is None:
+        return None
+    pairs: list[tuple[int, int]] = []
+    for matrix in matrices:
+        targets, sources, _ = off_diagonal(matrix)
+        pairs += zip(targets.tolist(), sources.tolist(), strict=True)
+    return pairs
+
+
+def send_tensors(transport: RankTransport, device: torch.device, peers: list[int], tensors: Sequence[Tensor]) -> None:
+    """Send `tensors` from `device` to each of `peers`, and wait until they are sent."""
+    messages = [x.to(device).contiguous() for x in tensors] if peers else []
+    transport.start([(peer, x) for peer in peers for x in messages], [])()
+
+
+@torch.no_grad()
+def receive_tensors_(transport: RankTransport, peer: int, tensors: Sequence[Tensor]) -> None:
+    """Overwrite `tensors` with those that `peer` passes to `send_tensors`."""
+    if tensors:
+        arrived = transport.start([], [(peer, x.nbytes) for x in tensors])()
+        pairs = zip(tensors, arrived, strict=True)
+        copy_each_(tensors, [data.view(x.dtype).view(x.shape) for x, data in pairs if data is not None])

@@ -1,0 +1,146 @@
+"""The steps, rounds and checkpoints of a fixed rank. A single rank without peers needs nothing else."""
+
+from __future__ import annotations
+
+import weakref
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit_trainer.common.averaging.engine import RoundUnderWay
+from topokit_trainer.common.outer import OuterSteps
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.compat import formats
+from topokit_trainer.gossip.split import RankShare
+from topokit_trainer.mixer.group import Group
+from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.settings import check_resumed
+
+
+class FixedGroup(Group):
+    """Counts the steps and rounds of a fixed rank. That is all for a rank without peers, even with outer steps.
+
+    Attributes
+    ----------
+    under_way : RoundUnderWay, OuterSteps or None
+        The round that `start` has begun, and `finish_round` has not ended.
+    """
+
+    under_way: RoundUnderWay | OuterSteps | None = None
+    share: RankShare | None
+
+    def __init__(self, world: World, schedule: Schedule | None, replica: Replica) -> None:
+        self.world = world
+        self._schedule = schedule
+        self._replica = replica
+        self._settings = replica.settings
+        self._steps = 0
+        self._rounds = 0
+        self.share = RankShare(world, replica, weakref.proxy(self)) if self._settings.split_batch else None
+
+    @property
+    def steps(self) -> int:
+        """The number of steps that have been counted."""
+        return self._steps
+
+    @property
+    def rounds(self) -> int:
+        """The number of completed rounds."""
+        return self._rounds
+
+    @property
+    def bytes_sent(self) -> int:
+        """All bytes that this rank has sent to its peers."""
+        return round(self.world.traffic.bytes)
+
+    def count_step(self) -> bool:
+        """Count an optimizer step, and the round that would follow it."""
+        self._replica.unfreeze(self._replica.trained_since_start())
+        self._steps += 1
+        if self._steps % self._settings.every == 0:
+            self._rounds += 1
+            if self.share is not None:
+                self.share.end_round()
+        return False
+
+    def run_round(self) -> None:
+        """Do nothing, as no round is ever due."""
+
+    def start(self) -> None:
+        """Do nothing, as there are no peers."""
+
+    def count_started_step(self) -> bool:
+        """Count an optimizer step that follows `start`, and return whether `finish_round` is due."""
+        return self.count_step()
+
+    def finish_round(self) -> None:
+        """Do nothing, as no round is ever due."""
+
+    def consensus_distance(self, sample: int | None) -> float:
+        """Return the distance of the only model from the mean."""
+        return 0.0
+
+    def mean(self, *, exact: bool, final: bool) -> AbstractContextManager[None]:
+        """Return a context that changes nothing."""
+        return nullcontext()
+
+    def shadow_others(self) -> None:
+        """Do nothing, as there are no peers."""
+
+    # Checkpoints
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the counters, and what a mixer must have in common with this one to load them."""
+        return {
+            "version": 2,
+            "schedule": None if self._schedule is None else self._schedule.content_hash,
+            "name": None if self._schedule is None else self._schedule.name,
+            "settings": self._settings.values(),
+            "steps": self._steps,
+            "rounds": self._rounds,
+            "unfrozen": self._replica.unfrozen,
+            "speeds": None if self.share is None else self.share.speeds,
+            "compressed": None,
+            "outer": None,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Resume from the result of `state_dict`."""
+        if not {"schedule", "steps", "rounds", "compressed"} <= state.keys():
+            raise InputError("the state does not come from GossipMixer.state_dict()")
+        state = formats.current_gossip_state(state)
+        self._require_schedule(state)
+        check_resumed(state["settings"], self._settings.values())
+        self._load_tensors(state)
+        self._steps = state["steps"]
+        self._rounds = state["rounds"]
+        if self.share is not None and state.get("speeds"):
+            self.share.speeds = list(state["speeds"])
+
+    def _load_tensors(self, state: dict[str, Any]) -> None:
+        self._replica.unfreeze(state["unfrozen"])
+
+    def _require_schedule(self, state: dict[str, Any]) -> None:
+        saved = state["schedule"]
+        if self._schedule is None:
+            fits = saved is None
+            own = "none (None)"
+        else:
+            fits = saved is not None and self._schedule.has_hash(saved)
+            own = f"{self._schedule.name} ({self._schedule.content_hash})"
+        if not fits:
+            raise InputError(
+                f"the state was saved with the schedule {state['name']} ({saved}), but this mixer has {own}; use "
+                "the schedule that the run was started with, or begin with a new mixer"
+            )
+
+    def skip_to(self, steps: int) -> None:
+        """Set the step and round counters as if `steps` steps had been taken."""
+        state = self.state_dict()
+        state["steps"] = steps
+        state["followed"] = None
+        state["rounds"] = steps // self._settings.steps_per_round
+        if state["outer"] is not None:
+            state["outer"]["rounds"] = state["rounds"]
+        self.load_state_dict(state)

@@ -1,0 +1,150 @@
+"""Copy the state that has no mean, such as a codebook, from one rank to the others after a round.
+
+That rank, the leader, tells its neighbours in a tree which tensors have changed. They ask for those that differ from
+their own, and then do the same for their neighbours. No rank waits for all others. While nothing changes, this happens
+only in the rare rounds in which the leader hashes its constant tensors.
+
+Rank 0 leads first. A leader that has stopped training, or whose update or state is bad, hands over to the next rank.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from topokit.schedule import Schedule
+from topokit_trainer.common.parameters.untrained import Kind
+from topokit_trainer.common.transport.broadcast import BroadcastTrees, pairs_of, receive_tensors_, send_tensors
+from topokit_trainer.common.transport.distributed import RankTransport
+from topokit_trainer.common.transport.exchange import Exchange
+from topokit_trainer.mixer.description import form_of
+from topokit_trainer.mixer.untrained import UntrainedState, has_nan
+
+
+class Offer(NamedTuple):
+    """The next leader, the forms of the tensors that the sender can pass on, and the fingerprints of all changes."""
+
+    leader: int
+    forms: dict[str, str]
+    fingerprints: dict[str, str]
+
+
+class FollowedState:
+    """Keeps the tensors of the kind `Kind.FOLLOWED` equal on all ranks. All ranks create it together.
+
+    Parameters
+    ----------
+    schedule : Schedule or None
+        The schedule whose links carry the messages, or None if rounds use any links.
+
+    Attributes
+    ----------
+    leader : int
+        The rank whose values the others take.
+    """
+
+    def __init__(self, exchange: Exchange, schedule: Schedule | None, state: UntrainedState) -> None:
+        self.leader = 0
+        self._world = exchange.world
+        self._schedule = schedule
+        self._state = state
+        self._for_tensors = RankTransport(self._world, exchange.count)
+        self._for_offers = RankTransport(self._world, lambda _: None)  # these few bytes count only in the total
+        self._is_needed = any(self._world.gather(bool(state.names(Kind.FOLLOWED))))
+        self._last_change = 0  # the same on all ranks, so that they agree on the rounds with an offer
+
+    @cached_property
+    def _trees(self) -> BroadcastTrees:
+        return BroadcastTrees(self._world, None if self._schedule is None else pairs_of(self._schedule))
+
+    def is_due(self, round_number: int) -> bool:
+        """Return whether all ranks must call `follow` in a round."""
+        return self._is_needed and self._state.is_due_since(round_number, self._last_change)
+
+    def follow(self, round_number: int, *, can_lead: bool) -> None:
+        """Take the leader's changes, and pass them on. No other messages may be in flight."""
+        branch = self._trees.branch(self.leader)
+        if self._world.rank == self.leader:
+            offer = self._own_offer(round_number, can_lead)
+        elif branch.parent is None:  # the schedule never connects this rank with the leader
+            return
+        else:
+            offer = self._receive_offer(branch.parent)
+        # A tensor with another shape is a cache that has grown. This rank, and those below it, keep their own.
+        own = {name: x for name, x in self._state.values(offer.forms).items() if form_of(x) == offer.forms[name]}
+        self._send_offer(branch.children, offer._replace(forms={name: offer.forms[name] for name in own}))
+        if branch.parent is not None and offer.forms:
+            self._fetch(branch.parent, offer, own)
+        for child in branch.children if own else ():
+            self._serve(child, own)
+        self._note(offer, round_number)
+
+    def _note(self, offer: Offer, round_number: int) -> None:
+        if offer.fingerprints:
+            self._state.record(offer.fingerprints, round_number)
+            self._last_change = round_number
+        if offer.leader != self.leader:
+            self.leader = offer.leader
+            self._last_change += 1  # the new leader gets its turn as soon as the old one would have
+
+    def _own_offer(self, round_number: int, can_lead: bool) -> Offer:
+        state = self._state
+        changes = state.changes(name for name in state.names(Kind.FOLLOWED) if state.is_due(round_number, name))
+        values = state.values(changes)
+        if not can_lead or has_nan(values.values()):
+            return Offer(self._trees.next_after(self.leader), {}, {})
+        return Offer(self.leader, {name: form_of(x) for name, x in values.items()}, changes)
+
+    def _send_offer(self, children: list[int], offer: Offer) -> None:
+        is_news = offer != Offer(self.leader, {}, {})
+        text = json.dumps(offer).encode() if is_news else b""
+        self._send(children, torch.tensor([len(text)]))
+        if is_news:
+            self._send(children, torch.frombuffer(bytearray(text), dtype=torch.uint8))
+
+    def _receive_offer(self, parent: int) -> Offer:
+        length = int(self._receive(parent, torch.empty(1, dtype=torch.int64)))
+        if not length:
+            return Offer(self.leader, {}, {})
+        text = self._receive(parent, torch.empty(length, dtype=torch.uint8))
+        return Offer(*json.loads(text.numpy().tobytes()))
+
+    def _fetch(self, parent: int, offer: Offer, own: Mapping[str, Tensor]) -> None:
+        """Get the offered tensors that differ from this rank's `own`."""
+        wanted = [name for name, found in self._state.fingerprints(own).items() if found != offer.fingerprints[name]]
+        self._send([parent], torch.tensor([name in wanted for name in offer.forms]))
+        receive_tensors_(self._for_tensors, parent, [own[name] for name in wanted])
+        self._state.after_write()
+
+    def _serve(self, child: int, own: Mapping[str, Tensor]) -> None:
+        wishes = self._receive(child, torch.empty(len(own), dtype=torch.bool)).tolist()
+        wanted = {name: x for (name, x), wish in zip(own.items(), wishes, strict=True) if wish}
+        send_tensors(self._for_tensors, self._world.device, [child], list(wanted.values()))
+        self._state.note_copied(wanted, tell=self._world.global_rank(self._world.rank) == 0)
+
+    def _send(self, peers: list[int], tensor: Tensor) -> None:
+        send_tensors(self._for_offers, self._world.device, peers, [tensor])
+
+    def _receive(self, peer: int, tensor: Tensor) -> Tensor:
+        receive_tensors_(self._for_offers, peer, [tensor])
+        return tensor
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what a resumed run needs to copy the same tensors in the same rounds."""
+        return {"leader": self.leader, "last change": self._last_change, "changes": self._state.state_dict()}
+
+    def load_state_dict(self, state: Mapping[str, Any] | None, rounds: int) -> None:
+        """Restore the result of `state_dict`. Without one, begin anew after `rounds` rounds."""
+        if state is None:
+            self.leader = 0
+            self._last_change = rounds
+            self._state.restart(rounds)
+        else:
+            self.leader = state["leader"]
+            self._last_change = state["last change"]
+            self._state.load_state_dict(state["changes"])

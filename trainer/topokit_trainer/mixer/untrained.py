@@ -1,0 +1,202 @@
+"""Find out which buffers and frozen parameters of a replica change. `common.parameters.untrained` has their rule.
+
+A change through ``.data`` shows only in the values, so these are hashed. The longer a tensor has been constant, the
+less often it is hashed: 1, 2, 4, 8 ... rounds after its last change, and at least every `LONGEST_PAUSE` steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+from torch.optim.swa_utils import AveragedModel
+
+from topokit.errors import listed
+from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.parameters.untrained import NAMED, Kind, kinds_of, warn_of_misfit
+from topokit_trainer.common.ranks.raw_bytes import fingerprints
+from topokit_trainer.mixer.fingerprints import plain_tensors
+from topokit_trainer.mixer.model_tensors import ModelTensors
+
+LONGEST_PAUSE = 256  # steps; hashing reads the frozen weights once, as each forward pass does
+
+
+class UntrainedState:
+    """The saved buffers and the frozen parameters of a replica, by name, and the rounds in which they last changed.
+
+    Buffers that the model does not save are caches, such as rotary tables. They are not included.
+
+    Parameters
+    ----------
+    frozen : callable
+        Returns the parameters that have never been trained.
+    """
+
+    def __init__(self, tensors: ModelTensors, frozen: Callable[[], list[nn.Parameter]], steps_per_round: int) -> None:
+        self._tensors = tensors
+        self._frozen = frozen
+        self._longest_pause = max(LONGEST_PAUSE // steps_per_round, 2)
+        self._names = {parameter: name for name, parameter in tensors.named_parameters().items()}
+        self._kinds: dict[str, Kind] = {}
+        self._seen: dict[str, str] = {}  # the last fingerprint of each tensor
+        self._changed_in: dict[str, int] = {}
+        self._first_round = 0
+        self._has_stepped = False
+        self._copied: dict[str, bool] = {}  # for each tensor that has travelled, whether a warning may still name it
+
+    # The tensors
+
+    def _all(self) -> dict[str, Tensor]:
+        named = {self._names[parameter]: parameter for parameter in self._frozen()}
+        found = named | self._tensors.named_buffers(saved=True)
+        found = {name: x for name, x in found.items() if not is_lazy(x) and x.layout == torch.strided}
+        if not found.keys() <= self._kinds.keys():
+            owner = self._tensors.owner
+            self._tensors.reshard()
+            kinds = {} if owner is None else kinds_of(owner, set(self._names) - set(named.values()))
+            self._kinds |= {name: kinds.get(x, Kind.FOLLOWED) for name, x in found.items()}
+        return found
+
+    def names(self, *kinds: Kind) -> list[str]:
+        """Return the names of the tensors of some kinds."""
+        return [name for name in self._all() if self._kinds[name] in kinds]
+
+    def kind(self, name: str) -> Kind:
+        """Return the kind of a tensor that `names` or `values` has returned."""
+        return self._kinds[name]
+
+    def values(self, names: Iterable[str]) -> dict[str, Tensor]:
+        """Return writable views of this rank's part of some tensors. Call `after_write` after changing them.
+
+        Tensors that are unknown, empty or quantized are left out.
+        """
+        found = self._all()
+        parts = {name: plain_tensors([found[name]]) for name in names if name in found}
+        return {name: views[0] for name, views in parts.items() if len(views) == 1}
+
+    def after_write(self) -> None:
+        """Make FSDP2 use the frozen parameters that were just written."""
+        self._tensors.reshard()
+
+    @torch.no_grad()
+    def write(self, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Overwrite tensors, and return the `values` of those that were written.
+
+        A tensor with another shape is a cache that has grown, and is left alone.
+        """
+        written = {name: x for name, x in self.values(values).items() if x.shape == values[name].shape}
+        for name, tensor in written.items():
+            tensor.copy_(values[name])
+        self.after_write()
+        return written
+
+    def buffer_names(self) -> list[str]:
+        """Return the names of the tensors that are buffers."""
+        return [name for name, x in self._all().items() if x not in self._names]
+
+    def parameters(self, names: Collection[str]) -> list[nn.Parameter]:
+        """Return the frozen parameters among some tensors."""
+        return [parameter for parameter in self._frozen() if self._names[parameter] in names]
+
+    def fingerprints(self, names: Iterable[str]) -> dict[str, str]:
+        """Return the present fingerprints of `values`."""
+        values = self.values(names)
+        return {name: found.hex()[:16] for name, found in zip(values, fingerprints(values.values()), strict=True)}
+
+    # Changes
+
+    def restart(self, round_number: int) -> None:
+        """Treat the present values as given, and not as a change. Use this after the model was set from outside."""
+        self._first_round = round_number
+        self._has_stepped = False
+        buffers = set(self.buffer_names())
+        self._seen = self.fingerprints(name for name in self._watched() if name in buffers)
+
+    def after_step(self) -> None:
+        """Hash the frozen parameters after the first step. Until then, a script may load or quantize them."""
+        if not self._has_stepped:
+            self._has_stepped = True
+            known = {*self._seen, *self.buffer_names()}
+            self._seen |= self.fingerprints(name for name in self._watched() if name not in known)
+
+    def _watched(self) -> list[str]:
+        return self.names(Kind.MOVING_AVERAGE, Kind.FOLLOWED)
+
+    def is_due(self, round_number: int, name: str | None = None) -> bool:
+        """Return whether a tensor is hashed in a round. Without a `name`, return this for a constant tensor."""
+        return self.is_due_since(round_number, max(self._changed_in.get(name or "", 0), self._first_round))
+
+    def is_due_since(self, round_number: int, last_change: int) -> bool:
+        """Return whether a tensor that last changed in round `last_change` is hashed in a round."""
+        pause = min(max(round_number - last_change, 1), self._longest_pause)
+        # With powers of two, a tensor is due whenever one with an earlier change is.
+        return round_number % (1 << pause.bit_length() - 1) == 0
+
+    def changes(self, names: Iterable[str]) -> dict[str, str]:
+        """Return the fingerprints of those of the tensors that have changed since they were last recorded."""
+        buffers = set(self.buffer_names())  # a buffer may be new, whereas a parameter has only not been hashed yet
+        now = self.fingerprints(name for name in names if name in self._seen or name in buffers)
+        return {name: found for name, found in now.items() if found != self._seen.get(name)}
+
+    def record(self, changes: Mapping[str, str], round_number: int) -> None:
+        """Record the fingerprints that some tensors have got in a round."""
+        self._seen |= changes
+        self._changed_in |= dict.fromkeys(changes, round_number)
+
+    def known_to_change(self) -> set[str]:
+        """Return the names of the tensors of which a change has been recorded."""
+        return set(self._changed_in)
+
+    def changed(self) -> set[str]:
+        """Return `known_to_change`, and the names of other tensors that have changed. This hashes all of those."""
+        return {*self._changed_in, *self.changes(name for name in self._watched() if name not in self._changed_in)}
+
+    # Messages for the user
+
+    def note_copied(self, values: Mapping[str, Tensor], *, tell: bool) -> None:
+        """Record that tensors differed between replicas, and were copied. If `tell` is set, log their names once."""
+        new = {name: x for name, x in values.items() if name not in self._copied}
+        self._copied |= {name: x.is_floating_point() for name, x in new.items()}
+        if new and tell:
+            size = sum(x.nbytes for x in new.values())
+            logger.info(f"rounds also copy {listed(new, NAMED)} from one model to the others ({size:,} bytes)")
+
+    def warn_of_misfit(self, source: str) -> None:
+        """Warn once of the floating-point tensors that rounds copy. Call this if rounds compute no exact mean."""
+        if names := [name for name, is_new in self._copied.items() if is_new]:
+            self._copied = dict.fromkeys(self._copied, False)
+            warn_of_misfit(names, source)
+
+    # Checkpoints
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the record of changes. A constant parameter has no entry, as a resumed run may quantize it anew."""
+        kept = self.changed().union(self.buffer_names())
+        seen = {name: found for name, found in self._seen.items() if name in kept}
+        return {"seen": seen, "changed in": dict(self._changed_in), "first round": self._first_round}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the record of changes."""
+        self._seen = dict(state["seen"])
+        self._changed_in = dict(state["changed in"])
+        self._first_round = state["first round"]
+        self._has_stepped = False
+
+
+def has_nan(tensors: Iterable[Tensor]) -> bool:
+    """Return whether any value is NaN. Infinite values are allowed, as in masks and in the bounds of ranges."""
+    flags = [x.isnan().any() for x in tensors if x.is_floating_point() or x.is_complex()]
+    return bool(flags) and bool(torch.stack([flag.to(flags[0].device) for flag in flags]).any())
+
+
+def warn_of_unfrozen_average(model: nn.Module | None) -> None:
+    """Warn if the model has an `AveragedModel` whose parameters look trained, so that outer steps would move them."""
+    for name, module in () if model is None else model.named_modules():
+        if isinstance(module, AveragedModel) and any(parameter.requires_grad for parameter in module.parameters()):
+            warn(
+                f"the parameters of the AveragedModel {name} require gradients, so outer steps treat them as trained, "
+                "and they are no longer an average; call requires_grad_(False) on it before you create the mixer"
+            )
