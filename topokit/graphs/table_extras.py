@@ -34,12 +34,14 @@ def are_units(cells: Sequence[str]) -> bool:
 
     Examples
     --------
-    >>> are_units(["", "-", "Mbit/s", "[ms]"]), are_units(["oslo", "-", "-"])
-    (True, False)
+    >>> are_units(["", "-", "Mbit/s", "[ms]"]), are_units(["oslo", "-", "-"]), are_units(["eu", "us"])
+    (True, False, False)
     """
     if set(cells) == {"", "-"}:  # no column has a unit
         return True
     filled = [cell.casefold() for cell in cells[1:] if cell and cell.casefold() not in MISSING]
+    if cells[0] and set(filled) <= {"s", "us"}:  # these are also the names of nodes
+        return False
     return bool(filled) and all(map(UNIT.fullmatch, filled)) and read_number(cells[0]) is None
 
 

@@ -51,11 +51,11 @@ def without_extras(found: Counted) -> Counted:
     >>> without_extras(Counted(counts, classes=["cat", "dog", "Menge"])).notes
     ['the column Menge was left out, because it is the sum of the others']
     """
-    found = _without_rows(found, _named_sizes(found.names or ()))
+    found = _without_rows(found, _named_sizes(found.counts.T, found.names or ()))
     if len(found.counts) < 2:
         return found
     found = _without_indices(found)
-    found = _without_columns(found, _named_sizes(found.classes))
+    found = _without_columns(found, _named_sizes(found.counts, found.classes))
     if len(found.counts) > 3:  # two nodes need no topology, so the third of three rows is a node
         found = _without_rows(found, _sums(found.counts.T))
     return _without_columns(found, _sums(found.counts) or _sizes(found.counts) or _several_sizes(found.counts))
@@ -135,9 +135,14 @@ def _is_size(heading: str) -> bool:
     return words <= SIZES | NUMBERS | PARTS | FILLERS and bool(words & SIZES or (words & NUMBERS and words & PARTS))
 
 
-def _named_sizes(headings: Sequence[str]) -> list[_Finding]:
-    why = "is named like a total or a size"
-    return [_Finding(place, why, NAMED) for place, heading in enumerate(headings) if _is_size(heading)]
+def _named_sizes(counts: FloatArray, headings: Sequence[str]) -> list[_Finding]:
+    """Find the columns with the heading of a size. A word such as "All" counts only above the largest numbers."""
+    is_largest = (counts == counts.max(axis=1, keepdims=True, initial=0)).all(axis=0)
+    return [
+        _Finding(place, "is named like a total or a size", NAMED)
+        for place, heading in enumerate(headings)
+        if _is_size(heading) or (is_total(heading) and is_largest[place])
+    ]
 
 
 def _indices(found: Counted) -> list[_Finding]:

@@ -80,6 +80,7 @@ EXTRAS = {
         "nTest,a,b,c,num samples\n9,90,5,5,109\n8,10,70,1,89\n8,7,20,60,95\n6,33,30,4,73",
         COUNTS,
     ),
+    "a total with unlabelled samples": ("a,b,c,All\n90,5,5,103\n10,70,1,81\n7,20,60,99\n33,30,4,67", COUNTS),
     "an id in the middle": ("a,client_id,b,c\n10,23,70,1\n90,17,5,5\n7,42,20,60\n33,50,30,4", COUNTS),
     "ids, numbered classes and a size": (
         "hospital,0,1,2,Menge\n23,10,70,1,81\n17,90,5,5,100\n42,7,20,60,87\n50,33,30,4,67",
@@ -148,6 +149,7 @@ FORM = r"\{node: \{label: count\}\}"
         ("site,cat,dog,w\nx,5,1,0.25\ny,2,16,0.75", "the column w has fractions"),
         ("site,region,cat,dog\nx,eu,5,1\ny,eu,2,7", "the column region holds text, such as 'eu'"),
         ("site,a,b,c,cat,dog\nx,p,q,r,5,1\ny,p,q,r,2,7\nz,p,q,r,3,3", "the column a holds text"),
+        ("size,total\n5,1\n2,7\n3,3\n8,4", "at least 2 of each"),
         ('{"clients": 2, "sizes": [[[0, 31], [2, 9]], [[1, 40]]]}', FORM),
         ('{"0": {"x": 9, "y": {"0": 9}}, "1": {"x": 4, "y": {"1": 4}}}', FORM),
         ("Data statistics: {0: {0: 31, 2: 9}, 1: {1: 40}}", f"printed dictionary.*{FORM}"),
