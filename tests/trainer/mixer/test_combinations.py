@@ -158,12 +158,12 @@ def test_sites_warn_if_gossip_cannot_give_their_weights(topology, is_exact, recw
     exact = run_sites("abc", own, topology="tree-packing", steps=4)["a"].last
     mean = np.average([site.last for site in sites.values()], axis=0, weights=list(weights.values()))
     assert np.allclose(mean, exact, atol=1e-5) == is_exact
-    assert any("count by their weight= only approximately" in str(each.message) for each in recwarn) != is_exact
+    assert any("weight=, but gossip on path only approximates" in str(each.message) for each in recwarn) != is_exact
 
 
 def test_sites_with_unequal_samples_say_once_that_gossip_is_approximate(capsys):
     run_sites("abc", {"a": {"hook": lambda site: site.mixer.report(samples=9)}}, topology="path", hook=one_sample)
-    assert capsys.readouterr().err.count("a sees sites with unequal numbers of samples") == 1
+    assert capsys.readouterr().err.count("unequal numbers of samples") == 3  # once on each site
 
 
 def one_sample(site):

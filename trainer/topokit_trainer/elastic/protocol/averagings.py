@@ -52,15 +52,14 @@ class QuorumAveragings:
         assert settings.outer is not None
         self._step = settings.outer
         self._compressor = settings.compressor
-        self._topology = topology
+        self._topology = "complete" if self._step.all_reduces else topology
         self._gossips = gossips
         self._protocol = protocol
         self._replaced_sizes: set[int] = set()
         self._has_told_weights = False
         numbers = sum(parameter.numel() for parameter in tensors.parameters if parameter.requires_grad)
         size = _message_bytes(self._step, self._compressor, numbers // self._step.fragments)
-        name = "complete" if self._step.all_reduces else topology
-        self.schedules = QuorumSchedules(name, network, max(size, 1), self._step.is_sparse, protocol)
+        self.schedules = QuorumSchedules(self._topology, network, max(size, 1), self._step.is_sparse, protocol)
         if self._gossips:
             self.schedules.prepare_gossip()
 
@@ -96,13 +95,13 @@ class QuorumAveragings:
             return
         self._has_told_weights = True
         problem = (
-            f"only approximately, because a site weights only its neighbours when it gossips on {self._topology}; for "
-            "the exact weighted mean, use the topology 'tree-packing'"
+            f"gossip on {self._topology} only approximates the weighted mean, because each site weights only its "
+            "neighbours. For the exact mean, use the topology 'tree-packing'"
         )
         if members.quorum.current[members.site].weight is not None:
-            warn(f"the sites count by their weight= {problem}")
+            warn(f"the sites pass different values of weight=, but {problem}")
         else:  # any run can have such a round, for example when a site leaves early
-            logger.info(f"{members.site} sees sites with unequal numbers of samples. They count by these {problem}")
+            logger.info(f"the sites have trained on unequal numbers of samples, and {problem}")
 
     def _trees(self, members: QuorumMembers) -> tuple[Tree, ...]:
         """Return this quorum's trees. One site designs them for all, because solvers can differ between machines."""
