@@ -114,20 +114,13 @@ def _instructions(plans: Plans, file: str | None, script: list[str], settings: l
     if best is plans.alone:
         yield f"run your script on {next(iter(hosts))}:"
         yield f"  {shlex.join(['python', *script])}"
-    elif best.method.has_mixer:
+    else:
         yield from _script_lines(best, file or name)
         yield from _launch_lines(best, hosts, shlex.join(script))
         yield _settings_line(best, settings)
     if command:
-        if best.method.has_mixer:
-            yield "or train without a script:"
-        else:
-            yield "only topokit train can run this plan; pass --script FILE to plan for your own script:"
+        yield "or train without a script:"
         yield from _indented(filter(None, (design, command)))
-    if command and not best.method.has_mixer:
-        if best.algorithm == "async-gossip":
-            yield "all hosts must share the folder run/"
-        yield from _launch_lines(best, hosts, command.replace("topokit train", "-m topokit_trainer", 1))
     if file is None and not (name or (design and command)):
         yield f"add -o {best.schedule.name}.json to write the schedule, and copy it to every host"
 
@@ -190,7 +183,7 @@ def _planned_steps(plan: Plan) -> int | None:
 
     if plan.planned_steps is not None:
         return plan.planned_steps
-    if plan.method.extrapolated or plan.method.exchange == "sparse":  # the default --steps may give too few rounds
+    if plan.method.extrapolated:  # the default --steps may give too few rounds
         return fewest_steps(plan.method)
     return None
 
@@ -207,8 +200,6 @@ def _train_command(plan: Plan, file: str | None, settings: Sequence[str]) -> str
     steps = _planned_steps(plan)
     if steps is not None:
         command += f" --steps {steps}"
-    if plan.algorithm == "async-gossip":
-        command += " --out run"
     return " ".join([command, *map(shlex.quote, settings)])
 
 
@@ -267,7 +258,7 @@ def _plans(options: DesignOptions) -> Plans:
         step_seconds=options.step_time or "",
         optimizer=options.optimizer,
         heterogeneity=options.heterogeneity,
-        speeds=[own.get(node, common) for node in range(nodes)],
+        speeds=None if options.speeds == "1" else [own.get(node, common) for node in range(nodes)],
         noise_scale=NOISE_SCALE if options.noise_scale is None else options.noise_scale,
         iterations=options.iterations,
         memory=options.memory or inf,

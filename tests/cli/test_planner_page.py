@@ -13,7 +13,7 @@ ROWS = [line.strip("| ").split(" | ") for line in SECTION.splitlines() if line.s
 
 
 def test_the_table_is_found():
-    assert len(ROWS) >= 8
+    assert len(ROWS) >= 7
 
 
 @pytest.mark.parametrize("row", fast_only(ROWS, *ROWS[:2]), ids=lambda row: row[0][:40])

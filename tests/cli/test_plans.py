@@ -106,11 +106,6 @@ def test_one_machine_is_a_plan_that_trains(run):
     assert run(*shlex.split(lines[-2])[1:], "--steps", 2).status == 0
 
 
-def test_an_asynchronous_plan_has_its_folder(run):
-    said = run("design", "-n", 2, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--speeds", "1,1:1.5").stdout
-    assert "topokit_trainer pairwise-2.json --algorithm async-gossip --acid --out run\n" in said
-
-
 def test_sites_come_with_their_commands(run):
     asked = "design", "-n", 4, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--uplink", "50Mbit/s,1Gbit/s"
     said = run(*asked, "--sites", 2, "--uplink-latency", "100ms").stdout
@@ -164,9 +159,18 @@ def test_the_users_text_stays_text(run):
     assert "cannot be split" in run(*FINE_TUNING, "--script", "'a").stderr
 
 
-def test_a_script_gets_a_plan_that_a_mixer_can_run(run):
-    asked = "design", "-n", 2, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--speeds", "1,1:1.5"
-    assert "pass --script FILE" in run(*asked).stdout
+def test_an_unchecked_plan_is_marked_and_left_out_for_a_script(run):
+    asked = "design", "-n", 2, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--speeds", "1,1:1.5", "--batch-size", 1
+    said = run(*asked).stdout
+    assert "async-gossip --acid on pairwise-2 (unchecked)" in said
+    assert "--algorithm async-gossip" not in said
+    (entry,) = (
+        each for each in json.loads(run(*asked, "--json").stdout)["plans"] if each["algorithm"] == "async-gossip"
+    )
+    assert (entry["checked"], entry["command"]) == (
+        False,
+        "topokit train pairwise-2.json --algorithm async-gossip --acid",
+    )
     said = run(*asked, "--script", "own.py").stdout
     assert "async-gossip" not in said
     assert lines_under("launch it", said)[0].endswith(" own.py")

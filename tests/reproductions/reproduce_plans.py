@@ -294,7 +294,7 @@ def choices(results: Results, task: str) -> list[tuple[float, float]]:
             of_all = [one for one in found.considered if one.schedule.nodes == cell.nodes]
             trained = [(method, one) for one in of_all if (method := name_of(one)) in measured]
             seconds = {method: one.step_seconds * measured[method] for method, one in trained}
-            chosen = next(method for method, one in trained if one.steps <= MOST_STEPS)
+            chosen = next(method for method, one in trained if one.checked and one.steps <= MOST_STEPS)
             made.append((seconds[chosen] / min(seconds.values()), seconds[chosen] / seconds["all-reduce"]))
     return made
 

@@ -18,7 +18,6 @@ from topokit.convergence.messages import most_messages
 from topokit.designer import design, design_graph
 from topokit.errors import InputError, LinkError
 from topokit.graphs.edge_colouring import decompose
-from topokit.kinds import Pairwise
 from topokit.kinds.kind import pair_averages
 from topokit.kinds.trees import MOST_NODES as MOST_EVEN_TREES
 from topokit.matrix import FloatArray
@@ -296,15 +295,10 @@ class Cluster:
         if self.replicas > MOST_PAIRS:
             return
         pairs = _designed("pairwise", self.replicas, seed=self.limits.seed)
-        assert isinstance(pairs.rule, Pairwise)
-        # Random matchings with as many averagings leave the same disagreement, and load the uplinks equally.
-        matchings = _designed("random-matching", self.replicas, seed=self.limits.seed)
-        seconds = self.exchanges.pair(pairs.rule.edges)
-        if self.network.sites:
-            seconds = max(seconds, self.exchanges.round(matchings))
-        apart = disagreement(matchings.rule, self.replicas).at_gradients(late=True)
+        # The pairs are the edges of a ring.
+        apart = disagreement(_designed("ring", self.replicas).rule, self.replicas).at_gradients(late=True)
         for method in self._methods("pairs"):
-            yield self._plan(method, pairs, seconds, apart)
+            yield self._plan(method, pairs, self.exchanges.pairs(pairs), apart)
 
     def schedules(self, families: Sequence[str]) -> Iterator[Schedule]:
         """Yield the gossip schedules that exist for the replicas and respect the limits."""

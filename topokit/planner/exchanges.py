@@ -17,7 +17,7 @@ from topokit.matrix import IntArray
 from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network, message_seconds, round_seconds
 from topokit.network.capacities import Capacities
-from topokit.network.cost import RoundCost, pair_seconds
+from topokit.network.cost import RoundCost
 from topokit.network.names import of_nodes
 from topokit.network.tree_cost import cost_of_trees, handling_seconds
 from topokit.planner.machines import sampled_pairs
@@ -148,10 +148,11 @@ class Exchanges:
         handshake = float(self.capacities.latency[self.capacities.linked].max())
         return fragments * (gather_seconds(schedule.trees, self.column, size) + handshake)
 
-    def pair(self, pairs: IntArray) -> float:
-        """Return the mean seconds in which one of the `pairs` of nodes exchanges its models."""
-        transfer, delay = (float(seconds.mean()) for seconds in pair_seconds(self.network, pairs, self.size))
-        cost = RoundCost(transfer + delay, transfer, delay, overhead=0.0, bottleneck="a link", messages=2)
+    def pairs(self, schedule: Schedule) -> float:
+        """Return the seconds in which asynchronous gossip averages once per node, which takes n/2 exchanges."""
+        one = round_seconds(schedule, self.network, self.size)
+        count = self.replicas / 2
+        cost = replace(one, seconds=count * one.seconds, transfer=count * one.transfer, latency=count * one.latency)
         return _with_handshake(cost) + _slow_start(cost, self.size)
 
     @cached_property

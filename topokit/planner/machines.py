@@ -44,6 +44,10 @@ def subsets(network: Network, pace: FloatArray, grouped: list[list[Machines]]) -
         order = np.argsort(-score, kind="stable")
         gaps = score[order[:-1]] / score[order[1:]]
         found += [order[: k + 1] for k in np.argsort(-gaps)[:TRIED] if gaps[k] > GAP]
+        # Without a gap, too: the nodes that are fastest together, if all wait for the slowest of them.
+        together = np.arange(1, nodes + 1) * score[order]
+        if together.max() > together[-1]:
+            found.append(order[: together.argmax() + 1])
     order = np.argsort(-pace * rates, kind="stable")
     found += [order[: nodes >> halvings] for halvings in range(1, nodes.bit_length())]
     for groups in grouped:

@@ -12,6 +12,9 @@ SPARSE = "sparse-isoloco"
 WITH_OUTER_MOMENTUM = (AUTO, SPARSE, "diloco", "gossip-diloco")
 ISOTROPIC = (AUTO, SPARSE)
 WITHOUT_GOSSIP = (AUTO, SPARSE, "allreduce", "local-sgd", "average", "diloco")
+# `make bench NAME=plans` checks the predictions of all other algorithms. Its runs are too short for sparse steps, and
+# have too few nodes for TELEPORTATION; asynchronous gossip has no common steps that it could time.
+UNCHECKED = (SPARSE, "teleportation", "async-gossip")
 
 UNPACKED = 4  # fitted: compressed gossip leaves nodes as far apart as uncompressed gossip with this many local steps
 TRAINED = 32  # the most local steps in the runs that the predictions of steps are based on

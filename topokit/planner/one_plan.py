@@ -12,7 +12,7 @@ import numpy as np
 from topokit.compat import old_keywords, plan_keywords
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
-from topokit.planner.methods import ALL_REDUCE, WITHOUT_GOSSIP, PlanMethod
+from topokit.planner.methods import ALL_REDUCE, UNCHECKED, WITHOUT_GOSSIP, PlanMethod
 from topokit.planner.scripts import (
     DDP_IMPORT,
     FSDP_IMPORT,
@@ -31,7 +31,6 @@ from topokit.planner.steps import MOST_OUTER_NODES, SPLIT_STEPS, Task, fewest_st
 from topokit.schedule import Schedule
 
 MARGIN = 1.03  # the factor by which a plan must be faster than a simpler one to rank above it
-RISK_MARGIN = 1.15  # the same for sparse steps and untested numbers of local steps, whose cost in steps is uncertain
 FILE_MARGIN = 1.002  # the same for trees that are designed for the network, because every host needs their file
 DERIVED: Any = None  # the default of a field that `__post_init__` fills in
 
@@ -121,9 +120,20 @@ class Plan:
     @property
     def steps(self) -> float:
         """The steps needed to reach the target loss, divided by those of the same machines with an all-reduce."""
-        if self.shares:  # an all-reduce of the same batch takes the steps of one machine
-            return self.steps_over_one_machine(self.task)
-        return self.task.factor(self.method, len(self.machines), *self.disagreement)
+        return self._steps_over_all_reduce(self.task)
+
+    def _steps_over_all_reduce(self, task: Task) -> float:
+        if self.shares:
+            factor = task.split_factor(self.method, self.shares, *self.disagreement)
+        else:
+            factor = task.factor(self.method, len(self.machines), *self.disagreement)
+        if task.iterations is None or task.known_factor is not None:
+            return factor
+        return max(factor, fewest_steps(self.method) / (task.iterations * self._all_reduce_share(task)))
+
+    def _all_reduce_share(self, task: Task) -> float:
+        """Return the steps of an all-reduce with the same total batch, divided by those of one machine."""
+        return 1.0 if self.shares else task.share(len(self.machines))
 
     @property
     def time(self) -> float:
@@ -137,10 +147,7 @@ class Plan:
 
     def steps_over_one_machine(self, task: Task) -> float:
         """Return the steps to the target loss of a task, divided by the steps that a single machine needs."""
-        if self.shares:
-            return task.split_factor(self.method, len(self.shares), *self.disagreement)
-        machines = len(self.machines)
-        return task.factor(self.method, machines, *self.disagreement) * task.share(machines)
+        return self._steps_over_all_reduce(task) * self._all_reduce_share(task)
 
     @property
     def total_steps(self) -> float | None:
@@ -171,8 +178,13 @@ class Plan:
         return self.method.extrapolated or too_many_nodes
 
     @property
+    def checked(self) -> bool:
+        """Whether the planner's benchmark checks this kind of plan. Other plans are listed, but not recommended."""
+        return self.algorithm not in UNCHECKED
+
+    @property
     def has_enough_rounds(self) -> bool:
-        """Whether the run is long enough to contain the minimum number of communication rounds of its method."""
+        """Whether the run has the minimum number of rounds of its method. The planner lengthens a shorter run."""
         return self.planned_steps is None or self.planned_steps >= fewest_steps(self.method)
 
     @property
@@ -183,8 +195,6 @@ class Plan:
         margin = MARGIN
         if self.method.overlap or (self.shares and self.method.local_steps > SPLIT_STEPS):
             margin *= MARGIN
-        if self.method.extrapolated or self.method.exchange == "sparse":
-            margin *= RISK_MARGIN
         if "packing" in self.schedule.provenance:
             margin *= FILE_MARGIN
         return margin
@@ -334,6 +344,7 @@ class Plan:
             "shares": list(self.shares),
             "elastic": self.elastic,
             "extrapolated": self.extrapolated,
+            "checked": self.checked,
             "command": self.command(file),
             "script": self.script_lines(file),
             "trainer": self.trainer_lines(file),

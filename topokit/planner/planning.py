@@ -90,14 +90,14 @@ def plan(
         How much the nodes' data differs: 0 is i.i.d., and 1 means that each node has its own class. A Dirichlet split
         of C classes with concentration a has 1 / (a C + 1). Above 0, every plan uses all nodes.
     speeds : sequence of float, optional
-        The relative compute speed of each node. Default: 1 for all. If they differ, the plans include a batch that is
-        split by speed.
+        The relative compute speed of each node. Default: 1 for all. If they are given, the plans include a batch that
+        is split by speed.
     noise_scale : float, default 100
         The gradient noise scale in batches of one node, as estimated by ``topokit measure --model``. Adding machines
         far beyond this number saves no more steps.
     iterations : int, optional
         The steps that one node alone needs to reach the target. Pass it for short runs such as a fine-tuning: local
-        steps cost more there, and every plan needs at least 4 rounds.
+        steps cost more there, and a plan trains for at least 4 rounds.
     memory : str or float, optional
         The memory of a node, without activations: "16GB", or bytes. Plans that need more are not chosen.
     frozen_bytes : str or float, default 0
@@ -122,7 +122,8 @@ def plan(
     Returns
     -------
     Plans
-        The best schedule of each method for each number of machines, the fastest first.
+        The best schedule of each method for each number of machines, the fastest first. Kinds of plans that the
+        planner's benchmark does not check come last, and are not recommended.
 
     Raises
     ------
@@ -153,6 +154,9 @@ def plan(
         machines = in_launch_order(network, machines)
     whole = Cluster(network, work, task, GossipLimits(max_degree, undirected, seed), machines)
     found = _elastic_plans(whole, pace) if elastic else _all_plans(whole, pace, schedules, room)
+    if speeds is not None and not elastic:
+        for part in _selections(whole, pace, [(node,) for node in machines]):
+            found += split_plans(part)
     fastest = float(work.seconds.min())
     found.sort(key=lambda one: (round(one.rank / fastest, 9), one.exchange_seconds))
     plans = Plans(tuple(found), network, whole.compute, room, most_steps)
@@ -192,10 +196,7 @@ def _all_plans(whole: Cluster, pace: FloatArray, schedules: Sequence[Schedule] |
     for part in _parts(whole, pace, shard=any(one.memory > room for one in found)):
         with suppress(LinkError):  # inside a site
             found += part.plans(part.schedules(families))
-    splitting = []
-    if pace.max() > pace.min():
-        splitting = _selections(whole, pace, [(node,) for node in whole.machines])
-    return found + [one for part in splitting for one in split_plans(part)]
+    return found
 
 
 def _elastic_plans(whole: Cluster, pace: FloatArray) -> list[Plan]:
@@ -210,7 +211,7 @@ def _elastic_plans(whole: Cluster, pace: FloatArray) -> list[Plan]:
 
 
 def _selections(whole: Cluster, pace: FloatArray, sites: list[Machines]) -> list[Cluster]:
-    """Return all machines, the usual subsets, and as many of the fastest `sites` as can split a batch."""
+    """Return all machines, the usual subsets, and as many of the fastest `sites` as gain from a split batch."""
     network = whole.whole
     tried = subsets(network, pace, list(groupings(network, whole.work.size, pace)))
     tried += fastest_sites(sites, pace, MOST_SPLIT_SITES)

@@ -12,8 +12,7 @@ from topokit.compat import old_keywords, plans_keywords
 from topokit.errors import InputError, count
 from topokit.network import Network, format_rate, format_seconds, format_size
 from topokit.planner.machines import GAP, sampled_pairs
-from topokit.planner.methods import TRAINED
-from topokit.planner.one_plan import DERIVED, MARGIN, RISK_MARGIN, Plan
+from topokit.planner.one_plan import DERIVED, MARGIN, Plan
 from topokit.planner.steps import LOSS_RANGE, MOST_OUTER_NODES, PESSIMISTIC, SPLIT_STEPS, Task
 from topokit.planner.timing import FORMULAS
 from topokit.tables import to_html
@@ -32,7 +31,7 @@ class Plans:
     Attributes
     ----------
     considered : tuple of Plan
-        All plans, including those that need too many steps or too much memory, or have too few rounds.
+        All plans, including those that need too many steps or too much memory.
     network : Network
         The network that the plans are for.
     compute_seconds : float
@@ -55,16 +54,24 @@ class Plans:
 
     @cached_property
     def plans(self) -> tuple[Plan, ...]:
-        """The best plan of each method and number of machines, among the plans that respect the limits."""
+        """The best plan of each method and number of machines, among the plans that respect the limits.
+
+        The plans that are not `Plan.checked` come last.
+        """
         best: dict[str, Plan] = {}
-        for one in self.considered:
-            if self._serves(one) and one.memory <= self.memory:
+        for one in self._serving:
+            if one.memory <= self.memory:
                 best.setdefault(str((one.method, len(one.machines), one.team, bool(one.shares))), one)
         return tuple(best.values())
 
+    @cached_property
+    def _serving(self) -> list[Plan]:
+        """The plans that use all the data and respect the limit on steps, in the order of `plans`."""
+        return sorted(filter(self._serves, self.considered), key=lambda plan: not plan.checked)
+
     def _serves(self, plan: Plan) -> bool:
         has_all_data = self._of_all(plan) or not plan.task.heterogeneity
-        return has_all_data and plan.steps <= self.most_steps and plan.has_enough_rounds
+        return has_all_data and plan.steps <= self.most_steps
 
     def _of_all(self, plan: Plan) -> bool:
         return len(plan.machines) == self.network.nodes
@@ -78,7 +85,7 @@ class Plans:
 
     @property
     def best(self) -> Plan:
-        """The fastest plan."""
+        """The recommended plan: the fastest of those that are `Plan.checked`."""
         return self.plans[0]
 
     @cached_property
@@ -116,8 +123,7 @@ class Plans:
         duration = "" if best.seconds is None else f", in {_duration(best.seconds)}"
         if best is not self.alone:
             who = self._counted(nodes) if self._of_all(best) else f"{len(best.machines)} of {self._counted(nodes)}"
-            remark = " (extrapolated)" if best.extrapolated else ""
-            return f"{who} train {_times(self.gain(best))} as fast as one{duration}{remark}."
+            return f"{who} train {_times(self.gain(best))} as fast as one{duration}{_remark(best)}."
         of_all = next(filter(self._of_all, self.plans), None)
         if of_all is None:
             return f"Train on {self._counted(1)}{duration}: no plan for {nodes} respects the limits."
@@ -140,17 +146,35 @@ class Plans:
         return "; ".join(found) or "the best number of machines does not depend on it"
 
     def _best_machines(self, task: Task) -> int:
-        return len(min(self.plans, key=lambda plan: plan.time_for(task) * plan.margin).machines)
+        return len(min(self.plans, key=lambda plan: (not plan.checked, plan.time_for(task) * plan.margin)).machines)
 
     def too_large(self) -> list[str]:
         """Return a warning for the fastest plan and one for the single-machine plan, if it exceeds the memory limit."""
-        named = {p.label: p.memory for p in (next(filter(self._serves, self.considered)), self.alone)}
+        named = {p.label: p.memory for p in (self._serving[0], self.alone)}
         return [f"does not fit: {label} needs {_size(size)}" for label, size in named.items() if size > self.memory]
 
     def caveats(self) -> list[str]:
-        """Return warning lines about the TCP window, the ending, a split batch, extrapolation and the rendezvous."""
+        """Return warning lines about the TCP window, the ending, a split batch, uncertainty and the rendezvous."""
         costs = self._window_lines() + self._final_average_lines()
-        return costs + self._split_lines() + self._extrapolation_lines() + self._rendezvous_lines()
+        uncertainty = self._extrapolation_lines() + self._unchecked_lines()
+        return costs + self._split_lines() + uncertainty + self._rendezvous_lines()
+
+    def _promising(self) -> list[Plan]:
+        """Return the best plan of each unchecked algorithm, if it beats the recommended plan by its margin."""
+        found: dict[str, Plan] = {}
+        for plan in self.plans:
+            if not plan.checked and plan.rank < self.best.time:
+                found.setdefault(plan.algorithm, plan)
+        return list(found.values())
+
+    def _unchecked_lines(self) -> list[str]:
+        names = " and ".join(plan.algorithm for plan in self._promising())
+        if not names:
+            return []
+        return [
+            f"unchecked: {names} might be faster, but the planner's benchmark does not check that prediction",
+            "  to compare it in a trial run, take its command from --json",
+        ]
 
     def _split_lines(self) -> list[str]:
         """Warn that a split batch favours the data of fast machines, or name it if another plan is best."""
@@ -204,14 +228,14 @@ class Plans:
         if not best.extrapolated:
             return []
         if best.method.extrapolated:
-            worst = self.alone.time / best.time_for(best.task._replace(outer_effect=PESSIMISTIC))
+            worst = self.alone.time / best.time_for(best.task._replace(outer_effect=PESSIMISTIC, risk=1.0))
             lines = [
                 f"extrapolated: {LOSS_RANGE}",
-                f"  the table assumes the lower cost; at the higher cost, this plan's speed-up is {worst:.2g}",
+                f"  the table is close to the lower cost; at the higher cost, this plan's speed-up is {worst:.2g}",
             ]
         else:
             lines = [f"extrapolated: {best.algorithm} has not been tested on more than {MOST_OUTER_NODES} nodes"]
-        tested = next((plan for plan in self.plans if not plan.extrapolated), None)
+        tested = next((plan for plan in self.plans if not _remark(plan)), None)
         if tested is self.alone:
             lines.append(f"  without extrapolation, train on {self._counted(1)}")
         elif tested is not None:
@@ -235,7 +259,6 @@ class Plans:
         margins = [
             f"to rank above DDP, a plan must be {MARGIN} times as fast",
             f"  overlap, or a split batch with H above {SPLIT_STEPS}, needs the same factor again",
-            f"  sparse steps, or H above {TRAINED}, need a further {RISK_MARGIN}",
         ]
         return "\n".join([*FORMULAS, given, *shown, *self.best.task.formulas(), *margins])
 
@@ -261,13 +284,11 @@ class Plans:
         """Return the rows of a table: the best plan of the first `most` algorithms, and some baselines.
 
         The baselines are the best plan without extrapolation, the best split batch, an all-reduce, and one machine.
-        Steps and speed-up are relative to one machine.
+        Unchecked plans follow if they are predicted to be faster. Steps and speed-up are relative to one machine.
         """
         rows: list[tuple[object, ...]] = []
         for plan in self._shown(most):
-            label = plan.label
-            if plan.extrapolated:
-                label += " (extrapolated)"
+            label = plan.label + _remark(plan)
             if plan.memory > self.memory:
                 label += " (does not fit)"
             steps = _rounded(plan.steps_over_one_machine(plan.task))
@@ -277,13 +298,21 @@ class Plans:
 
     def _shown(self, most: int) -> list[Plan]:
         by_algorithm: dict[tuple[str, bool, bool], Plan] = {}
-        for plan in self.plans:
+        checked = [plan for plan in self.plans if plan.checked]
+        for plan in checked:
             by_algorithm.setdefault((plan.algorithm, plan is self.alone, bool(plan.shares)), plan)
-        tested = next((plan for plan in self.plans if self._of_all(plan) and not plan.extrapolated), None)
+        tested = next((plan for plan in checked if self._of_all(plan) and not plan.extrapolated), None)
         split = next((plan for plan in self.plans if plan.shares), None)
         wanted = [*list(by_algorithm.values())[:most], tested, split, self.all_reduce, self.alone]
         unique = {id(plan): plan for plan in wanted if plan is not None}
-        return sorted(unique.values(), key=lambda plan: plan.rank)
+        return sorted(unique.values(), key=lambda plan: plan.rank) + self._promising()
+
+
+def _remark(plan: Plan) -> str:
+    """Return the mark of a plan whose prediction is uncertain, or an empty string."""
+    if not plan.checked:
+        return " (unchecked)"
+    return " (extrapolated)" if plan.extrapolated else ""
 
 
 def _rounded(value: float) -> float:

@@ -12,20 +12,19 @@ from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit.network import Host, Link, Network, parse_rate, parse_seconds
 from topokit.planner.candidates import Cluster, GossipLimits, checked_speeds, checked_workload
-from topokit.planner.machines import GAP, Machines, by_host, effective_sites
+from topokit.planner.machines import Machines, by_host
 from topokit.planner.methods import ALL_REDUCE, ELASTIC_METHODS, SPLIT_METHODS, PlanMethod, compressed_auto
 from topokit.planner.one_plan import Plan
-from topokit.planner.steps import MOST_SPLIT_SITES, SPLIT_STEPS, Task
+from topokit.planner.steps import SPLIT_STEPS, Task
 
 SHORT_ROUNDS = 2  # sites measure their speeds in two extra rounds, the first of which has one sample per site
 
 
 def split_plans(cluster: Cluster) -> Iterator[Plan]:
-    """Yield the plans that split one batch among fixed ranks, if their speeds differ."""
-    seconds = cluster.work.seconds[list(cluster.machines)]
-    slowest = float(seconds.max())
+    """Yield the plans that split one batch among fixed ranks."""
+    slowest = float(cluster.work.seconds[list(cluster.machines)].max())
     sites = [(node,) for node in cluster.machines]
-    if slowest <= GAP * seconds.min() or cluster.work.batch_size < len(sites) or not _can_split(cluster, sites):
+    if cluster.work.batch_size < len(sites):
         return
     # Every rank takes every step, with at least one sample. In the first round, all shares are equal.
     compute = max(_split_step(cluster, sites), slowest / cluster.work.batch_size)
@@ -42,9 +41,8 @@ def elastic_plans(cluster: Cluster) -> Iterator[Plan]:
         return
     slowest = max(_site(cluster, site).compute for site in sites)
     yield from _with_quorums(cluster, list(_between(cluster, sites, slowest, ELASTIC_METHODS)))
-    if _can_split(cluster, sites):
-        methods = [method for method in SPLIT_METHODS if method in ELASTIC_METHODS]
-        yield from _split_between_sites(cluster, sites, methods)
+    methods = [method for method in SPLIT_METHODS if method in ELASTIC_METHODS]
+    yield from _split_between_sites(cluster, sites, methods)
 
 
 def split_batch_seconds(
@@ -119,11 +117,6 @@ def _site(cluster: Cluster, site: Machines) -> Cluster:
 def _speeds(cluster: Cluster, sites: Sequence[Machines]) -> FloatArray:
     """Return the batches per second of each site. Its nodes get equal parts, so they wait for the slowest one."""
     return np.array([len(site) / cluster.work.seconds[list(site)].max() for site in sites])
-
-
-def _can_split(cluster: Cluster, sites: Sequence[Machines]) -> bool:
-    """Return whether the sites are few enough to reach the loss of one machine with a split batch."""
-    return bool(effective_sites(_speeds(cluster, sites))[-1] <= MOST_SPLIT_SITES)
 
 
 def _split_step(cluster: Cluster, sites: Sequence[Machines]) -> float:

@@ -5,10 +5,11 @@ All constants that predict steps are in this file, each with its source.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import inf, sqrt
 from typing import NamedTuple
 
-from topokit.planner.methods import ISOTROPIC, PlanMethod
+from topokit.planner.methods import ISOTROPIC, TRAINED, PlanMethod
 
 MOST_STEPS = 4.0  # times the steps of an all-reduce; predictions beyond that are not trusted
 NOISE_SCALE = 100.0  # batches; the default where it has not been measured
@@ -51,9 +52,12 @@ EXACT = Effect(0.03, 0.823, 1.04, 2.47, 0.369)
 SCALING = Scaling(12.3, 0.744)
 CALIBRATION = 0.143  # the noise scale that predicts steps, over the ratio of noise to signal at averaged weights
 
+FITTED_LENGTH = 300  # the steps of one machine in a typical run of these fits
+
 # With `SPLIT_STEPS` local steps, isotropy gives a run a head start of this many steps of one machine; with twice the
-# local steps, half as many. Fitted to runs of `auto` by the same command.
-ISOTROPY_STEPS = 41.9
+# local steps, half as many. Fitted to runs of `auto` by the same command. A run that is shorter than `FITTED_LENGTH`
+# gains the same fraction as a run of that length.
+ISOTROPY_STEPS = 52.6
 # Sparse steps reach a loss about this many rounds later than `auto`, because most of each outer gradient waits in the
 # error buffer. This is a rough estimate, not a fit, from the GPT's runs on 2, 4 and 8 nodes in outer-results.jsonl.
 SPARSE_LAG = 12
@@ -65,6 +69,7 @@ PUBLISHED = Effect(0.0135, 0.728)
 # github.com/Neumann-Labs/ft-diloco, 2 workers, untuned: 6.3 % with 100 local steps, and 9.4 % with 500.
 PESSIMISTIC = Effect(0.548, 0.459)
 LOSS_RANGE = "with 500 local steps, published runs lose 2.4 % to 9.4 % in loss"
+RISK = 1.15  # assumed: a factor on the steps of `PUBLISHED` for more local steps than the fitted runs have
 
 # Assumed limits; `make reproduce NAME=outer` has the runs to compare them with.
 FEWEST_ROUNDS = 4  # of any run with local steps
@@ -72,13 +77,14 @@ FEWEST_SPARSE_ROUNDS = 40  # a sparse step sends 3 % of the entries, and falls b
 MOST_OUTER_NODES = 32  # the momentum of `auto` grows with the nodes; beyond this number, its plans are extrapolated
 
 # A split batch is assumed to need the steps of one machine, with these local steps and up to this many effective sites:
-# 1 / sum(w^2) for the shares w. The limit lies between those of the two tasks in docs/unequal.md.
+# 1 / sum(w^2) for the shares w. The limit lies between those of the two tasks in docs/unequal.md. Further sites are
+# assumed to save no time: the steps grow in proportion.
 SPLIT_STEPS = 15
 MOST_SPLIT_SITES = 4.0
 
 
 def fewest_steps(method: PlanMethod) -> int:
-    """Return the minimum number of steps that a run must have for this method to be considered."""
+    """Return the minimum number of steps for this method. A run that needs fewer is lengthened to this number."""
     if method.local_steps == 1:
         return 0
     rounds = FEWEST_SPARSE_ROUNDS if method.exchange == "sparse" else FEWEST_ROUNDS
@@ -96,6 +102,7 @@ class Task(NamedTuple):
     known_factor: float | None = None  # replaces the prediction of `factor`
     outer_effect: Effect = PUBLISHED
     isotropy_steps: float = ISOTROPY_STEPS
+    risk: float = RISK
 
     def share(self, machines: int) -> float:
         """Return the steps that `machines` machines need with an all-reduce, as a fraction of the steps of one machine.
@@ -118,31 +125,40 @@ class Task(NamedTuple):
             # However short the run is, k machines are not predicted to be more than k times as fast as one.
             linear = 1 / (machines * self.share(machines))
             from_noise = max(linear, from_noise / self._isotropy(method.local_steps))
-        return from_noise + self._from_data(method, pull) + self._lag(method, machines)
+        return (from_noise + self._from_data(method, pull) + self._lag(method, machines)) * self._risk(method)
 
-    def split_factor(self, method: PlanMethod, sites: int, noise: float, pull: float) -> float:
-        """Return the steps of a split batch, as a multiple of one machine's. The arguments are as in `factor`.
+    def split_factor(self, method: PlanMethod, shares: Sequence[float], noise: float, pull: float) -> float:
+        """Return the steps of a split batch, as a multiple of one machine's. The other arguments are as in `factor`.
 
-        Only heterogeneous data, and more local steps than `SPLIT_STEPS`, cost steps.
+        Only heterogeneous data, more local steps than `SPLIT_STEPS`, and more sites than `MOST_SPLIT_SITES` cost steps.
         """
         if self.known_factor is not None:
             return self.known_factor
+        sites = len(shares)
         # The same task, in units of one site's share of the batch.
         iterations = None if self.iterations is None else self.iterations * sites
         shared = self._replace(noise_scale=self.noise_scale * sites, iterations=iterations)
         free = noise * ((SPLIT_STEPS - 1) / (method.local_steps - 1))
         longer_rounds = shared._from_noise(method, sites, noise) / shared._from_noise(method, sites, free)
         longer_rounds *= shared._isotropy(SPLIT_STEPS) / shared._isotropy(method.local_steps)
-        return longer_rounds + self._from_data(method, pull)
+        many_sites = max(1.0, 1 / (MOST_SPLIT_SITES * sum(share**2 for share in shares)))
+        return (longer_rounds + self._from_data(method, pull)) * many_sites * self._risk(method)
+
+    def _risk(self, method: PlanMethod) -> float:
+        return self.risk if method.extrapolated else 1.0
 
     def _isotropy(self, local_steps: int) -> float:
         """Return the factor by which isotropy shortens a run; 1 in an endless run."""
-        return 1 + self.isotropy_steps * SPLIT_STEPS / local_steps / (self.iterations or inf)
+        return 1 + self.isotropy_steps * SPLIT_STEPS / local_steps / max(self.iterations or inf, FITTED_LENGTH)
 
     def _from_noise(self, method: PlanMethod, machines: int, noise: float) -> float:
         effect = EXACT if method.is_exact else GOSSIP
         long_run = self.outer_effect(noise) if method.has_outer_momentum else effect(noise)
-        return max(long_run, self._short_run(machines, noise))
+        length = self.iterations or inf
+        if method.exchange == "pairs":
+            # In short runs, 32 nodes on a ring need three times the steps of an all-reduce, and no long run shows less.
+            length = min(length, FITTED_LENGTH)
+        return max(long_run, self._short_run(machines, noise, length))
 
     def _from_data(self, method: PlanMethod, pull: float) -> float:
         effect = EXACT if method.is_exact else GOSSIP
@@ -154,10 +170,9 @@ class Task(NamedTuple):
             return 0.0
         return SPARSE_LAG * method.local_steps / (self.iterations * self.share(machines))
 
-    def _short_run(self, machines: int, noise: float) -> float:
-        """Return the factor by which a short run loses a part of what more machines save; 1 in an endless run."""
-        length = (self.iterations or inf) * sqrt(self.noise_scale)
-        lost = float((self.scaling.delay * noise / length) ** self.scaling.power)
+    def _short_run(self, machines: int, noise: float, length: float) -> float:
+        """Return the factor by which a run of `length` steps loses a part of what more machines save; 1 if endless."""
+        lost = float((self.scaling.delay * noise / (length * sqrt(self.noise_scale))) ** self.scaling.power)
         return 1 + (1 / self.share(machines) - 1) * lost / (1 + lost)
 
     def formulas(self) -> list[str]:
@@ -177,13 +192,15 @@ class Task(NamedTuple):
                 f"  in a run of T = {self.iterations:g} steps, a N^p is replaced by this term if it is larger:"
             )
             lines.append(f"  (1/s - 1) u/(1 + u), with u = ({delay:g} N/(T sqrt(B)))^{power}")
-            lines.append(
-                f"  isotropy divides the steps by 1 + {self.isotropy_steps * SPLIT_STEPS:.0f}/(H T), but not below T/k"
-            )
-            lines.append(f"  sparse steps need {SPARSE_LAG} more rounds, and a run of {FEWEST_SPARSE_ROUNDS}")
+            gain = f"{self.isotropy_steps * SPLIT_STEPS:.0f}/(H max(T, {FITTED_LENGTH}))"
+            lines.append(f"  isotropy divides the steps by 1 + {gain}, but not below T/k")
+            lines.append(f"  sparse steps need {SPARSE_LAG} more rounds, and at least {FEWEST_SPARSE_ROUNDS}")
         return [
             *lines,
+            f"  H above {TRAINED} multiplies the steps by {self.risk}",
+            f"  async-gossip has the disagreement of a ring, and is priced as a run of at most {FITTED_LENGTH} steps",
             f"a split batch needs the steps of one machine with H = {SPLIT_STEPS}; a larger H costs as in auto",
-            f"  it is ranked for shares w with 1/sum(w^2) <= {MOST_SPLIT_SITES:g}",
-            f"int:4 costs no steps, an overlap counts twice in H, and a run has at least {FEWEST_ROUNDS} rounds",
+            f"  for shares w with 1/sum(w^2) above {MOST_SPLIT_SITES:g}, the steps grow in proportion to that number",
+            "int:4 costs no steps, and an overlap counts twice in H",
+            f"a run of fewer than {FEWEST_ROUNDS} rounds is lengthened to {FEWEST_ROUNDS}",
         ]

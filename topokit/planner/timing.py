@@ -13,7 +13,7 @@ FORMULAS = (
     "step time, with the compute time c, the time x of an exchange, and H local steps between two exchanges:",
     "  allreduce           c + x, of which the backward pass (2c/3) hides all but the last 25 MiB",
     "  dsgd --order awc    max(c, x): the exchange runs during the next gradient",
-    "  async-gossip        max(c, x), where c is the harmonic mean over the nodes",
+    "  async-gossip        max(c, x), where c is the harmonic mean over the nodes, and each node averages once in x",
     "  with overlap        c + (x - hidden)/H: each fragment hides its messages behind --outer-overlap steps",
     "  all others          c + x/H",
     "  with a split batch, c is the time of the batch at the sum of the speeds",

@@ -85,10 +85,40 @@ def test_slow_links_ask_for_fewer_messages():
     assert slow.speedup(slow.best) > 5 > fast.speedup(fast.best)
 
 
-def test_unequal_speeds_ask_for_asynchronous_gossip():
-    found = plan(8, network=Network.uniform(8, "25Gbit/s"), speeds=[0.2, *[1] * 7], heterogeneity=0.1, **TASK)
-    assert found.best.algorithm == "async-gossip"
-    assert found.best.step_seconds == pytest.approx(8 / (7 / 0.2 + 1 / 1.0))  # 8 steps, at 36 per second
+def of_algorithm(found, algorithm):
+    return next(one for one in found.plans if one.algorithm == algorithm)
+
+
+def test_asynchronous_gossip_is_listed_as_unchecked_and_not_recommended():
+    given = {"network": Network.uniform(4, "25Gbit/s"), "heterogeneity": 0.1, "batch_size": 1, **TASK}
+    found = plan(4, speeds=[0.5, 1, 1, 1], **given)
+    pairs = of_algorithm(found, "async-gossip")
+    assert pairs.step_seconds == pytest.approx(4 / (3 / 0.2 + 1 / 0.4))  # 4 steps, at 17.5 per second
+    assert pairs.time < found.best.time
+    assert (found.best.checked, pairs.checked) == (True, False)
+    assert found.rows()[0][0] == found.best.label
+    assert found.rows()[-1][0] == f"{pairs.label} (unchecked)"
+    assert f"{pairs.label} (unchecked)" in found._repr_html_()
+    values = found.to_dict()
+    assert values["caveats"][0].startswith("unchecked: async-gossip might be faster")
+    marks = [entry["checked"] for entry in values["plans"]]
+    assert marks == sorted(marks, reverse=True)
+    assert set(marks) == {True, False}
+
+
+def test_asynchronous_gossip_waits_for_the_links_between_hosts():
+    # In a step, each edge of the ring is used half a time, and two of the edges go through each card.
+    network = Network.uniform(8, "10Gbit/s", nodes_per_host=4)
+    assert Exchanges(network, 1.4e9).pairs(design("pairwise", 8)) == pytest.approx(1.4 * 8 / 10)
+
+
+@pytest.mark.slow
+def test_asynchronous_gossip_on_a_large_ring_needs_the_steps_of_a_trial():
+    """The task "digits-adamw" of `tuned_steps` takes 216 steps alone, and 67 with A2CiD2 on a ring of 32 nodes."""
+    given = {"network": Network.uniform(32, "10Gbit/s"), "noise_scale": 5.7, "schedules": [], **TASK}
+    short, endless = (of_algorithm(plan(32, iterations=steps, **given), "async-gossip") for steps in (216, None))
+    assert short.total_steps == pytest.approx(67, rel=0.1)
+    assert endless.steps > 0.9 * short.steps
 
 
 def test_a_round_that_hides_costs_no_time():
@@ -220,11 +250,13 @@ def test_a_short_run_still_has_some_rounds(iterations):
 
 def test_sparse_steps_need_many_rounds_and_each_node_receives_all_messages():
     given = {"network": Network.uniform(4, "20Mbit/s"), "pass_seconds": 0, **TASK}
-    best = plan(4, **given).best
-    assert best.algorithm == "sparse-isoloco"
+    found = plan(4, **given)
+    sparse = of_algorithm(found, "sparse-isoloco")
+    assert sparse.time < found.best.time
+    assert not sparse.checked
     bits = 25e6 / 32 * (2 + 7)  # every 32nd parameter: its value and its position
-    assert best.exchange_seconds == pytest.approx(3 * bits / 20e6, rel=0.02)
-    assert "sparse-isoloco" not in {one.algorithm for one in plan(4, iterations=500, **given).plans}
+    assert sparse.exchange_seconds == pytest.approx(3 * bits / 20e6, rel=0.02)
+    assert of_algorithm(plan(4, iterations=1000, **given), "sparse-isoloco").planned_steps == 40 * 15
 
 
 def test_in_a_finite_run_sparse_steps_lag_behind_auto():

@@ -33,7 +33,8 @@ def test_a_rank_that_is_too_slow_for_one_sample_holds_the_others_up():
 
 def test_a_batch_is_split_among_no_more_machines_than_keep_the_loss():
     found = plan(8, speeds=[1, *[0.5] * 7], **RUN, network=Network.uniform(8, "100Gbit/s"))
-    assert max(len(one.machines) for one in found.considered if one.shares) == 4  # 3.6 effective sites; 5 are 4.5
+    assert len(found.best.shares) == 4  # 3.6 effective sites
+    assert split_of(found, 8).steps == pytest.approx(4.5**2 / 2.75 / 4)
 
 
 def test_the_split_batch_is_named_when_a_larger_batch_is_faster():
