@@ -7,8 +7,11 @@ Steps are counted with virtual nodes, each plan at its best learning rate; those
 learning rate of one machine. They do not depend on the links, and are kept in results/tuned-steps.jsonl.
 Seconds are measured on network namespaces (root is needed), which train a stand-in model that waits instead of
 computing. The planner is told the measured links and step times, the gradient noise scale, and the steps of one
-machine. Timed are its plan, one machine, and the two best other plans by counted steps. Asynchronous gossip has no
-common steps to time, and is left out::
+machine. Timed are its plan, one machine, and the two best other plans by counted steps. Some networks time further
+plans, so that every kind of plan that the planner can recommend is checked.
+
+All hosts share this machine's cores, on which their outer steps and their compression queue up. Separate hosts have no
+such queue. To keep it small, steps and links are `SLOWER` times slower than the networks' names say::
 
     python tests/benchmarks/bench_plans.py --mnist FOLDER --text FOLDER    # the folders serve steps not counted yet
     python tests/benchmarks/bench_plans.py --seed 1 --mnist ...            # 30 other networks of the same shapes
@@ -57,17 +60,40 @@ from topokit_trainer.runner.ranks.process_group import open_world
 from support.gossip.network_workers import CPU, loop_of, names_of
 from support.processes.hosts import Hosts, Uplink, namespaces_allowed, network_hosts
 
-STEP = 0.03  # seconds that a computer of speed 1 waits in a step
+SLOWER = 3
+STEP = SLOWER * 0.03  # seconds that a computer of speed 1 waits in a step
+MBIT = 1e6 / SLOWER  # bits per second for each Mbit/s of a case
 LAYERS = 12  # square matrices, so that isotropy and fragments have their usual work
 WIDTH = 102
 SIZE = 4 * LAYERS * WIDTH**2  # bytes of the stand-in: 500 kB
-TIMED = 24  # steps, at least
+TIMED = 8  # steps, at least
 LATE = 0.012  # seconds by which a step may exceed its waiting time on an idle machine
 RIVALS = 2
 QUICK = (1, 2, 3, 8, 9, 10, 11, 14, 17, 19, 25, 29)  # numbers of networks
 COUNTED = 3  # plans from the top of the ranking
 RIVAL_KINDS = ("allreduce", "outer-auto", "sparse-isoloco")
-FASTEST = 300  # Mbit/s that two cores can fill on eight hosts
+FASTEST = 300  # Mbit/s
+GOSSIP, HIDDEN, LOCAL_GOSSIP = "dsgd", "dsgd --order", "dsgd --local-steps"
+LOCAL_SGD, AVERAGE = "local-sgd --local-steps", "average --local-steps --outer-compressor"
+AUTO = "outer-auto --local-steps"
+OVERLAPPED = f"{AUTO} --outer-compressor --fragments --outer-overlap"
+DDP_INSIDE, FSDP, SPLIT = "DDP inside sites", "FSDP", "split batch"
+# The numbers of the networks on which each kind of plan is timed, however the planner ranks it.
+CHECKS = {
+    "allreduce": (2, 9),
+    GOSSIP: (2, 7),
+    HIDDEN: (5, 9),
+    LOCAL_GOSSIP: (10, 14),
+    LOCAL_SGD: (3, 12),
+    AVERAGE: (5, 16),
+    "choco-sgd": (4, 7),
+    AUTO: (6, 12),
+    f"{AUTO} --outer-compressor": (1, 3),
+    OVERLAPPED: (1, 8),
+    DDP_INSIDE: (17, 19, 22),
+    FSDP: (17, 20),
+    SPLIT: (25, 28, 29),
+}
 
 
 @dataclass(frozen=True)
@@ -89,7 +115,9 @@ class Case:
         """Of all sites; of two, one uplink is the link between them."""
         out, into, latency = self.uplink
         hosts = [tuple(range(sum(self.sites[:k]), sum(self.sites[: k + 1]))) for k in range(len(self.sites))]
-        return [Uplink(own, out * 1e6, into * 1e6, latency) for own in hosts[: 1 if len(hosts) == 2 else None]]
+        return [
+            Uplink(own, out * MBIT, into * MBIT, latency * SLOWER) for own in hosts[: 1 if len(hosts) == 2 else None]
+        ]
 
     def __str__(self) -> str:
         words = [self.task, f"{'+'.join(map(str, self.sites)) or len(self.rates)} at {max(self.rates)}"]
@@ -106,13 +134,14 @@ class Case:
 
     def nominal(self) -> Network:
         """Return the network as it is configured."""
-        hosts = tuple(Host(f"host{k}", (k,), rate * 125e3, rate * 125e3) for k, rate in enumerate(self.rates))
+        rates = [rate * MBIT / 8 for rate in self.rates]
+        hosts = tuple(Host(f"host{k}", (k,), rate, rate) for k, rate in enumerate(rates))
         sites = [
             Site(f"site{k}", u.hosts, u.send / 8, u.receive / 8, inf, u.latency) for k, u in enumerate(self.uplinks)
         ]
         if len(sites) == 1:
             sites.append(Site("other", tuple(range(self.sites[0], len(hosts)))))
-        return Network(hosts, (Link(None, None, max(self.rates) * 125e3, 1e-4),), sites=tuple(sites))
+        return Network(hosts, (Link(None, None, max(rates), 1e-4),), sites=tuple(sites))
 
 
 CASES = [
@@ -144,6 +173,8 @@ class StandIn(nn.Sequential):
 
     def __init__(self) -> None:
         super().__init__(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS)))
+        for weight in self.parameters():  # with PyTorch's smaller weights, a step is too small to change them
+            nn.init.normal_(weight, std=WIDTH**-0.5)
 
     def forward(self, inputs: Tensor) -> Tensor:
         seconds = self.seconds * len(inputs)
@@ -156,11 +187,12 @@ class StandIn(nn.Sequential):
 
 def step_seconds(one: Plan | None, world: World, speed: float) -> float:
     """Time steps of a plan, over whole periods of its schedule; without a plan, of this rank alone."""
-    data = TensorDataset(torch.randn(16, WIDTH), torch.arange(16) % 10)
+    inputs = torch.randn(16, WIDTH, generator=torch.Generator().manual_seed(world.rank))
+    data = TensorDataset(inputs, torch.arange(16) % 10)
     StandIn.seconds, local = 0.0, one.method.local_steps if one else 1
     step: Callable[[int], object]
     if one and one.team > 1:
-        step = loop_of(one, StandIn(), data.tensors[0][:1])
+        step = loop_of(one, StandIn(), inputs[:1])
     else:
         options = {"algorithm": one.algorithm, **one.options} if one else {}
         options |= {"consensus_step": "0.1"} if options.get("algorithm") == "choco-sgd" else {}  # spares the search
@@ -200,8 +232,7 @@ def split_seconds(one: Plan, world: World, speed: float, batch: int) -> tuple[fl
     mixer = names_of(one, StandIn())["mixer"]
     StandIn.seconds = STEP / speed / batch
     first = run(mixer, local)
-    steps = 2 * local
-    step = run(mixer, local + steps) / steps
+    step = run(mixer, 2 * local) / local
     return step, first - local * step
 
 
@@ -255,14 +286,32 @@ def timed(plans: Sequence[Plan], speeds: Sequence[float], batch: int) -> list[tu
         ]
 
 
-def planned(case: Case, counts: Counts, network: Network, seconds: Sequence[float]) -> tuple[Plans, list[Plan]]:
-    """Return all plans, and the best of each synchronous method."""
+def kind(one: Plan) -> str:
+    """Return the kind of a plan: how its machines are arranged, or else its algorithm and the names of its options."""
+    if one.sharded:
+        return FSDP
+    if one.team > 1:
+        return DDP_INSIDE
+    if one.shares:
+        return SPLIT
+    return " ".join([one.algorithm, *(f"--{name.replace('_', '-')}" for name in one.options)])
+
+
+def planned(case: Case, counts: Counts, network: Network, seconds: Sequence[float], memory: float = inf) -> Plans:
+    """Return the plans for hosts whose steps take these seconds. Speeds are passed only for unequal computers."""
     alone = counts.alone(case.task)
     task = {"noise_scale": CALIBRATION * alone["noise_ratio"], "iterations": round(alone["steps"])}
-    task |= {"optimizer": TASKS[case.task].optimizer, "speeds": [1 / each for each in seconds]}
-    task["batch_size"] = TASKS[case.task].batch_size
-    plans = plan(network.nodes, network=network, message_bytes=SIZE, step_seconds=1.0, **task)
-    return plans, [one for one in plans.plans if one.algorithm != "async-gossip"]
+    task |= {"optimizer": TASKS[case.task].optimizer, "batch_size": TASKS[case.task].batch_size}
+    task |= {"speeds": [min(seconds) / each for each in seconds]} if case.slow else {}
+    return plan(network.nodes, network=network, message_bytes=SIZE, step_seconds=min(seconds), memory=memory, **task)
+
+
+def of_kind(name: str, plans: Plans, replan: Callable[..., Plans]) -> list[Plan]:
+    """Return the plans of a kind on several machines, the best first. FSDP is planned only if memory is short."""
+    if name == FSDP:
+        plans = replan(memory=4 * SIZE)
+    # One replica with FSDP or DDP would leave the exchange between sites unchecked.
+    return [one for one in plans.considered if kind(one) == name and one.schedule.nodes > 1]
 
 
 def steps_of(case: Case, counts: Counts, one: Plan, train: bool = True) -> float:
@@ -277,39 +326,49 @@ def estimated_seconds(case: Case, counts: Counts, one: Plan) -> float:
     return steps_of(case, counts, one, train=False) * one.step_seconds + one.start_seconds + one.final_seconds
 
 
-def count(case: Case, counts: Counts) -> None:
+def count(case: Case, counts: Counts, checks: Sequence[str] = ()) -> None:
     """Count the steps of the first plans for the configured network, and of the best plan of each kind in RIVAL_KINDS.
 
-    Sparse steps are among these kinds, although the planner excludes them from runs with so few rounds. The best split
-    batch is counted too.
+    Sparse steps are among these kinds, although the planner does not recommend them. The best split batch is counted
+    too, and the best plan of each kind in `checks`.
     """
-    ranking, plans = planned(case, counts, case.nominal(), [STEP / speed for speed in case.speeds])
-    of_all = [one for one in ranking.considered if len(one.machines) == len(case.rates) and not one.shares]
-    usual = [next(one for one in of_all if one.algorithm == kind) for kind in RIVAL_KINDS]
-    split = [one for one in plans if one.shares][:1]
-    for one in plans[:COUNTED] + usual + split:
+    replan = partial(planned, case, counts, case.nominal(), [STEP / speed for speed in case.speeds])
+    plans = replan()
+    of_all = [one for one in plans.considered if len(one.machines) == len(case.rates) and not one.shares]
+    # Sparse steps are ranked at their fewest rounds, which would hide the steps that an overlap costs.
+    of_all = [one for one in of_all if one.checked or not one.method.overlap]
+    usual = [next(one for one in of_all if one.algorithm == name) for name in RIVAL_KINDS]
+    others = [one for name in (SPLIT, *checks) for one in of_kind(name, plans, replan)[:1]]
+    for one in [*plans.plans[:COUNTED], *usual, *others]:
         steps_of(case, counts, one)
 
 
-def compare(case: Case, counts: Counts) -> list[dict[str, Any]]:
+def subjects_of(case: Case, counts: Counts, replan: Callable[..., Plans], checks: Sequence[str]) -> list[Plan]:
+    """Return the chosen plan, its rivals, a plan of each kind in `checks`, and one machine."""
+    plans = replan()
+    others: dict[float, Plan] = {}  # by counted steps: many schedules are the same under another name
+    for one in sorted(plans.considered, key=partial(estimated_seconds, case, counts)):
+        others.setdefault(steps_of(case, counts, one, False), one)
+    taken = inf, steps_of(case, counts, plans.best), steps_of(case, counts, plans.alone)
+    subjects = [plans.best, *[one for steps, one in others.items() if steps not in taken][:RIVALS]]
+    for name in checks:
+        if name not in map(kind, subjects):
+            counted = [one for one in of_kind(name, plans, replan) if steps_of(case, counts, one, False) < inf]
+            subjects += counted[:1]
+    return subjects if plans.best is plans.alone else [*subjects, plans.alone]
+
+
+def compare(case: Case, counts: Counts, checks: Sequence[str] = ()) -> list[dict[str, Any]]:
     """Measure, plan and train; return a row for the chosen plan, and for each other that was timed."""
-    with network_hosts([rate * 1e6 for rate in case.rates], case.uplinks) as up:
+    with network_hosts([rate * MBIT for rate in case.rates], case.uplinks) as up:
         network, each = up.run(measured, case.speeds, timeout=200)[0]
-        plans, (chosen, *_) = planned(case, counts, network, each)
-        others: dict[float, Plan] = {}  # by counted steps: many schedules are the same under another name
-        for one in sorted(plans.considered, key=partial(estimated_seconds, case, counts)):
-            others.setdefault(steps_of(case, counts, one, False), one)
-        taken = inf, steps_of(case, counts, chosen), steps_of(case, counts, plans.alone)
-        subjects = [chosen, *[one for steps, one in others.items() if steps not in taken][:RIVALS]]
-        subjects += [] if chosen is plans.alone else [plans.alone]
-        seconds = {id(plans.alone): (min(each), 0.0)}
-        for machines in {one.machines for one in subjects if one is not plans.alone}:
+        subjects = subjects_of(case, counts, partial(planned, case, counts, network, each), checks)
+        seconds = {id(one): (min(each), 0.0) for one in subjects if len(one.machines) == 1}
+        for machines in {one.machines for one in subjects if len(one.machines) > 1}:
             same = [one for one in subjects if one.machines == machines]
             hosts = Hosts(tuple(up.names[k] for k in machines))
             found = hosts.run(timed, same, case.speeds, TASKS[case.task].batch_size, timeout=200)[0]
             seconds |= zip(map(id, same), found, strict=True)
-    if plans.best is not chosen:
-        print(f"  left out: {plans.best.label}, predicted {plans.best.seconds:.2f} s")
     rows = [{"plan": one, "steps": steps_of(case, counts, one), "step": seconds[id(one)][0]} for one in subjects]
     late = max(took - STEP / speed for took, speed in zip(each, case.speeds, strict=True))
     return [row | {"seconds": row["steps"] * row["step"] + seconds[id(row["plan"])][1], "late": late} for row in rows]
@@ -325,7 +384,16 @@ def summarized(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
             f"{len(one.machines)}: {one.label}"
         )
     # The seconds of one machine are given to the planner, and no prediction.
-    errors = [abs(row["plan"].seconds / row["seconds"] - 1) for row in rows if len(row["plan"].machines) > 1]
+    errors = [
+        {
+            "kind": kind(row["plan"]),
+            "seconds": abs(row["plan"].seconds / row["seconds"] - 1),
+            "steps": abs(row["plan"].total_steps / row["steps"] - 1),
+            "step": abs(row["plan"].step_seconds / row["step"] - 1),
+        }
+        for row in rows
+        if len(row["plan"].machines) > 1
+    ]
     regret = rows[0]["seconds"] / min(row["seconds"] for row in rows)
     print(f"  chosen over best {regret:.2f}; a step alone is up to {1e3 * rows[0]['late']:.0f} ms late", flush=True)
     return {"regret": regret, "errors": errors, "late": rows[0]["late"]}
@@ -335,10 +403,17 @@ def verdict(results: Sequence[dict[str, Any]]) -> str:
     """Return the figures of all networks."""
     regrets = [result["regret"] for result in results]
     errors = [error for result in results for error in result["errors"]]
-    return (
-        f"within 10 % of the best on {sum(x <= 1.1 for x in regrets)} of {len(regrets)}, worst {max(regrets):.2f}; "
-        f"median error {median(errors):.1%} of {len(errors)} plans"
+    lines = [f"{'median errors':66}  plans  seconds  steps  step time"]
+    for name in dict.fromkeys([*CHECKS, *(error["kind"] for error in errors), "all"]):
+        own = [error for error in errors if name in (error["kind"], "all")]
+        medians = [median(error[part] for error in own) for part in ("seconds", "steps", "step") if own]
+        lines.append(f"{name:66}  {len(own):5}" + "".join(f"{value:8.1%}" for value in medians))
+    misses = [result["number"] for result in results if result["regret"] > 1.1]
+    lines.append(
+        f"within 10 % of the best on {len(regrets) - len(misses)} of {len(regrets)}, worst {max(regrets):.2f}; "
+        f"missed networks: {misses}"
     )
+    return "\n".join(lines)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -364,10 +439,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if number in results or (options.only and number not in options.only):
             continue
         print(f"{number}. {case}", flush=True)
-        count(case, counts)
+        checks = [name for name, numbers in CHECKS.items() if number in numbers]
+        count(case, counts, checks)
         if options.count:
             continue
-        result = {"seed": options.seed, "number": number} | summarized(compare(case, counts))
+        result = {"seed": options.seed, "number": number} | summarized(compare(case, counts, checks))
         if result["late"] > LATE:
             print("  the machine is too busy for this timing" + ("; run again to repeat it" if options.log else ""))
             if options.log:

@@ -3,8 +3,11 @@
 import random
 
 import pytest
-from bench_plans import CASES, STEP, Case, compare
+from bench_plans import CASES, CHECKS, STEP, Case, compare, kind, summarized, verdict
 from tuned_steps import FITTED, Counts
+
+from topokit.network import Network
+from topokit.planner import plan
 
 
 def test_thirty_networks_are_held_out():
@@ -13,12 +16,20 @@ def test_thirty_networks_are_held_out():
     assert not {case.task for case in CASES + others} & set(FITTED)
 
 
+def test_every_kind_of_plan_that_can_be_recommended_is_timed():
+    network = Network.uniform(4, "1Gbit/s", nodes_per_host=2)
+    found = plan(4, network=network, message_bytes=1e6, step_seconds=1, speeds=[1] * 4, memory=4e6)
+    assert {kind(one) for one in found.considered if one.checked} == set(CHECKS)
+
+
 @pytest.mark.slow
 @pytest.mark.namespaces
 @pytest.mark.timeout(400)
 def test_the_plan_one_machine_and_others_are_timed(tmp_path):
     counts = Counts()
     counts.path = tmp_path / "more.jsonl"
-    rows = compare(Case("digits-sgd", [7] * 2), counts)
+    rows = compare(Case("digits-sgd", [70] * 2), counts, ["choco-sgd"])
+    assert "choco-sgd" in {kind(row["plan"]) for row in rows}
+    assert " of 1, worst " in verdict([{"number": 1} | summarized(rows)])
     assert {len(row["plan"].machines) for row in rows} == {1, 2}
     assert all(row["step"] >= STEP for row in rows)
