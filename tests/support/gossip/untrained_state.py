@@ -10,9 +10,10 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 from topokit_trainer.common.parameters.rows import local_part
-from topokit_trainer.gossip import GossipMixer, OuterStep
+from topokit_trainer.gossip import GossipMixer, OuterStep, init_process_group
 from topokit_trainer.mixer import untrained
 
+from support.devices.emulated_cuda import counted
 from support.gossip.workers import designed, mesh_of, rank
 
 FOLLOWED = ("in_place", "through_data", "rebound", "counter", "frozen")
@@ -140,14 +141,15 @@ def with_bad_leader(name):
     return model.followed(), model.average.bias.tolist(), mixer.average_state_dict()["average.bias"].tolist()
 
 
-def with_short_loops():
+def with_short_loops(topology):
     """Return the last state, if ranks 0 and 1 run out of data after 2 of 8 steps."""
     model = Stateful()
-    mixer = mixer_of(model)
+    mixer = GossipMixer(model, designed(topology, 4))
     with mixer.join():
         for _ in range(2 if rank() < 2 else 8):
+            mixer.start()
             model.step(rank() + 1)
-            mixer.mix()
+            mixer.finish()
     return model.followed()
 
 
@@ -182,6 +184,23 @@ def with_growing_buffer():
         model.table = torch.zeros(len(model.table) + rank() % 3 + 1)
         mixer.mix()
     return model.followed(), len(mixer.average_state_dict()["table"])
+
+
+def on_gpus():
+    """Return the state after 6 steps, and the synchronizations of a round of a model whose state is constant."""
+    init_process_group()
+    found = []
+    for amount in (rank() + 1, 0):
+        model = Stateful().cuda()
+        mixer = mixer_of(model)
+        for _ in range(6):
+            model.step(amount)
+            with counted() as counts:
+                mixer.mix()
+        found += [model.followed()] if amount else [counts.synchronizations.total()]
+        with warnings.catch_warnings(action="ignore"):
+            found.append(mixer.average_state_dict()["norm.running_mean"].tolist())
+    return found
 
 
 def sharded():

@@ -119,23 +119,31 @@ KINDS = {
 
 
 class AllKinds(nn.Module):
-    def __init__(self, rank):
+    def __init__(self, rank, kinds):
         super().__init__()
         torch.manual_seed(0)
-        self.parts = nn.ModuleDict({kind: make() for kind, make in KINDS.items()})
+        self.parts = nn.ModuleDict({kind: KINDS[kind]() for kind in kinds})
         self.rank = rank
         self.batches = 0
 
     def forward(self, x=None, labels=None):
         self.batches += self.training
+        if self.training and self.batches == 2 and self.rank % 2:
+            self._flip_singular_vectors()
         generator = torch.Generator().manual_seed(1000 * self.rank + self.batches)
         loss = sum(part(64, generator) for part in self.parts.values())
         return (x, loss) if labels is None else {"loss": loss}
 
+    def _flip_singular_vectors(self):
+        """Change their sign, which is arbitrary. In longer runs, ranks come to differ in it by themselves."""
+        for name, buffer in self.named_buffers():
+            if name.endswith(("_u", "_v")):
+                buffer.neg_()
+
 
 @torch.no_grad()
-def losses_of(state):
-    model = AllKinds(0).eval()
+def losses_of(state, kinds):
+    model = AllKinds(0, kinds).eval()
     model.load_state_dict(state)
     return {kind: part(2000, torch.Generator().manual_seed(0)).item() for kind, part in model.parts.items()}
 
@@ -241,10 +249,10 @@ ON_SITES = {
 }
 
 
-def run_front(front, folder, lighthouse=None):
+def run_front(front, kinds, folder, lighthouse=None):
     """Return the losses of the saved model by kind, its bytes, and this rank's warnings."""
     rank = int(os.environ["RANK"])
-    model = AllKinds(rank)
+    model = AllKinds(rank, kinds)
     site = {}
     if front in ON_SITES:
         schedules.PREPARED = 2
@@ -255,4 +263,4 @@ def run_front(front, folder, lighthouse=None):
         warnings.simplefilter("always")
         state = (ON_RANKS | ON_SITES)[front](model, folder / str(rank) if site else folder, **site)
     told = [str(each.message) for each in caught if each.category is RuntimeWarning]
-    return losses_of(state), b"".join(x.numpy().tobytes() for x in state.values()), told
+    return losses_of(state, kinds), b"".join(x.numpy().tobytes() for x in state.values()), told

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from support.devices.gpus import needs_emulator
 from support.gossip import untrained_state as workers
 from support.gossip.untrained_state import FOLLOWED, OPTIONS, Stateful, noting_warnings
 from support.gossip.workers import run_all
@@ -17,7 +18,8 @@ pytestmark = pytest.mark.dist
 def found():
     calls = {name: (workers.plain_run, name) for name in RUNS}
     calls |= {("NaN", name): (workers.with_bad_leader, name) for name in ("every step", "streamed")}
-    others = ("costs", "with_batch_norm", "changing_late", "with_short_loops", "resumed", "with_growing_buffer")
+    calls |= {("short", topology): (workers.with_short_loops, topology) for topology in ("ring", "tree-packing")}
+    others = ("costs", "with_batch_norm", "changing_late", "resumed", "with_growing_buffer")
     calls |= {name: (getattr(workers, name),) for name in others}
     return run_all(4, {name: (noting_warnings, *call) for name, call in calls.items()})
 
@@ -73,8 +75,9 @@ def test_nan_on_rank_0_does_not_spread_and_is_repaired(found, name):
         assert name == "every step" or np.isfinite(own_average).all()
 
 
-def test_ranks_that_have_run_out_of_data_hand_over(found):
-    assert [state for state, _ in found["with_short_loops"]] == [{2 + 6 * 3}] * 4
+@pytest.mark.parametrize("topology", ["ring", "tree-packing"])
+def test_ranks_that_have_run_out_of_data_hand_over(found, topology):
+    assert [state for state, _ in found["short", topology]] == [{2 + 6 * 3}] * 4
 
 
 def test_a_resumed_run_copies_in_the_same_rounds(found):
@@ -86,6 +89,13 @@ def test_a_buffer_of_unequal_shapes_stays_and_is_named(found):
     for rank, ((state, length), told) in enumerate(found["with_growing_buffer"]):
         assert (state, length) == ({3}, 1 + 3 * (rank % 3 + 1))
         assert any("ranks differ in the shape of table" in warning for warning in told)
+
+
+@pytest.mark.slow
+@pytest.mark.gpu
+@needs_emulator
+def test_gpus_copy_state_and_do_not_wait_for_constants():
+    assert run_ranks(workers.on_gpus, 4, gpus=4) == [[{6}, [6 * 2.5] * 2, 0, [0, 0]]] * 4
 
 
 @pytest.mark.slow

@@ -89,9 +89,8 @@ def averaged(
 
 def _differing_state(world: World, untrained: UntrainedState) -> dict[str, Tensor]:
     """Return the saved buffers, and the frozen parameters that have changed, unless they are equal on all ranks."""
-    buffers = set(untrained.buffer_names())
-    changed = set().union(*world.gather(untrained.changed() - buffers))
-    state = untrained.values(name for name in untrained.names(*Kind) if name in buffers or name in changed)
+    changed = set().union(*world.gather({name for name in untrained.changed() if not untrained.is_buffer(name)}))
+    state = untrained.values(name for name in untrained.names(*Kind) if untrained.is_buffer(name) or name in changed)
     forms = {name: form_of(x) for name, x in state.items()}
     if len(set(world.gather(short_hash(repr(list(forms.values())))))) > 1:  # ranks may name their layers differently
         everyone = world.gather(forms)

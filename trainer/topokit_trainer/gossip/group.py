@@ -98,7 +98,7 @@ class GossipGroup(FixedGroup):
         if outer is not None:
             begins = self._steps % outer.pace == 0
             self._discard_bad_update(stacks, begins=begins)
-            if begins:
+            if begins and outer.step.overlap:  # afterwards, the exchange's messages are in flight
                 self._copy_followed_state()
             with self.coordinator.waiting(number):
                 if begins and self.share is not None:
@@ -110,7 +110,7 @@ class GossipGroup(FixedGroup):
             self.replaced = self._finite.replaced
         else:
             self._finish_gossip(self._start_gossip(stacks, keep=False), stacks)
-        if outer is None:
+        if outer is None or not outer.step.overlap:
             self._copy_followed_state()
         self._end_round()
 

@@ -101,8 +101,7 @@ class Guard:
             averages = state.changes(name for name in state.names(Kind.MOVING_AVERAGE) if name not in changing)
             state.record(averages, rounds)
             changing.update(averages)
-        floating = {name for name, x in state.values(state.buffer_names()).items() if x.is_floating_point()}
-        others = state.values(changing - floating)
+        others = {k: x for k, x in state.values(changing).items() if not (state.is_buffer(k) and x.is_floating_point())}
         self._good_others = {name: x.to("cpu", copy=True) for name, x in others.items()}
 
     def _restore_buffers(self) -> None:

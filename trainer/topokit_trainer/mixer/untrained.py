@@ -41,6 +41,7 @@ class UntrainedState:
         self._longest_pause = max(LONGEST_PAUSE // steps_per_round, 2)
         self._names = {parameter: name for name, parameter in tensors.named_parameters().items()}
         self._kinds: dict[str, Kind] = {}
+        self._buffers: dict[str, tuple[nn.Module, str]] = {}  # by attribute, because modules may replace their buffers
         self._seen: dict[str, str] = {}  # the last fingerprint of each tensor
         self._changed_in: dict[str, int] = {}
         self._first_round = 0
@@ -49,20 +50,28 @@ class UntrainedState:
 
     # The tensors
 
-    def _all(self) -> dict[str, Tensor]:
-        named = {self._names[parameter]: parameter for parameter in self._frozen()}
-        found = named | self._tensors.named_buffers(saved=True)
-        found = {name: x for name, x in found.items() if not is_lazy(x) and x.layout == torch.strided}
+    def _known(self) -> dict[str, Tensor]:
+        found: dict[str, Any] = {self._names[parameter]: parameter for parameter in self._frozen()}
+        found |= {name: getattr(module, attribute, None) for name, (module, attribute) in self._buffers.items()}
+        return {name: x for name, x in found.items() if x is not None and not is_lazy(x) and x.layout == torch.strided}
+
+    def _search(self) -> dict[str, Tensor]:
+        """Return `_known`, after looking through the model for new buffers. In a large model, that takes a while."""
+        owner = self._tensors.owner
+        buffers = self._tensors.named_buffers(saved=True)
+        if owner is not None and buffers.keys() != self._buffers.keys():
+            places = {x: (one, name) for one in owner.modules() for name, x in one.named_buffers(recurse=False)}
+            self._buffers = {name: places[x] for name, x in buffers.items()}
+        found = self._known()
         if not found.keys() <= self._kinds.keys():
-            owner = self._tensors.owner
             self._tensors.reshard()
-            kinds = {} if owner is None else kinds_of(owner, set(self._names) - set(named.values()))
+            kinds = {} if owner is None else kinds_of(owner, set(self._names) - set(self._frozen()))
             self._kinds |= {name: kinds.get(x, Kind.FOLLOWED) for name, x in found.items()}
         return found
 
     def names(self, *kinds: Kind) -> list[str]:
         """Return the names of the tensors of some kinds."""
-        return [name for name in self._all() if self._kinds[name] in kinds]
+        return [name for name in self._search() if self._kinds[name] in kinds]
 
     def kind(self, name: str) -> Kind:
         """Return the kind of a tensor that `names` or `values` has returned."""
@@ -73,7 +82,8 @@ class UntrainedState:
 
         Tensors that are unknown, empty or quantized are left out.
         """
-        found = self._all()
+        names = list(names)
+        found = self._known() if all(name in self._kinds for name in names) else self._search()
         parts = {name: plain_tensors([found[name]]) for name in names if name in found}
         return {name: views[0] for name, views in parts.items() if len(views) == 1}
 
@@ -93,9 +103,9 @@ class UntrainedState:
         self.after_write()
         return written
 
-    def buffer_names(self) -> list[str]:
-        """Return the names of the tensors that are buffers."""
-        return [name for name, x in self._all().items() if x not in self._names]
+    def is_buffer(self, name: str) -> bool:
+        """Return whether a tensor that `names` or `values` has returned is a buffer."""
+        return name in self._buffers
 
     def parameters(self, names: Collection[str]) -> list[nn.Parameter]:
         """Return the frozen parameters among some tensors."""
@@ -112,15 +122,14 @@ class UntrainedState:
         """Treat the present values as given, and not as a change. Use this after the model was set from outside."""
         self._first_round = round_number
         self._has_stepped = False
-        buffers = set(self.buffer_names())
-        self._seen = self.fingerprints(name for name in self._watched() if name in buffers)
+        self._seen = self.fingerprints(filter(self.is_buffer, self._watched()))
 
     def after_step(self) -> None:
         """Hash the frozen parameters after the first step. Until then, a script may load or quantize them."""
         if not self._has_stepped:
             self._has_stepped = True
-            known = {*self._seen, *self.buffer_names()}
-            self._seen |= self.fingerprints(name for name in self._watched() if name not in known)
+            new = [name for name in self._watched() if name not in self._seen and not self.is_buffer(name)]
+            self._seen |= self.fingerprints(new)
 
     def _watched(self) -> list[str]:
         return self.names(Kind.MOVING_AVERAGE, Kind.FOLLOWED)
@@ -137,8 +146,8 @@ class UntrainedState:
 
     def changes(self, names: Iterable[str]) -> dict[str, str]:
         """Return the fingerprints of those of the tensors that have changed since they were last recorded."""
-        buffers = set(self.buffer_names())  # a buffer may be new, whereas a parameter has only not been hashed yet
-        now = self.fingerprints(name for name in names if name in self._seen or name in buffers)
+        # A buffer without a fingerprint is new, whereas such a parameter has only not been hashed yet.
+        now = self.fingerprints(name for name in names if name in self._seen or self.is_buffer(name))
         return {name: found for name, found in now.items() if found != self._seen.get(name)}
 
     def record(self, changes: Mapping[str, str], round_number: int) -> None:
@@ -174,8 +183,8 @@ class UntrainedState:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the record of changes. A constant parameter has no entry, as a resumed run may quantize it anew."""
-        kept = self.changed().union(self.buffer_names())
-        seen = {name: found for name, found in self._seen.items() if name in kept}
+        changed = self.changed()
+        seen = {name: found for name, found in self._seen.items() if name in changed or self.is_buffer(name)}
         return {"seen": seen, "changed in": dict(self._changed_in), "first round": self._first_round}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -81,7 +81,7 @@ class PublishedModel:
     def _own_state(self, changed: set[str]) -> dict[str, Tensor]:
         untrained = self._replica.untrained
         if self._averages_buffers:
-            return untrained.values(untrained.buffer_names())
+            return untrained.values(filter(untrained.is_buffer, untrained.names(*Kind)))
         return untrained.values(sorted(changed.union(untrained.names(Kind.STATISTIC))))
 
     def _hash(self, state: Mapping[str, Tensor]) -> str:
