@@ -3,7 +3,7 @@
 ======  ================================================================================================================
 0.1.0   `GossipMixer` states of version 1; elastic checkpoints without a rank; logs of protocol 1
 0.2.0   `GossipMixer` states of version 1; elastic checkpoints with settings as text; logs of protocols 2 and 3
-0.3.0   logs of protocol 4
+0.3.0   elastic checkpoints with hashes of quantized weights; logs of protocol 4
 ======  ================================================================================================================
 
 A field that an old log lacks has a default in `SiteReport`.
@@ -25,12 +25,15 @@ from topokit.network.measurements import MIRRORED
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterSteps
+from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.mixer.agreement import Description, short_hash
+from topokit_trainer.mixer.description import quantized_parameters
 from topokit_trainer.mixer.fingerprints import digest, plain_tensors
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import EVERY, check_resumed, outer_values
 
 LINKS = "links file"
+ROUNDED_CODES = 1e-3  # the fraction of a quantized tensor that another kernel may round differently
 SETTINGS_OF_VERSION_1 = {
     "every": EVERY,
     "outer": "outer step",
@@ -91,7 +94,7 @@ def current_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own
     Raise `InputError` if the checkpoint does not fit, because its tensors cannot be converted then.
     """
     if "description" in checkpoint:
-        return checkpoint
+        return _without_quantized_hashes(checkpoint, replica, own)
     assert replica.tensors.model is not None
     assert replica.outer is not None
     settings = _settings_of_texts(checkpoint["settings"], own)
@@ -138,16 +141,33 @@ def _model_as_text(model: nn.Module, own: Description) -> str:
     return f"{size} parameters in {count(shards, 'shard')} (layout {short_hash(repr(forms))})"
 
 
+def _without_quantized_hashes(checkpoint: dict[str, Any], replica: Replica, own: Description) -> dict[str, Any]:
+    """Check the codes instead of the hashes of 0.3, which depend on how the hardware has rounded the scales."""
+    description = checkpoint["description"]
+    if all(" " in fingerprint for fingerprint in description["quantized"].values()):  # sketches have several numbers
+        return checkpoint
+    if list(description["tensors"].items()) == list(own.tensors.items()):  # otherwise it is refused for its tensors
+        _require_same_codes(checkpoint["frozen"], replica)
+    return checkpoint | {"description": description | {"quantized": {}}}
+
+
 def _require_same_codes(frozen: list[Any], replica: Replica) -> None:
-    """Refuse the 4-bit codes of another base model, because the checkpoint has neither their scales nor a hash."""
+    """Refuse the quantized weights of another base model. `frozen` has the codes or their hashes, but no scales."""
+    quantized = quantized_parameters(replica.tensors)
     tensors = [(parameter, tensor) for parameter in replica.frozen.values() for tensor in plain_tensors([parameter])]
     for (parameter, tensor), saved in zip(tensors, frozen, strict=True):
-        is_quantized = getattr(parameter, "quant_state", None) is not None
-        if is_quantized and isinstance(saved, Tensor) and digest(saved) != digest(tensor):
+        if parameter in quantized and not _are_same_codes(saved, tensor):
             raise InputError(
                 "the checkpoint has other quantized weights than this model, and not their scales; first load the "
                 "pretrained weights that the run began with"
             )
+
+
+def _are_same_codes(saved: Tensor | str, codes: Tensor) -> bool:
+    if isinstance(saved, str):
+        return saved == digest(codes).hex()
+    differs = as_bytes(saved.cpu().contiguous()) != as_bytes(codes.cpu().contiguous())
+    return int(differs.count_nonzero()) <= ROUNDED_CODES * len(differs)
 
 
 def _move_unsaved_buffers(checkpoint: dict[str, Any], replica: Replica) -> None:

@@ -21,6 +21,7 @@ from topokit_trainer.mixer.description import (
     fingerprint_of_all,
     quantized_fingerprints,
     quantized_forms,
+    quantized_parameters,
     trained_form_of,
 )
 from topokit_trainer.mixer.fingerprints import digests, plain_tensors
@@ -64,7 +65,7 @@ def verify_across_ranks(world: World, schedule: Schedule, replica: Replica, sett
     names = {parameter: name for name, parameter in tensors.named_parameters().items()}
     forms = {f"mixed parameter {names[slot.parameter]}": trained_form_of(slot.place) for slot in rows.slots}
     own = Description(tensors=forms).with_settings(settings | adapter_settings(tensors.owner))
-    if settings.get("broadcast"):  # it would copy the codes without their scales
+    if settings.get("broadcast"):  # it leaves out quantized weights, so they must agree already
         own.tensors |= quantized_forms(tensors)
         own.quantized = quantized_fingerprints(tensors)
     everyone = world.gather(((schedule.content_hash, schedule.name, topokit.__version__), own))
@@ -102,6 +103,8 @@ def _require_agreement(everyone: Sequence[Description]) -> None:
 def broadcast_model(world: World, replica: Replica) -> Overwritten | None:
     """Overwrite the parameter rows, the frozen parameters and the buffers with the values of rank 0.
 
+    Quantized parameters stay, because their codes belong to their own scales.
+
     If this rank's rows changed, return their fingerprints from before and after. Otherwise return None.
     """
     rows = replica.rows
@@ -109,7 +112,8 @@ def broadcast_model(world: World, replica: Replica) -> Overwritten | None:
     before = fingerprint_of(replica)
     if_unfrozen = [_fingerprint_without_unfrozen(replica)] if replica.frozen else []
     names = {parameter: name for name, parameter in model.named_parameters().items()}
-    frozen = [(names[parameter], part) for parameter in model.frozen for part in plain_tensors([parameter])]
+    quantized = quantized_parameters(model)
+    frozen = [(names[p], part) for p in model.frozen if p not in quantized for part in plain_tensors([p])]
     tensors = [*(part for _, part in frozen), *(slot.place for slot in rows.slots), *plain_tensors(model.buffers())]
     receivers = find_differing(world, tensors)
     copy_from(world, tensors, receivers)

@@ -15,6 +15,7 @@ from topokit.errors import listed
 # At most this many frozen parameters may differ and be copied, such as the embeddings and the head with a new token.
 FEW = 4
 ABSENT = "absent"
+SKETCH_TOLERANCE = 10  # the most by which rounding changes a number of a sketch; see `description.sketch`
 SHOWN = 4  # the number of names that a message lists
 
 
@@ -28,7 +29,8 @@ class Description(BaseModel):
     settings : dict
         Values from `plain`. A setting that only one side has is not compared, because libraries add settings.
     quantized : dict
-        A fingerprint of the codes and scales of each quantized parameter. These parameters are never copied.
+        A sketch of each quantized parameter, as integers between spaces; logs of protocol 4 have a hash instead. These
+        parameters are never copied.
     frozen : dict
         A fingerprint of each other frozen parameter. A few may differ; see `copied_parameters`.
     unsaved : dict
@@ -94,8 +96,10 @@ def _differences(here: Description, there: Description) -> Iterator[Difference]:
     for name in _unequal(here.settings, there.settings):
         yield Difference(name, _shown(here.settings[name]), _shown(there.settings[name]))
     for name in _unequal(here.quantized, there.quantized):
-        advice = "quantized weights are never copied, so load the same base model and quantize it in the same way"
-        yield Difference(f"fingerprint of {name}", here.quantized[name], there.quantized[name], advice)
+        sketches = here.quantized[name], there.quantized[name]
+        if not _differ_by_rounding(*sketches):
+            advice = "quantized weights are never copied, so load the same base model and quantize it in the same way"
+            yield Difference(f"fingerprint of {name}", short_hash(sketches[0]), short_hash(sketches[1]), advice)
     copied = copied_parameters(here, there)
     common = len(here.frozen.keys() & there.frozen.keys())
     if len(copied) > min(FEW, common / 2):
@@ -104,6 +108,13 @@ def _differences(here: Description, there: Description) -> Iterator[Difference]:
             "pretrained weights, and set the same seed before you create random frozen layers"
         )
         yield Difference(f"fingerprint of {copied[0]}", here.frozen[copied[0]], there.frozen[copied[0]], advice)
+
+
+def _differ_by_rounding(one: str, other: str) -> bool:
+    try:
+        return all(abs(int(x) - int(y)) <= SKETCH_TOLERANCE for x, y in zip(one.split(), other.split(), strict=True))
+    except ValueError:  # a hash
+        return False
 
 
 def copied_parameters(here: Description, there: Description) -> list[str]:

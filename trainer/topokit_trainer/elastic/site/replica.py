@@ -15,7 +15,7 @@ from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.rows import real_values, writable
 from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
 from topokit_trainer.elastic.transfers import encoding
-from topokit_trainer.mixer.description import fingerprint_of_all
+from topokit_trainer.mixer.description import fingerprint_of_all, quantized_parameters
 from topokit_trainer.mixer.fingerprints import digest, plain_tensors
 from topokit_trainer.mixer.master_weights import MasterWeights
 from topokit_trainer.mixer.model_tensors import ModelTensors
@@ -125,9 +125,10 @@ class SiteReplica(Replica):
         return tensors if indices is None else [tensors[index] for index in indices]
 
     def frozen_fingerprints(self) -> list[str]:
-        """Return a fingerprint of each of `frozen_tensors`, or an empty string for those that are now averaged."""
+        """Return a fingerprint of each of `frozen_tensors`, or an empty string if it is averaged or quantized."""
+        quantized = quantized_parameters(self.tensors)
         return [
-            "" if k in self.unfrozen else digest(tensor).hex()
+            "" if k in self.unfrozen or parameter in quantized else digest(tensor).hex()
             for k, parameter in self.frozen.items()
             for tensor in plain_tensors([parameter])
         ]
@@ -137,12 +138,14 @@ class SiteReplica(Replica):
 
         The entry is the tensor itself if `whole` is set, or if it has changed or now requires gradients, and otherwise
         its fingerprint. It is an empty string for a tensor that is already saved with the averaged parameters.
+        A quantized tensor has no fingerprint here, because the description has one that allows for rounding.
         """
+        quantized = quantized_parameters(self.tensors)
         saved: list[Tensor | str] = []
         changed = set(self.untrained.parameters(self.untrained.changed()))
         for k, parameter in self.frozen.items():
             for tensor in plain_tensors([parameter]):
-                if k in self.unfrozen:  # already saved with the flat parameter rows
+                if k in self.unfrozen or (parameter in quantized and not whole):
                     saved.append("")
                 else:
                     is_needed = whole or parameter.requires_grad or parameter in changed
