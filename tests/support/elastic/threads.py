@@ -19,8 +19,8 @@ from torch import nn
 
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.quorum.entries import read_log
+from topokit_trainer.elastic.quorum.parts import parse_report
 from topokit_trainer.elastic.quorum.replay import REPLAY
-from topokit_trainer.elastic.quorum.reports import SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing import schedules
 from topokit_trainer.mixer import loaded_weights
@@ -58,7 +58,7 @@ class Meeting:
         with self._changed:
             self._waiting[report.site] = (report.model_dump_json(), answer)
             self._announce()
-        return [SiteReport.model_validate_json(text) for text in answer.result(WAIT)]
+        return [parse_report(text) for text in answer.result(WAIT)]
 
     def _announce(self):
         if self._expected <= set(self._waiting):

@@ -3,7 +3,6 @@
 import pickle
 import signal
 import ssl
-import time
 from contextlib import closing
 from dataclasses import replace
 from importlib.util import find_spec
@@ -19,6 +18,7 @@ from topokit_cli import lighthouse as command
 from topokit_cli.main import main
 from topokit_trainer.elastic.connections import routes
 from topokit_trainer.elastic.connections.addresses import joined_address
+from topokit_trainer.elastic.connections.clock import after
 from topokit_trainer.elastic.connections.connection import dial
 from topokit_trainer.elastic.connections.invitation import Invitation
 from topokit_trainer.elastic.connections.messages import Greeting, Request
@@ -215,7 +215,7 @@ def test_the_command_keeps_its_invitation_until_it_is_renewed(run, tmp_path, mon
         invitation = Invitation.parse(said.out)
         assert invitation.text() not in said.err
         connection = dial(invitation.address, tls_of(invitation), Greeting(purpose="register"), WAIT)
-        connection.await_acceptance(time.monotonic() + WAIT)
+        connection.await_acceptance(after(WAIT))
         connection.close()
         assert main([*line, "--new-invitation"]) == 1
         assert "Address already in use" in capsys.readouterr().err

@@ -241,8 +241,9 @@ class SiteGroup(Group):
             self.queue.sampler.after_round()
 
     def end_step(self) -> None:
-        """Continue an exchange that overlaps the local steps."""
+        """Continue an exchange that overlaps the local steps, and the uploads that need this thread."""
         self.participant.advance_exchange()
+        self.ranks.outbox.copy_requested()
         self.waited += time.monotonic() - self._step_began
         self.exchanged = self._exchanged_before + self.bytes_sent
 

@@ -353,7 +353,7 @@ def test_a_checkpoint_is_refused_with_another_scaling_of_the_adapter():
 
 
 def test_a_site_of_the_previous_protocol_can_read_the_reports_and_is_refused(tmp_path):
-    old = SiteReport(site="old", replica="old", head="old", protocol=4, settings={"model": "x"})
+    old = SiteReport(site="old", replica="old", head="old", protocol=4, described="never sent")
     sent = []
 
     def quorum(_, report):

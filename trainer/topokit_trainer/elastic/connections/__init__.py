@@ -6,5 +6,5 @@ the gateway holds a `torchft_client` for each site.
 
 Each rank has an `endpoint`, which finds `routes` to the rank's peers, if necessary through `meetings` at a relay. The
 endpoint keeps a `pool` of connections to each peer. `uploads` and `downloads` spread one stream over several
-connections, and `width` chooses the number of connections.
+connections, and `width` chooses the number of connections. All deadlines use one `clock`.
 """

@@ -6,7 +6,6 @@ import math
 import selectors
 import socket
 import ssl
-import time
 from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import closing, suppress
@@ -17,6 +16,7 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ValidationError
 
 from topokit_trainer.elastic.connections.addresses import Address
+from topokit_trainer.elastic.connections.clock import TICK, after, now
 from topokit_trainer.elastic.connections.messages import ACCEPTED, LONGEST_GREETING, Greeting
 from topokit_trainer.elastic.connections.tls import Tls
 
@@ -25,7 +25,7 @@ Message = TypeVar("Message", bound=BaseModel)
 
 PATIENCE = 600.0  # seconds to wait for a peer that is alive, but does not send or read
 MESSAGE_SECONDS = 10.0  # the time limit from the first byte of a message to its last byte
-LONGEST_WAIT = 5.0  # seconds per poll; a poll may not notice that another thread has closed the socket
+LONGEST_WAIT = 5.0  # seconds per poll without a deadline; it may not notice that the socket was closed
 HEAD_START = 0.25  # seconds that each address of a name gets before the next one is tried too, as in RFC 8305
 RELAY_BUFFER = 1 << 16
 TCP_OPTIONS = {
@@ -68,7 +68,7 @@ class Connection:
         return host, int(port)
 
     def secure(self, context: ssl.SSLContext, deadline: float) -> None:
-        """Upgrade the connection to TLS. The handshake must complete by `deadline`, a ``time.monotonic`` value."""
+        """Upgrade the connection to TLS. The handshake must complete by `deadline`, a value of `clock.now`."""
         is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         with self._lock:
             secured = context.wrap_socket(self._socket, server_side=is_server, do_handshake_on_connect=False)
@@ -90,7 +90,7 @@ class Connection:
             self._wait(awaited, deadline)
 
     def _wait(self, event: int, deadline: float) -> None:
-        seconds = deadline - time.monotonic()
+        seconds = deadline - now()
         if seconds <= 0:
             raise StallError("the peer is silent")
         descriptor = self._socket.fileno()
@@ -98,10 +98,10 @@ class Connection:
             raise ConnectionError("the connection is closed")
         with Selector() as selector:
             selector.register(descriptor, event)
-            selector.select(min(seconds, LONGEST_WAIT))
+            selector.select(LONGEST_WAIT if deadline == math.inf else min(seconds, TICK))
 
     def read_into(self, buffer: memoryview, deadline: float = math.inf) -> int:
-        """Read at least one byte into `buffer`, and return the count. `deadline` is a ``time.monotonic`` value."""
+        """Read at least one byte into `buffer`, and return the count. `deadline` is a value of `clock.now`."""
         size = self._complete(self._socket.recv_into, selectors.EVENT_READ, deadline, buffer)
         if not size:
             raise ConnectionError("the peer has closed the connection")
@@ -161,11 +161,6 @@ class Connection:
             with suppress(OSError):
                 socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # SSLSocket.shutdown would turn off TLS
             self._socket.close()
-
-
-def after(seconds: float) -> float:
-    """Return the ``time.monotonic`` value that is `seconds` from now."""
-    return time.monotonic() + seconds
 
 
 def hosts_of(address: Address) -> list[str]:

@@ -8,7 +8,6 @@ when bytes arrive. An open connection is not enough, because the system keeps th
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -18,13 +17,14 @@ from typing import Generic
 
 from pydantic import BaseModel, ValidationError
 
+from topokit.errors import TopokitError
 from topokit_trainer.elastic.connections.addresses import Address
+from topokit_trainer.elastic.connections.clock import after, now
 from topokit_trainer.elastic.connections.connection import (
     RELAY_BUFFER,
     Connection,
     Message,
     StallError,
-    after,
     dial,
     in_background,
     splice,
@@ -76,7 +76,7 @@ class _Lines(Generic[Message]):
 
 
 class GatewayClient:
-    """A site's end of the connection, with the methods of `TorchftClient`. All failures raise OSError.
+    """A site's end of the connection, with the methods and the errors of `TorchftClient`.
 
     The answers to `quorum` are received by the thread that calls `heartbeat` and `idle` in turn.
     """
@@ -98,14 +98,17 @@ class GatewayClient:
         """Receive answers between two heartbeats."""
         deadline = after(seconds)
         with suppress(StallError):
-            while time.monotonic() < deadline:
+            while now() < deadline:
                 self._receive(deadline)
 
     def _receive(self, deadline: float) -> None:
         for answer in self._lines.receive(deadline):
             with self._lock:
-                if answer.number in self._waiting:
-                    self._waiting.pop(answer.number).set_result(answer.members)
+                members = self._waiting.pop(answer.number, Future())
+            if answer.error:
+                members.set_exception(TopokitError(answer.error))
+            else:
+                members.set_result(answer.members)
 
     def quorum(self, step: int, report: str) -> list[QuorumMember]:
         """Send a report, and wait for the members of the next quorum that includes this site."""
@@ -132,6 +135,8 @@ def serve_site(connection: Connection, replica: str, lighthouse: Address, timeou
     def answer(request: QuorumRequest) -> None:
         try:
             lines.send(QuorumAnswer(number=request.number, members=client.quorum(request.step, request.report)))
+        except TopokitError as error:
+            lines.send(QuorumAnswer(number=request.number, members=[], error=str(error)))
         except BaseException:
             connection.close()  # the site reconnects, and asks again
             raise

@@ -6,7 +6,8 @@ import time
 from secrets import token_hex
 from threading import Condition, Thread
 
-from topokit_trainer.elastic.connections.connection import PATIENCE, Connection, after
+from topokit_trainer.elastic.connections.clock import TICK, after, now
+from topokit_trainer.elastic.connections.connection import PATIENCE, Connection
 from topokit_trainer.elastic.connections.flow_clock import FlowClock
 from topokit_trainer.elastic.connections.messages import Request
 from topokit_trainer.elastic.connections.pool import Pool
@@ -51,7 +52,7 @@ class StreamDownload:
         self._closed = False
         self._last_frame: float | None = None  # the last frame's arrival time; None after sender or reader paused
         connections = pool.take() or [pool.connect()]
-        self._heard = time.monotonic()
+        self._heard = now()
         with self._changed:
             for connection in connections:
                 self._start(connection)
@@ -69,7 +70,7 @@ class StreamDownload:
             self._rest = self._rest[size:]
 
     def _next_frame(self) -> memoryview:
-        began = time.monotonic()
+        began = now()
         with self._changed:
             while self._position not in self._frames:
                 self._wait(began)
@@ -80,7 +81,7 @@ class StreamDownload:
             return frame
 
     def _wait(self, began: float) -> None:
-        silence = time.monotonic() - max(self._heard, began)
+        silence = now() - max(self._heard, began)
         is_overdue = not self._running or silence >= RETRY_SHARE * self._timeout
         if is_overdue and not self._answered and not self._retried:
             # Connections may have died unnoticed while they were idle, for example if a NAT router dropped them.
@@ -89,11 +90,11 @@ class StreamDownload:
             self._start(None)
         if self._position == self._length or not self._running:
             raise ConnectionError("the stream has ended")
-        if silence >= self._timeout or time.monotonic() - began >= PATIENCE:
+        if silence >= self._timeout or now() - began >= PATIENCE:
             for connection in self._connections:
                 connection.close()
             raise TimeoutError("the peer is silent")
-        self._changed.wait(min(self._timeout - silence, RETRY_SHARE * self._timeout))
+        self._changed.wait(min(self._timeout - silence, TICK))
 
     def close(self) -> None:
         """Stop reading. Each connection returns to the pool if the stream ends, or is closed if more data arrives."""
@@ -143,7 +144,7 @@ class StreamDownload:
         self._pool.width.note_round_trip(time.monotonic() - began)
         with self._changed:
             self._answered += 1
-            self._heard = time.monotonic()
+            self._heard = now()
 
     def _receive_frames(self, connection: Connection) -> None:
         while True:
@@ -162,7 +163,7 @@ class StreamDownload:
             rest = frame
             while rest:
                 rest = rest[connection.read_into(rest) :]
-                self._heard = time.monotonic()
+                self._heard = now()
             self.clock.frame_ends(size)
             self._deliver(offset, frame)
 
@@ -170,7 +171,7 @@ class StreamDownload:
         with self._changed:
             self._last_frame = None
             if offset <= self._position:  # otherwise a frame is missing, and keep-alives must not prevent the time-out
-                self._heard = time.monotonic()
+                self._heard = now()
 
     def _reserve(self, offset: int, size: int) -> None:
         """Validate a frame's header before allocating memory, and wait until the frame fits in the buffer."""
@@ -190,10 +191,10 @@ class StreamDownload:
     def _deliver(self, offset: int, frame: memoryview) -> None:
         width = self._pool.width
         with self._changed:
-            now = time.monotonic()
+            arrived = time.monotonic()
             if self._last_frame is not None:
-                width.count(self._answered, len(frame), now - self._last_frame)
-            self._last_frame = now
+                width.count(self._answered, len(frame), arrived - self._last_frame)
+            self._last_frame = arrived
             self._frames[offset] = frame
             if offset == self._position:
                 self._changed.notify_all()

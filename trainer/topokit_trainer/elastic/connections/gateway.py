@@ -7,7 +7,8 @@ from queue import SimpleQueue
 from threading import Condition
 
 from topokit_trainer.elastic.connections.addresses import Address
-from topokit_trainer.elastic.connections.connection import Connection, after, dial, in_background, splice
+from topokit_trainer.elastic.connections.clock import after, wait_for
+from topokit_trainer.elastic.connections.connection import Connection, dial, in_background, splice
 from topokit_trainer.elastic.connections.delegation import serve_site
 from topokit_trainer.elastic.connections.listener import Listener
 from topokit_trainer.elastic.connections.meetings import Meetings
@@ -81,7 +82,7 @@ class Gateway:
     def _forward(self, call: Call) -> None:
         def deliver() -> None:
             with self._changed:
-                if self._changed.wait_for(lambda: call.callee in self._registered, RETURN_SECONDS):
+                if wait_for(self._changed, lambda: call.callee in self._registered, RETURN_SECONDS):
                     self._registered[call.callee].put(call)
 
         in_background(deliver)

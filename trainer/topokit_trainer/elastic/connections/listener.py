@@ -9,7 +9,8 @@ from contextlib import suppress
 from threading import Event, Lock, Thread
 
 from topokit_trainer.elastic.connections.addresses import Address
-from topokit_trainer.elastic.connections.connection import Connection, after
+from topokit_trainer.elastic.connections.clock import after
+from topokit_trainer.elastic.connections.connection import Connection
 from topokit_trainer.elastic.connections.messages import Greeting
 from topokit_trainer.elastic.connections.tls import Tls
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from threading import Condition
 
+from topokit_trainer.elastic.connections.clock import wait_for
 from topokit_trainer.elastic.connections.connection import Connection, splice
 
 MEETING_SECONDS = 10.0  # how long the first connection of a pair waits for the second
@@ -22,7 +23,7 @@ class Meetings:
             if token not in self._offered:
                 self._offered[token] = connection
                 self._changed.notify_all()
-                if self._changed.wait_for(lambda: self._offered.get(token) is not connection, MEETING_SECONDS):
+                if wait_for(self._changed, lambda: self._offered.get(token) is not connection, MEETING_SECONDS):
                     return
                 del self._offered[token]
         connection.close()
@@ -30,7 +31,7 @@ class Meetings:
     def take(self, token: str, timeout: float) -> Connection:
         """Wait for the connection that is offered under `token`, and return it."""
         with self._changed:
-            if not self._changed.wait_for(lambda: token in self._offered, timeout):
+            if not wait_for(self._changed, lambda: token in self._offered, timeout):
                 raise TimeoutError("the peer has not connected")
             self._changed.notify_all()
             return self._offered.pop(token)

@@ -65,10 +65,11 @@ class QuorumMember(NamedTuple):
 
 
 class QuorumAnswer(BaseModel):
-    """The quorum that answers the `QuorumRequest` with the same `number`."""
+    """The quorum that answers the `QuorumRequest` with the same `number`, or an `error` that a retry cannot fix."""
 
     number: int
     members: list[QuorumMember]
+    error: str = ""
 
 
 class Request(BaseModel):

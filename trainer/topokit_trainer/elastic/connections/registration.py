@@ -10,7 +10,8 @@ from threading import Condition, Thread
 
 from topokit.errors import InputError
 from topokit_trainer.elastic.connections.addresses import Address, joined_address
-from topokit_trainer.elastic.connections.connection import Connection, after, describe_failure, dial, in_background
+from topokit_trainer.elastic.connections.clock import after, wait_for
+from topokit_trainer.elastic.connections.connection import Connection, describe_failure, dial, in_background
 from topokit_trainer.elastic.connections.gateway import SILENCE
 from topokit_trainer.elastic.connections.messages import GATEWAY_VERSION, Call, Greeting
 from topokit_trainer.elastic.connections.tls import Tls
@@ -62,7 +63,7 @@ class Registration:
         Raise `InputError` if the gateway has a different invitation or version, or does not use TLS.
         """
         with self._changed:
-            self._changed.wait_for(lambda: self._connection or self._refusal, timeout)
+            wait_for(self._changed, lambda: self._connection or self._refusal, timeout)
             if self._refusal:
                 raise InputError(f"the lighthouse at {joined_address(self.gateway)} {self._refusal}")
             return self._connection is not None
@@ -70,7 +71,7 @@ class Registration:
     def send(self, call: Call, timeout: float) -> None:
         """Send a `Call` to the gateway, which forwards it to the rank that it names."""
         with self._changed:
-            self._changed.wait_for(lambda: self._connection or self._closed, timeout)
+            wait_for(self._changed, lambda: self._connection or self._closed, timeout)
             if self._connection is None:
                 raise ConnectionError("the lighthouse does not answer")
             self._connection.send(call)

@@ -13,7 +13,6 @@ Without an invitation there is no gateway, so only the first route is available.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from functools import partial
@@ -21,7 +20,8 @@ from secrets import token_hex
 from typing import NamedTuple
 
 from topokit_trainer.elastic.connections.addresses import Address
-from topokit_trainer.elastic.connections.connection import Connection, after, dial, in_background
+from topokit_trainer.elastic.connections.clock import TICK, after, now
+from topokit_trainer.elastic.connections.connection import Connection, dial, in_background
 from topokit_trainer.elastic.connections.meetings import Meetings
 from topokit_trainer.elastic.connections.messages import Call, Greeting
 from topokit_trainer.elastic.connections.registration import Registration
@@ -134,11 +134,11 @@ def _best_of(attempts: dict[PeerRoute, Future[Connection]]) -> PeerRoute | None:
         best = next((route for route, attempt in attempts.items() if _has_connected(attempt)), None)
         if best is not None:
             deadline = min(deadline, after(GRACE))
-            if best.way <= REVERSED or time.monotonic() >= deadline:
+            if best.way <= REVERSED or now() >= deadline:
                 return best
         if not pending:
             return best
-        wait(pending, None if best is None else deadline - time.monotonic(), FIRST_COMPLETED)
+        wait(pending, None if best is None else min(deadline - now(), TICK), FIRST_COMPLETED)
 
 
 def _has_connected(attempt: Future[Connection]) -> bool:

@@ -17,6 +17,7 @@ from topokit_trainer.elastic.connections.connection import StallError
 from topokit_trainer.elastic.connections.messages import QuorumMember
 
 KEY = "topokit"  # the entry of torchft's `data` that holds a site's report
+TOO_LONG = "message length too large"  # in torchft's error for a message of more than 4 MiB
 
 
 def coordination(needed_by: str = "the lighthouse", otherwise: str = "") -> Any:
@@ -38,7 +39,10 @@ def coordination(needed_by: str = "the lighthouse", otherwise: str = "") -> Any:
 
 
 class TorchftClient:
-    """A connection to torchft's lighthouse for the site whose process is `replica`. All failures raise OSError."""
+    """A connection to torchft's lighthouse for the site whose process is `replica`.
+
+    A failure raises OSError if a retry can help, and otherwise `TopokitError`.
+    """
 
     def __init__(self, address: Address, replica: str, timeout: float) -> None:
         self._replica = replica
@@ -73,5 +77,10 @@ def _as_os_errors() -> Iterator[None]:
         yield
     except TimeoutError:
         raise StallError("the lighthouse is silent") from None
-    except RuntimeError:
+    except RuntimeError as error:
+        if TOO_LONG in str(error):
+            raise TopokitError(
+                "the reports of all sites together exceed the 4 MiB that the lighthouse can send; use fewer sites, or "
+                "start them in smaller groups, with the same version of topokit"
+            ) from None
         raise ConnectionError("the connection broke") from None

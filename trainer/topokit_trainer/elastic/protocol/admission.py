@@ -1,7 +1,7 @@
 """A site's part in deciding who may train: it describes itself on request, and reports or raises refusals.
 
 A description has a line for each tensor, so reports carry only its digest. If the digests in a quorum differ, the sites
-meet again at once, and one site for each digest sends the description.
+meet again at once, and one site for each digest sends the description. A long one travels in `quorum.parts`.
 """
 
 from __future__ import annotations
@@ -11,15 +11,22 @@ from collections.abc import Callable, Sequence
 
 from topokit.errors import InputError
 from topokit_trainer.common.messages import logger
+from topokit_trainer.elastic.connections.clock import now
 from topokit_trainer.elastic.data.batches import OTHER_DATA
 from topokit_trainer.elastic.quorum.entries import Entry, printable
 from topokit_trainer.elastic.quorum.log import LogFile
-from topokit_trainer.elastic.quorum.reports import DATA, SiteReport
-from topokit_trainer.elastic.quorum.roles import NAME_TAKEN, Quorum
+from topokit_trainer.elastic.quorum.reports import DATA, PROTOCOL, SiteReport
+from topokit_trainer.elastic.quorum.roles import HAS_FINISHED, NAME_TAKEN, Quorum
 from topokit_trainer.mixer.agreement import Description, short_hash
 
 TIE_SECONDS = 30.0  # how long sites that disagree in equal numbers wait for another site to break the tie
-ADVICE = {DATA: f"; {OTHER_DATA}", NAME_TAKEN: "", "": ""}  # by `Refusal.subject`; other subjects are differences
+# By `Refusal.subject`; other subjects are differences.
+ADVICE = {
+    DATA: f"; {OTHER_DATA}",
+    HAS_FINISHED: "; copy the model from one of its sites, or start this site again to begin a new run",
+    NAME_TAKEN: "",
+    "": "",
+}
 PAUSE = 0.2  # seconds between the quorums of sites that disagree
 
 
@@ -60,7 +67,7 @@ class Admission:
 
     def ask(self, report: SiteReport) -> list[SiteReport]:
         """Send `report`, and return the reports of a quorum that has the descriptions of all sites that may differ."""
-        gives_up = self._tied_since is not None and time.monotonic() - self._tied_since >= TIE_SECONDS
+        gives_up = self._tied_since is not None and now() - self._tied_since >= TIE_SECONDS
         report = report.model_copy(update={"described": self._digest, "gives_up": gives_up})
         reports = self._ask(report)
         while lack_descriptions(reports):
@@ -73,7 +80,7 @@ class Admission:
         if not quorum.tied:
             self._tied_since = None
         elif self._tied_since is None:
-            self._tied_since = time.monotonic()
+            self._tied_since = now()
         refusal = quorum.refused.get(self._replica)
         if quorum.dispute:
             self.tell_refusals(quorum)
@@ -117,4 +124,6 @@ class Admission:
 def lack_descriptions(reports: Sequence[SiteReport]) -> bool:
     """Return whether the sites have to meet again, because they differ and have not all been described."""
     digests = {report.described for report in reports if report.described}
-    return len(digests) > 1 and digests != {report.described for report in reports if report.description}
+    # A site of another protocol gets the descriptions for which it waits, but its own is not needed.
+    needed = digests & {report.described for report in reports if report.protocol == PROTOCOL}
+    return len(digests) > 1 and not needed <= {report.described for report in reports if report.description}

@@ -29,6 +29,7 @@ from topokit_trainer.common.averaging.trees import RecordedTreeMean, TreeMean
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.elastic.connections.connection import in_background
+from topokit_trainer.elastic.connections.messages import LONGEST_REQUEST
 from topokit_trainer.elastic.protocol.members import QuorumMembers
 from topokit_trainer.elastic.protocol.templates import Templates
 from topokit_trainer.elastic.quorum.entries import RECENT_LINES, Entry, first_number, quorum_of
@@ -42,6 +43,7 @@ from topokit_trainer.elastic.transfers.fetching import fetch
 Recordable: TypeAlias = TreeMean | SparseGather  # the kinds of averaging whose rounds a follower can repeat
 
 SMALL = 1024  # elements; tensors of the user's state up to this size, such as step counters, are sent again in updates
+MOST_INDICES = LONGEST_REQUEST // 10  # of the frozen tensors in one request
 GRACE = 0.2  # the fraction of the time-out for which the other sites wait for a download to finish
 WITHOUT_WEIGHTS = "state-without-weights"  # the snapshot for a site that has the initial weights
 NEVER = "next-quorum"  # an item that is never published, so a request for it ends when the peer enters its next quorum
@@ -210,6 +212,7 @@ class Joining:
         self._unfrozen = members.quorum.unfrozen
         self._head = members.quorum.digest  # the digest of the last quorum that this site attended
         self._results: list[dict[str, Any]] = []
+        self._frozen_like = state.replica.frozen_tensors()  # the thread that downloads must not use the device
         self._own_frozen = state.replica.frozen_fingerprints()
         self._templates = Templates(state, self._unfrozen)
         self._item = _snapshot_item(members.quorum, members.site)
@@ -228,12 +231,13 @@ class Joining:
             return None
         pairs = zip(encoding.decode(fingerprints, {}), self._own_frozen, strict=True)
         indices = [index for index, (theirs, own) in enumerate(pairs) if theirs and theirs != own]
-        if indices:
-            path = "/frozen/" + ",".join(map(str, indices))
-            frozen = fetch(source(donor, path), self._meter, self._state.replica.frozen_tensors(indices))
+        for start in range(0, len(indices), MOST_INDICES):
+            asked = indices[start : start + MOST_INDICES]
+            path = "/frozen/" + ",".join(map(str, asked))
+            frozen = fetch(source(donor, path), self._meter, [self._frozen_like[index] for index in asked])
             if frozen is None:
                 return None
-            self._frozen = dict(zip(indices, encoding.decode(frozen, {}), strict=True))
+            self._frozen.update(zip(asked, encoding.decode(frozen, {}), strict=True))
         return snapshot
 
     def progress(self) -> Download:

@@ -196,9 +196,12 @@ class Participant:
         self.guard.inspect(has_trained=self._live)
         report = self._report(leaves, closing, resumes)
         with self.activity.during("quorum"):
-            if self._replay:
-                return Quorum(self._replay.quorum(report))
-            return Quorum(self._ranks.first([] if self._ranks.rank else self.admission.ask(report)))
+            return Quorum(self._ranks.outbox.copy_during(lambda: self._reports_of_all(report)))
+
+    def _reports_of_all(self, report: SiteReport) -> list[SiteReport]:
+        if self._replay:
+            return self._replay.quorum(report)
+        return self._ranks.first([] if self._ranks.rank else self.admission.ask(report))
 
     def _report(self, leaves: str, closing: bool, resumes: bool) -> SiteReport:
         state = self._state

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterable
+from concurrent.futures import Future
 from contextlib import closing, suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from threading import Event, Thread
 from typing import TypeAlias
@@ -14,11 +17,13 @@ from pydantic import ValidationError
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.common.messages import logger
 from topokit_trainer.elastic.connections.addresses import split_address
-from topokit_trainer.elastic.connections.connection import describe_failure, dial, speaks_tls
+from topokit_trainer.elastic.connections.clock import now
+from topokit_trainer.elastic.connections.connection import describe_failure, dial, in_background, speaks_tls
 from topokit_trainer.elastic.connections.delegation import GatewayClient
 from topokit_trainer.elastic.connections.messages import Greeting, QuorumMember
 from topokit_trainer.elastic.connections.registration import Registration
 from topokit_trainer.elastic.connections.torchft_client import TorchftClient, coordination
+from topokit_trainer.elastic.quorum.parts import ReportExchange, parse_report
 from topokit_trainer.elastic.quorum.reports import SiteReport
 
 Client: TypeAlias = GatewayClient | TorchftClient
@@ -29,6 +34,10 @@ HEARTBEAT = 0.1  # seconds between heartbeats
 GRACE = 5.0
 PROBE_SECONDS = 2.0  # the time limit for checking whether a silent lighthouse requires an invitation
 PATIENCE = 600.0  # seconds to wait for an unreachable lighthouse
+# Requests that fail in a row although heartbeats are answered: after how many the site says so, and gives up.
+FAILURES_TO_TELL = 3
+FAILURES_TO_END = 100
+SOUND_SECONDS = 60.0  # a request that has waited this long for other sites was not the cause of its failure
 PAUSED = (
     "this site sent no heartbeat for {seconds:.0f} s, so the other sites may have gone on without it. It was "
     "suspended, or a call held Python's GIL; to allow for that, raise the lighthouse's --heartbeat-timeout and the "
@@ -90,8 +99,9 @@ class Lighthouse:
         self._dialed = host_and_port(address)
         self._client: Client | None = None
         self._ignored: set[str] = set()
-        self._heard = time.monotonic()
-        self._failed = -GRACE
+        self._reports = ReportExchange(self._meet)
+        self._heard = now()
+        self._failed = -math.inf
         self._failure = ""
         self._closed = Event()
         self._heart = Thread(target=self._stay_connected, daemon=True)
@@ -121,7 +131,7 @@ class Lighthouse:
             began = time.monotonic()
             try:
                 client.heartbeat()
-                self._heard = time.monotonic()
+                self._heard = now()
                 client.idle(HEARTBEAT)
             finally:
                 seconds = time.monotonic() - began
@@ -129,7 +139,7 @@ class Lighthouse:
                     logger.info(PAUSED.format(seconds=seconds))
 
     def _disconnect(self) -> None:
-        self._failed = time.monotonic()
+        self._failed = now()
         self._client = None
 
     def quorum(self, report: SiteReport) -> list[SiteReport]:
@@ -137,32 +147,56 @@ class Lighthouse:
 
         If this site is leaving and the lighthouse is unreachable, return only `report` after the time-out.
         """
-        answers: SimpleQueue[list[QuorumMember]] = SimpleQueue()
+        return self._reports.exchange(report)
 
-        def ask(client: Client) -> None:  # in a thread, because neither Ctrl-C nor a lost connection interrupts torchft
-            try:
-                answers.put(client.quorum(report.quorums, report.model_dump_json()))
-            except OSError:
-                if client is self._client:
-                    self._disconnect()
-
-        began = time.monotonic()
+    def _meet(self, report: SiteReport) -> list[SiteReport]:
+        """Attend one quorum, with a report that is short enough."""
+        answers: SimpleQueue[Future[list[QuorumMember]]] = SimpleQueue()
+        began = now()
         asked = None
+        asked_at = began
+        failures = 0
         outage = Outage(report.site, self._address, invited=self._registration is not None)
-        while True:
+        while not self._closed.is_set():
             client = self._client
             if client is not None and client is not asked and self._heard > self._failed + GRACE:
                 asked = client
-                Thread(target=ask, args=(client,), daemon=True).start()
-            with suppress(Empty):
-                return self._readable(answers.get(timeout=HEARTBEAT))
-            silence = time.monotonic() - max(self._heard, began)
+                asked_at = now()
+                # Ask in a thread, because neither Ctrl-C nor a lost connection interrupts torchft.
+                in_background(partial(self._ask, client, report)).add_done_callback(answers.put)
+            try:
+                with suppress(Empty):
+                    return self._readable(answers.get(timeout=HEARTBEAT).result())
+            except OSError as error:
+                failures = failures + 1 if now() - asked_at < SOUND_SECONDS else 0
+                self._tell_failures(report.site, failures, error)
+            silence = now() - max(self._heard, began)
             if silence <= self._timeout:
                 continue
             if report.leaves:
                 return [report]
             self._require_fitting_invitation(thoroughly=not outage.told)
             outage.tell(silence, (self._registration and self._registration.failure) or self._failure)
+        raise TopokitError(f"{report.site} has left the run")
+
+    def _ask(self, client: Client, report: SiteReport) -> list[QuorumMember]:
+        try:
+            return client.quorum(report.quorums, report.model_dump_json())
+        except OSError:
+            if client is self._client:
+                self._disconnect()
+            raise
+
+    def _tell_failures(self, site: str, failures: int, error: OSError) -> None:
+        """Print that requests keep failing, or raise an error if there have been too many."""
+        said = (
+            f"{site} reaches the lighthouse at {self._address}, but its last {failures} requests for a quorum have "
+            f"failed (last attempt: {describe_failure(error)})"
+        )
+        if failures >= FAILURES_TO_END:
+            raise TopokitError(f"{said}; check the network, and restart the lighthouse with this version of topokit")
+        if failures == FAILURES_TO_TELL:
+            logger.info(f"{said}; it keeps asking")
 
     def _require_fitting_invitation(self, thoroughly: bool) -> None:
         """Raise `InputError` if the invitation or the version does not fit. With `thoroughly`, probe for TLS."""
@@ -179,7 +213,7 @@ class Lighthouse:
         reports = []
         for replica, text in members:
             try:
-                reports.append(SiteReport.model_validate_json(text))
+                reports.append(parse_report(text))
             except ValidationError:
                 if replica not in self._ignored:
                     self._ignored.add(replica)

@@ -23,6 +23,7 @@ from topokit_trainer.mixer.agreement import (
 from topokit_trainer.mixer.explosions import FACTOR, LASTING, Update, explosion, is_outsized
 
 NAME_TAKEN = "name"
+HAS_FINISHED = "the run has finished"
 IDLE = 1e-6  # the factor of a given weight in a round without steps; gossip needs weights above 0
 OUTSIZED = (
     f"has had updates more than {FACTOR} times as long as the others' for {LASTING} rounds, and they are averaged; "
@@ -31,7 +32,7 @@ OUTSIZED = (
 
 
 class Refusal(NamedTuple):
-    """Why a site is refused. `subject` is `NAME_TAKEN`, what differs, such as `DATA`, or empty."""
+    """Why a site is refused. `subject` is `NAME_TAKEN`, `HAS_FINISHED`, what differs, such as `DATA`, or empty."""
 
     reason: str
     subject: str = ""
@@ -149,7 +150,7 @@ class Quorum:
         if report.site in self.accepted:
             return Refusal("another site has this name; set a different TOPOKIT_SITE on each site", NAME_TAKEN)
         if not self.accepted and report.head != leader.head:
-            return Refusal("the run has finished")
+            return Refusal(HAS_FINISHED, HAS_FINISHED)
         return None
 
     def _assign_donors(self) -> None:
@@ -280,8 +281,15 @@ def _voters(reports: Sequence[SiteReport], first: SiteReport) -> list[SiteReport
 
 def _votes(voters: Sequence[SiteReport], descriptions: Mapping[str, Description]) -> dict[str, int]:
     """Return for each replica the number of `voters` that agree with it. If some are training, only those count."""
-    counted = [r for r in voters if r.live] or voters
-    return {r.replica: sum(not _difference(other, r, descriptions) for other in counted) for r in voters}
+    # Comparing large descriptions is slow, so compare only one site of each kind.
+    kinds = {r.replica: repr((r.protocol, r.described, r.settings)) for r in voters}
+    examples = {kinds[r.replica]: r for r in voters}
+    counted = Counter(kinds[r.replica] for r in [r for r in voters if r.live] or voters)
+    votes = {
+        kind: sum(sites for other, sites in counted.items() if not _difference(examples[other], r, descriptions))
+        for kind, r in examples.items()
+    }
+    return {replica: votes[kind] for replica, kind in kinds.items()}
 
 
 def leader_of(reports: Sequence[SiteReport]) -> SiteReport:

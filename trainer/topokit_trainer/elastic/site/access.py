@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
@@ -21,6 +20,7 @@ from topokit_trainer.elastic.connections.addresses import (
     joined_address,
     split_address,
 )
+from topokit_trainer.elastic.connections.clock import now
 from topokit_trainer.elastic.connections.connection import dial, hosts_of
 from topokit_trainer.elastic.connections.endpoint import Endpoint
 from topokit_trainer.elastic.connections.invitation import VARIABLE, Invitation
@@ -113,13 +113,13 @@ class Access:
 
         If `site` is a name, a message with that name is printed when the wait takes longer than `timeout`.
         """
-        began = time.monotonic()
+        began = now()
         registration = endpoint.registration
         if registration is None or registration.wait(min(timeout, PATIENCE)):
             return
         outage = Outage(site, str(self.lighthouse), invited=True)
         while not registration.wait(HEARTBEAT):
-            outage.tell(time.monotonic() - began, registration.failure)
+            outage.tell(now() - began, registration.failure)
 
 
 def _answering_host(address: Address) -> str:

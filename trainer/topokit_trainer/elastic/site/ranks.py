@@ -29,6 +29,8 @@ from topokit_trainer.elastic.transfers.outbox import Outbox
 
 T = TypeVar("T")
 
+THREAD_SAFE = ("cpu", "cuda")  # the kinds of devices that uploads may read while the model trains
+
 
 class SiteRanks:
     """The ranks of one site: those of the default process group, or a single process.
@@ -51,6 +53,7 @@ class SiteRanks:
         self.size = dist.get_world_size() if dist.is_initialized() else 1
         self.timeout = timeout
         self._site = ""
+        self._is_thread_safe = all(p.device.type in THREAD_SAFE for p in parameters)
         self._group = dist.new_group(backend="gloo", timeout=timedelta(days=1)) if self.size > 1 else None
         self._layouts = {encoding.layout_of(p): p for p in parameters if hasattr(p, "placements")}
         self.shards = self.size if self._layouts else 1
@@ -66,7 +69,7 @@ class SiteRanks:
     ) -> Iterator[list[Address]]:
         """Serve requests from other sites within this context. Yield the addresses of all ranks of this site."""
         self._site = identity.site
-        self.outbox = Outbox(frozen, self.timeout)
+        self.outbox = Outbox(frozen, self.timeout, thread_safe=self._is_thread_safe)
         self.endpoint = access.open(self._name_in(identity), self.rank, self.talks, self.outbox.answer, self.timeout)
         with closing(self.outbox), closing(self.endpoint):
             access.wait_for_admission(self.endpoint, None if self.rank else identity.site, self.timeout)

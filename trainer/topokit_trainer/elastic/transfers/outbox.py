@@ -8,19 +8,24 @@ mistaken for a broken link.
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future
 from threading import Condition
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from torch import Tensor
 
+from topokit_trainer.elastic.connections.clock import after, now
+from topokit_trainer.elastic.connections.connection import in_background
 from topokit_trainer.elastic.connections.uploads import Pieces
 from topokit_trainer.elastic.transfers import encoding
 from topokit_trainer.elastic.transfers.encoding import Encoded
 
+T = TypeVar("T")
+
 POLL = 0.1  # seconds between keep-alives
+COPIED_AT_ONCE = 1 << 26  # bytes of frozen tensors that the training thread copies from its device for one upload
 # One byte precedes each item, and each message of a stream. Receivers know the sizes of messages.
 FOLLOWS = b"+"
 GAP = b"-"  # marks a message that the sender should forward, but did not receive
@@ -45,6 +50,9 @@ class Outbox:
         Returns the model's frozen tensors with the given indices. Frozen tensors can be downloaded during any quorum.
     timeout : float
         The seconds that a request for another quorum waits for this rank to reach that quorum.
+    thread_safe : bool
+        Whether any thread may read the model's device. mps can abort the process if two threads use it at once. If
+        not, the training thread must call `copy_requested` after each step, and wait for quorums with `copy_during`.
 
     Attributes
     ----------
@@ -53,11 +61,15 @@ class Outbox:
         rather than wrong messages.
     """
 
-    def __init__(self, frozen: Callable[[list[int]], list[Tensor]], timeout: float) -> None:
+    def __init__(
+        self, frozen: Callable[[list[int]], list[Tensor]], timeout: float, *, thread_safe: bool = True
+    ) -> None:
         self.digest = ""
         self.channel = ""
         self._frozen = frozen
         self._timeout = timeout
+        self._thread_safe = thread_safe
+        self._requested: deque[tuple[Pieces, Future[list[bytes | memoryview]]]] = deque()
         self._changed = Condition()
         self._items: dict[str, Item] = {}
         self._streams: dict[str, deque[Tensor | None]] = {}
@@ -100,14 +112,34 @@ class Outbox:
             self._streams.setdefault(peer, deque()).append(message)
             self._changed.notify_all()
 
+    def copy_requested(self) -> None:
+        """Copy from the device the next pieces of each upload of frozen tensors that waits for them."""
+        for _ in range(len(self._requested)):
+            pieces, copied = self._requested.popleft()
+            copied.set_result(_next_pieces(pieces))
+            with self._changed:
+                self._changed.notify_all()
+
+    def copy_during(self, wait: Callable[[], T]) -> T:
+        """Return the result of `wait`, and serve uploads meanwhile, because it may wait for the site that downloads."""
+        if self._thread_safe:
+            return wait()
+        waited = in_background(wait)
+        while not waited.done():
+            with self._changed:
+                self._changed.wait_for(lambda: self._requested, POLL / 10)
+            self.copy_requested()
+        return waited.result()
+
     def answer(self, path: str) -> Pieces:
         """Yield the stream of ``/frozen/INDICES``, ``/DIGEST/stream/CHANNEL/PEER`` or ``/DIGEST/ITEM``."""
         digest, _, what = path.removeprefix("/").partition("/")
         if digest == "frozen":
-            yield from self._frozen_tensors(what)
+            pieces = self._frozen_tensors(what)
+            yield from pieces if self._thread_safe else self._from_training_thread(pieces)
             return
-        deadline = time.monotonic() + self._timeout
-        yield from self._until(lambda: self.digest == digest or self._closed or time.monotonic() >= deadline)
+        deadline = after(self._timeout)
+        yield from self._until(lambda: self.digest == digest or self._closed or now() >= deadline)
         if what.startswith("stream/"):
             channel, _, peer = what.removeprefix("stream/").partition("/")
             yield from self._messages(digest, channel, peer)
@@ -134,6 +166,21 @@ class Outbox:
             return
         yield FOLLOWS
         yield from encoding.encode(tensors).pieces()
+
+    def _from_training_thread(self, pieces: Pieces) -> Pieces:
+        """Yield `pieces`, but let `copy_requested` advance that iterator."""
+        while True:
+            copied: Future[list[bytes | memoryview]] = Future()
+            with self._changed:
+                self._requested.append((pieces, copied))
+                self._changed.notify_all()
+            yield from self._until_done(copied)
+            if not copied.done() or not copied.result():
+                return
+            yield from copied.result()
+
+    def _until_done(self, future: Future[T]) -> Pieces:
+        return self._until(lambda: future.done() or self._closed)
 
     def _item(self, digest: str, what: str) -> Pieces:
         yield from self._until(lambda: what in self._items or self._is_over(digest))
@@ -167,3 +214,15 @@ class Outbox:
             yield FOLLOWS
             for piece in message.split(encoding.PIECE):
                 yield piece.numpy().data
+
+
+def _next_pieces(pieces: Pieces) -> list[bytes | memoryview]:
+    """Take about `COPIED_AT_ONCE` bytes from `pieces`."""
+    taken = []
+    size = 0
+    for piece in pieces:
+        taken.append(piece)
+        size += len(piece)
+        if size >= COPIED_AT_ONCE:
+            break
+    return taken
