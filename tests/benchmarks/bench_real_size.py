@@ -1,13 +1,18 @@
 """One outer step of a model with the shapes of GPT-2 (124 million parameters), between two ranks on loopback.
 
 Prints the seconds of an exchange, also in passes over the model, and the peak memory beyond the model itself, in
-float32 models. Shared memory is not used, as between hosts.
+float32 models. Shared memory is not used, as between hosts. ``--model lora`` takes an adapter of 400 matrices instead.
+
+With ``--launches``, prints the kernel launches and synchronizations of a round of three nodes on emulated CUDA devices.
+That takes about five minutes and 15 GB for GPT-2's shapes, and needs a C++ compiler.
 """
 
 import argparse
 import os
 import sys
 import time
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -17,9 +22,9 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from topokit_trainer.elastic import ElasticMixer
-from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 from topokit_trainer.gossip import GossipMixer
 
+from support.mixer.launches import adapter, lighthouse_for, most_of_a_round, options_of
 from support.processes.ranks import run_ranks
 
 WIDTH = 768
@@ -42,6 +47,7 @@ CASES = (
     "diloco,int:4,elastic",
     "sparseloco,,elastic",
 )
+COUNTED = ("gossip,int:4", "auto,int:4", "sparse-isoloco", "auto,int:4,elastic")
 
 
 def model_of(layers):
@@ -58,7 +64,7 @@ def memory(key):
 def warm_up(outer, compressor):
     """Load code and compiled kernels, whose memory does not grow with the model."""
     model = nn.Linear(1024, 1024)
-    GossipMixer(model, "hyper-cuboid", every=1, outer=outer, compressor=compressor).mix()
+    GossipMixer(model, "hyper-cuboid", **options_of(outer, compressor)).mix()
 
 
 def exchanges(model, mixer):
@@ -75,14 +81,14 @@ def exchanges(model, mixer):
     return min(found)
 
 
-def measure(outer, compressor, lighthouse, layers):
+def measure(outer, compressor, lighthouse, make_model):
     torch.manual_seed(0)
     warm_up(outer, compressor)
     site = f"s{dist.get_rank()}"
-    model = model_of(layers)
+    model = make_model()
     size = sum(parameter.nbytes for parameter in model.parameters())
     before = memory("VmRSS")
-    options = {"every": 1, "outer": outer, "compressor": compressor}
+    options = options_of(outer, compressor)
     if lighthouse is None:
         torch.manual_seed(1 + dist.get_rank())
         seconds, sent = exchanges(model, GossipMixer(model, "hyper-cuboid", **options))
@@ -103,21 +109,41 @@ def measure(outer, compressor, lighthouse, layers):
     return seconds, seconds / sorted(passes)[1], sent / size, peak / size
 
 
+def parsed(case):
+    outer, compressor, elastic = [*case.split(","), "", ""][:3]
+    return outer, compressor or None, bool(elastic)
+
+
+def print_times(cases, make_model):
+    print(f"{'':36} seconds  passes  models sent  peak memory")
+    for case in cases:
+        outer, compressor, elastic = parsed(case)
+        with lighthouse_for(2) if elastic else nullcontext() as address:
+            ranks = run_ranks(measure, 2, outer, compressor, address, make_model, timeout=600)
+        seconds, passes, sent, peak = map(max, zip(*ranks, strict=True))
+        print(f"{case:36} {seconds:7.3f} {passes:7.0f} {sent:12.3f} {peak:12.2f}", flush=True)
+
+
+def print_launches(cases, make_model):
+    print(f"{'':36} launches  synchronizations")
+    for case in cases:
+        outer, compressor, elastic = parsed(case)
+        launches, synchronizations = most_of_a_round(make_model, outer, compressor, elastic=elastic, timeout=600)
+        print(f"{case:36} {launches:8} {synchronizations:17}", flush=True)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("cases", nargs="*", default=CASES, help="METHOD[,COMPRESSOR[,elastic]]")
-    parser.add_argument("--layers", type=int, default=12)
+    parser.add_argument("cases", nargs="*", help="METHOD[,COMPRESSOR[,elastic]]; the method gossip has no outer step")
+    parser.add_argument("--model", choices=["gpt2", "lora"], default="gpt2")
+    parser.add_argument("--layers", type=int, default=12, help="of gpt2")
+    parser.add_argument("--launches", action="store_true", help="count launches instead of seconds")
     options = parser.parse_args()
-    print(f"{'':36} seconds  passes  models sent  peak memory")
-    for case in options.cases:
-        outer, compressor, elastic = [*case.split(","), "", ""][:3]
-        server = coordination().LighthouseServer("127.0.0.1:0", 2, heartbeat_timeout_ms=5000) if elastic else None
-        address = server and f"127.0.0.1:{host_and_port(server.address())[1]}"
-        ranks = run_ranks(measure, 2, outer, compressor or None, address, options.layers, timeout=600)
-        seconds, passes, sent, peak = map(max, zip(*ranks, strict=True))
-        print(f"{case:36} {seconds:7.2f} {passes:7.0f} {sent:12.3f} {peak:12.2f}", flush=True)
-        if server:
-            server.shutdown()
+    make_model = adapter if options.model == "lora" else partial(model_of, options.layers)
+    if options.launches:
+        print_launches(options.cases or COUNTED, make_model)
+    else:
+        print_times(options.cases or CASES, make_model)
 
 
 if __name__ == "__main__":

@@ -195,7 +195,7 @@ const std::set<std::string> SYNCHRONIZING = {
     "_linalg_eigh", "_linalg_svd", "_local_scalar_dense", "_unique2", "bincount", "equal", "masked_select", "nonzero",
     "repeat_interleave", "unique_consecutive", "unique_dim"};
 const std::set<std::string> INDEXING = {"index", "_index_put_impl_"};
-const long TENSORS_PER_LAUNCH = 64;  // of a _foreach operator; CUDA takes 30 to 110, depending on the number of lists
+const long TENSORS_PER_LAUNCH = 64;  // of cat or _foreach; CUDA takes 30 to 110, depending on the number of lists
 
 Tensor tensor_on(Storage storage, const Tensor& like) {
   DispatchKeySet keys(storage.device().is_cpu() ? DispatchKey::CPU : DispatchKey::CUDA);
@@ -385,14 +385,24 @@ bool indexing_waits(const IValue& indices) {
   return false;
 }
 
+long launches_of(const std::string& name, ArrayRef<IValue> arguments) {
+  if (name.starts_with("_foreach") || name == "cat" || name == "_stack") {
+    return (arguments[0].toListRef().size() + TENSORS_PER_LAUNCH - 1) / TENSORS_PER_LAUNCH;
+  }
+  if (name == "linalg_qr" || name == "_linalg_solve_ex" || name == "_linalg_eigh") {  // these may loop over a batch
+    const auto sizes = arguments[0].toTensor().sizes();
+    return multiply_integers(sizes.slice(0, sizes.size() - 2));
+  }
+  return name == "baddbmm" ? 2 : 1;  // it first copies its addend into the result
+}
+
 void count_call(const std::string& name, ArrayRef<IValue> arguments) {
   if (SYNCHRONIZING.contains(name) || (INDEXING.contains(name) && indexing_waits(arguments[1]))) {
     synchronize(name);
   }
   if (!WITHOUT_KERNEL.contains(name)) {
-    long tensors = name.starts_with("_foreach") ? arguments[0].toListRef().size() : 1;
     std::lock_guard lock(state.mutex);
-    state.launches[name] += (tensors + TENSORS_PER_LAUNCH - 1) / TENSORS_PER_LAUNCH;
+    state.launches[name] += launches_of(name, arguments);
   }
 }
 

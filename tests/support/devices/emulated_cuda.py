@@ -76,7 +76,8 @@ def counted() -> Iterator[Counts]:
     """Count what all threads of this process do inside the block. The counts are filled in at its end.
 
     An operator counts as one launch, although CUDA needs several for a few, such as ``sort``. Views and allocations
-    count as none. A ``_foreach`` operator takes one launch for 64 tensors, if CUDA would fuse it. NCCL is not counted.
+    count as none. ``cat`` takes one launch for 64 tensors, and so does a ``_foreach`` operator if CUDA would fuse it.
+    ``baddbmm`` takes two, and a solver one for each matrix, which is the least that it needs. NCCL is not counted.
     """
     counts = Counts()
     launches = _counts_so_far(launches=True)

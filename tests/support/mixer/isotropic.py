@@ -14,6 +14,22 @@ MATRICES = ("conv.weight", "tall.weight", "wide.weight")
 STEPS, EVERY = 12, 6
 
 
+SPECTRA = {  # singular values; several have many near the floor, where the eigenvalues of float32 are inexact
+    "adapter": 1 / np.arange(1, 9),
+    "steep": np.arange(1, 129) ** -1.5,
+    "tail below the floor": np.append(np.ones(4), np.full(60, 6e-4)),
+    "tail at the floor": np.append(1, np.full(63, 1e-3)),
+    "rank one": np.eye(32)[0],
+}
+
+
+def with_spectrum(values):
+    """Return a batch of one float32 matrix with these singular values, and random singular vectors."""
+    rng = np.random.default_rng(0)
+    U, V = (np.linalg.qr(rng.standard_normal((side, len(values)))).Q for side in (len(values), 256))
+    return torch.from_numpy(U * values @ V.T).float()[None]
+
+
 def model_of(sharded=False, dtype=torch.float64):
     """Tied embeddings, a convolution, and matrices of odd sizes; unless sharded, with unusual strides."""
     model = nn.Sequential()

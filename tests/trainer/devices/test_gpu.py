@@ -9,7 +9,6 @@ from torch import nn, optim
 
 from topokit.designer import design
 from topokit_trainer import Trainer
-from topokit_trainer.common.outer.isotropy import isotropic
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.local.models import cnn, mlp
 
@@ -77,11 +76,6 @@ def test_runs_agree_with_the_cpu(name, gradients, topology, order):
         "lr_schedule": "step",
     }
     agree([run(device, design(topology, 4), *MODELS[name], **changes) for device in ("cpu", "cuda")], 1e-9)
-
-
-def test_isotropic_matrices_agree_with_the_cpu():
-    G = torch.randn(2, 96, 32, generator=torch.Generator().manual_seed(0))
-    assert (isotropic(G.cuda()).cpu() - isotropic(G)).norm() < 0.04 * G.norm()
 
 
 OWN = own_schedules(8, active=4)

@@ -5,7 +5,7 @@ from math import sqrt
 import pytest
 import torch
 
-from topokit_trainer.common.compression import make_compressor
+from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.bits import (
     pack_bits,
     pack_integers,
@@ -15,13 +15,16 @@ from topokit_trainer.common.compression.bits import (
     unpack_integers,
     unpack_places,
 )
+from topokit_trainer.common.compression.codec import Piece
 from topokit_trainer.common.compression.sparse import largest_places
+from topokit_trainer.common.compression.sparse_codec import SparseCodec
 
 from support.oracles.compressors import DTYPES, SHAPE, normal
 
 pytestmark = [pytest.mark.gpu, pytest.mark.slow]
 
 SAME = ["identity", "bf16", "fp16", "top-k:0.1", "top-k:0.4+bf16", "top-k:0.8+fp16", "rand-k:0.1", "rand-k:0.7+bf16"]
+SAME += ["int:4", "int:8,100", "int:16"]
 CLOSE = ["sign", "top-k:0.07+sign", "rand-k:0.5+sign", "low-rank:1", "low-rank:3"]  # sums are rounded otherwise
 DRAWN = ["qsgd:1", "qsgd:4,32", "qsgd:300,7", "top-k:0.3+qsgd:4"]  # with other random numbers
 
@@ -90,6 +93,25 @@ def test_holders_on_the_gpu_get_the_same_bits(text):
     compressor.add_(target[:, 2 : 2 + d], rows, message[:, 3 : 3 + size], draws)
     expected[rows, 2 : 2 + d] += decoded
     assert torch.equal(target, expected)
+
+
+@pytest.mark.parametrize("height", [1, 3])
+def test_batches_of_tensors_give_the_bytes_and_values_of_the_cpu(height):
+    shapes = map(torch.Size, [(8, 75), (75, 8), (13,)] * 3)
+    pieces = [Piece(0, slice(601 * k, 601 * k + s.numel()), s, torch.float32) for k, s in enumerate(shapes)]
+    x = normal(height, 601 * len(pieces)).bfloat16().float()  # with ties
+    keys = [(row,) for row in range(height)]
+    sparse = SparseCodec(pieces, 0.1, 2)
+    assert torch.equal(sparse.encode([x.cuda()]), sparse.encode([x]))
+    for text in SAME:
+        codec = Codec(pieces, make_compressor(text), seed=1)
+        packed = codec.encode([x], keys)
+        assert torch.equal(codec.encode([x.cuda()], keys).cpu(), packed), text
+        for start, rows in ((x, torch.arange(height)), (x.repeat(2, 1), 2 * torch.arange(height) + 1)):
+            here, there = start.clone(), start.cuda()
+            codec.add_([here], rows, packed, keys)
+            codec.add_([there], rows.cuda(), packed.cuda(), keys)
+            assert torch.equal(there.cpu(), here), text
 
 
 @pytest.mark.parametrize("text", DRAWN)

@@ -6,12 +6,13 @@ import pytest
 import torch
 from torch import nn
 
+from topokit_trainer.common import batches
 from topokit_trainer.common.compression import Codec, make_compressor
-from topokit_trainer.common.compression.codec import drawn_seeds
+from topokit_trainer.common.compression.codec import Piece, drawn_seeds
 from topokit_trainer.runner.algorithms.compressed import pieces_of
 from topokit_trainer.runner.local.stacks import NodeStacks
 
-from support.oracles.compressors import normal, round_trip
+from support.oracles.compressors import DTYPES, EACH, normal, round_trip
 
 
 def stacks():
@@ -47,3 +48,29 @@ def test_models_are_packed_tensor_by_tensor_or_whole(text, by):
             expected = round_trip(part, values[stack][row : row + 1, where], [draw])[0]
             assert torch.equal(targets[stack][(5, 0, 2, 3)[row], where], expected)
     assert all((target[[1, 4]] == 0).all() for target in targets)
+
+
+@pytest.mark.parametrize(("text", "dtype"), [*EACH, ("int:4", "float32")])
+@pytest.mark.parametrize("rows", [[0, 1], [2, 0]])
+def test_tensors_in_batches_get_the_bytes_and_values_that_they_get_alone(text, dtype, rows, monkeypatch):
+    monkeypatch.setattr(batches, "CPU_BATCH", 14_000)  # the wide matrices need several batches
+    dtype, make, keys = DTYPES[dtype], make_compressor(text), [(0, 7), (1, 7)]
+    pieces = []
+    for number, shape in enumerate(map(torch.Size, [(8, 275), (275, 8), (13,), (8, 275)] * 2)):
+        start = 2203 * number
+        pieces.append(Piece(0, slice(start, start + shape.numel()), shape, dtype))
+    x = normal(2, 2203 * len(pieces), dtype=dtype)
+    target = normal(max(rows) + 1, x.shape[1], seed=1, dtype=dtype)
+    expected = target.clone()
+    parts = []
+    for number, piece in enumerate(pieces):
+        compressor = make(piece.shape, dtype)
+        draws = [drawn_seeds(5, len(pieces), *key)[number] for key in keys]
+        parts.append(compressor.encode(x[:, piece.columns], draws))
+        expected[rows, piece.columns] += compressor.decode(parts[-1], draws)
+
+    codec = Codec(pieces, make, seed=5)
+    packed = codec.encode([x], keys)
+    codec.add_([target], None if len(target) == len(rows) else torch.tensor(rows), packed, keys)
+    assert torch.equal(packed, torch.cat(parts, dim=1))
+    assert torch.equal(target, expected)

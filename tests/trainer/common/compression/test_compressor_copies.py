@@ -1,5 +1,7 @@
 """All holders of a compressed row get the same bits: alone or among others, with any threads, on any path."""
 
+from itertools import islice
+
 import numpy as np
 import pytest
 import torch
@@ -101,6 +103,19 @@ def test_what_is_no_number_neither_stops_nor_spreads(text, dtype):
     assert torch.equal(found[:1], alone)
     if "rand" not in text:
         assert not found[3].isfinite().all(), "the run has to see that it has diverged"
+
+
+def test_the_random_numbers_of_gpus_are_those_of_splitmix64():
+    def by_hand(state):
+        while True:
+            state = z = (state + 0x9E3779B97F4A7C15) % 2**64
+            z = (z ^ z >> 30) * 0xBF58476D1CE4E5B9 % 2**64
+            z = (z ^ z >> 27) * 0x94D049BB133111EB % 2**64
+            yield ((z ^ z >> 31) >> 40) / 2**24
+
+    draws = [0, 1234567, 2**63 - 2]
+    found = quantize.hashed_numbers(draws, 50, torch.device("cpu"))
+    assert found.tolist() == [list(islice(by_hand(draw), 50)) for draw in draws]
 
 
 # Fast paths

@@ -9,7 +9,7 @@ import torch
 
 from topokit.errors import TopokitError
 from topokit.trees import gather, sparse_message_bytes
-from topokit_trainer.common.compression import tiles
+from topokit_trainer.common.compression import sparse_codec, tiles
 from topokit_trainer.common.compression.codec import Piece
 from topokit_trainer.common.compression.sparse_codec import SparseCodec
 from topokit_trainer.common.specs import Sparsity
@@ -17,6 +17,7 @@ from topokit_trainer.common.specs import Sparsity
 from support.oracles.sparse import sent_by
 
 SHAPES = [(), (1,), (0, 5), (67, 131), (8, 768), (768, 8), (4099,), (6, 5, 3, 3), (1, 70, 65), (130, 1), (128, 64)]
+SHAPES += [(67, 131), (768, 8), ()]  # tensors of one shape are searched together
 GAP = 3  # columns between two tensors
 
 
@@ -82,10 +83,11 @@ def test_random_shapes_and_settings_round_trip(seed):
 @pytest.mark.parametrize("kind", ["normal", "ties", "mostly zeros"])
 @pytest.mark.parametrize("density", [0.05, 1.0])
 def test_the_selection_for_gpus_and_in_small_bands_is_the_same(monkeypatch, kind, density):
-    monkeypatch.setattr(tiles, "on_cpu", lambda _: False)
+    for module in (tiles, sparse_codec):
+        monkeypatch.setattr(module, "on_cpu", lambda _: False)
     monkeypatch.setattr(tiles, "BAND", 4096)
-    monkeypatch.setattr("topokit_trainer.common.compression.sparse_codec.tiling_of", tiles.tiling_of.__wrapped__)
-    shapes = [(200, 140), (9000,)]
+    monkeypatch.setattr(sparse_codec, "tiling_of", tiles.tiling_of.__wrapped__)
+    shapes = [(200, 140), (9, 70), (9000,), (9, 70)]
     x = numbers(kind, np.random.default_rng(1), (2, pieces_of(shapes)[1]))
     check_round_trip(shapes, torch.from_numpy(x), density, 2)
 

@@ -1,6 +1,7 @@
 """Isotropic outer steps against NumPy's SVD, exact means in compressed messages, and Muon against PyTorch's."""
 
 import copy
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -12,7 +13,8 @@ from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.interface import ExchangeBlock
-from topokit_trainer.common.outer.isotropy import isotropic, polar_by_eigenvalues, polar_by_newton_schulz
+from topokit_trainer.common.outer import isotropy
+from topokit_trainer.common.outer.isotropy import FLOOR, isotropic, polar_by_eigenvalues, polar_by_newton_schulz
 from topokit_trainer.common.parameters.layout import Fragment, Layout
 from topokit_trainer.common.parameters.rows import ParameterRows
 from topokit_trainer.common.ranks.world import World
@@ -23,19 +25,78 @@ from topokit_trainer.runner.local.optimizers import configured_optimizer
 from support.cases.algorithms import case_of
 from support.cases.grids import grid
 from support.gossip.workers import run_all
-from support.mixer.isotropic import EVERY, MATRICES, STEPS, model_of, noise, take_steps
+from support.mixer.isotropic import EVERY, MATRICES, SPECTRA, STEPS, model_of, noise, take_steps, with_spectrum
 from support.oracles.compressors import normal
 from support.oracles.equations import iso
 
 METHODS = ("isotropic", "isoloco", "gossip-isoloco")
 
 
-@pytest.mark.parametrize(("polar", "tolerance"), [(polar_by_eigenvalues, 0.01), (polar_by_newton_schulz, 0.02)])
+@pytest.mark.parametrize(("polar", "tolerance"), [(polar_by_eigenvalues, 0.01), (polar_by_newton_schulz, 0.003)])
 def test_singular_values_become_one_and_zeros_stay(polar, tolerance):
     U, _, Vt = np.linalg.svd(normal(20, 50).numpy(), full_matrices=False)
     S = np.append(np.geomspace(1, 0.01, 18), [0, 0])
     found = polar(torch.tensor(U * S @ Vt / np.linalg.norm(S), dtype=torch.float32)[None])[0].numpy()
     assert np.linalg.norm(found - U * (S > 0) @ Vt, 2) < tolerance
+
+
+def test_newton_schulz_raises_every_singular_value_as_defined():
+    values = torch.cat([torch.logspace(-6, 0, 3000), FLOOR * torch.linspace(0.8, 1.2, 400), torch.tensor([1.001])])
+    found = polar_by_newton_schulz(values.view(-1, 1, 1)).flatten()
+    torch.testing.assert_close(found, (values / FLOOR).clamp(max=1), rtol=0.003, atol=0)
+
+
+@pytest.mark.parametrize("halfway", [False, True])
+@pytest.mark.parametrize("spectrum", SPECTRA)
+def test_a_cpu_is_within_one_percent_of_the_exact_step(spectrum, halfway):
+    G = with_spectrum(SPECTRA[spectrum])
+    expected = iso(G.double().numpy(), halfway)
+    assert np.linalg.norm(isotropic(G, halfway=halfway).numpy() - expected) < 0.01 * np.linalg.norm(expected)
+
+
+BACKENDS = (
+    [torch.backends.cuda.matmul, torch.backends.mkldnn.matmul] if hasattr(torch.backends, "fp32_precision") else []
+)
+
+
+@pytest.fixture
+def precisions():
+    """Yield a function that returns the precision of each backend's products, and restore the settings afterwards."""
+    before = [backend.fp32_precision for backend in BACKENDS]
+    yield lambda: [backend.fp32_precision for backend in BACKENDS]
+    torch.set_float32_matmul_precision("highest")
+    for backend, setting in zip(BACKENDS, before, strict=True):
+        backend.fp32_precision = setting
+
+
+@pytest.mark.parametrize("setting", ["high", "medium", *(["tf32"] if BACKENDS else [])])
+def test_tf32_is_turned_off_during_the_step_only(setting, precisions):
+    if setting == "tf32":
+        torch.backends.cuda.matmul.fp32_precision = setting
+    else:
+        torch.set_float32_matmul_precision(setting)
+    before = precisions()
+    during = set()
+
+    def polar(X):
+        during.update([torch.get_float32_matmul_precision(), *precisions()])
+        return X
+
+    with mock.patch.object(isotropy, "polar_by_eigenvalues", polar):
+        isotropic(torch.ones(1, 2, 2))
+    assert during - {"ieee"} == {"highest"}
+    assert precisions() == before
+    assert setting == "tf32" or torch.get_float32_matmul_precision() == setting
+
+
+def test_the_legacy_step_has_the_bits_of_single_matrices_in_float32():
+    G = with_spectrum(SPECTRA["steep"]).repeat(2, 1, 1)
+    layout = Layout.of_rows(ParameterRows(map(nn.Parameter, G.clone())), None)
+    legacy, refined = G.reshape(1, -1).clone(), G.reshape(1, -1).clone()
+    isotropy.make_isotropic_([legacy], layout, legacy=True)
+    isotropy.make_isotropic_([refined], layout)
+    assert torch.equal(legacy.view_as(G)[:1], isotropic(G[:1], refine=False))
+    assert not torch.equal(legacy, refined)
 
 
 def test_a_matrix_without_a_direction_does_not_disturb_the_others():

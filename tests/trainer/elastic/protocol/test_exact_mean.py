@@ -241,8 +241,8 @@ def distances_with_other_rounding(monkeypatch, rounds):
     make_isotropic_ = outer_steps.make_isotropic_
     generator = torch.Generator().manual_seed(0)
 
-    def differently(gradients, layout, halfway):
-        make_isotropic_(gradients, layout, halfway=halfway)
+    def differently(gradients, layout, **options):
+        make_isotropic_(gradients, layout, **options)
         if threading.current_thread().name == "b":
             for x in gradients:
                 x.mul_(1 + 1e-6 * torch.randn(x.shape, generator=generator))

@@ -27,6 +27,7 @@ from torch import Tensor
 from topokit.kinds.trees import Tree
 from topokit.trees.gather import Flood, gather_routes
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership, Results
+from topokit_trainer.common.batches import copies_on_cpu, to_device
 from topokit_trainer.common.compression.sparse_codec import SparseCodec
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.specs import parse_sparsity
@@ -130,17 +131,17 @@ class SparseGather(Averaging):
 
         for stage in self._stages:
             sends: list[Send] = [
-                (one.peer, None if (one.origin, one.share) in lost else part.to(self.members.world.device))
+                (one.peer, None if (one.origin, one.share) in lost else to_device(part, self.members.world.device))
                 for one, part in parts(stage.sends)
             ]
             expected = parts(stage.receives)
             wait = transport.start(sends, [(one.peer, len(part)) for one, part in expected])
             yield
-            for (one, part), data in zip(expected, wait(), strict=True):
-                if data is None:
-                    lost.add((one.origin, one.share))
-                else:
-                    part.copy_(data)
+            arrived = list(zip(expected, wait(), strict=True))
+            lost.update((one.origin, one.share) for (one, _), data in arrived if data is None)
+            found = [(part, data) for (_, part), data in arrived if data is not None]
+            for (part, _), data in zip(found, copies_on_cpu([data for _, data in found]), strict=True):
+                part.copy_(data)
         return {origin for origin, _ in lost}
 
     def _average(self, block: ExchangeBlock, codec: SparseCodec, messages: Sequence[Tensor | None]) -> None:
@@ -150,8 +151,8 @@ class SparseGather(Averaging):
         for node, (message, weight) in enumerate(zip(messages, self.weights, strict=True)):
             for entries in () if message is None else codec.decode(message):
                 total = totals[entries.stack]
-                columns = entries.columns.to(total.device)
-                values = entries.values.to(total.device)
+                columns = to_device(entries.columns, total.device)
+                values = to_device(entries.values, total.device)
                 total.index_add_(0, columns, values * weight)
                 divisors[entries.stack].index_add_(0, columns, torch.full_like(values, weight))
                 if node in self._local:

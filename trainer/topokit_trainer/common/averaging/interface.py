@@ -97,6 +97,8 @@ class Averaging(ABC):
         trees, gathers and all-reduces.
     counts_nodes : bool
         Whether `effective_nodes` ignores the weights, as in the elastic runs of released versions.
+    legacy_isotropy : bool
+        Whether the isotropic step of this exchange rounds as in the elastic runs of topokit 0.3.
     """
 
     exact: bool = False
@@ -105,6 +107,7 @@ class Averaging(ABC):
     stages: int = 1
     shares: int = 1
     counts_nodes: bool = False
+    legacy_isotropy: bool = False
 
     def __init__(self, members: Membership) -> None:
         self.members = members

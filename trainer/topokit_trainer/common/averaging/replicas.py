@@ -16,6 +16,7 @@ from torch import Tensor
 
 from topokit_trainer.common.averaging.channels import ChannelPlans, ChannelRound
 from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression.codec import Codec, Key
 from topokit_trainer.common.mixing.consensus import row_norms
 from topokit_trainer.common.mixing.rounds import Route
@@ -90,7 +91,7 @@ class Replicas:
             # A NaN also triggers a message. Skipping the message would hide that the run has diverged.
             fires = (~(row_norms(differences).double().square().sum(0) <= threshold)).cpu().numpy()
             if not fires.all():
-                chosen = torch.from_numpy(np.flatnonzero(fires)).to(differences[0].device)
+                chosen = _indices(np.flatnonzero(fires), differences[0])
                 differences = [d[chosen] for d in differences]
         keys: list[Key] = [(*self.plans.node_of(row), round_number) for row in plan.rows[fires].tolist()]
         packed = self.codec.encode(differences, keys)
@@ -136,20 +137,22 @@ class Replicas:
 def _difference(plan: ChannelRound, x: Tensor, own: Tensor) -> Tensor:
     if plan.rows.size == len(own) == len(x):
         return x - own
-    rows, owners = (torch.from_numpy(part).to(x.device) for part in (plan.rows, plan.owners))
-    return x[owners] - own[rows]
+    return x[_indices(plan.owners, x)] - own[_indices(plan.rows, x)]
 
 
 def _change(plan: ChannelRound, own: Tensor, remote: Tensor, nodes: int) -> Tensor:
-    rows, owners, kept = (torch.from_numpy(part).to(own.device) for part in (plan.rows, plan.owners, plan.kept))
-    senders = own if len(rows) == len(own) else own[rows]
-    others = remote if len(kept) == len(remote) else remote[kept]
-    change = plan.operator.correction(senders, others if len(kept) else None)
+    senders = own if plan.rows.size == len(own) else own[_indices(plan.rows, own)]
+    others = remote if plan.kept.size == len(remote) else remote[_indices(plan.kept, own)]
+    change = plan.operator.correction(senders, others if plan.kept.size else None)
     if np.array_equal(plan.owners, np.arange(nodes)):  # each node sends on exactly one channel in this round
         return change
-    return change.new_zeros((nodes, change.shape[1])).index_add_(0, owners, change)
+    return change.new_zeros((nodes, change.shape[1])).index_add_(0, _indices(plan.owners, own), change)
 
 
 def _rows(chosen: np.ndarray, count: int, like: Tensor) -> Tensor | None:
     """Return the indices of the chosen rows, or None if all rows are chosen."""
-    return None if chosen.size == count else torch.from_numpy(chosen).to(like.device)
+    return None if chosen.size == count else _indices(chosen, like)
+
+
+def _indices(rows: np.ndarray, like: Tensor) -> Tensor:
+    return to_device(torch.from_numpy(rows), like.device)

@@ -27,6 +27,7 @@ from topokit.kinds.trees import Tree
 from topokit.network.tree_cost import coupled_lag, piece_count
 from topokit_trainer.common.averaging.interface import LEAST_LAG, Averaging, ExchangeBlock, Membership, Results
 from topokit_trainer.common.averaging.tree_routes import Ascent, TreeRoute, route_of
+from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.codec import Key, Piece
 from topokit_trainer.common.parameters.layout import Fragment
@@ -216,7 +217,7 @@ class RecordedTreeMean(TreeMean):
         """Replace the values of one piece of a block by the means decoded from the roots' recorded messages."""
         assert self.results is not None
         for share, message in zip(self._shares(block, piece), self.results[block.number, piece], strict=True):
-            share.take_mean(None if message is None else message.to(block.values[0].device))
+            share.take_mean(None if message is None else to_device(message, block.values[0].device))
         for _ in range(self.stages):
             yield
 
@@ -293,7 +294,7 @@ class Share:
             if len(set(parents)) == 1:  # faster, and deterministic on a GPU
                 x[parents[0]] += rows.sum(0)
             else:
-                x.index_add_(0, torch.tensor(parents, device=x.device), rows)
+                x.index_add_(0, to_device(torch.tensor(parents, device="cpu"), x.device), rows)
 
     def _root_message(self, root: int) -> Tensor:
         for x, error in zip(self._values, self._errors, strict=False):

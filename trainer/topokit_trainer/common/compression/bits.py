@@ -1,10 +1,12 @@
 """Pack rows of bits, small integers and ascending positions into bytes, and unpack them.
 
 The number of bytes depends only on the number of values. All devices produce the same bytes: the CPU uses NumPy, whose
-packing is vectorised, and other devices use PyTorch.
+packing is vectorised, and other devices use a few broadcasting operations of PyTorch.
 """
 
 from __future__ import annotations
+
+from functools import lru_cache
 
 import numpy as np
 import torch
@@ -33,64 +35,81 @@ def pack_signs(x: Tensor) -> Tensor:
 
 def unpack_signs(packed: Tensor, count: int) -> Tensor:
     """Unpack sign bits into an int8 tensor: -1 where the bit is set, and 1 elsewhere."""
-    bits = unpack_bits(packed, count).view(torch.int8)
-    return torch.from_numpy(1 - 2 * bits.numpy()) if on_cpu(bits) else 1 - 2 * bits
+    return signs_of(unpack_bits(packed, count))
+
+
+def signs_of(bits: Tensor) -> Tensor:
+    """Return an int8 tensor that is -1 where a bit is set, and 1 elsewhere."""
+    numbers = bits.view(torch.int8)
+    return torch.from_numpy(1 - 2 * numbers.numpy()) if on_cpu(bits) else torch.rsub(numbers, 1, alpha=2)
 
 
 def pack_bits(bits: Tensor) -> Tensor:
-    """Pack each row of bits into bytes. The first bit of each group of eight becomes the least significant bit."""
+    """Pack the last dimension into bytes. The first bit of each group of eight becomes the least significant bit."""
     if on_cpu(bits):
-        return torch.from_numpy(np.packbits(bits.numpy(), axis=1, bitorder="little"))
-    rows, count = bits.shape
-    octets = torch.nn.functional.pad(bits.to(torch.uint8), (0, -count % 8)).view(rows, -(-count // 8), 8)
-    packed = octets[..., 0].clone()
-    for place in range(1, 8):
-        packed |= octets[..., place] << place
-    return packed
+        return torch.from_numpy(np.packbits(bits.numpy(), axis=-1, bitorder="little"))
+    octets = in_groups(bits.view(torch.uint8), 8)
+    return (octets << _shifts(bits.device)).sum(-1, dtype=torch.uint8)
 
 
 def unpack_bits(packed: Tensor, count: int) -> Tensor:
-    """Return the first ``count`` bits of each row."""
+    """Return the first ``count`` bits along the last dimension."""
     if on_cpu(packed):
-        bits = np.unpackbits(packed.numpy(), axis=1, count=count, bitorder="little")
+        bits = np.unpackbits(packed.numpy(), axis=-1, count=count, bitorder="little")
         return torch.from_numpy(bits.view(np.bool_))
-    places = torch.arange(8, dtype=torch.uint8, device=packed.device)
-    found: Tensor = (packed[:, : -(-count // 8)].unsqueeze(2) >> places) & 1
-    return found.flatten(1)[:, :count].bool()
+    octets = (packed.unsqueeze(-1) >> _shifts(packed.device)).bitwise_and_(1)
+    return octets.flatten(-2)[..., :count].view(torch.bool)
+
+
+def in_groups(x: Tensor, size: int) -> Tensor:
+    """Split the last dimension into groups of `size` values. The last group is padded with zeros."""
+    if missing := -x.shape[-1] % size:
+        x = torch.nn.functional.pad(x, (0, missing))
+    groups: Tensor = x.unflatten(-1, (x.shape[-1] // size, size))
+    return groups
+
+
+@lru_cache
+def _shifts(device: torch.device) -> Tensor:
+    return torch.arange(8, dtype=torch.uint8, device=device)
 
 
 def pack_integers(values: Tensor, width: int) -> Tensor:
     """Pack integers of `width` bits as bit planes, lowest bit first, shape (rows, width, ceil(m / 8))."""
-    rows, count = values.shape
-    packed: Tensor = pack_bits(_planes(values, width).view(rows * width, count))
-    return packed.view(rows, width, packed.shape[1])
+    return pack_bits(_planes(values, width))
 
 
 def unpack_integers(packed: Tensor, count: int) -> Tensor:
     """Invert `pack_integers`."""
-    rows, width, _ = packed.shape
-    return _from_planes(unpack_bits(packed.flatten(0, 1), count).view(rows, width * count), width)
+    return integers_of(unpack_bits(packed, count))
 
 
 def _planes(values: Tensor, width: int) -> Tensor:
-    """Return the bit planes, lowest bit first, shape (rows, width * m)."""
-    rows, count = values.shape
-    small = values.to(_integers(width))
-    planes = torch.empty((rows, width, count), dtype=torch.uint8, device=values.device)
-    for place in range(width):
-        planes[:, place] = (small >> place) & 1
-    return planes.view(rows, width * count).view(torch.bool)
+    """Return the bit planes, lowest bit first, shape (rows, width, m)."""
+    planes = values.new_empty((len(values), width, values.shape[1]), dtype=torch.uint8)
+    for low in range(0, width, 8):  # byte by byte, so that no plane is held in a wider dtype
+        octets = (values >> low if low else values).to(torch.uint8)
+        part = planes[:, low : low + 8]
+        torch.bitwise_right_shift(octets.unsqueeze(1), _shifts(values.device)[: part.shape[1], None], out=part)
+    return planes.bitwise_and_(1).view(torch.bool)
 
 
-def _from_planes(bits: Tensor, width: int) -> Tensor:
-    planes: Tensor = bits.view(torch.uint8).unflatten(1, (width, bits.shape[1] // width))
-    values = torch.zeros_like(planes[:, 0], dtype=_integers(width))
-    for place in range(width):
-        values |= planes[:, place].to(values.dtype) << place
+def integers_of(planes: Tensor) -> Tensor:
+    """Return the integers whose bit planes are given, lowest bit first, in the shape (rows, width, m)."""
+    width = planes.shape[1]
+    values = _octets_of(planes[:, :8]).to(integer_type(width))
+    for low in range(8, width, 8):
+        values |= _octets_of(planes[:, low : low + 8]).to(values.dtype) << low
     return values
 
 
-def _integers(width: int) -> torch.dtype:
+def _octets_of(planes: Tensor) -> Tensor:
+    shifted = planes.view(torch.uint8) << _shifts(planes.device)[: planes.shape[1], None]
+    return shifted.sum(1, dtype=torch.uint8)
+
+
+def integer_type(width: int) -> torch.dtype:
+    """Return the dtype for unsigned integers of `width` bits."""
     return torch.uint8 if width <= 8 else torch.int64
 
 
@@ -113,7 +132,7 @@ def pack_places(places: Tensor, d: int) -> Tensor:
     if low is None:
         bits.scatter_(1, places, True)
     else:
-        bits[:, : k * low] = _planes(places, low)
+        bits[:, : k * low] = _planes(places, low).flatten(1)
         bits[:, k * low :].scatter_(1, (places >> low) + torch.arange(k, device=device), True)
     return pack_bits(bits)
 
@@ -125,7 +144,7 @@ def unpack_places(packed: Tensor, k: int, d: int) -> Tensor:
     if low is None:
         return _ones(bits, k)
     high = _ones(bits[:, k * low :], k) - torch.arange(k, device=packed.device)
-    return (high << low) | _from_planes(bits[:, : k * low], low) if low else high
+    return (high << low) | integers_of(bits[:, : k * low].unflatten(1, (low, k))) if low else high
 
 
 def _ones(bits: Tensor, k: int) -> Tensor:

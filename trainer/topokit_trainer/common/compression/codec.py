@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from topokit_trainer.common.batches import batches_of, grouped, joined, stacked, unstack_
 from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory
 from topokit_trainer.common.seeding import keyed_generator
 
@@ -32,10 +33,18 @@ class Segment(NamedTuple):
     compressor: Compressor
 
 
+class Batch(NamedTuple):
+    """Segments of one stack and shape that are compressed together, with the rows of one below those of another."""
+
+    segments: list[Segment]
+    draws: list[int]
+
+
 class Codec:
     """Compresses each node's values, one row of every stack, into one row of bytes.
 
-    Each piece is compressed separately. Empty pieces are skipped.
+    Each piece is compressed separately, but small pieces of one shape share the calls of their compressor. Empty pieces
+    are skipped.
 
     Attributes
     ----------
@@ -58,15 +67,23 @@ class Codec:
             self.segments.append(Segment(stack, columns, packed, compressor))
             self.size += compressor.size
         self.contraction = min((segment.compressor.contraction for segment in self.segments), default=1.0)
+        self._alike = grouped(range(len(self.segments)), self._kind_of)
+
+    def _kind_of(self, number: int) -> tuple[int, torch.Size]:
+        segment = self.segments[number]
+        return segment.stack, segment.compressor.shape
 
     @torch.no_grad()
     def encode(self, values: Sequence[Tensor], keys: Sequence[Key]) -> Tensor:
         """Compress rows of all stacks. Each row's key seeds its random draws, so pass new keys in every call."""
         if not keys or not self.segments:
             return values[0].new_empty((len(keys), self.size), dtype=torch.uint8)
-        drawn = zip(self.segments, self._draws(keys), strict=True)
-        parts = [s.compressor.encode(values[s.stack][:, s.columns], draws) for s, draws in drawn]
-        return torch.cat(parts, dim=1) if len(parts) > 1 else parts[0].contiguous()
+        parts: dict[int, Tensor] = {}
+        for segments, draws in self._batches(values, keys):
+            first = segments[0]
+            packed = first.compressor.encode(stacked(values[first.stack], [s.columns for s in segments]), draws)
+            parts.update(zip((s.packed.start for s in segments), packed.tensor_split(len(segments)), strict=True))
+        return joined([parts[segment.packed.start] for segment in self.segments], dim=1).contiguous()
 
     def decode(self, packed: Tensor, keys: Sequence[Key], like: Sequence[Tensor]) -> list[Tensor]:
         """Decompress rows into new stacks with the widths and dtypes of `like`."""
@@ -79,9 +96,21 @@ class Codec:
         """Decompress rows, and add them to the given `rows` of all stacks; None selects all rows in order."""
         if not keys:
             return
-        for segment, draws in zip(self.segments, self._draws(keys), strict=True):
-            target = targets[segment.stack][:, segment.columns]
-            segment.compressor.add_(target, rows, packed[:, segment.packed], draws)
+        for segments, draws in self._batches(targets, keys):
+            first = segments[0]
+            stack = targets[first.stack]
+            ranges = [segment.columns for segment in segments]
+            target = stacked(stack, ranges)
+            messages = stacked(packed, [segment.packed for segment in segments])
+            first.compressor.add_(target, _rows_in_batch(rows, len(stack), len(segments)), messages, draws)
+            unstack_(stack, ranges, target)
+
+    def _batches(self, stacks: Sequence[Tensor], keys: Sequence[Key]) -> Iterator[Batch]:
+        draws = self._draws(keys)
+        for group in self._alike:
+            first = self.segments[group[0]]
+            for numbers in batches_of(group, first.compressor.columns, stacks[first.stack]):
+                yield Batch([self.segments[k] for k in numbers], [draw for k in numbers for draw in draws[k]])
 
     def _draws(self, keys: Sequence[Key]) -> list[list[int]]:
         """Return a seed for each segment of each row."""
@@ -89,6 +118,13 @@ class Codec:
             return [[0] * len(keys)] * len(self.segments)
         seeds = [drawn_seeds(self.seed, len(self.segments), *key) for key in keys]
         return [list(of_segment) for of_segment in zip(*seeds, strict=True)]
+
+
+def _rows_in_batch(rows: Tensor | None, height: int, count: int) -> Tensor | None:
+    """Return where `rows` of a stack with `height` rows are in a batch of `count` segments."""
+    if rows is None or count == 1:
+        return rows
+    return (torch.arange(0, count * height, height, device=rows.device).unsqueeze(1) + rows).flatten()
 
 
 def whole_rows(stacks: Sequence[Tensor]) -> list[Piece]:

@@ -20,7 +20,8 @@ from math import sqrt
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory
+from topokit_trainer.common.batches import to_device
+from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory, on_cpu
 
 
 def as_matrix(shape: Sequence[int]) -> tuple[int, int]:
@@ -71,21 +72,30 @@ class LowRank(Compressor):
         """Return, for each row, the factor P followed by the factor Q. Both are encoded by the compressor `values`."""
         if self._factors is None:
             return self._whole.encode(x, draws)
-        left, right = self._factors
-        (a, b), kind = self.matrix, self._wide
+        matrices = x.unflatten(1, self.matrix)
+        starts = torch.empty((len(x), self.matrix[1], self.rank), dtype=torch.float64, device="cpu")
+        for start, draw in zip(starts, draws, strict=True):
+            start.normal_(generator=torch.Generator().manual_seed(draw))
+        starts = to_device(starts.to(self._wide), x.device)
+        if len(x) and not on_cpu(x):
+            return self._factorized(matrices, starts, draws)
+        # A CPU encodes the rows one by one, because the rounding of a batched product depends on the batch size.
         packed = x.new_empty((len(x), self.size), dtype=torch.uint8)
-        # Encode the rows one by one, because the rounding of a batched product depends on the batch size.
         for row, draw in enumerate(draws):
-            values = x[row].to(kind).reshape(a, b)
-            start = torch.randn((b, self.rank), generator=torch.Generator().manual_seed(draw), dtype=torch.float64)
-            basis = orthonormal(values @ start.to(values))
-            sent = left.encode(basis.T.reshape(1, -1).to(self.dtype), [draw])
-            # Fit Q to the basis as the receivers will decode it, so that rounding the basis costs little.
-            basis = left.decode(sent, [draw]).view(self.rank, a).double()
-            best = _solve(basis @ basis.T, (basis.to(kind) @ values).double())
-            packed[row, : left.size] = sent[0]
-            packed[row, left.size :] = right.encode(best.reshape(1, -1).to(self.dtype), [draw])[0]
+            packed[row] = self._factorized(matrices[row], starts[row].clone(), [draw])[0]
         return packed
+
+    def _factorized(self, matrices: Tensor, starts: Tensor, draws: Sequence[int]) -> Tensor:
+        """Return the encoded factors of a matrix, or of a batch of matrices, with one row of bytes for each."""
+        assert self._factors is not None
+        left, right = self._factors
+        values = matrices.to(self._wide)
+        basis = orthonormal(values @ starts).mT
+        sent = left.encode(basis.reshape(len(draws), -1).to(self.dtype), draws)
+        # Fit Q to the basis as the receivers will decode it, so that rounding the basis costs little.
+        basis = left.decode(sent, draws).reshape(basis.shape).double()
+        best = _solve(basis @ basis.mT, (basis.to(self._wide) @ values).double())
+        return torch.cat([sent, right.encode(best.reshape(len(draws), -1).to(self.dtype), draws)], dim=1)
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
         """Return P Q^T, computed as a sum of outer products in a fixed order."""
@@ -105,7 +115,7 @@ def _solve(square: Tensor, right: Tensor) -> Tensor:
 
     The matrix can contain NaN after training has diverged.
     """
-    if len(square) == 1:
+    if square.shape[-1] == 1:
         return right / torch.where(square == 0, 1.0, square)
     solved: Tensor = torch.linalg.solve_ex(square, right).result
     return solved

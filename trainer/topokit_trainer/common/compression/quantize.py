@@ -12,12 +12,17 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression.bits import (
     bytes_of,
+    in_groups,
+    integer_type,
+    integers_of,
     numbers_of,
     pack_integers,
     pack_signs,
-    unpack_integers,
+    signs_of,
+    unpack_bits,
     unpack_signs,
 )
 from topokit_trainer.common.compression.compressor import Compressor, on_cpu
@@ -25,20 +30,34 @@ from topokit_trainer.common.mixing.operators import cpu_kernels
 
 MANY = 1 << 14  # the norms of buckets with more values than this are computed in float64
 LONG = 1 << 11  # compiled kernels are worth loading for rows longer than this
+# The constants of SplitMix64, as signed integers: its increment, and the shift and factor of each mixing step.
+INCREMENT = 0x9E3779B97F4A7C15 - (1 << 64)
+MIXING = ((30, 0xBF58476D1CE4E5B9 - (1 << 64)), (27, 0x94D049BB133111EB - (1 << 64)))
 
 Floats: TypeAlias = NDArray[np.float32]
 
 
-def uniform_numbers(draw: int, count: int, device: torch.device | str = "cpu") -> Tensor:
-    """Return `count` uniform random numbers in [0, 1) from the seed `draw`.
-
-    On a CPU they are multiples of 2^-24, and identical on all machines.
-    """
-    if torch.device(device).type != "cpu":
-        return torch.rand(count, generator=torch.Generator(device).manual_seed(draw), device=device)
+def uniform_numbers(draw: int, count: int) -> Tensor:
+    """Return `count` random multiples of 2^-24 in [0, 1) from the seed `draw`. They are identical on all machines."""
     # NumPy's SFC64 is several times faster than PyTorch's generator.
     halves = np.random.SFC64(draw).random_raw(-(-count // 2)).view(np.uint32)[:count]
     return torch.from_numpy((halves >> 8).astype(np.float32) * np.float32(2.0**-24))
+
+
+def hashed_numbers(draws: Sequence[int], count: int, device: torch.device) -> Tensor:
+    """Return a row of `count` random multiples of 2^-24 in [0, 1) for each seed, by SplitMix64.
+
+    Each number is a hash of its seed and position, so a GPU computes all rows at once. PyTorch's generators would need
+    one kernel for each seed.
+
+    G. L. Steele, D. Lea, C. H. Flood, Fast splittable pseudorandom number generators, OOPSLA 2014.
+    """
+    seeds = to_device(torch.tensor(draws, dtype=torch.int64, device="cpu"), device)
+    states = seeds.unsqueeze(1).add(torch.arange(1, count + 1, device=device), alpha=INCREMENT)
+    for shift, factor in MIXING:
+        states ^= (states >> shift).bitwise_and_((1 << (64 - shift)) - 1)  # the mask removes copies of the sign bit
+        states *= factor
+    return states.bitwise_right_shift_(40).bitwise_and_((1 << 24) - 1).float().mul_(2.0**-24)
 
 
 class Quantize(Compressor):
@@ -70,59 +89,65 @@ class Quantize(Compressor):
         self.contraction = 1 / self.tau
         self._bits = levels.bit_length()  # = ceil(log2(s + 1))
         self._head = -(-self.columns // self.bucket) * self._wide.itemsize
-        self._kind = torch.uint8 if self._bits < 8 else torch.int64
         self._plane = -(-self.columns // 8)
         self.size = self._head + (1 + self._bits) * self._plane
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
         """Return, for each row, the norms of its buckets, followed by the quantization levels and the signs."""
-        packed = torch.empty((len(x), self.size), dtype=torch.uint8, device=x.device)
         if not draws:
-            return packed
+            return x.new_empty((0, self.size), dtype=torch.uint8)
         if self._fits(x) and (kernels := cpu_kernels()):
+            packed = x.new_empty((len(x), self.size), dtype=torch.uint8)
             for numbers, data, draw in zip(x.numpy(), packed.numpy(), draws, strict=True):
                 uniform, largest = self._rounding_of(numbers, draw, kernels)
                 data[: self._head] = largest.view(np.uint8)
                 kernels.pack_levels(numbers, uniform, largest, self.levels, self._planes(data), self.bucket)
             return packed
-        part = x.to(self._wide)
-        u = self._offsets(draws, x.device)
-        norms = self._norms(self._in_buckets(part))
-        packed[:, : self._head] = bytes_of(norms.squeeze(2))
-        planes = packed[:, self._head :].unflatten(1, (self._bits + 1, self._plane))
-        sizes = self._in_buckets(part.abs()) / torch.where(norms == 0, 1.0, norms)
-        levels = sizes.mul_(self.levels).add_(self._in_buckets(u)).clamp_(max=self.levels)
-        planes[:, : self._bits] = pack_integers(levels.to(self._kind).flatten(1)[:, : self.columns], self._bits)
-        planes[:, self._bits] = pack_signs(part)
-        return packed
+        norms, codes = self._codes(x, self._offsets(draws, x.device))
+        planes = pack_integers(codes.flatten(1)[:, : 8 * self._plane], self._bits + 1)
+        return torch.cat([norms.flatten().view(torch.uint8).view(len(x), -1), planes.flatten(1)], dim=1)
+
+    def _codes(self, x: Tensor, offsets: Tensor | float) -> tuple[Tensor, Tensor]:
+        """Return the norm of each bucket, and the level of each value with its sign as the highest bit, in buckets."""
+        buckets = in_groups(x.to(self._wide), self.bucket)
+        sizes = buckets.abs()
+        norms = self._norms(sizes)
+        sizes /= norms + (norms == 0)  # a bucket of zeros stays zero
+        levels = sizes.mul_(self.levels).add_(offsets).clamp_(max=self.levels).to(integer_type(self._bits + 1))
+        return norms, levels.add_((buckets < 0).view(torch.uint8), alpha=1 << self._bits)
 
     def _rounding_of(self, numbers: Floats, draw: int, kernels: ModuleType) -> tuple[Floats | None, Floats]:
         """Return the random rounding offsets and the bucket norms of one row, as the compiled kernel needs them."""
-        norms = self._norms(self._in_buckets(torch.from_numpy(numbers)[None]))
+        norms = self._norms(in_groups(torch.from_numpy(numbers)[None], self.bucket))
         return uniform_numbers(draw, self.columns).numpy(), norms[0, :, 0].numpy()
 
     def _planes(self, data: NDArray[np.uint8]) -> NDArray[np.uint8]:
         return data[self._head :].reshape(self._bits + 1, self._plane)
 
-    def _offsets(self, draws: Sequence[int], device: torch.device) -> Tensor:
-        return torch.stack([uniform_numbers(draw, self.columns, device) for draw in draws])
+    def _offsets(self, draws: Sequence[int], device: torch.device) -> Tensor | float:
+        """Return what is added to the levels before they are rounded down, in buckets."""
+        if device.type == "cpu":
+            return in_groups(torch.stack([uniform_numbers(draw, self.columns) for draw in draws]), self.bucket)
+        return in_groups(hashed_numbers(draws, self.columns, device), self.bucket)
 
     def _norms(self, x: Tensor) -> Tensor:
+        """Return the norm of each bucket of absolute values."""
         norms: Tensor = torch.linalg.vector_norm(x, dim=2, keepdim=True)
         if x.dtype == torch.float32:
             # Fall back to float64 if the squares could overflow or underflow, or are too many to sum accurately.
             fits = (norms > 1e-15) & (norms < 1e15) & (self.bucket <= MANY)
-            if not fits.all():
+            if not on_cpu(x) or not fits.all():  # reading `fits` would wait for a GPU
                 wide = torch.linalg.vector_norm(x, dim=2, keepdim=True, dtype=torch.float64).float()
                 norms = torch.where(fits, norms, wide)
         return norms
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
         """Multiply each level by the step size of its bucket."""
-        units, planes = self._parts(packed)
-        levels = unpack_integers(planes[:, : self._bits], self.columns).to(self._wide)
-        levels *= unpack_signs(planes[:, self._bits], self.columns)
-        return (self._in_buckets(levels) * units).flatten(1)[:, : self.columns].to(self.dtype)
+        norms = numbers_of(packed[:, : self._head], self._wide)
+        units = norms.unsqueeze(2).expand(-1, -1, self.bucket) * (1 / (self.levels * self.tau))
+        bits = unpack_bits(packed[:, self._head :].unflatten(1, (self._bits + 1, self._plane)), self.columns)
+        values = units.flatten(1)[:, : self.columns].mul_(integers_of(bits[:, : self._bits]))
+        return values.mul_(signs_of(bits[:, self._bits])).to(self.dtype)
 
     def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
         """Decompress and add to `target`, using the compiled CPU kernel if it supports the tensor."""
@@ -131,10 +156,11 @@ class Quantize(Compressor):
             super().add_(target, rows, packed, draws)
             return
         targets = target.numpy()
-        per_level = np.float32(1 / (self.levels * self.tau))
-        for data, row in zip(packed.numpy(), range(len(targets)) if rows is None else rows.tolist(), strict=False):
-            units = data[: self._head].copy().view(np.float32) * per_level  # copying aligns the bytes for float32
-            kernels.add_levels(targets[row], self._planes(data), units, self.bucket)
+        messages = packed.numpy()
+        # Copying aligns the bytes for float32.
+        units = messages[:, : self._head].copy().view(np.float32) * np.float32(1 / (self.levels * self.tau))
+        for number, row in enumerate(range(len(messages)) if rows is None else rows.tolist()):
+            kernels.add_levels(targets[row], self._planes(messages[number]), units[number], self.bucket)
 
     def _fits(self, x: Tensor) -> bool:
         """Return whether the compiled CPU kernels support `x`, and its rows are long enough to benefit from them.
@@ -143,16 +169,6 @@ class Quantize(Compressor):
         """
         long = on_cpu(x) and self.columns > LONG
         return long and self.dtype == torch.float32 and x.stride(1) == 1 and self._bits <= 7
-
-    def _parts(self, packed: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the step size of each bucket, and the bits of levels and signs."""
-        units = numbers_of(packed[:, : self._head], self._wide).unsqueeze(2) * (1 / (self.levels * self.tau))
-        return units, packed[:, self._head :].unflatten(1, (1 + self._bits, self._plane))
-
-    def _in_buckets(self, x: Tensor) -> Tensor:
-        """Reshape `x` to (rows, buckets, bucket size), padding the last bucket of each row with zeros."""
-        filled: Tensor = torch.nn.functional.pad(x, (0, -x.shape[1] % self.bucket))
-        return filled.reshape(len(x), filled.shape[1] // self.bucket, self.bucket)
 
 
 class Integers(Quantize):
@@ -168,14 +184,14 @@ class Integers(Quantize):
         super().__init__(shape, dtype, 2 ** (bits - 1) - 1, bucket)
         self.tau, self.contraction = 1.0, 1 / (1 + (self.bucket - 1) / (4 * self.levels**2))
 
-    def _offsets(self, draws: Sequence[int], device: torch.device) -> Tensor:
-        return torch.full((len(draws), self.columns), 0.5, dtype=torch.float32, device=device)
+    def _offsets(self, draws: Sequence[int], device: torch.device) -> Tensor | float:
+        return 0.5
 
     def _rounding_of(self, numbers: Floats, draw: int, kernels: ModuleType) -> tuple[Floats | None, Floats]:
         return None, kernels.largest_values(numbers, self.bucket)
 
     def _norms(self, x: Tensor) -> Tensor:
-        return x.abs().amax(dim=2, keepdim=True)
+        return x.amax(dim=2, keepdim=True)
 
 
 class Sign(Compressor):

@@ -12,6 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression.bits import pack_places, places_bits, unpack_places
 from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory, on_cpu
 from topokit_trainer.common.compression.quantize import Sign
@@ -110,7 +111,7 @@ class RandK(Sparse):
         return self._places(drawn, packed.device), self.values.decode(packed, draws)
 
     def _places(self, drawn: list[NDArray[np.int64]], device: torch.device) -> Tensor:
-        return torch.from_numpy(np.array(drawn, dtype=np.int64).reshape(len(drawn), self.kept)).to(device)
+        return to_device(torch.from_numpy(np.array(drawn, dtype=np.int64).reshape(len(drawn), self.kept)), device)
 
 
 def drawn_places(draw: int, k: int, d: int) -> NDArray[np.int64]:

@@ -16,6 +16,7 @@ encoded on the CPU.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -24,6 +25,7 @@ from torch import Tensor
 
 from topokit.errors import TopokitError
 from topokit.matrix import FloatArray, IntArray
+from topokit_trainer.common.batches import batches_of, grouped, stacked, unstack_
 from topokit_trainer.common.compression.bits import (
     bytes_of,
     numbers_of,
@@ -79,12 +81,12 @@ class _StackCode:
 
     def __init__(self, tensors: Sequence[Piece], density: float, bits: int) -> None:
         self._tensors = tensors
-        self._tilings = [tiling_of(tuple(tensor.shape), density) for tensor in tensors]
+        self._density = density
         self._bits = bits
         self._dtype = tensors[0].dtype
         self._ends = np.array([tensor.columns.stop for tensor in tensors])
         self._width = tensors[-1].columns.stop
-        self._slots = sum(tiling.capacity for tiling in self._tilings)
+        self._slots = sum(tiling_of(tuple(tensor.shape), density).capacity for tensor in tensors)
         self._positions = self._width + self._slots  # positions past the last column mark unused slots
         level_bytes = (len(tensors) << bits) * self._dtype.itemsize
         position_bytes = -(-places_bits(self._slots, self._positions) // 8)
@@ -94,15 +96,16 @@ class _StackCode:
 
     def encode(self, stack: Tensor) -> Tensor:
         selected = torch.zeros(stack.shape, dtype=torch.bool, device=stack.device)
-        for tensor, tiling in zip(self._tensors, self._tilings, strict=True):
-            tiling.select_(stack[:, tensor.columns], selected[:, tensor.columns])
-        return torch.stack([self._packed(row, mask) for row, mask in zip(stack, selected, strict=True)])
+        for group in grouped(self._tensors, lambda tensor: tensor.shape):
+            tiling = tiling_of(tuple(group[0].shape), self._density)
+            for tensors in batches_of(group, group[0].shape.numel(), stack):
+                ranges = [tensor.columns for tensor in tensors]
+                masks = stacked(selected, ranges)
+                tiling.select_(stacked(stack, ranges), masks)
+                unstack_(selected, ranges, masks)
+        return torch.stack([self._packed(*entries) for entries in _selected_entries(stack, selected)])
 
-    def _packed(self, row: Tensor, mask: Tensor) -> Tensor:
-        # NumPy finds nonzero entries several times faster than PyTorch.
-        found = torch.from_numpy(np.flatnonzero(mask.numpy())) if on_cpu(mask) else mask.nonzero()[:, 0]
-        values = row.index_select(0, found).cpu().double().numpy()
-        columns = found.cpu().numpy()
+    def _packed(self, columns: IntArray, values: FloatArray) -> Tensor:
         bins, levels = quantize(values, self._tensor_of(columns), len(self._tensors), self._bits)
         unused = self._slots - len(columns)
         positions = np.concatenate([columns, self._width + np.arange(unused)])
@@ -132,6 +135,19 @@ class _StackCode:
         """Return, for each column in `columns` (ascending), the index of the tensor that contains the column."""
         counts = np.diff(np.searchsorted(columns, self._ends), prepend=0)
         return np.repeat(np.arange(len(counts)), counts)
+
+
+def _selected_entries(stack: Tensor, selected: Tensor) -> Iterator[tuple[IntArray, FloatArray]]:
+    """Yield the columns and the values that each row selects. A GPU is waited for twice, however many rows it has."""
+    if on_cpu(stack):
+        for row, mask in zip(stack.numpy(), selected.numpy(), strict=True):
+            columns = np.flatnonzero(mask)  # several times faster than PyTorch
+            yield columns, row[columns].astype(np.float64)
+        return
+    places = selected.nonzero().T
+    rows, columns, values = torch.cat([places.double(), stack[places[0], places[1]].double()[None]]).cpu().numpy()
+    for first, last in pairwise(np.searchsorted(rows, np.arange(len(stack) + 1))):
+        yield columns[first:last].astype(np.int64), values[first:last]
 
 
 def quantize(values: FloatArray, tensor_of: IntArray, tensors: int, bits: int) -> tuple[IntArray, FloatArray]:

@@ -107,26 +107,25 @@ def _spans(length: int, side: int, most_tiles: int) -> Iterator[tuple[slice, int
 
 def _largest(magnitudes: Tensor, k: int) -> Tensor:
     """Return a mask of the k largest entries of each row, without zeros."""
-    last_kept, first_dropped = _around_the_cut(magnitudes, k)
-    threshold = last_kept.clamp(min=torch.finfo(magnitudes.dtype).tiny).unsqueeze(1)
-    # NumPy's comparison is several times faster than PyTorch's.
-    mask = torch.from_numpy(magnitudes.numpy() >= threshold.numpy()) if on_cpu(magnitudes) else magnitudes >= threshold
-    tied = torch.nonzero(first_dropped >= threshold[:, 0])[:, 0]
+    tiny = torch.finfo(magnitudes.dtype).tiny
+    if not on_cpu(magnitudes):  # finding the rows with ties would wait for a GPU
+        last_kept = magnitudes.topk(k, dim=1, sorted=False).values.amin(1, keepdim=True)
+        return _first_at_threshold(magnitudes, last_kept.clamp_(min=tiny), k)
+    # NumPy's selection and comparison are vectorised, and several times faster than PyTorch's.
+    values = magnitudes.numpy()
+    dropped = values.shape[1] - k
+    parted = np.partition(values, dropped, axis=1)
+    thresholds = np.maximum(parted[:, dropped : dropped + 1], tiny)
+    mask = torch.from_numpy(values >= thresholds)
+    tied = np.flatnonzero(parted[:, :dropped].max(1, initial=0) >= thresholds[:, 0])
     if len(tied):  # ties are common with bfloat16 weights, whose differences have few distinct values
-        above = magnitudes[tied] > threshold[tied]
-        equal = mask[tied] & ~above
-        missing = k - above.sum(1, keepdim=True, dtype=torch.int16)
-        mask[tied] = above | (equal & (equal.cumsum(1, dtype=torch.int16) <= missing))
+        mask[tied] = _first_at_threshold(magnitudes[tied], torch.from_numpy(thresholds[tied]), k)
     return mask
 
 
-def _around_the_cut(magnitudes: Tensor, k: int) -> tuple[Tensor, Tensor]:
-    """Return the k-th and the (k + 1)-th largest entry of each row. The latter is 0 if rows have only k entries."""
-    dropped = magnitudes.shape[1] - k
-    if on_cpu(magnitudes):  # NumPy's selection is vectorised
-        parted = np.partition(magnitudes.numpy(), dropped, axis=1)
-        return torch.from_numpy(parted[:, dropped].copy()), torch.from_numpy(parted[:, :dropped].max(1, initial=0))
-    if not dropped:
-        return magnitudes.amin(1), magnitudes.new_zeros(len(magnitudes))
-    largest = magnitudes.topk(k + 1, dim=1).values
-    return largest[:, k - 1], largest[:, k]
+def _first_at_threshold(magnitudes: Tensor, thresholds: Tensor, k: int) -> Tensor:
+    """Return a mask of each row's entries above its threshold, filled up to k with the first entries that equal it."""
+    above = magnitudes > thresholds
+    equal = magnitudes == thresholds
+    missing = k - above.sum(1, keepdim=True, dtype=torch.int16)
+    return above | (equal & (equal.cumsum(1, dtype=torch.int16) <= missing))

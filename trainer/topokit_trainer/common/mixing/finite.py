@@ -29,10 +29,16 @@ def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
         if stack.numel():  # a shard may be empty
             if stack.device.type == "cpu" and bool(torch.stack([row.sum() for row in stack]).isfinite().all()):
                 continue  # a finite sum proves that all values are finite; an infinite sum may be a mere overflow
-            # Call aminmax on each row separately: over a whole tensor it runs at memory speed, but not with `dim`.
-            ends = [torch.stack(row.aminmax()) for row in stack]
-            fine &= torch.stack(ends).isfinite().all(dim=1, keepdim=True).to(fine.device)
+            fine &= _ends_of_rows(stack).isfinite().all(dim=1, keepdim=True).to(fine.device)
     return fine
+
+
+def _ends_of_rows(stack: Tensor) -> Tensor:
+    """Return the smallest and the largest value of each row, shape (rows, 2)."""
+    if stack.device.type != "cpu":
+        return torch.stack(stack.aminmax(dim=1), dim=1)
+    # On a CPU, aminmax runs at memory speed over a whole tensor, but not with `dim`.
+    return torch.stack([torch.stack(row.aminmax()) for row in stack])
 
 
 def copy_finite_(copy: Tensor, tensor: Tensor) -> bool:

@@ -8,45 +8,81 @@ pruned or masked weights do not move.
 A convolution is one matrix with a row for each output channel. Stacked experts are one matrix each.
 
 Singular values below `FLOOR` times the Frobenius norm are not raised all the way, and zeros stay zeros. Their singular
-vectors are rounding noise, which replicas would not agree on.
+vectors are rounding noise, which replicas would not agree on. So on every device, U Vᵀ stands for U f(S / ||G||) Vᵀ,
+with f(s) = min(1, s / `FLOOR`).
 
 IsoLoCo: arXiv:2607.03011.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from math import sqrt
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from topokit_trainer.common.parameters.layout import Layout
+from topokit_trainer.common.batches import batches_of, grouped, joined
+from topokit_trainer.common.parameters.layout import Layout, ParameterEntry
+from topokit_trainer.common.parameters.matrices import MatrixBatch, form_of, matrix_shape
 
 FLOOR = 1e-3
-TOLERANCE = 0.02  # of singular values after Newton-Schulz iterations
+ROUNDING = 0.005  # the relative error that is accepted from eigenvalues in float32
+
+# The Newton-Schulz iterations:
+LINEAR = 0.1  # they raise `FLOOR` to about this value, with all smaller values in proportion
+CORNER = 0.04  # they round off the corner of f within this fraction of `FLOOR`
+TOLERANCE = 1e-3  # of the values that they raise to 1
+LARGEST = 1.01  # they accept singular values up to this, because rounding can lift a value above 1
 
 
-def make_isotropic_(gradients: list[Tensor], layout: Layout, *, halfway: bool = False) -> None:
+def make_isotropic_(gradients: list[Tensor], layout: Layout, *, halfway: bool = False, legacy: bool = False) -> None:
     """Equalize the singular values of every matrix in `gradients`, in place and separately for each node.
 
     If a matrix is sharded, all ranks that hold its shards must call this.
+
+    Parameters
+    ----------
+    legacy : bool
+        Whether to round as topokit 0.3 did, whose elastic logs replay bit for bit. A CPU then takes one tensor at a
+        time, because threads round a batch differently, and never turns to float64.
     """
-    for entry in layout.entries:
-        if entry.matrices:
-            entry.transform_(gradients, partial(_each_matrix, count=entry.matrices, halfway=halfway))
+
+    def kind(entry: ParameterEntry) -> Hashable:
+        if legacy:
+            return entry
+        if gradients[entry.stack].device.type == "cpu":  # transposing would take longer than a second call
+            return form_of(entry)
+        return entry.stack, entry.matrices, *sorted(matrix_shape(entry))
+
+    for group in grouped((entry for entry in layout.entries if entry.matrices), kind):
+        stack = gradients[group[0].stack]
+        for entries in batches_of(group, group[0].parameter.numel(), stack):
+            batches = [MatrixBatch(stack, alike) for alike in grouped(entries, form_of)]
+            _transform_together_(batches, partial(isotropic, halfway=halfway, refine=not legacy))
 
 
-def _each_matrix(whole: Tensor, count: int, halfway: bool) -> Tensor:
-    """Make each of the `count` matrices in each row of a tensor isotropic."""
-    batch = whole.flatten(0, 1) if count > 1 else whole
-    return isotropic(batch.flatten(2), halfway=halfway).reshape(whole.shape)
+def _transform_together_(batches: Sequence[MatrixBatch], function: Callable[[Tensor], Tensor]) -> None:
+    """Apply `function` to all batches in one call. Their matrices have the same shape, or its transpose."""
+    wide = [_wide(batch.matrices) for batch in batches]
+    results = function(joined(wide)).split_with_sizes([len(G) for G in wide])
+    for batch, G, result in zip(batches, wide, results, strict=True):
+        G.copy_(result)
+        batch.write_back()
 
 
-def isotropic(G: Tensor, *, halfway: bool = False) -> Tensor:
+def _wide(G: Tensor) -> Tensor:
+    return G.mT if G.shape[1] > G.shape[2] else G
+
+
+def isotropic(G: Tensor, *, halfway: bool = False, refine: bool = True) -> Tensor:
     """Return mean(S) U Vᵀ for each matrix in a batch, where U S Vᵀ is the matrix's singular value decomposition.
 
     With `halfway`, return the matrix that has the norm of G, and points halfway between G and U Vᵀ.
+    Without `refine`, a CPU keeps the eigenvalues in float32 even if they are too inexact.
 
     Examples
     --------
@@ -55,15 +91,36 @@ def isotropic(G: Tensor, *, halfway: bool = False) -> Tensor:
     (tensor([4., 4.]), tensor([6.3246, 3.1623]))
     """
     if G.shape[1] > G.shape[2]:
-        return isotropic(G.mT, halfway=halfway).mT
-    polar = polar_by_eigenvalues if G.device.type == "cpu" else polar_by_newton_schulz
-    with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False):
+        return isotropic(G.mT, halfway=halfway, refine=refine).mT
+    with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False), _full_precision():
         norm = torch.linalg.matrix_norm(G, keepdim=True)
-        P = polar((G / norm).nan_to_num_(0.0, 0.0, 0.0))
+        P = _polar((G / norm).nan_to_num_(0.0, 0.0, 0.0), refine)
     if halfway:
         P.masked_fill_(G == 0, 0.0)
         return _scale_(_scale_(P, norm).add_(G), norm)
     return P.mul_((P * G).sum((1, 2), keepdim=True) / G.shape[1])  # <U Vᵀ, G> is the sum of S
+
+
+@contextmanager
+def _full_precision() -> Iterator[None]:
+    """Turn off TF32 and bfloat16 in products of float32 matrices. Their errors would be raised by 1 / `FLOOR`."""
+    # PyTorch 2.9 added a setting for each backend. It refuses to read the general setting if they contradict it.
+    backends: list[Any] = [getattr(backend, "matmul", None) for backend in (torch.backends.cuda, torch.backends.mkldnn)]
+    settings = {backend: backend.fp32_precision for backend in backends if hasattr(backend, "fp32_precision")}
+    try:
+        general = torch.get_float32_matmul_precision()
+    except RuntimeError:
+        general = None
+    if general == "highest":
+        yield
+        return
+    torch.set_float32_matmul_precision("highest")
+    try:
+        yield
+    finally:
+        torch.set_float32_matmul_precision(general or "highest")
+        for backend, setting in settings.items():
+            backend.fp32_precision = setting
 
 
 def _scale_(X: Tensor, norm: Tensor) -> Tensor:
@@ -72,22 +129,66 @@ def _scale_(X: Tensor, norm: Tensor) -> Tensor:
     return X.mul_(torch.where(present > 0, norm / present, 1.0))
 
 
+def _polar(X: Tensor, refine: bool) -> Tensor:
+    if X.device.type != "cpu":
+        return polar_by_newton_schulz(X)
+    return polar_by_eigenvalues(X) if refine else _from_eigenvalues(X, *_eigenvalues(X))
+
+
 def polar_by_eigenvalues(X: Tensor) -> Tensor:
-    """Return U Vᵀ = (X Xᵀ)^(-1/2) X of wide matrices of norm 1: the fastest way on a CPU."""
+    """Return U f(S) Vᵀ of wide matrices of norm 1 from the eigenvalues of X Xᵀ: the fastest way on a CPU.
+
+    In float32, their errors can be as large as `FLOOR`². Where that matters, they are computed again in float64.
+    """
+    squares, U = _eigenvalues(X)
+    for index in torch.nonzero(_rounding_errors(squares) > ROUNDING).flatten().tolist():
+        squares[index], U[index] = _eigenvalues(X[index].double())
+    return _from_eigenvalues(X, squares, U)
+
+
+def _eigenvalues(X: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the ascending eigenvalues of X Xᵀ, and its eigenvectors."""
     squares, U = torch.linalg.eigh(X @ X.mT)
-    polar: Tensor = (U * squares.clamp(min=FLOOR**2).rsqrt().unsqueeze(1)) @ U.mT @ X
-    return polar
+    return squares, U
+
+
+def _rounding_errors(squares: Tensor) -> Tensor:
+    """Estimate the relative error of each polar factor, if each eigenvalue is off by a rounding of the largest one."""
+    divisors = squares.clamp(min=FLOOR**2)
+    weights = squares.clamp(min=0) / divisors  # f(s)²
+    errors: Tensor = torch.finfo(squares.dtype).eps * squares[:, -1:] / divisors
+    return ((weights * errors.square()).sum(1) / weights.sum(1)).sqrt()
+
+
+def _from_eigenvalues(X: Tensor, squares: Tensor, U: Tensor) -> Tensor:
+    """Return max(X Xᵀ, `FLOOR`²)^(-1/2) X, given the eigenvalues and eigenvectors of X Xᵀ."""
+    return (U * squares.clamp(min=FLOOR**2).rsqrt().unsqueeze(1)) @ U.mT @ X
 
 
 def polar_by_newton_schulz(X: Tensor) -> Tensor:
-    """Return the polar factor U Vᵀ of wide matrices of norm 1, using only matrix products, which suits GPUs.
+    """Return U f(S) Vᵀ of wide matrices of norm 1, using only matrix products, which never wait for a GPU.
+
+    The first iterations give Y, whose singular values are `floor` times s / `FLOOR` where s is below `FLOOR`, and at
+    least `floor` elsewhere. The result is Y / `floor` in the first kind of directions, and the polar factor of Y in the
+    second. The sign of Y Yᵀ - `floor`² I tells the two apart. It may be inexact near `floor`, where both agree.
+    """
+    Y, floor = _newton_schulz(X, FLOOR, LINEAR)
+    shifted = Y @ Y.mT
+    shifted.diagonal(dim1=1, dim2=2).sub_(floor**2)
+    sign, _ = _newton_schulz(shifted, 2 * CORNER * floor**2, 1 - TOLERANCE)
+    polar, _ = _newton_schulz(Y, floor, 1 - TOLERANCE)
+    sign.diagonal(dim1=1, dim2=2).add_(1)  # twice the projection onto the second kind
+    return Y.baddbmm_(sign, polar.sub_(Y, alpha=1 / floor), beta=1 / floor, alpha=0.5)
+
+
+def _newton_schulz(X: Tensor, least: float, goal: float) -> tuple[Tensor, float]:
+    """Raise the singular values from `least` to 1 to at least `goal`. Also return the value that `least` has become.
 
     An iteration maps each singular value s to p(a s), where p(x) = (3 x - x³) / 2. The factor a is chosen so that both
-    ends of the interval [`least`, 1] map to the same value, which narrows the interval fastest.
+    ends of the interval [`least`, `LARGEST`] map to the same value, which narrows the interval fastest.
     """
-    least = FLOOR
-    while least < 1 - TOLERANCE:
-        a = sqrt(3 / (1 + least + least**2))
+    while least < goal:
+        a = sqrt(3 / (LARGEST**2 + LARGEST * least + least**2))
         X = torch.baddbmm(X, X @ X.mT, X, beta=1.5 * a, alpha=-0.5 * a**3)
         least = 1.5 * a * least - 0.5 * (a * least) ** 3
-    return X
+    return X, least

@@ -297,7 +297,7 @@ class OuterSteps:
         if self.averaging.exact or isotropic:
             message.values = [phi - theta for phi, theta in zip(slow, fast, strict=True)]
             if isotropic:
-                make_isotropic_(message.values, block.shape.layout)
+                self._make_isotropic(block, message)
             if self.averaging.exact:
                 return
             steps = list(map(self._optimizer.descend, slow, message.values, kept))
@@ -312,12 +312,16 @@ class OuterSteps:
         if self._optimizer.needs_sent:
             message.sent = [x.clone() for x in message.values]
 
+    def _make_isotropic(self, block: Selection, message: Message) -> None:
+        legacy = self.averaging.legacy_isotropy
+        make_isotropic_(message.values, block.shape.layout, halfway=self.step.kind.halfway, legacy=legacy)
+
     def _apply(self, block: Selection, message: Message, stacks: Sequence[Tensor]) -> None:
         """Update slow weights, state and parameters with the averaged values, and free those."""
         slow, kept = self._state_of(block)
         if self.averaging.exact:
             if self.step.makes_mean_isotropic(self._nodes):
-                make_isotropic_(message.values, block.shape.layout, halfway=self.step.kind.halfway)
+                self._make_isotropic(block, message)
             steps = map(self._optimizer.descend, slow, message.values, kept)
         else:
             sent = message.sent or message.values
@@ -401,7 +405,8 @@ class Selection:
 
 def _sum_of_squares(tensors: Iterable[Tensor]) -> float:
     """Return the sum of all squared values. This waits for a GPU only once."""
-    return float(sum(torch.linalg.vector_norm(x, dtype=sum_type(x.dtype)).double().square() for x in tensors))
+    norms = torch.stack([torch.linalg.vector_norm(x, dtype=sum_type(x.dtype)) for x in tensors])
+    return float(sum(norms.cpu().double().square()))
 
 
 def _widened(fast: Tensor, slow: Tensor) -> Tensor:

@@ -6,7 +6,7 @@ fragments and blocks, and assign each weight matrix to the same fragment and blo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from math import ceil
@@ -49,20 +49,6 @@ class ParameterEntry:
     local: Tensor
     matrices: int
     size: int
-
-    def transform_(self, stacks: Sequence[Tensor], function: Callable[[Tensor], Tensor]) -> None:
-        """Apply `function` to this parameter in place. The function gets the unsharded values, shape (rows, *shape)."""
-        flat, like = stacks[self.stack][:, self.columns], self.parameter
-        rows = flat.as_strided((len(flat), *self.local.shape), (flat.stride(0), *self.local.stride()))
-        if not hasattr(like, "placements"):
-            rows.copy_(function(rows))
-            return
-        from torch.distributed.tensor import DTensor  # imported here because the import takes a second
-
-        mesh = like.device_mesh
-        shard = DTensor.from_local(rows[0], mesh, like.placements, shape=like.shape, stride=like.stride())
-        whole = function(shard.full_tensor().unsqueeze(0))[0].contiguous()
-        rows[0] = DTensor.from_local(whole, mesh).redistribute(mesh, like.placements).to_local()
 
     def slices(self) -> Iterator[ParameterEntry]:
         """Yield this entry, split into ranges of rows if it is larger than a block. Matrices are never split."""

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from topokit.errors import InputError
+from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.torch_private import copy_each_
 
 ALIGNMENT = 64  # bytes; parameters are aligned for vector instructions
@@ -132,11 +133,15 @@ class ParameterRows:
     @torch.no_grad()
     def fill_gaps(self, sources: Sequence[Tensor]) -> None:
         """Copy only the padding between parameters from `sources`, which have the shapes of the stacks."""
+        gaps = []
+        values = []
         for slot in self.slots:
             stack = self.stacks[slot.stack]
             end = slot.columns.stop
             gap = slice(end, end + -end % (ALIGNMENT // stack.element_size()))
-            stack[:, gap].copy_(sources[slot.stack][:, gap])
+            gaps.append(stack[:, gap])
+            values.append(sources[slot.stack][:, gap])
+        copy_each_(gaps, values)
 
 
 def _require_values(trained: list[nn.Parameter]) -> None:
@@ -173,8 +178,8 @@ def sample_of(parameters: Sequence[nn.Parameter]) -> Tensor:
     for parameter in parameters[:: -(-len(parameters) // SAMPLED_TENSORS)]:
         values = real_values(parameter).reshape(-1)
         stride = len(values) // SAMPLED_VALUES | 1  # an odd stride visits different columns of a matrix
-        parts.append(values[::stride].cpu().double())
-    return torch.cat(parts)
+        parts.append(values[::stride])
+    return torch.cat([part.double() for part in copies_on_cpu(parts)])
 
 
 def local_part(tensor: Tensor) -> Tensor:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from hashlib import sha256
+from itertools import pairwise
 
 import torch
 from torch import Tensor
@@ -31,7 +32,24 @@ def fingerprint(tensor: Tensor) -> bytes:
 
 def fingerprints(tensors: Iterable[Tensor]) -> list[bytes]:
     """Return the `fingerprint` of each tensor. This waits for a GPU only once."""
-    summaries = [_summary(tensor) for tensor in tensors]
+    return _hashes([summary for tensor in tensors for summary in _summaries(tensor, [0, tensor.numel()])])
+
+
+def range_fingerprints(tensor: Tensor, cuts: Sequence[int]) -> list[bytes]:
+    """Return a hash of the flattened tensor's values between each two consecutive `cuts`, with one wait for a GPU.
+
+    Examples
+    --------
+    >>> x = torch.zeros(10_000)
+    >>> before = range_fingerprints(x, [0, 5_000, 10_000])
+    >>> x[5_000] = 1
+    >>> [old == new for old, new in zip(before, range_fingerprints(x, [0, 5_000, 10_000]))]
+    [True, False]
+    """
+    return _hashes(_summaries(tensor, cuts))
+
+
+def _hashes(summaries: Sequence[Sequence[Tensor]]) -> list[bytes]:
     if not summaries:
         return []
     device = summaries[0][0].device
@@ -40,12 +58,19 @@ def fingerprints(tensors: Iterable[Tensor]) -> list[bytes]:
     return [sha256(part.numpy().tobytes()).digest() for part in joined.split(sizes)]
 
 
-def _summary(tensor: Tensor) -> list[Tensor]:
-    """Return the bytes that are hashed: the sum of each whole block, and the rest as it is."""
+def _summaries(tensor: Tensor, cuts: Sequence[int]) -> list[list[Tensor]]:
+    """Return the bytes that are hashed for each range: the sum of each whole block, and the rest as it is."""
     data = as_bytes(tensor.contiguous())
+    ranges = list(pairwise(cut * tensor.element_size() for cut in cuts))
     whole = len(data) // BLOCK * BLOCK
     if not whole:
-        return [data]
+        return [[data[start:stop]] for start, stop in ranges]
     if data.storage_offset() % 8:
         data = data.clone()
-    return [as_bytes(data[:whole].view(torch.int64).view(-1, BLOCK // 8).sum(1)), data[whole:]]
+    sums = data[:whole].view(torch.int64).view(-1, BLOCK // 8).sum(1)
+    summaries = []
+    for start, stop in ranges:
+        first = min(start + -start % BLOCK, stop)
+        last = max(stop - stop % BLOCK, first)
+        summaries.append([data[start:first], as_bytes(sums[first // BLOCK : last // BLOCK]), data[last:stop]])
+    return summaries

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
+from topokit_trainer.common.batches import copies_on_cpu, to_device
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.interface import Arrivals, Receive, Send, Transport
@@ -110,7 +111,7 @@ class QuorumMembers:
     def _send(self, sends: Sequence[Send]) -> None:
         # Copy each tensor once, because the caller may change it before all peers have downloaded it.
         tensors = {id(x): x for _, x in sends if x is not None}
-        copies = {key: as_bytes(x).to("cpu", copy=True) for key, x in tensors.items()}
+        copies = dict(zip(tensors, copies_on_cpu([as_bytes(x) for x in tensors.values()]), strict=True))
         for node, x in sends:
             self.ranks.outbox.send(self.sites[node], copies.get(id(x)))
 
@@ -140,7 +141,7 @@ class QuorumMembers:
         messages = [None if peer in self.lost_at else f.result() for peer, f in zip(peers, futures, strict=True)]
         messages = self.ranks.shared(messages)
         self.incomplete |= any(message is None for message in messages)
-        return [None if message is None else message.to(self.world.device) for message in messages]
+        return [None if message is None else to_device(message, self.world.device) for message in messages]
 
     def end_exchange(self) -> None:
         """Remove the progress bars of the exchange."""

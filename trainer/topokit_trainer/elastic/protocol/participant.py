@@ -32,7 +32,7 @@ from topokit_trainer.elastic.quorum.entries import Entry
 from topokit_trainer.elastic.quorum.lighthouse import HEARTBEAT
 from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.replay import Replay
-from topokit_trainer.elastic.quorum.reports import BY_SAMPLES, DATA, FINISHED, VOTING, Routes, SiteReport
+from topokit_trainer.elastic.quorum.reports import BATCHED, BY_SAMPLES, DATA, FINISHED, VOTING, Routes, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.rerouting import Rerouter
 from topokit_trainer.elastic.site.ranks import SiteRanks
@@ -386,6 +386,7 @@ class Participant:
         if isinstance(averaging, joining.Recordable) and joining.has_followers(self.members):
             averaging.results = {}
             self._recorded_mean = averaging
+        averaging.legacy_isotropy = self.members.quorum.leader.protocol < BATCHED
         self._state.begin_exchange(averaging)
         self._after_advance()
 

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.common.outer import OuterSteps
-from topokit_trainer.common.ranks.raw_bytes import fingerprint
+from topokit_trainer.common.ranks.raw_bytes import range_fingerprints
 from topokit_trainer.elastic.protocol.members import QuorumMembers
 from topokit_trainer.elastic.quorum.reports import SiteReport
 from topokit_trainer.elastic.site.ranks import SiteRanks
@@ -30,18 +30,21 @@ DIGITS = 6  # the number of hexadecimal digits in a segment's fingerprint
 
 
 def _segment(tensors: Sequence[Tensor], number: int) -> list[Tensor]:
-    # Segments start at even columns, because the fingerprint reads 8 bytes at a time.
-    return [x[:, x.shape[1] * number // SEGMENTS // 2 * 2 : _end(x.shape[1], number)] for x in tensors]
+    return [x[:, _start(x.shape[1], number) : _start(x.shape[1], number + 1)] for x in tensors]
 
 
-def _end(width: int, number: int) -> int:
-    return width if number == SEGMENTS - 1 else width * (number + 1) // SEGMENTS // 2 * 2
+def _start(width: int, number: int) -> int:
+    """Return the first column of a segment. It is even, as in the logs that replays follow."""
+    return width if number == SEGMENTS else width * number // SEGMENTS // 2 * 2
 
 
 def segment_fingerprints(outer: OuterSteps, ranks: SiteRanks) -> str:
     """Return the concatenated fingerprints of all `SEGMENTS` segments of the slow weights and outer momentum."""
     outer.wait_for_device()
-    own = [b"".join(map(fingerprint, _segment([*outer.slow, *outer.kept], k))) for k in range(SEGMENTS)]
+    own = [b""] * SEGMENTS
+    for x in (*outer.slow, *outer.kept):
+        hashes = range_fingerprints(x, [_start(x.shape[1], k) for k in range(SEGMENTS + 1)])
+        own = [earlier + new for earlier, new in zip(own, hashes, strict=True)]
     shards = ranks.gather(own)[: ranks.shards]
     return "".join(sha256(b"".join(parts)).hexdigest()[:DIGITS] for parts in zip(*shards, strict=True))
 

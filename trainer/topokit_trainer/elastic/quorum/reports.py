@@ -16,6 +16,7 @@ VOTING = 4  # the first protocol in which the majority decides how a run begins
 BY_SAMPLES = 4  # the first protocol in which sites are weighted by their samples, and not by their steps
 KEEPS_TOPOLOGY = 5  # the first protocol in which sites use a topology such as petersen wherever it exists
 FOLLOWING = 5  # the first protocol in which state without a mean is copied from one site, and not averaged
+BATCHED = 5  # the first protocol whose isotropic steps take batches of matrices, and float64 where they need it
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # the pattern of a site's name, which is also its log's file name
 DATA = "data (samples, batch size)"  # a key of `SiteReport.settings`
 

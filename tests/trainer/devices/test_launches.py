@@ -1,0 +1,46 @@
+"""The kernel launches and synchronizations of a round on a GPU hardly grow with the number of tensors."""
+
+import pytest
+
+from support.devices.gpus import needs_emulator
+from support.mixer.launches import adapter, growth_on_ranks, growth_with_shards, most_of_a_round
+from support.processes.ranks import run_ranks
+
+pytestmark = [pytest.mark.gpu, pytest.mark.dist, needs_emulator]
+
+FEW = 4
+MANY = 64  # a launch for each tensor, or for each second one, would add 30 or more
+COMPRESSORS = ["bf16", "fp16", "sign", "qsgd:4", "top-k:0.1+int:2", "rand-k:0.1", "low-rank:1"]
+FAST = [("gossip", "int:4", False), ("auto", "int:4", True), ("sparse-isoloco", None, False)]
+SLOW = [("gossip", compressor, False) for compressor in COMPRESSORS]
+SLOW += [("isotropic", "int:8", False), ("diloco", "low-rank:1", False), ("gossip", None, True)]
+
+
+@pytest.mark.parametrize("cases", [FAST, pytest.param(SLOW, marks=pytest.mark.slow)], ids=["usual", "others"])
+def test_more_tensors_need_no_more_launches(cases):
+    """The last entry of a case says whether the parameters are bfloat16, with master copies."""
+    for growths in run_ranks(growth_on_ranks, 3, cases, FEW, MANY, gpus=3):
+        for case, (launches, synchronizations) in zip(cases, growths, strict=True):
+            assert launches <= 5, case
+            assert synchronizations == 0, case
+
+
+@pytest.mark.slow
+def test_more_sharded_tensors_need_no_more_launches():
+    assert run_ranks(growth_with_shards, 4, FEW, MANY, gpus=4) == [(0, 0)] * 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("outer", "compressor", "elastic", "most_launches", "most_synchronizations"),
+    [
+        ("gossip", "int:4", False, 1000, 3),
+        ("auto", "int:4", False, 1000, 5),
+        ("sparse-isoloco", None, False, 1500, 20),
+        ("auto", "int:4", True, 1200, 20),
+    ],
+)
+def test_a_round_of_an_adapter_with_400_tensors(outer, compressor, elastic, most_launches, most_synchronizations):
+    launches, synchronizations = most_of_a_round(adapter, outer, compressor, elastic=elastic)
+    assert launches <= most_launches
+    assert synchronizations <= most_synchronizations
