@@ -9,6 +9,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
+from topokit_trainer.callbacks.fixed_ranks import FixedRanks
 from topokit_trainer.common.parameters.rows import local_part
 from topokit_trainer.gossip import GossipMixer, OuterStep, init_process_group
 from topokit_trainer.mixer import untrained
@@ -172,6 +173,29 @@ def resumed():
     model.load_state_dict(saved[0])
     mixer.load_state_dict(saved[1])
     return whole, list(run(model, mixer, range(5, 16)))
+
+
+def under_a_callback():
+    """Return the last models of a callback's driver, without and with a restart after 3 of 6 steps."""
+
+    def start():
+        return FixedRanks(Stateful(), designed("ring", 4), {"every": 2}, dict)
+
+    def run(driver):
+        for _ in range(3):
+            driver.show_own()
+            driver.model.step(rank() + 1)
+            driver.end_step()
+        driver.show_average()
+        return copy.deepcopy(driver.model.state_dict())
+
+    whole = start()
+    average = run(whole)
+    own = copy.deepcopy(whole.checkpoint())
+    resumed = start()
+    resumed.model.load_state_dict(average)
+    resumed.resume(3, own)
+    return [{name: x.tolist() for name, x in run(driver).items() if x.numel() < 100} for driver in (whole, resumed)]
 
 
 def with_growing_buffer():

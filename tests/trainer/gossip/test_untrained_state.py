@@ -1,5 +1,7 @@
 """Fixed ranks copy state without a mean from one rank, average statistics, and send no constants."""
 
+from functools import cache
+
 import numpy as np
 import pytest
 
@@ -10,29 +12,39 @@ from support.gossip.workers import run_all
 from support.processes.ranks import run_ranks
 
 RUNS = [*OPTIONS, "start and finish"]
+FAST = ("every step", ("NaN", "every step"), "with_batch_norm")
 
 pytestmark = pytest.mark.dist
 
 
-@pytest.fixture(scope="module")
-def found():
+@cache
+def launch(fast):
     calls = {name: (workers.plain_run, name) for name in RUNS}
     calls |= {("NaN", name): (workers.with_bad_leader, name) for name in ("every step", "streamed")}
     calls |= {("short", topology): (workers.with_short_loops, topology) for topology in ("ring", "tree-packing")}
-    others = ("costs", "with_batch_norm", "changing_late", "resumed", "with_growing_buffer")
+    others = ("costs", "with_batch_norm", "changing_late", "resumed", "under_a_callback", "with_growing_buffer")
     calls |= {name: (getattr(workers, name),) for name in others}
-    return run_all(4, {name: (noting_warnings, *call) for name, call in calls.items()})
+    return run_all(4, {name: (noting_warnings, *call) for name, call in calls.items() if (name in FAST) == fast})
 
 
-@pytest.mark.parametrize("name", RUNS)
-def test_all_ranks_have_the_state_of_rank_0_after_a_round(found, name):
-    for (history, _, _), _ in found[name]:
+def found(name):
+    """Return each rank's result and warnings."""
+    return launch(name in FAST)[name]
+
+
+def named(names):
+    return [pytest.param(name, marks=() if name in FAST else pytest.mark.slow) for name in names]
+
+
+@pytest.mark.parametrize("name", named(RUNS))
+def test_all_ranks_have_the_state_of_rank_0_after_a_round(name):
+    for (history, _, _), _ in found(name):
         assert history[3::2] == [{4}, {6}, {8}]
 
 
-@pytest.mark.parametrize("name", RUNS)
-def test_the_averaged_model_has_means_of_statistics_and_the_rest_from_rank_0(found, name):
-    for rank, ((_, saved, own), _) in enumerate(found[name]):
+@pytest.mark.parametrize("name", named(RUNS))
+def test_the_averaged_model_has_means_of_statistics_and_the_rest_from_rank_0(name):
+    for rank, ((_, saved, own), _) in enumerate(found(name)):
         assert all(np.all(np.equal(saved[tensor], 9)) for tensor in FOLLOWED)
         assert saved["norm.running_mean"] == [9 * 2.5] * 2
         np.testing.assert_allclose(saved["average.bias"], Stateful().average.bias + 9 * 2.5, rtol=1e-6)
@@ -41,52 +53,65 @@ def test_the_averaged_model_has_means_of_statistics_and_the_rest_from_rank_0(fou
         assert own == {8 + rank + 1}
 
 
-@pytest.mark.parametrize("name", RUNS)
-def test_gossip_that_never_agrees_names_the_copied_tensors(found, name):
-    told = [warning for _, warnings in found[name] for warning in warnings]
+@pytest.mark.parametrize("name", named(RUNS))
+def test_gossip_that_never_agrees_names_the_copied_tensors(name):
+    told = [warning for _, warnings in found(name) for warning in warnings]
     assert len(told) == (name != "streamed")
     assert all("in_place" in warning and "counter" not in warning for warning in told)
 
 
-def test_state_uses_only_the_links_of_the_schedule_and_constants_stay(found):
-    for rank, ((peers, sent, hashes), _) in enumerate(found["costs"]):
+@pytest.mark.slow
+def test_state_uses_only_the_links_of_the_schedule_and_constants_stay():
+    for rank, ((peers, sent, hashes), _) in enumerate(found("costs")):
         assert peers <= {(rank - 1) % 4, (rank + 1) % 4}
         assert sent < 2000 * 65  # the base alone has 200,000 bytes
         assert hashes == (1 + 7 if rank == 0 else 1)  # after the first step, and in rounds 1, 2, 4 ... 64
 
 
-def test_batch_norm_costs_nothing_in_rounds(found):
-    for (hashed, sent), _ in found["with_batch_norm"]:
+def test_batch_norm_costs_nothing_in_rounds():
+    for (hashed, sent), _ in found("with_batch_norm"):
         assert hashed == 0
         assert sent == {2 * 2 * 64}  # two peers get two parameters of one cache line each
 
 
-def test_state_that_begins_to_change_late_is_found(found):
-    for history, _ in found["changing_late"]:
+@pytest.mark.slow
+def test_state_that_begins_to_change_late_is_found():
+    for history, _ in found("changing_late"):
         assert history[15:] == [{6}, {7}, {8}, {9}, {10}]
 
 
-@pytest.mark.parametrize("name", ["every step", "streamed"])
-def test_nan_on_rank_0_does_not_spread_and_is_repaired(found, name):
-    for (state, own_average, saved_average), _ in found["NaN", name]:
+@pytest.mark.parametrize("name", named(["every step", "streamed"]))
+def test_nan_on_rank_0_does_not_spread_and_is_repaired(name):
+    for (state, own_average, saved_average), _ in found(("NaN", name)):
         # With outer steps, rank 0 returns to its state after step 4 at once. Otherwise rank 1 leads from then on.
         assert state == {11 if name == "streamed" else 4 + 8 * 2}
         assert np.isfinite(saved_average).all()
         assert name == "every step" or np.isfinite(own_average).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["ring", "tree-packing"])
-def test_ranks_that_have_run_out_of_data_hand_over(found, topology):
-    assert [state for state, _ in found["short", topology]] == [{2 + 6 * 3}] * 4
+def test_ranks_that_have_run_out_of_data_hand_over(topology):
+    assert [state for state, _ in found(("short", topology))] == [{2 + 6 * 3}] * 4
 
 
-def test_a_resumed_run_copies_in_the_same_rounds(found):
-    for (whole, resumed), _ in found["resumed"]:
+@pytest.mark.slow
+def test_a_resumed_run_copies_in_the_same_rounds():
+    for (whole, resumed), _ in found("resumed"):
         assert resumed == whole
 
 
-def test_a_buffer_of_unequal_shapes_stays_and_is_named(found):
-    for rank, ((state, length), told) in enumerate(found["with_growing_buffer"]):
+@pytest.mark.slow
+def test_a_callback_leaves_the_mean_of_a_moving_average_and_resumes_each_rank_s_own():
+    for (whole, resumed), _ in found("under_a_callback"):
+        assert resumed == whole
+        assert whole["frozen"] == [6, 6]
+        np.testing.assert_allclose(whole["average.bias"], Stateful().average.bias + 6 * 2.5, rtol=1e-6)
+
+
+@pytest.mark.slow
+def test_a_buffer_of_unequal_shapes_stays_and_is_named():
+    for rank, ((state, length), told) in enumerate(found("with_growing_buffer")):
         assert (state, length) == ({3}, 1 + 3 * (rank % 3 + 1))
         assert any("ranks differ in the shape of table" in warning for warning in told)
 

@@ -1,6 +1,7 @@
 """Sites copy state without a mean from one site, average statistics, and all save the same bits."""
 
 import threading
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -9,7 +10,8 @@ import torch
 from topokit_trainer.common.outer import slow_weights
 from topokit_trainer.gossip import OuterStep
 
-from support.elastic.threads import EVERY, Killed, assert_replays, run_sites, seeded, vector
+from support.elastic import threads
+from support.elastic.threads import EVERY, Killed, assert_replays, noise, run_sites, seeded, vector
 from support.gossip.untrained_state import FOLLOWED, Stateful
 
 AMOUNTS = {"a": 1, "b": 2, "c": 3, "d": 4}
@@ -136,3 +138,15 @@ def test_sites_that_round_differently_save_the_same_bits(monkeypatch, name):
     assert_same_bits(sites)
     slow = {vector(site.mixer._replica.outer.slow).tobytes() for site in sites.values()}
     assert len(slow) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.gpu
+def test_a_site_with_a_gpu_and_one_without_save_the_same_bits():
+    def set_gradients(model, site, step):
+        model.net.weight.grad = torch.from_numpy(noise(site, step, 0, (4, 4))).to(model.net.weight)
+
+    with mock.patch.multiple(threads, set_gradients=set_gradients, vector=lambda _: None):
+        sites = run("ab", {"b": {"model": lambda: model().cuda()}}, outer="auto", compressor="int:4")
+    assert_same_bits(sites)
+    assert sites["b"].model.followed() == {STEPS}

@@ -1,7 +1,6 @@
 """Virtual nodes copy state without a mean from the first node, and the kinds of state are told apart."""
 
-import copy
-
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -12,27 +11,9 @@ from topokit_trainer import Trainer
 from topokit_trainer.common.parameters.untrained import Kind, kinds_of
 from topokit_trainer.elastic import ElasticMixer
 
-from support.cases.problems import CLASSES, FEATURES, blobs, settings
-
-
-class Summing(nn.Module):
-    """Adds up its inputs in several ways, from its batch number `first` on."""
-
-    def __init__(self, first=0):
-        super().__init__()
-        self.net = nn.Linear(FEATURES, CLASSES)
-        self.average = copy.deepcopy(self.net).requires_grad_(False)
-        self.frozen = nn.Parameter(torch.zeros(()), requires_grad=False)
-        self.register_buffer("rebound", torch.zeros(()))
-        self.waits = first
-
-    def forward(self, x):
-        self.waits -= self.training
-        if self.training and self.waits < 0:
-            self.frozen.data = self.frozen + x.sum()
-            self.rebound = self.rebound + x.sum()
-            self.average.bias.data.lerp_(self.net.bias.data, 0.5)
-        return self.net(x)
+from support.cases.problems import blobs, settings
+from support.processes.ranks import run_ranks
+from support.runner.summing import Summing, saved_by_four_nodes
 
 
 def trainer_of(topology="complete", model=Summing, **changes):
@@ -49,6 +30,22 @@ def test_all_nodes_and_the_averaged_model_have_the_sums_of_the_first_node(change
         torch.testing.assert_close([model.frozen.data, model.rebound], [expected] * 2)
     torch.testing.assert_close(saved.average.bias, torch.stack([node.average.bias for node in nodes]).mean(0))
     assert not torch.equal(saved.average.bias, trainer.nodes.stacks.template.average.bias)
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"on_failure": "reweight"},
+        {"order": "awc", "local_steps": 2},
+        {"algorithm": "diloco", "local_steps": 3, "outer_overlap": 1},
+        {"algorithm": "allreduce"},
+    ],
+)
+def test_ranks_save_the_model_of_virtual_nodes(changes):
+    for saved in run_ranks(saved_by_four_nodes, 4 if "allreduce" in changes.values() else 2, changes):
+        np.testing.assert_allclose(saved, saved_by_four_nodes(changes | {"on_failure": "stop"}), atol=1e-12)
 
 
 def test_a_run_resumes_with_frozen_parameters_that_change(tmp_path):
