@@ -10,8 +10,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from topokit_trainer.callbacks.fixed_ranks import RankState, from_all_ranks
+from topokit_trainer.common.ranks.default_group import backends_of
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.torch_private import default_store
 
@@ -113,15 +115,31 @@ def _transfer(value: Any, source: int, target: int) -> tuple[Any, int]:
 
 
 def _send(buffer: BytesIO, target: int) -> None:
-    """Send the bytes in pieces, followed by an empty one, because NCCL puts each message on both GPUs."""
-    while piece := buffer.read(PIECE):
-        dist.send_object_list([piece], dst=target)
-    dist.send_object_list([b""], dst=target)
+    """Send the number of bytes, and then the bytes in pieces, because NCCL puts each message on both GPUs."""
+    device = _message_device()
+    _communicate(dist.isend, torch.tensor([len(buffer.getbuffer())], device=device), target)
+    while piece := bytearray(buffer.read(PIECE)):
+        _communicate(dist.isend, torch.frombuffer(piece, dtype=torch.uint8).to(device), target)
 
 
 def _receive(buffer: BytesIO, source: int) -> None:
-    while True:
-        message = [b""]
-        dist.recv_object_list(message, src=source)
-        if not buffer.write(message[0]):
-            return
+    device = _message_device()
+    header = torch.zeros(1, dtype=torch.int64, device=device)
+    _communicate(dist.irecv, header, source)
+    size = int(header)
+    for start in range(0, size, PIECE):
+        piece = torch.empty(min(PIECE, size - start), dtype=torch.uint8, device=device)
+        _communicate(dist.irecv, piece, source)
+        buffer.write(piece.cpu().numpy().data)
+
+
+def _message_device() -> torch.device:
+    """Return the CPU if the default process group has a backend for it, and otherwise the current accelerator."""
+    kinds = backends_of(None)
+    return torch.device("cpu" if "cpu" in kinds else next(iter(kinds)))
+
+
+def _communicate(operation: Callable[..., Any], tensor: Tensor, peer: int) -> None:
+    """Send or receive one message, as a batch: otherwise NCCL creates a communicator for each pair of ranks."""
+    for work in dist.batch_isend_irecv([dist.P2POp(operation, tensor, peer)]):
+        work.wait()

@@ -36,8 +36,7 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
     Parameters
     ----------
     backend : {"auto", "gloo", "nccl"}
-        The default is NCCL if each rank has a GPU of its own. If some pairs of ranks cannot connect, use ``"gloo"``,
-        even on GPUs.
+        The default is NCCL if each rank has a GPU of its own and all pairs of ranks can connect, and gloo otherwise.
     timeout : float, optional
         Seconds to wait for other ranks. Default: 1800, or 600 on GPUs.
 
@@ -93,7 +92,10 @@ def ranks_of(mesh: DeviceMesh | None, place: torch.device) -> World:
             f"a model on {place.type} is mixed on the CPU, and the process group has no backend for the CPU; add one, "
             'as in init_process_group("cpu:gloo,xpu:xccl"), or let the mixer create the process group'
         )
-    return world_of(group, device)
+    world = world_of(group, device)
+    if world.backend == "nccl":  # NCCL needs all ranks in its first operation, and a round may involve only some
+        world.sum(torch.zeros(1, device=device))
+    return world
 
 
 def world_of(group: dist.ProcessGroup, device: torch.device) -> World:
