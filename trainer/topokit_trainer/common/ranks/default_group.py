@@ -11,11 +11,17 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.firewalls import Reachability, probe_connections
-from topokit_trainer.common.ranks.interfaces import NAME, check_interface, choose_interface, environment
+from topokit_trainer.common.ranks.interfaces import NAME, NCCL_NAME, check_interface, choose_interface, environment
 from topokit_trainer.common.ranks.routed_group import BACKEND, reachability_of, register_backend
 from topokit_trainer.common.ranks.run_store import agree_on_run, gather, launcher_store
 from topokit_trainer.common.ranks.world import World
+
+NO_NCCL = (
+    "the GPUs communicate with gloo, through host memory, because NCCL needs all ranks to accept connections from each "
+    f"other, and a firewall or NAT blocks some; if NCCL has another network, name its interface in {NCCL_NAME}"
+)
 
 
 def count_ranks() -> int:
@@ -37,10 +43,16 @@ def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0
     name = "cpu" if device.type == "cpu" else f"GPU {torch.cuda.get_device_properties(device).uuid}"
     backend, why = choose_backend(asked, gather(store, "device", rank, size, name))
     found = None
-    if backend == "gloo":
+    # The probe tries gloo's addresses, so it says nothing about an interface that the user has chosen for NCCL.
+    is_chosen = backend == "nccl" and any(gather(store, "interface", rank, size, NCCL_NAME in os.environ))
+    if asked != "nccl" and not is_chosen:
         check_interface()
         choose_interface(store, rank, size)
         found = probe_connections(store, rank, size)
+    if backend == "nccl" and found is not None:
+        backend, why = "gloo", "through host memory, as some ranks cannot connect"
+        if rank == 0:
+            warn(NO_NCCL)
     registered = backend
     if found is not None and not found.linked.all():
         _require_routing(found, needs_all)

@@ -24,15 +24,14 @@ LOOPBACK = ip_address("127.0.0.1").packed
 
 
 def probe_connections(store: Store, rank: int, size: int) -> Reachability | None:
-    """Try TCP connections between all ranks, collectively. Return None if gloo can connect all pairs."""
+    """Try TCP connections between all ranks, collectively. Return None if every rank can connect to every other."""
     with listen(announced_address()) as listener, ThreadPoolExecutor(64) as pool:
         listener.listen(2 * size)
         addresses = gather(store, "probed at", rank, size, listener.getsockname()[:2])
         if len({host for host, _ in addresses}) == 1:
             return None
         reaches = np.array(gather(store, "reaches", rank, size, list(pool.map(_connects, addresses))))
-    found = Reachability([host for host, _ in addresses], reaches)
-    return None if found.linked.all() and not found.hidden.any() else found
+    return None if reaches.all() else Reachability([host for host, _ in addresses], reaches)
 
 
 def _connects(address: tuple[str, int]) -> bool:

@@ -17,6 +17,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.ranks.run_store import gather
 
 NAME = "GLOO_SOCKET_IFNAME"
+NCCL_NAME = "NCCL_SOCKET_IFNAME"
 SIOCGIFADDR = 0x8915  # Linux: the IPv4 address of an interface
 
 
@@ -51,7 +52,7 @@ def check_interface() -> None:
 
 
 def choose_interface(store: Store, rank: int, size: int) -> None:
-    """Make gloo announce an address that all ranks can reach. All ranks must call this together.
+    """Make gloo and NCCL announce an address that all ranks can reach. All ranks must call this together.
 
     Without ``GLOO_SOCKET_IFNAME``, gloo uses the address of the host name. The host name resolves to a loopback address
     on many machines (Debian's ``/etc/hosts`` has 127.0.1.1). gloo also uses a loopback address in containers that
@@ -69,6 +70,7 @@ def choose_interface(store: Store, rank: int, size: int) -> None:
             f"{name or 'the name of its network interface'}"
         )
     os.environ[NAME] = name
+    os.environ.setdefault(NCCL_NAME, f"={name}")  # without the equals sign, NCCL takes the name for a prefix
 
 
 @contextmanager
