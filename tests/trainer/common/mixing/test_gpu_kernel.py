@@ -47,7 +47,7 @@ def test_the_kernel_does_what_pytorchs_operations_do():
     run_ranks(interpreted, 1)
 
 
-def compiled_sizes(folder):
+def compiled(folder):
     """Compile the kernel for real GPUs, as Triton specializes it: integers that equal 1 become constants."""
     os.environ["TRITON_CACHE_DIR"] = str(folder)
     import triton
@@ -55,23 +55,23 @@ def compiled_sizes(folder):
     from triton.backends.compiler import GPUTarget
     from triton.compiler import ASTSource
 
-    from topokit_trainer.common.mixing.gpu_kernel import _change_of_rows
+    from topokit_trainer.common.mixing.gpu_kernel import OPTIONS, _change_of_rows
 
-    sizes = []
+    codes = []
     for architecture, values, sums, ones in ((80, "bf16", "fp32", ()), (90, "fp64", "fp64", ("rows",))):
         signature = {"x": f"*{values}", "x_stride": "i64", "received": f"*{values}", "received_stride": "i64"}
         signature |= {"out": f"*{sums}", "out_stride": "i64", "indptr": "*i64", "index": "*i64", "weight": f"*{sums}"}
         signature |= {"rows": "i32", "columns": "i64"}
         constants = {"KIND": tl.float64 if sums == "fp64" else tl.float32, "WIDTH": 1024} | dict.fromkeys(ones, 1)
         source = ASTSource(_change_of_rows, signature | dict.fromkeys(constants, "constexpr"), constants)
-        sizes.append(len(triton.compile(source, target=GPUTarget("cuda", architecture, 32)).asm["cubin"]))
-    return sizes
+        target = GPUTarget("cuda", architecture, 32)
+        codes += [triton.compile(source, target, options).asm["ptx"] for options in (OPTIONS, {})]
+    return codes
 
 
 @pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.skipif(find_spec("triton") is None, reason="needs Triton, which comes with PyTorch's CUDA builds")
-def test_the_kernel_compiles_for_sm_80_and_sm_90(tmp_path):
-    (sizes,) = run_ranks(compiled_sizes, 1, tmp_path)
-    assert len(sizes) == 2
-    assert min(sizes) > 1000
+def test_the_kernel_compiles_for_sm_80_and_sm_90_without_the_fused_multiply_adds_of_the_default(tmp_path):
+    (codes,) = run_ranks(compiled, 1, tmp_path)
+    assert ["fma.rn" in code for code in codes] == [False, True, False, True]

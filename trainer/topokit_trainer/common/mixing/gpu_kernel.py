@@ -14,6 +14,7 @@ import triton.language as tl
 from torch import Tensor
 
 BLOCK = 1024  # the number of columns of one row that each Triton program handles
+OPTIONS = {"enable_fp_fusion": False}  # a fused multiply-add would round differently from the CPU's kernel
 
 
 @triton.jit  # type: ignore[untyped-decorator]
@@ -60,16 +61,18 @@ def mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, T
     rows, columns = x.shape
     grid = (rows * triton.cdiv(columns, BLOCK),)  # use one grid axis, because CUDA limits the other axes to 65,535
     kind: Any = tl.float64 if out.dtype == torch.float64 else tl.float32
-    _change_of_rows[grid](
-        x,
-        x.stride(0),
-        received if len(received) else x,
-        received.stride(0) if len(received) else 0,
-        out,
-        out.stride(0),
-        *edges,
-        rows,
-        columns,
-        KIND=kind,
-        WIDTH=BLOCK,
-    )
+    with torch.cuda.device_of(x):  # Triton launches on the current device, wherever the tensors are
+        _change_of_rows[grid](
+            x,
+            x.stride(0),
+            received if len(received) else x,
+            received.stride(0) if len(received) else 0,
+            out,
+            out.stride(0),
+            *edges,
+            rows,
+            columns,
+            KIND=kind,
+            WIDTH=BLOCK,
+            **OPTIONS,
+        )

@@ -86,8 +86,10 @@ class Share(ABC):
                 "mixer.loader(loader, steps=...), and call mix() once after each step's batches. With a callback, each "
                 "step must have one optimizer step and the same gradient accumulation"
             )
-        if self._device.type != "cpu":
-            torch.get_device_module(self._device).synchronize()
+        if self._device.type == "mps":  # its function takes no device
+            torch.mps.synchronize()
+        elif self._device.type != "cpu":
+            torch.get_device_module(self._device).synchronize(self._device)
         self._timed.append(TimedStep(self.last_size, max(perf_counter() - self._began, SHORTEST)))
         self._began = None
 
