@@ -297,7 +297,7 @@ def test_what_decides_the_trajectory():
     kept = set(TrainConfig().trajectory())
     assert everything - kept == {
         "out", "overwrite", "timeout", "keep_checkpoints", "checkpoint_every", "eval_every", "threads", "backend",
-        "lost_after", "on_failure", "slow_by", "tensorboard", "average_only", "split_eval",
+        "lost_after", "on_failure", "slow_by", "tensorboard", "average_only", "split_eval", "device",
     }  # fmt: skip
 
 

@@ -292,6 +292,7 @@ class MachineSettings:
     device: str = option(
         "auto",
         "device: 'cpu', 'cuda', 'cuda:1', ...; 'auto' uses a GPU if one is available",
+        changeable=True,
         group="Machine",
         everyday=True,
     )
