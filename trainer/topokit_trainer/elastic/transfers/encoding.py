@@ -167,7 +167,8 @@ def _built(description: Any, tensors: Sequence[Tensor], shards: Mapping[str, Any
 def _distributed(local: Tensor, like: Any) -> Tensor:
     from torch.distributed.tensor import DTensor  # imported late, because the import takes a second
 
-    return DTensor.from_local(local, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())
+    sharded = DTensor.from_local(local, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())
+    return sharded.to(local.device)  # from_local moves it to the mesh's GPU, where a whole state may not fit
 
 
 def _dtype(name: str) -> torch.dtype:
