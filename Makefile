@@ -170,7 +170,7 @@ SECONDS ?= 900
 old_kind = $(firstword $(subst -, ,$@))
 new_form = $(MAKE) $(old_kind) NAME=$(patsubst $(old_kind)-%,%,$@) \
 	$(if $(filter $@,$(WITH_MNIST)),,MNIST=) $(if $(filter $@,$(WITH_TEXT)),,TEXT=)
-old.bench-gpu = $(BIN)/python tests/benchmarks/bench_gpu.py --device $(DEVICE) && $(BIN)/pytest -m gpu tests/trainer
+old.bench-gpu = $(BIN)/python tests/benchmarks/bench_gpu.py --device $(DEVICE)
 old.bench-network = $(BIN)/python tests/benchmarks/bench_network.py \
 	&& $(BIN)/pytest -m slow tests/trainer/runner/ranks/test_measure.py
 old.fault-tests = OMP_NUM_THREADS=1 $(BIN)/pytest -m slow tests/faults

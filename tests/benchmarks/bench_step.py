@@ -87,7 +87,8 @@ def join(kind: str) -> torch.device:
 
 def run_job(processes: int, peers: Path | None, job: dict[str, Any]) -> dict[str, Any]:
     """Let ranks do what `_work` knows; give what the first one found."""
-    found: dict[str, Any] = run_ranks(_work, processes, job, peers, timeout=3600)[0]
+    gpus = processes if job["device"] == "cuda" else 0
+    found: dict[str, Any] = run_ranks(_work, processes, job, peers, timeout=3600, gpus=gpus)[0]
     return found
 
 

@@ -1,12 +1,17 @@
 """Benchmarks run at tiny sizes, and say what they need."""
 
+import getpass
 import json
+import socket
 from importlib import import_module
+from xml.etree import ElementTree
 
 import bench_gpu
 import pytest
 import torch
 from timing import emulated_hosts, show
+
+from support.devices.gpus import needs_emulator, require
 
 QUICK = {
     "bench_virtual": ["--nodes", "4", "--batches", "2", "--turns", "1"],
@@ -31,8 +36,40 @@ def test_what_a_benchmark_needs_is_said(monkeypatch):
     with pytest.raises(SystemExit, match="may not make network namespaces"), emulated_hosts([1.0]):
         pass
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
-    with pytest.raises(SystemExit, match="no CUDA; --device cpu runs without"):
+    with pytest.raises(SystemExit, match=r"has no CUDA\. If nvidia-smi shows a GPU"):
         bench_gpu.main([])
+
+
+def test_the_gpu_report_groups_failures_and_names_no_host_user_or_folder(monkeypatch, capsys):
+    monkeypatch.setattr(socket, "gethostname", lambda: "tower")
+    monkeypatch.setattr(getpass, "getuser", lambda: "someone")
+    failure = '<failure message="File /home/someone/env/torch/cuda.py: someone@tower cannot reach 10.0.0.7:80"/>'
+    outcomes = {"a": "", "b": failure, "c": failure, "d": '<skipped message="needs 4 CUDA devices"/>'}
+    tests = "".join(f'<testcase name="{name}">{outcome}</testcase>' for name, outcome in outcomes.items())
+    bench_gpu.print_tests(ElementTree.fromstring(f"<testsuite>{tests}</testsuite>"))
+    assert capsys.readouterr().out.splitlines() == [
+        "1 passed, 2 failed, 1 skipped",
+        "",
+        "- 1 skipped: needs 4 CUDA devices",
+        "",
+        "`b`, `c`",
+        "```",
+        "File .../cuda.py: USER@HOST cannot reach ADDRESS:80",
+        "```",
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+@pytest.mark.timeout(400)
+@needs_emulator
+def test_the_gpu_report_says_that_its_device_is_emulated(capsys):
+    require(1)
+    status = bench_gpu.main(["--device", "emulated", "--processes", "2", "--tests", "keeps_the_rules_of_cuda"])
+    report = capsys.readouterr().out
+    assert status == 0, report
+    for part in ("devices are emulated", "1 passed, 0 failed", "### Virtual nodes", "| DDP |", "| `mix()` | 2.0 |"):
+        assert part in report
 
 
 @pytest.mark.slow
