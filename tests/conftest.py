@@ -24,6 +24,9 @@ with suppress(AttributeError, OSError):
 gc.set_threshold(50_000)  # with the default of 700 objects, collections take 3 % of the time
 atexit.register(gc.unfreeze)  # or Triton's bindings report what is frozen as leaked, in pages
 
+# Tests use no network, and transformers would download kernels for a model on a GPU.
+os.environ.update(HF_HUB_OFFLINE="1", USE_HUB_KERNELS="NO")
+
 os.fsync = lambda _: None  # no test cuts the power, and runs would wait for the disk longer than they compute
 
 

@@ -53,9 +53,8 @@ def _compile(path: Path) -> str:
         raise UnavailableError("the emulated CUDA device needs a C++ compiler; install g++, or set CXX")
     home = Path(torch.__file__).parent
     unfinished = path.with_suffix(".part")
-    # Optimization would take longer than it saves.
-    command = [compiler, "-std=c++20", "-O0", "-fPIC", "-shared", "-isystem", home / "include", SOURCE]
-    command += ["-L", home / "lib", "-lc10", "-ltorch_cpu", "-o", unfinished]
+    command = [compiler, "-std=c++20", "-O1", "-DNDEBUG", "-fPIC", "-shared", "-fvisibility-inlines-hidden", SOURCE]
+    command += ["-isystem", home / "include", "-L", home / "lib", "-lc10", "-ltorch_cpu", "-o", unfinished]
     done = subprocess.run(command, capture_output=True, text=True)
     if done.returncode == 0:
         unfinished.rename(path)

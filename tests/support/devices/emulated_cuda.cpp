@@ -318,7 +318,8 @@ class Call {
         return on_device;
       }
     }
-    Storage moved(Storage::use_byte_size_t(), storage.nbytes(), as_device_memory(storage, *device_), device_allocator, true);
+    DataPtr data = as_device_memory(storage, *device_);
+    Storage moved(Storage::use_byte_size_t(), storage.nbytes(), std::move(data), device_allocator, true);
     storages_.emplace_back(moved, storage);
     return moved;
   }
@@ -359,7 +360,10 @@ bool is_fused(const std::string& name, ArrayRef<IValue> arguments) {
 }
 
 // Apply CUDA's rules to copy_(target, source, non_blocking). Return whether the values arrive late.
-bool prepare_copy(const Tensor& target, const Tensor& source, bool non_blocking) {
+bool prepare_copy(ArrayRef<IValue> arguments) {
+  const Tensor& target = arguments[0].toTensor();
+  const Tensor& source = arguments[1].toTensor();
+  bool non_blocking = arguments[2].toBool();
   if (target.numel() == 0 || (target.is_cuda() && source.is_cuda())) {
     return false;
   }
@@ -422,7 +426,7 @@ void run(const OperatorHandle& op, Stack* stack) {
     return;
   }
   TORCH_CHECK(name != "send" && name != "recv_", "gloo cannot send or receive CUDA tensors");
-  bool is_late = name == "copy_" && prepare_copy(arguments[0].toTensor(), arguments[1].toTensor(), arguments[2].toBool());
+  bool is_late = name == "copy_" && prepare_copy(arguments);
   count_call(name, arguments);
 
   Call call(name);
@@ -450,7 +454,9 @@ bool needs_kernel(const OperatorHandle& op) {
   if (!op.hasSchema() || !(name.starts_with("aten::") || name.starts_with("c10d::"))) {
     return false;
   }
-  return op.hasKernelForDispatchKey(DispatchKey::CPU) || name == "aten::copy_" || name.starts_with("aten::_foreach");
+  // These have one kernel for all devices, which would choose code that only a CUDA build has.
+  bool chooses = name == "aten::copy_" || name == "aten::convolution" || name == "aten::convolution_backward";
+  return op.hasKernelForDispatchKey(DispatchKey::CPU) || chooses || name.starts_with("aten::_foreach");
 }
 
 struct IgnoredWarnings final : WarningHandler {

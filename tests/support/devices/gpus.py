@@ -20,7 +20,6 @@ from support.devices import build, emulated_cuda
 REAL_GPUS = torch.cuda.device_count()
 GPUS = REAL_GPUS or 4  # the most that a test should ask for
 
-needs_cuda_kernels = pytest.mark.skipif(not REAL_GPUS, reason="needs the kernels of a real CUDA device")
 needs_emulator = pytest.mark.skipif(bool(REAL_GPUS), reason="needs the checks and counts of the emulated CUDA device")
 
 

@@ -206,10 +206,16 @@ class StrictNccl(dist.ProcessGroup):
 
     # Messages
 
-    def send(self, *_) -> None:
-        raise RuntimeError("an unbatched message makes NCCL create another communicator; use batch_isend_irecv")
+    def send(self, tensors, peer, tag):
+        return self._for_unbatched(tensors[0]).send(tensors, peer, tag)
 
-    recv = send
+    def recv(self, tensors, peer, tag):
+        return self._for_unbatched(tensors[0]).recv(tensors, peer, tag)
+
+    def _for_unbatched(self, tensor: Tensor) -> dist.ProcessGroupGloo:
+        if tensor.is_cuda:
+            raise RuntimeError("an unbatched message makes NCCL create another communicator; use batch_isend_irecv")
+        return self._get_backend(CPU)
 
     def batch(self, messages: Sequence[dist.P2POp]) -> Operation:
         if not (self.is_eager or self._has_communicator):

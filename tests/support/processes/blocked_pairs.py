@@ -2,7 +2,7 @@
 
 import os
 import socket
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from unittest import mock
 
 import numpy as np
@@ -18,6 +18,7 @@ from topokit_trainer.common.ranks.firewalls import Reachability
 from topokit_trainer.common.transport import shared_memory
 from topokit_trainer.gossip import GossipMixer, init_process_group
 
+from support.gossip.workers import said
 from support.processes.ranks import error_of
 
 
@@ -34,6 +35,17 @@ def pretended_firewall(pairs):
         mock.patch.object(shared_memory, "_host", return_value=os.environ["RANK"]),
     ):
         yield
+
+
+def backend_with_firewall(pairs, variables):
+    """Return the backend that GPUs get by default, the mean of the ranks' numbers after a round, and the warnings."""
+    os.environ.update(variables)
+    with pretended_firewall(pairs) if pairs else nullcontext():
+        warnings = said(init_process_group)
+    weight = nn.Parameter(torch.full((1,), float(dist.get_rank()), device="cuda"))
+    GossipMixer([weight], "tree-packing", broadcast=False).mix()
+    dist.barrier()
+    return default_group.backends_of(None)["cuda"], round(weight.item(), 5), "".join(warnings)
 
 
 def connection_ends():

@@ -3,12 +3,14 @@
 import json
 import os
 import re
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 import torch
 
+from support.devices.gpus import REAL_GPUS
 from support.processes.ranks import run_ranks
 
 PAGE = Path(__file__).parents[3] / "docs" / "callbacks.md"
@@ -51,19 +53,24 @@ def fine_tune(folder):
     huggingface_hub.constants.HF_HUB_OFFLINE = datasets.config.HF_HUB_OFFLINE = True
     datasets.config.HF_DATASETS_CACHE = own / "cache"
     write_model_and_chats()
+    if not REAL_GPUS:  # the emulated device cannot run TRL's own CUDA kernels
+        vars(import_module("trl.kernels.chunked_logprob")).update(_TRITON_AVAILABLE=False, _MM_OUT_DTYPE=False)
     names = {}
     exec(SCRIPT.replace("max_steps=300", "max_steps=4").replace('"every": 30', '"every": 2'), names)
     parameters = dict(names["trainer"].model.named_parameters())
-    quantized = [name for name, parameter in parameters.items() if hasattr(parameter, "quant_state")]
+    quantized = [parameter.device.type for parameter in parameters.values() if hasattr(parameter, "quant_state")]
     trained = {name: parameter.tolist() for name, parameter in parameters.items() if parameter.requires_grad}
     return quantized, trained
 
 
-def test_both_ranks_train_and_save_the_same_adapter_of_a_quantized_model(tmp_path):
+@pytest.mark.parametrize("gpus", [0, pytest.param(2, marks=pytest.mark.gpu)])
+def test_both_ranks_train_and_save_the_same_adapter_of_a_quantized_model(tmp_path, gpus):
     from safetensors.torch import load_file
 
-    (quantized, first), (_, second) = run_ranks(fine_tune, 2, tmp_path, loaded=["trl.trainer.sft_trainer"], timeout=500)
+    loaded = ["trl.trainer.sft_trainer", "bitsandbytes"]  # before the emulated device, which lacks its CUDA kernels
+    (quantized, first), (_, second) = run_ranks(fine_tune, 2, tmp_path, loaded=loaded, timeout=500, gpus=gpus)
     assert quantized
+    assert not gpus or set(quantized) == {"cuda"}
     assert first == second
     saved = load_file(tmp_path / "0" / "adapter" / "adapter_model.safetensors")
     assert {name: tensor.tolist() for name, tensor in saved.items()} == {

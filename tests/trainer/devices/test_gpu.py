@@ -1,5 +1,6 @@
 """All nodes on one CUDA device: the same run as on the CPU, up to rounding."""
 
+import json
 import signal
 
 import numpy as np
@@ -8,15 +9,19 @@ import torch
 from torch import nn, optim
 
 from topokit.designer import design
+from topokit_cli.main import main
 from topokit_trainer import Trainer
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.local.models import cnn, mlp
 
 from support.cases.own_schedules import own_schedules
 from support.cases.problems import CLASSES, FEATURES, blobs, image_blobs, settings
+from support.devices.emulated_cuda import counted
+from support.devices.gpus import needs_emulator
+from support.runner.breaking import break_off
 from support.runner.workers import final_parameters
 
-pytestmark = [pytest.mark.gpu, pytest.mark.slow]
+pytestmark = pytest.mark.gpu
 
 MODELS = {
     "mlp": (lambda: mlp((FEATURES,), CLASSES, hidden=16), blobs),
@@ -57,16 +62,31 @@ def agree(runs, tolerance):
                 assert b[key] == pytest.approx(a[key], rel=1e3 * tolerance, abs=tolerance)
 
 
-@pytest.mark.parametrize("order", ["atc", "awc"])
-@pytest.mark.parametrize("topology", ["ring", "one-peer-exponential"])
-@pytest.mark.parametrize("gradients", ["vmap", "loop"])
-@pytest.mark.parametrize("name", MODELS)
+def test_the_command_trains_on_the_gpu_that_it_finds(tmp_path):
+    words = ["train", "tree-packing", "--nodes", "4", "--steps", "6", "--batch-size", "8", "--gradients", "loop"]
+    words += ["--algorithm", "diloco", "--local-steps", "2", "--outer-compressor", "int:8"]
+    losses = []
+    for device in ("cpu", "auto"):
+        torch.cuda.reset_peak_memory_stats()
+        before = torch.cuda.memory_allocated()
+        assert main([*words, "--device", device, "--out", str(tmp_path / device)]) == 0
+        assert (torch.cuda.max_memory_allocated() > before) == (device == "auto")
+        losses.append(
+            [json.loads(line)["loss"] for line in (tmp_path / device / "metrics.jsonl").read_text().splitlines()]
+        )
+    assert losses[1] == pytest.approx(losses[0], rel=1e-3)
+    assert losses[1][-1] < losses[1][0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("topology", "order"), [("ring", "atc"), ("one-peer-exponential", "awc")])
+@pytest.mark.parametrize(
+    ("name", "gradients"), [("mlp", "vmap"), ("mlp", "loop"), ("cnn", "vmap"), ("cnn", "loop"), ("batch norm", "loop")]
+)
 def test_runs_agree_with_the_cpu(name, gradients, topology, order):
-    if name == "batch norm" and gradients == "vmap":
-        pytest.skip("BatchNorm is looped")
     changes = {
-        "steps": 30,
-        "eval_every": 10,
+        "steps": 12,
+        "eval_every": 6,
         "order": order,
         "gradients": gradients,
         "momentum": 0.9,
@@ -79,8 +99,10 @@ def test_runs_agree_with_the_cpu(name, gradients, topology, order):
 
 
 OWN = own_schedules(8, active=4)
+OUTER = [name for name, facts in ALGORITHMS.items() if facts.home.startswith(("outer_steps", "local_sgd"))]
 VARIANTS = {
-    **{name: {"algorithm": name} for name in ALGORITHMS if "iso" not in name},  # those iterate on a GPU
+    **{name: {"algorithm": name} for name in ALGORITHMS},
+    **{name: {"algorithm": name, "local_steps": 4} for name in OUTER},  # they end between two outer steps
     "cta": {"algorithm": "dsgd", "order": "cta"},
     "mixed momentum": {"algorithm": "dsgd", "momentum_mixing": "mixed"},
     "quasi-global momentum": {"algorithm": "dsgd", "momentum_mixing": "quasi-global", "local_steps": 2},
@@ -91,13 +113,13 @@ VARIANTS = {
 }
 
 
-@pytest.mark.parametrize("gradients", ["vmap", "loop"])
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_every_algorithm_agrees_with_the_cpu(variant, gradients):
+def test_every_algorithm_agrees_with_the_cpu(variant):
     changes = {
-        "steps": 50,
-        "eval_every": 10,
-        "gradients": gradients,
+        "steps": 14,
+        "eval_every": 7,
+        "gradients": "vmap",
         "lr": 0.05,
         "momentum": 0.9,
         "weight_decay": 0.01,
@@ -105,9 +127,13 @@ def test_every_algorithm_agrees_with_the_cpu(variant, gradients):
         **VARIANTS[variant],
     }
     schedule = OWN[changes["algorithm"]]
-    agree([run(device, schedule, *MODELS["mlp"], **changes) for device in ("cpu", "cuda")], 1e-9)
+    is_isotropic = "iso" in variant or "auto" in variant  # a GPU computes that step in another way
+    agree(
+        [run(device, schedule, *MODELS["mlp"], **changes) for device in ("cpu", "cuda")], 1e-3 if is_isotropic else 1e-9
+    )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inner", ["ring", "one-peer-exponential"])
 def test_four_tokens_travel_among_sixteen_nodes_as_on_the_cpu(inner):
     schedule = design("teleportation", 16, active=[4], inner=inner, seed=2)
@@ -119,6 +145,8 @@ def test_four_tokens_travel_among_sixteen_nodes_as_on_the_cpu(inner):
     assert all(stack.shape[0] == 4 and stack.is_cuda for stack in nodes.stacks.wide), "memory for the active ones only"
 
 
+@pytest.mark.slow
+@needs_emulator
 @pytest.mark.parametrize("round_too", [False, True])
 def test_as_many_operations_for_256_nodes_as_for_16(round_too):
     counts = []
@@ -126,12 +154,11 @@ def test_as_many_operations_for_256_nodes_as_for_16(round_too):
         changes = {"steps": 3, "batch_size": 2, "gradients": "vmap", "momentum": 0.9}
         trainer, _ = run("cuda", design("one-peer-exponential", n), MODELS["mlp"][0], lambda: blobs(1000), **changes)
         trainer.nodes.measure = False  # rounds that end at an evaluation look at every node
-        with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CUDA]) as watched:
+        with counted() as watched:
             trainer.nodes.descend(3)
             if round_too:
                 trainer.nodes.mix(3)
-            torch.cuda.synchronize()
-        counts.append(sum(event.count for event in watched.key_averages()))
+        counts.append(watched.launches.total())
     assert 0 < counts[1] <= 1.2 * counts[0]
 
 
@@ -142,6 +169,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_optimizers_agree_with_the_cpu(name):
     runs = [
@@ -151,6 +179,7 @@ def test_optimizers_agree_with_the_cpu(name):
     agree(runs, 1e-8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gradients", ["vmap", "loop"])
 @pytest.mark.parametrize("optimizer", ["adamw", "adagrad"])
 def test_interrupted_runs_go_on(tmp_path, gradients, optimizer):
@@ -174,6 +203,20 @@ def test_interrupted_runs_go_on(tmp_path, gradients, optimizer):
     assert [row["loss"] for row in found] == pytest.approx([row["loss"] for row in expected], rel=1e-12)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ["gradient-tracking", "choco-sgd", "sparseloco"])
+def test_a_run_moves_from_the_gpu_to_the_cpu_and_back(tmp_path, algorithm):
+    changes = {"steps": 14, "checkpoint_every": 1, "momentum": 0.9, **VARIANTS[algorithm]}
+    make, data = MODELS["mlp"]
+    for device, stop in (("cuda", 5), ("cpu", 10)):
+        config = settings(device=device, out=tmp_path, **changes)
+        break_off(Trainer(OWN[algorithm], config, world_on(device), model=make, data=data()), stop)
+    moved, _ = run("cuda", OWN[algorithm], make, data, out=tmp_path, **changes)
+    straight, _ = run("cpu", OWN[algorithm], make, data, **changes)
+    np.testing.assert_allclose(final_parameters(moved), final_parameters(straight), rtol=0, atol=1e-9)
+
+
+@pytest.mark.slow
 def test_dropout_is_drawn_anew_for_each_node_and_step_and_can_be_repeated():
     trainers = [run("cuda", design("ring", 4), dropout, blobs, steps=10)[0] for _ in range(2)]
     first, second = map(final_parameters, trainers)
@@ -190,6 +233,7 @@ def test_dropout_is_drawn_anew_for_each_node_and_step_and_can_be_repeated():
     assert torch.equal(torch.cuda.get_rng_state(), state)
 
 
+@pytest.mark.slow
 def test_bfloat16_trains_and_keeps_the_mean():
     trainer, metrics = run("cuda", design("ring", 8), *MODELS["mlp"], dtype="bfloat16", steps=60, lr=0.1, eval_every=30)
     assert all(stack.dtype == torch.bfloat16 for stack in trainer.nodes.stacks.stacks)

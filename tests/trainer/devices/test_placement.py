@@ -61,7 +61,7 @@ def nodes_on_the_device(config, algorithm, engine, factory):
     [(variant, VmapGradients) for variant in VARIANTS] + [(variant, LoopGradients) for variant in ("dsgd", "clipped")],
 )
 def test_steps_stay_on_the_device(variant, engine, monkeypatch):
-    # The check for NaN before an outer step has to wait, once in all its local steps. A played GPU tests its devices.
+    # The check for NaN before an outer step has to wait, once in all its local steps. test_gpu.py tests its devices.
     monkeypatch.setattr("topokit_trainer.runner.algorithms.outer_steps.OuterGossip._repair", lambda *_: None)
     config = settings(momentum=0.9, **VARIANTS[variant])
     algorithm = make_algorithm(config)

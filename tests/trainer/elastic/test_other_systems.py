@@ -17,7 +17,7 @@ from topokit_trainer.elastic.connections.connection import in_background
 from topokit_trainer.elastic.quorum.entries import read_log
 from topokit_trainer.elastic.routing import schedules
 
-from support.devices.played_gpu import PlayedMps, on_gpu, to_gpu
+from support.devices.played_mps import PlayedMps, on_gpu, to_gpu
 from support.elastic import other_system
 from support.elastic.invited import run_of
 from support.elastic.sites import FEW, X, Y, by_equations, train
