@@ -173,7 +173,7 @@ class Plans:
             return []
         return [
             f"unchecked: {names} might be faster, but the planner's benchmark does not check that prediction",
-            "  to compare it in a trial run, take its command from --json",
+            "  to compare it in a trial run, take its command or its lines from --json",
         ]
 
     def _split_lines(self) -> list[str]:
