@@ -15,7 +15,6 @@ from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_por
 from topokit_trainer.gossip import GossipMixer, init_process_group
 
 from support.devices.emulated_cuda import counted
-from support.elastic.sites import FOREVER
 from support.processes.ranks import run_ranks
 
 NODES = 3
@@ -111,7 +110,7 @@ def without_large_products(function, *arguments):
 @contextmanager
 def lighthouse_for(sites):
     """Run a lighthouse, and yield its address."""
-    server = coordination().LighthouseServer("127.0.0.1:0", sites, **FOREVER)
+    server = coordination().LighthouseServer("127.0.0.1:0", sites, heartbeat_timeout_ms=600_000)
     try:
         yield f"127.0.0.1:{host_and_port(server.address())[1]}"
     finally:

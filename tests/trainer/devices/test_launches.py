@@ -16,10 +16,12 @@ SLOW = [("gossip", compressor, False) for compressor in COMPRESSORS]
 SLOW += [("isotropic", "int:8", False), ("diloco", "low-rank:1", False), ("gossip", None, True)]
 
 
-@pytest.mark.parametrize("cases", [FAST, pytest.param(SLOW, marks=pytest.mark.slow)], ids=["usual", "others"])
-def test_more_tensors_need_no_more_launches(cases):
+@pytest.mark.parametrize(
+    ("ranks", "cases"), [(2, FAST), pytest.param(3, FAST + SLOW, marks=pytest.mark.slow)], ids=["usual", "all"]
+)
+def test_more_tensors_need_no_more_launches(ranks, cases):
     """The last entry of a case says whether the parameters are bfloat16, with master copies."""
-    for growths in run_ranks(growth_on_ranks, 3, cases, FEW, MANY, gpus=3):
+    for growths in run_ranks(growth_on_ranks, ranks, cases, FEW, MANY, gpus=ranks):
         for case, (launches, synchronizations) in zip(cases, growths, strict=True):
             assert launches <= 5, case
             assert synchronizations == 0, case

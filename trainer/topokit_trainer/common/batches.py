@@ -8,6 +8,7 @@ batch, with one row for each tensor and node. A batch is bounded, and so is the 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from itertools import accumulate
 from typing import TypeVar
 
 import torch
@@ -84,12 +85,14 @@ def to_device(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 def copies_on_cpu(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Return contiguous copies of tensors on the CPU. Small tensors of one dtype share one wait for their GPU."""
+    """Return contiguous copies of tensors on the CPU. Small tensors of one dtype share a wait for their GPU."""
+    ends = list(accumulate(tensor.numel() for tensor in tensors))
 
     def kind(index: int) -> Hashable:
         tensor = tensors[index]
-        is_alone = tensor.device.type == "cpu" or tensor.numel() > BATCH
-        return index if is_alone else (tensor.device, tensor.dtype)
+        if tensor.device.type == "cpu" or tensor.numel() > BATCH:
+            return index
+        return tensor.device, tensor.dtype, ends[index] // BATCH
 
     copies: dict[int, Tensor] = {}
     for group in grouped(range(len(tensors)), kind):

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.finite import CLEAR_OPTIMIZER, REPEATED, finite_rows
 from topokit_trainer.common.outer import OuterSteps
@@ -93,7 +94,7 @@ class Guard:
 
     def remember_buffers(self) -> None:
         """Copy the state that is not trained to the CPU, to restore it if the next update is discarded."""
-        self._good_buffers = [buffer.to("cpu", copy=True) for buffer in self._buffers()]
+        self._good_buffers = copies_on_cpu(self._buffers())
         state = self._replica.untrained
         changing = state.known_to_change()
         rounds = self._outer.rounds + 1
@@ -102,7 +103,7 @@ class Guard:
             state.record(averages, rounds)
             changing.update(averages)
         others = {k: x for k, x in state.values(changing).items() if not (state.is_buffer(k) and x.is_floating_point())}
-        self._good_others = {name: x.to("cpu", copy=True) for name, x in others.items()}
+        self._good_others = dict(zip(others, copies_on_cpu(list(others.values())), strict=True))
 
     def _restore_buffers(self) -> None:
         for buffer, good in zip(self._buffers(), self._good_buffers, strict=False):

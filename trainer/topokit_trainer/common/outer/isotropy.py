@@ -94,7 +94,7 @@ def isotropic(G: Tensor, *, halfway: bool = False, refine: bool = True) -> Tenso
         return isotropic(G.mT, halfway=halfway, refine=refine).mT
     with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False), _full_precision():
         norm = torch.linalg.matrix_norm(G, keepdim=True)
-        P = _polar((G / norm).nan_to_num_(0.0, 0.0, 0.0), refine)
+        P = _polar(G, norm, refine)
     if halfway:
         P.masked_fill_(G == 0, 0.0)
         return _scale_(_scale_(P, norm).add_(G), norm)
@@ -129,10 +129,15 @@ def _scale_(X: Tensor, norm: Tensor) -> Tensor:
     return X.mul_(torch.where(present > 0, norm / present, 1.0))
 
 
-def _polar(X: Tensor, refine: bool) -> Tensor:
-    if X.device.type != "cpu":
-        return polar_by_newton_schulz(X)
+def _polar(G: Tensor, norm: Tensor, refine: bool) -> Tensor:
+    if G.device.type != "cpu":
+        return polar_by_newton_schulz(_normalized(G, norm))
+    X = _normalized(G, norm)
     return polar_by_eigenvalues(X) if refine else _from_eigenvalues(X, *_eigenvalues(X))
+
+
+def _normalized(G: Tensor, norm: Tensor) -> Tensor:
+    return (G / norm).nan_to_num_(0.0, 0.0, 0.0)
 
 
 def polar_by_eigenvalues(X: Tensor) -> Tensor:
@@ -173,12 +178,17 @@ def polar_by_newton_schulz(X: Tensor) -> Tensor:
     second. The sign of Y Yᵀ - `floor`² I tells the two apart. It may be inexact near `floor`, where both agree.
     """
     Y, floor = _newton_schulz(X, FLOOR, LINEAR)
-    shifted = Y @ Y.mT
-    shifted.diagonal(dim1=1, dim2=2).sub_(floor**2)
-    sign, _ = _newton_schulz(shifted, 2 * CORNER * floor**2, 1 - TOLERANCE)
+    del X  # as large as the largest matrix of a model
     polar, _ = _newton_schulz(Y, floor, 1 - TOLERANCE)
-    sign.diagonal(dim1=1, dim2=2).add_(1)  # twice the projection onto the second kind
+    sign, _ = _newton_schulz(_shifted_(Y @ Y.mT, -(floor**2)), 2 * CORNER * floor**2, 1 - TOLERANCE)
+    _shifted_(sign, 1)  # twice the projection onto the second kind
     return Y.baddbmm_(sign, polar.sub_(Y, alpha=1 / floor), beta=1 / floor, alpha=0.5)
+
+
+def _shifted_(A: Tensor, number: float) -> Tensor:
+    """Add a multiple of the identity to each matrix, in place."""
+    A.diagonal(dim1=1, dim2=2).add_(number)
+    return A
 
 
 def _newton_schulz(X: Tensor, least: float, goal: float) -> tuple[Tensor, float]:

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from topokit.errors import listed
+from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.mixing.consensus import sum_type
 from topokit_trainer.common.outer.differences import ROUNDS, DifferenceCodec, compressor_for_mean
@@ -69,7 +70,8 @@ class PublishedModel:
             for stack, slow in zip(stacks, outer.slow, strict=True)
         ]
         state = self._own_state(replica.untrained.known_to_change())
-        self._parts: dict[str, Any] = {"model": rows, "buffers": {k: x.to("cpu", copy=True) for k, x in state.items()}}
+        buffers = dict(zip(state, copies_on_cpu(list(state.values())), strict=True))
+        self._parts: dict[str, Any] = {"model": rows, "buffers": buffers}
         self._summary = {"model": _site_fingerprint(members.ranks, rows), "buffers": self._hash(state)}
         self._summary |= {"slow": None, "stale": is_stale}
         if weights is not None and outer.averaging.exact and members.living > 1:
