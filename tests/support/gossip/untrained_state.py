@@ -198,6 +198,18 @@ def under_a_callback():
     return [{name: x.tolist() for name, x in run(driver).items() if x.numel() < 100} for driver in (whole, resumed)]
 
 
+def with_changing_base():
+    """Return the state and the bytes sent, if the frozen base changes a little in every step."""
+    model = Stateful()
+    mixer = mixer_of(model)
+    with mock.patch.object(untrained, "LARGE", 1000):
+        for _ in range(4):
+            model.in_place += rank() + 1
+            model.base.data += 1e-6 * (rank() + 1)
+            mixer.mix()
+    return model.in_place.tolist(), mixer.bytes_sent
+
+
 def with_growing_buffer():
     """Return the state and the length of a saved buffer that grows differently on each rank."""
     model = Stateful()

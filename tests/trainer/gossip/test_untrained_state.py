@@ -23,7 +23,7 @@ def launch(fast):
     calls |= {("NaN", name): (workers.with_bad_leader, name) for name in ("every step", "streamed")}
     calls |= {("short", topology): (workers.with_short_loops, topology) for topology in ("ring", "tree-packing")}
     others = ("costs", "with_batch_norm", "changing_late", "resumed", "under_a_callback", "with_growing_buffer")
-    calls |= {name: (getattr(workers, name),) for name in others}
+    calls |= {name: (getattr(workers, name),) for name in (*others, "with_changing_base")}
     return run_all(4, {name: (noting_warnings, *call) for name, call in calls.items() if (name in FAST) == fast})
 
 
@@ -107,6 +107,13 @@ def test_a_callback_leaves_the_mean_of_a_moving_average_and_resumes_each_rank_s_
         assert resumed == whole
         assert whole["frozen"] == [6, 6]
         np.testing.assert_allclose(whole["average.bias"], Stateful().average.bias + 6 * 2.5, rtol=1e-6)
+
+
+@pytest.mark.slow
+def test_a_base_model_that_changes_is_named_and_not_sent():
+    results, told = zip(*found("with_changing_base"), strict=True)
+    assert all(state == [4, 4] and sent < 20_000 for state, sent in results)
+    assert sum("the frozen base changed" in warning for warning in told[0]) == 1
 
 
 @pytest.mark.slow

@@ -16,12 +16,14 @@ from torch.optim.swa_utils import AveragedModel
 
 from topokit.errors import listed
 from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.parameters.rows import local_part
 from topokit_trainer.common.parameters.untrained import NAMED, Kind, kinds_of, warn_of_misfit
 from topokit_trainer.common.ranks.raw_bytes import fingerprints
 from topokit_trainer.mixer.fingerprints import plain_tensors
 from topokit_trainer.mixer.model_tensors import ModelTensors
 
 LONGEST_PAUSE = 256  # steps; hashing reads the frozen weights once, as each forward pass does
+LARGE = 1 << 26  # bytes; frozen parameters beyond this size, and beyond that of the trained ones, are a base model
 
 
 class UntrainedState:
@@ -148,7 +150,20 @@ class UntrainedState:
         """Return the fingerprints of those of the tensors that have changed since they were last recorded."""
         # A buffer without a fingerprint is new, whereas such a parameter has only not been hashed yet.
         now = self.fingerprints(name for name in names if name in self._seen or self.is_buffer(name))
-        return {name: found for name, found in now.items() if found != self._seen.get(name)}
+        changes = {name: found for name, found in now.items() if found != self._seen.get(name)}
+        frozen = [name for name in changes if not self.is_buffer(name) and self._kinds[name] is Kind.FOLLOWED]
+        if self._is_base_model(frozen):
+            warn(
+                f"the frozen {listed(frozen, NAMED)} changed, as when an adapter is merged and unmerged. They are too "
+                "large to copy in every round, so each model keeps its own, as with DistributedDataParallel"
+            )
+            for name in frozen:  # they are not hashed again
+                del self._seen[name], changes[name]
+        return changes
+
+    def _is_base_model(self, names: list[str]) -> bool:
+        size = sum(x.nbytes for x in self.values(names).values()) if names else 0
+        return size > LARGE and size > sum(local_part(x).nbytes for x in self._names if x.requires_grad)
 
     def record(self, changes: Mapping[str, str], round_number: int) -> None:
         """Record the fingerprints that some tensors have got in a round."""
