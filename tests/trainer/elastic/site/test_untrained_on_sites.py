@@ -8,10 +8,11 @@ import pytest
 import torch
 
 from topokit_trainer.common.outer import slow_weights
+from topokit_trainer.elastic.protocol.joining import Joining
 from topokit_trainer.gossip import OuterStep
 
 from support.elastic import threads
-from support.elastic.threads import EVERY, Killed, assert_replays, noise, run_sites, seeded, vector
+from support.elastic.threads import EVERY, WAIT, Killed, assert_replays, noise, run_sites, seeded, vector
 from support.gossip.untrained_state import FOLLOWED, Stateful
 
 AMOUNTS = {"a": 1, "b": 2, "c": 3, "d": 4}
@@ -95,6 +96,28 @@ def test_state_survives_a_lost_leader_reaches_a_joiner_and_replays(tmp_path):
     assert_same_bits(sites)
     assert sites["c"].model.followed() == {EVERY * (1 + 2 + 2)}
     assert_replays(tmp_path, sites, model=model, hook=hook, outer="diloco", after=saving())
+
+
+@pytest.mark.slow
+def test_a_joiner_gets_changing_frozen_parameters_as_they_were_after_the_round(monkeypatch):
+    fetch = Joining._fetch
+    has_stepped = threading.Event()
+
+    def fetch_after_a_step(joining, *arguments):
+        assert has_stepped.wait(WAIT)
+        return fetch(joining, *arguments)
+
+    def hook(site):
+        if site.at("b", EVERY):
+            site.results["received"] = site.model.followed()
+        change(site)
+        if site.at("a", 1):
+            site.run.start("b")
+        if site.at("a", EVERY):
+            has_stepped.set()
+
+    monkeypatch.setattr(Joining, "_fetch", fetch_after_a_step)
+    assert run("a", hook=hook)["b"].results["received"] == {EVERY}
 
 
 @pytest.mark.slow

@@ -87,9 +87,16 @@ class SiteReplica(Replica):
         return {name: fingerprint_of_all([buffer]) for name, buffer in self._buffer_views(saved=False).items()}
 
     def extra_states_for_joiners(self) -> dict[str, Any]:
-        """Return `extra_states` without the unsaved buffers that are constant. Each site keeps its own."""
+        """Return `extra_states` without the unsaved buffers that are constant. Each site keeps its own.
+
+        Frozen parameters that change are added. A later download of them would not fit the rest of the state.
+        """
         constant = dict(self._unsaved_fingerprints().items() & self.initial_buffers.items())
-        return {name: state for name, state in self.extra_states().items() if name not in constant}
+        states = {name: state for name, state in self.extra_states().items() if name not in constant}
+        return states | self.untrained.values(sorted(self._changed_frozen()))
+
+    def _changed_frozen(self) -> set[str]:
+        return {name for name in self.untrained.changed() if not self.untrained.is_buffer(name)}
 
     def extra_states(self) -> dict[str, Any]:
         """Return the result of each module's ``get_extra_state``, omitting results that cannot be serialized.
@@ -105,7 +112,8 @@ class SiteReplica(Replica):
         return states
 
     def load_extra_states(self, states: dict[str, Any]) -> None:
-        """Restore the modules' extra state from the result of `extra_states`."""
+        """Restore the modules' extra state from the result of `extra_states` or `extra_states_for_joiners`."""
+        self.untrained.write({name: state for name, state in states.items() if isinstance(state, Tensor)})
         for name, module in self._with_extra_state().items():
             if name in states:
                 module.set_extra_state(states[name])
@@ -125,10 +133,10 @@ class SiteReplica(Replica):
         return tensors if indices is None else [tensors[index] for index in indices]
 
     def frozen_fingerprints(self) -> list[str]:
-        """Return a fingerprint of each of `frozen_tensors`, or an empty string if it is averaged or quantized."""
-        quantized = quantized_parameters(self.tensors)
+        """Return a fingerprint of each of `frozen_tensors`, or "" if it is averaged, is quantized or has changed."""
+        left_out = {*quantized_parameters(self.tensors), *self.untrained.parameters(self._changed_frozen())}
         return [
-            "" if k in self.unfrozen or parameter in quantized else digest(tensor).hex()
+            "" if k in self.unfrozen or parameter in left_out else digest(tensor).hex()
             for k, parameter in self.frozen.items()
             for tensor in plain_tensors([parameter])
         ]
