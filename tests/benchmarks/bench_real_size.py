@@ -4,7 +4,7 @@ Prints the seconds of an exchange, also in passes over the model, and the peak m
 float32 models. Shared memory is not used, as between hosts. ``--model lora`` takes an adapter of 400 matrices instead.
 
 With ``--launches``, prints the kernel launches and synchronizations of a round of three nodes on emulated CUDA devices.
-That takes about five minutes and 15 GB for GPT-2's shapes, and needs a C++ compiler.
+That takes about ten minutes for GPT-2's shapes, and needs a C++ compiler.
 """
 
 import argparse
