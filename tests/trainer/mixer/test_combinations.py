@@ -168,3 +168,41 @@ def test_sites_with_unequal_samples_say_once_that_gossip_is_approximate(capsys):
 
 def one_sample(site):
     site.mixer.report(samples=1)
+
+
+def checkpoint_on(topology, **options):
+    """Return a checkpoint after one round, as a release that accepted any topology has saved it, and its weight."""
+    with ElasticMixer(model(), "complete", state=[], site="a", every=2, **options) as site:
+        distance(site, 2)
+        checkpoint = site.state_dict()
+    checkpoint["description"]["settings"]["topology"] = topology
+    return checkpoint, site.model.weight.item()
+
+
+@pytest.mark.parametrize(
+    ("topology", "options"),
+    [("teleportation", {}), ("pairwise", {"outer": "average"})],
+)
+def test_a_checkpoint_with_a_topology_that_is_now_refused_resumes_on_another(topology, options):
+    checkpoint, weight = checkpoint_on(topology, **options)
+    site = ElasticMixer(model(), "ring", state=[], site="a", every=2, **options)
+    with pytest.warns(RuntimeWarning, match=f"'{topology}' is refused .* resumes on 'ring'"):
+        site.load_state_dict(checkpoint)
+    assert (site.step, site.model.weight.item()) == (2, weight)
+
+
+@pytest.mark.parametrize(("saved", "topology"), [("ring", "path"), ("teleportation", "tree-packing")])
+def test_a_checkpoint_keeps_an_accepted_topology_and_its_way_of_averaging(saved, topology):
+    site = ElasticMixer(model(), topology, state=[], site="a", every=2)
+    assert f"the topology was '{saved}'" in error_of(site.load_state_dict, checkpoint_on(saved)[0])
+
+
+def test_the_refusal_of_a_split_batch_with_gossip_says_how_to_resume():
+    options = {"state": [], "site": "a", "outer": "gossip-diloco", "split_batch": True}
+    with pytest.raises(InputError, match="change only the topology, to 'complete'"):
+        ElasticMixer(model(), "ring", **options)
+    with ElasticMixer(model(), "complete", **options) as site:
+        checkpoint = site.state_dict()
+    checkpoint["description"]["settings"]["topology"] = "ring"
+    with pytest.warns(RuntimeWarning, match="resumes on 'complete'"):
+        ElasticMixer(model(), "complete", **options).load_state_dict(checkpoint)

@@ -3,7 +3,7 @@
 ======  ================================================================================================================
 0.1.0   `GossipMixer` states of version 1; elastic checkpoints without a rank; logs of protocol 1
 0.2.0   `GossipMixer` states of version 1; elastic checkpoints with settings as text; logs of protocols 2 and 3
-0.3.0   elastic checkpoints with hashes of quantized weights; logs of protocol 4
+0.3.0   elastic checkpoints with hashes of quantized weights, or with a topology that is now refused; logs of protocol 4
 ======  ================================================================================================================
 
 A field that an old log lacks has a default in `SiteReport`.
@@ -27,10 +27,11 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.mixer.agreement import Description, short_hash
+from topokit_trainer.mixer.combinations import combine
 from topokit_trainer.mixer.description import quantized_parameters
 from topokit_trainer.mixer.fingerprints import digest, plain_tensors
 from topokit_trainer.mixer.replica import Replica
-from topokit_trainer.mixer.settings import EVERY, check_resumed, outer_values
+from topokit_trainer.mixer.settings import EVERY, Settings, check_resumed, outer_values
 
 LINKS = "links file"
 ROUNDED_CODES = 1e-3  # the fraction of a quantized tensor that another kernel may round differently
@@ -94,10 +95,13 @@ def current_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own
     Raise `InputError` if the checkpoint does not fit, because its tensors cannot be converted then.
     """
     if "description" in checkpoint:
+        description = checkpoint["description"]
+        settings = _without_refused_topology(description["settings"], replica.settings, own)
+        checkpoint = checkpoint | {"description": description | {"settings": settings}}
         return _without_quantized_hashes(checkpoint, replica, own)
     assert replica.tensors.model is not None
     assert replica.outer is not None
-    settings = _settings_of_texts(checkpoint["settings"], own)
+    settings = _without_refused_topology(_settings_of_texts(checkpoint["settings"], own), replica.settings, own)
     check_resumed(settings, own.settings | {"model": _model_as_text(replica.tensors.model, own)})
     missing: dict[str, Any] = {"rank": None, "unfrozen": [], "extra": {}, "lost at": {}, "updates": {}}
     current: dict[str, Any] = missing | checkpoint | {"description": own.model_dump()}
@@ -111,6 +115,20 @@ def current_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own
     if "rank" not in checkpoint and current["outer"]["under way"] is not None:
         _finish_exchange_of_weights(current, replica.outer)
     return current
+
+
+def _without_refused_topology(saved: dict[str, Any], settings: Settings, own: Description) -> dict[str, Any]:
+    """Replace a topology that sites no longer accept by this site's, if sites average in the same way on both."""
+    before = saved["topology"]
+    current = str(own.settings["topology"])
+    if before == current or combine(before, settings, "replay").way != combine(current, settings, "replay").way:
+        return saved
+    try:
+        combine(before, settings, "sites")
+    except InputError:
+        warn(f"the checkpoint's topology {before!r} is refused with these settings; the run resumes on {current!r}")
+        return saved | {"topology": current}
+    return saved
 
 
 def _settings_of_texts(texts: Mapping[str, str], own: Description) -> dict[str, Any]:

@@ -116,17 +116,17 @@ def _on_sites(topology: ScheduleLike, settings: Settings, *, is_replay: bool) ->
     if not settings.outer.all_reduces:
         TOPOLOGIES.read(topology)  # sites build only registered topologies, not files or searches
     if topology != "complete":  # sites weight their neighbours, which gives the right mean if all are neighbours
-        _require_weighted_mean(settings, way)
+        _require_weighted_mean(settings, way, ". To resume from a checkpoint, change only the topology, to 'complete'")
     _require_some_size(topology, way)
     return Combination(settings, way)
 
 
-def _require_weighted_mean(settings: Settings, way: Way) -> None:
+def _require_weighted_mean(settings: Settings, way: Way, advice: str = "") -> None:
     if settings.split_batch and way not in ("trees", "all-reduce"):
         assert settings.outer is not None
         raise InputError(
             f"split_batch=True weights each machine by its samples, which {settings.outer.method} cannot do on this "
-            "schedule; use outer='auto', or the schedule 'tree-packing'"
+            f"schedule; use outer='auto', or the schedule 'tree-packing'{advice}"
         )
 
 
