@@ -2,6 +2,7 @@
 
 import logging
 import runpy
+import sys
 
 import pytest
 from torch import nn
@@ -47,6 +48,21 @@ def test_an_event_is_printed_once_if_the_script_logs_to_stderr(logger, capsys, l
     logging.root.handlers[0].setLevel(level)
     train_alone()
     assert capsys.readouterr() == ("", f"{prefix}{EVENT}\n")
+
+
+def test_an_event_is_printed_once_if_stderr_was_replaced_after_the_script_set_up_logging(logger, capfd):
+    import_topokit()
+    assert sys.stderr is not sys.__stderr__  # pytest replaces it, as rich's progress bars do
+    logging.basicConfig(stream=sys.__stderr__)
+    train_alone()
+    assert capfd.readouterr() == ("", f"INFO:topokit:{EVENT}\n")
+
+
+def test_an_event_is_printed_once_if_the_script_logs_with_rich(logger, capsys):
+    import_topokit()
+    logging.basicConfig(handlers=[pytest.importorskip("rich.logging").RichHandler()])
+    train_alone()
+    assert "".join(capsys.readouterr()).count("oslo") == 1
 
 
 @pytest.mark.parametrize("before_import", [False, True])

@@ -26,8 +26,16 @@ def _is_printed_by_script(record: logging.LogRecord) -> bool:
     handlers = list(logger.handlers)
     if logger.propagate:
         handlers += logging.root.handlers
-    streams = [getattr(handler, "stream", None) for handler in handlers if record.levelno >= handler.level]
-    return sys.stderr in streams or sys.stdout in streams
+    # A progress bar may have replaced sys.stderr since the script created its handler.
+    terminal = [stream for stream in (sys.stderr, sys.stdout, sys.__stderr__, sys.__stdout__) if stream is not None]
+    return any(_stream_of(handler) in terminal for handler in handlers if record.levelno >= handler.level)
+
+
+def _stream_of(handler: logging.Handler) -> object:
+    """Return where a handler of the standard library or of rich writes. Return None for other handlers."""
+    if hasattr(handler, "console"):
+        return getattr(handler.console, "file", None)
+    return getattr(handler, "stream", None)
 
 
 logger = logging.getLogger("topokit")
