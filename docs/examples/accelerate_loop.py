@@ -11,7 +11,7 @@ from pathlib import Path
 
 import torch
 from accelerate import Accelerator
-from accelerate.utils import DataLoaderConfiguration, set_seed
+from accelerate.utils import DataLoaderConfiguration, ProjectConfiguration, set_seed
 from sklearn.datasets import load_digits
 from topokit_trainer import ElasticMixer, GossipMixer
 from torch import nn
@@ -23,6 +23,7 @@ parser.add_argument("--output-dir", type=Path, default="denoiser")
 parser.add_argument("--max-train-steps", type=int, default=600)
 parser.add_argument("--checkpointing-steps", type=int, default=200)
 parser.add_argument("--resume-from-checkpoint", type=Path)
+parser.add_argument("--save-on-each-node", action="store_true", help="needed to resume if hosts share no folder")
 parser.add_argument("--gradient-accumulation-steps", type=int, default=2)
 parser.add_argument("--mixed-precision", choices=["no", "fp16", "bf16"], default="bf16")
 parser.add_argument("--every", type=int, default=30)
@@ -33,6 +34,7 @@ accelerator = Accelerator(
     mixed_precision=args.mixed_precision,
     gradient_accumulation_steps=args.gradient_accumulation_steps,
     dataloader_config=DataLoaderConfiguration(use_seedable_sampler=True, data_seed=0),
+    project_config=ProjectConfiguration(save_on_each_node=args.save_on_each_node),
 )
 set_seed(0, device_specific=True)  # each rank draws its own noise
 images = torch.tensor(load_digits().data[:1792] / 16, dtype=torch.float32)

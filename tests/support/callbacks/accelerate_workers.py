@@ -136,3 +136,9 @@ def mistakes(folder):
     loader = accelerator.prepare(torch.utils.data.DataLoader(range(8), 2))
     split = GossipMixer(nn.Linear(4, 2), "tree-packing", split_batch=True)
     return [str(each.message) for each in caught], error_of(next, split.loader(loader, steps=1))
+
+
+def on_separate_hosts(folder, *words):
+    """Run and resume, with each process as the only one of a host that has its own folder."""
+    os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
+    return run_and_resume(folder / os.environ["RANK"], "--save-on-each-node", *words)

@@ -7,7 +7,16 @@ import numpy as np
 import pytest
 import torch
 
-from support.callbacks.accelerate_workers import EVERY, SAVED, STEPS, as_sites, flat, mistakes, run_and_resume
+from support.callbacks.accelerate_workers import (
+    EVERY,
+    SAVED,
+    STEPS,
+    as_sites,
+    flat,
+    mistakes,
+    on_separate_hosts,
+    run_and_resume,
+)
 from support.elastic.sites import lighthouses
 from support.processes.ranks import in_turn, run_ranks
 
@@ -97,3 +106,12 @@ def test_the_ranks_of_a_site_use_ddp_and_resume_together(tmp_path):
         assert one.rate == pytest.approx(0, abs=1e-12)
         np.testing.assert_array_equal(one.weights, other.weights)
         np.testing.assert_array_equal(one.saved, one.weights)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", [(), ("--sites", 1)], ids=["fixed ranks", "one site"])
+def test_hosts_without_a_shared_folder_resume(tmp_path, words):
+    for whole, resumed in on_two_ranks(on_separate_hosts, tmp_path, *words):
+        assert (resumed.batches, resumed.optimizer_steps) == (2 * (STEPS - SAVED), STEPS)
+        if not words:
+            check_resumed(resumed, whole)
