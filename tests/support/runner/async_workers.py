@@ -49,7 +49,7 @@ def train_here(schedule: Schedule, config: TrainConfig, parts: dict[str, Any] | 
         return {"lines": lines, "error": str(error)}
     except KeyboardInterrupt:
         return {"lines": lines, "error": "interrupted"}
-    average = torch.cat([value.double().reshape(-1) for value in result.model.state_dict().values()]).numpy()
+    average = torch.cat([value.double().reshape(-1) for value in result.model.state_dict().values()]).cpu().numpy()
     return {"lines": lines, "error": None, "metrics": result.metrics, "average": average}
 
 

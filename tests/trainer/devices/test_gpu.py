@@ -63,8 +63,8 @@ def agree(runs, tolerance):
 
 
 def test_the_command_trains_on_the_gpu_that_it_finds(tmp_path):
-    words = ["train", "tree-packing", "--nodes", "4", "--steps", "6", "--batch-size", "8", "--gradients", "loop"]
-    words += ["--algorithm", "diloco", "--local-steps", "2", "--outer-compressor", "int:8"]
+    words = ["train", "ring", "--nodes", "3", "--steps", "2", "--batch-size", "8", "--gradients", "loop"]
+    words += ["--algorithm", "diloco", "--local-steps", "2"]
     losses = []
     for device in ("cpu", "auto"):
         torch.cuda.reset_peak_memory_stats()

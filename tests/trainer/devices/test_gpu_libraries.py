@@ -51,7 +51,7 @@ def assert_same_update(ranks, expected):
 def folder(tmp_path_factory):
     """A folder with the model and the texts for finetune.py."""
     path = tmp_path_factory.mktemp("example")
-    run_ranks(make_inputs, 1, path, loaded=LOADED)
+    run_ranks(make_inputs, 1, path, loaded=["transformers"])
     return path
 
 

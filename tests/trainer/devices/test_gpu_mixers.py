@@ -168,7 +168,7 @@ def test_sites(name):
 
 
 @pytest.mark.gpu
-@pytest.mark.parametrize("moved", [0, 1])
+@pytest.mark.parametrize("moved", fast_only([0, 1], 1))
 def test_a_model_on_two_devices_takes_its_outer_step(moved):
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     model[moved].cuda()

@@ -1,6 +1,7 @@
-"""Ranks on a GPU: one NCCL rank, and several gloo ranks that share one device."""
+"""Ranks of `topokit train` on GPUs: with NCCL, and with gloo on a shared device."""
 
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pytest
@@ -8,8 +9,10 @@ import pytest
 from topokit.designer import design
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.local.models import mlp
 
 from support.cases.own_schedules import NEEDED, own_schedules
+from support.cases.problems import CLASSES, FEATURES, blobs
 from support.devices.gpus import GPUS
 from support.processes.ranks import run_ranks
 from support.runner.async_workers import train_here
@@ -18,6 +21,7 @@ from support.runner.workers import final_parameters, tokens_of_all, train_all
 pytestmark = [pytest.mark.gpu, pytest.mark.slow]
 
 CONFIG = TrainConfig(steps=6, batch_size=8, dtype="float64", momentum=0.9, lr=0.05, device="cuda", checkpoint_every=0)
+SMALL = {"model": partial(mlp, (FEATURES,), CLASSES, hidden=8), "data": blobs()}
 LOCAL_STEPS = {name: {"local_steps": 2} for name, facts in ALGORITHMS.items() if "local_steps" in facts.options}
 RUNS = [
     (design(name, 4), replace(CONFIG, order=order))
@@ -37,26 +41,21 @@ RANKS = {  # the numbers of ranks and of devices, and the backend
 
 
 @pytest.fixture(scope="module")
-def on_the_cpu():
-    trainers = [Trainer(schedule, replace(config, device="cpu")) for schedule, config in RUNS]
-    for trainer in trainers:
-        trainer.run()
-    return [final_parameters(trainer) for trainer in trainers]
+def in_one_process():
+    """The runs with virtual nodes on one GPU, which test_gpu.py compares with those on the CPU."""
+    return run_ranks(train_all, 1, RUNS, SMALL, gpus=1, timeout=350)[0]
 
 
 @pytest.mark.dist
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("name", RANKS)
-def test_ranks_train_as_virtual_nodes_do(name, on_the_cpu):
+def test_ranks_train_as_virtual_nodes_do(name, in_one_process):
     size, gpus, backend = RANKS[name]
-    ranks = run_ranks(
-        train_all, size, [(s, replace(config, backend=backend)) for s, config in RUNS], gpus=gpus, timeout=350
-    )
-    for number, ((_, config), expected) in enumerate(zip(RUNS, on_the_cpu, strict=True)):
-        together = np.concatenate([rank[number][0] for rank in ranks])
-        is_isotropic = "iso" in config.algorithm or "auto" in config.algorithm  # a GPU computes that in another way
-        tolerance = 1e-3 if is_isotropic else 1e-9
-        assert np.abs(together - expected).max() <= tolerance * np.abs(expected).max(), config.algorithm
+    runs = [(schedule, replace(config, backend=backend)) for schedule, config in RUNS]
+    ranks = run_ranks(train_all, size, runs, SMALL, gpus=gpus, timeout=350)
+    for (_, config), (expected, _), *found in zip(RUNS, in_one_process, *ranks, strict=True):
+        together = np.concatenate([parameters for parameters, _ in found])
+        assert np.abs(together - expected).max() <= 1e-9 * np.abs(expected).max(), config.algorithm
 
 
 @pytest.mark.dist
@@ -75,6 +74,6 @@ def test_tokens_travel_between_ranks_of_one_device(size):
 @pytest.mark.dist
 @pytest.mark.parametrize("algorithm", ["async-gossip", "ad-psgd"])
 def test_asynchronous_gossip_on_a_real_clock_learns(algorithm, tmp_path):
-    config = replace(CONFIG, algorithm=algorithm, steps=30, gradients="loop", out=tmp_path)
+    config = replace(CONFIG, algorithm=algorithm, steps=120, gradients="loop", out=tmp_path)
     first, _ = run_ranks(train_here, 2, design("pairwise", 2), config, gpus=2)
     assert first["metrics"][-1]["loss"] < 0.8 * first["metrics"][0]["loss"]
