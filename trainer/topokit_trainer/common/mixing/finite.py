@@ -102,8 +102,9 @@ class FiniteOnly:
         """Record whether this rank's parameters were finite before a round, and warn if they were not."""
         event = None
         if fine.is_cuda:
+            stream = torch.cuda.current_stream(fine.device)  # which need not be the current device
             fine, event = fine.to("cpu", non_blocking=True), torch.cuda.Event()
-            event.record()
+            event.record(stream)
         self._pending.append((round_number, fine, event))
         self.replaced = False
         while self._pending and ((event := self._pending[0][2]) is None or event.query()):
