@@ -29,6 +29,7 @@ TITLES = 3  # the most lines that are skipped above a matrix
 TRY_MAT = "import io, sys, scipy.io; scipy.io.loadmat(io.BytesIO(sys.stdin.buffer.read()))"
 TEXT = (".csv", ".tsv", ".txt", ".dat")
 NESTED = re.compile(r"\s*(\w+\()?\[\s*\[")  # the start of a list of rows: in JSON, or as NumPy and PyTorch print it
+CELL = re.compile(r"""'[^']*'|"[^"]*"|[^\s,"']+""")  # in a list of rows; a name in quotes may contain spaces
 ALONE = "save the matrix alone, as .npy or CSV"
 
 
@@ -111,7 +112,7 @@ def table_of(text: str) -> Table:
     rows, line, position = [], 1, 0
     for row in re.finditer(r"\[([^\[\]]*)\]", text):
         line, position = line + text.count("\n", position, row.start()), row.start()
-        if cells := re.findall(r"""[^\s,"']+""", row[1]):
+        if cells := [cell.strip("'\"") for cell in CELL.findall(row[1])]:
             rows.append((line, cells))
     return Table(rows, ",", [])
 

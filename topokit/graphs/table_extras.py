@@ -16,6 +16,7 @@ from topokit.errors import InputError
 from topokit.files import MISSING, Row, read_number
 
 TOTAL = re.compile(r"(grand |row |col(umn)? )?(totals?|sums?|all|overall|mean|average|avg)([ _]samples)?\W*")
+MEAN = re.compile(r"(grand |row |col(umn)? )?(mean|average|avg)\W*")
 UNIT = re.compile(
     r"[\[(][^\d]*[\])]|%|units?:?|samples|images|counts?|weights?|[mu\N{MICRO SIGN}]?s(ec)?|[kmgt]?(bit|b)(/s|ps)"
 )
@@ -27,6 +28,11 @@ Finder = Callable[[Sequence[Row]], str | None]
 def is_total(cell: str) -> bool:
     """Return whether a cell is a word such as "Total" or "Average", which labels a summary of the other rows."""
     return bool(TOTAL.fullmatch(cell.casefold()))
+
+
+def is_mean(cell: str) -> bool:
+    """Return whether a cell is a word such as "Average". It may label a summary, or name a class of ratings."""
+    return bool(MEAN.fullmatch(cell.casefold()))
 
 
 def are_units(cells: Sequence[str]) -> bool:
@@ -57,9 +63,21 @@ def totals_row(rows: Sequence[Row]) -> str | None:
     """Describe a row that begins with a word such as "Total", unless other rows use that word as a node's name."""
     for line, cells in rows[1:]:
         name = next(filter(None, cells))
-        if is_total(name) and sum(name in other[:2] for _, other in rows) == 1:
+        if is_total(name) and _uses(name, rows) == 1 and not _is_edge(cells, rows):
             return f"line {line} is a row of totals ({name}); remove it"
     return None
+
+
+def _uses(name: str, rows: Sequence[Row]) -> int:
+    """Count the rows that have a name in one of their first two cells."""
+    return sum(name in cells[:2] for _, cells in rows)
+
+
+def _is_edge(cells: Sequence[str], rows: Sequence[Row]) -> bool:
+    """Return whether the second cell of a row is a word that names a node in another row."""
+    if len(cells) < 2 or not cells[1][:1].isalpha() or cells[1].casefold() in MISSING:
+        return False
+    return bool(cells[0]) and _uses(cells[1], rows) > 1
 
 
 def margins(matrix: Any) -> str | None:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from topokit.errors import InputError
-from topokit.graphs.table_extras import is_total
+from topokit.graphs.table_extras import is_mean, is_total
 from topokit.matrix import FloatArray
 from topokit.skew.tables import NODE, Counted
 
@@ -24,6 +24,8 @@ NAMED = 4  # the evidence of a heading that cannot mean a class
 MARGIN = 3  # the most columns at each end of a table that are tested together
 ADDITIONS = 4  # a sum that holds over this many additions of nonzero numbers is no coincidence
 MOST_ROUNDING = 0.1  # the largest relative error of a sum of rounded shares
+STEADY = 0.05  # the largest relative range of a ratio that counts as constant
+VARIED = 0.2  # the smallest range of shares, or relative range of sizes, that counts as a real difference
 
 # A heading names a size if it has only these words, and one of SIZES, or "n" or "num" with one of PARTS.
 SIZES = {"total", "totals", "sum", "size", "amount", "samples", "examples", "images", "instances", "len"}
@@ -56,9 +58,11 @@ def without_extras(found: Counted) -> Counted:
         return found
     found = _without_indices(found)
     found = _without_columns(found, _named_sizes(found.counts, found.classes))
+    found = _without_columns(found, _named_means(found.counts, found.classes))
     if len(found.counts) > 3:  # two nodes need no topology, so the third of three rows is a node
         found = _without_rows(found, _sums(found.counts.T))
-    return _without_columns(found, _sums(found.counts) or _sizes(found.counts) or _several_sizes(found.counts))
+    counts = found.counts
+    return _without_columns(found, _sums(counts) or _sizes(counts) or _several_sizes(counts) or _inexact_sizes(counts))
 
 
 def _without_rows(found: Counted, findings: Sequence[_Finding]) -> Counted:
@@ -109,7 +113,8 @@ def _evidence_of_heading(heading: str, headings: Sequence[str]) -> int:
     if _is_numbered(heading, headings):
         return -1
     is_odd = _common_stem(headings) is not None
-    is_hint = is_total(heading) or heading.casefold() in NUMBERS or bool(heading and NODE.fullmatch(heading.casefold()))
+    is_number = heading.casefold() in NUMBERS and heading != "N"  # "N" is often a large class: normal, or negative
+    is_hint = _is_sum(heading) or is_number or bool(heading and NODE.fullmatch(heading.casefold()))
     return int(is_odd or is_hint)
 
 
@@ -129,6 +134,10 @@ def _is_numbered(heading: str, headings: Sequence[str]) -> bool:
     return _stem(heading) is not None and _stem(heading) == _common_stem(headings)
 
 
+def _is_sum(heading: str) -> bool:
+    return is_total(heading) and not is_mean(heading)
+
+
 def _is_size(heading: str) -> bool:
     """Return whether a heading can only mean a number of samples. "N", "ALL" and "train" are classes in some data."""
     words = {word.casefold() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+|\d+", heading)}
@@ -141,7 +150,18 @@ def _named_sizes(counts: FloatArray, headings: Sequence[str]) -> list[_Finding]:
     return [
         _Finding(place, "is named like a total or a size", NAMED)
         for place, heading in enumerate(headings)
-        if _is_size(heading) or (is_total(heading) and is_largest[place])
+        if _is_size(heading) or (_is_sum(heading) and is_largest[place])
+    ]
+
+
+def _named_means(counts: FloatArray, headings: Sequence[str]) -> list[_Finding]:
+    """Find the columns that are called "Average" or the like, and hold the mean of the others up to rounding."""
+    if counts.shape[1] < 3:
+        return []
+    return [
+        _Finding(place, "is the mean of the others", NAMED)
+        for place, heading in enumerate(headings)
+        if is_mean(heading) and np.abs(counts[:, place] - counts.mean(axis=1)).max() <= _rounding(counts[:, [place]])
     ]
 
 
@@ -261,3 +281,29 @@ def _several_sizes(counts: FloatArray) -> list[_Finding]:
             total, other = ("is the sum of the classes", CERTAIN), ("is not part of the rows' totals", DOUBTFUL)
             return [_Finding(place, *(total if sums else other)) for place, sums in zip(places, is_sum, strict=True)]
     return []
+
+
+def _inexact_sizes(counts: FloatArray) -> list[_Finding]:
+    """Find a size that is not the sum of the others, because it includes test samples or further classes.
+
+    A majority class can also exceed all others together, so that alone only leads to a note.
+    """
+    if counts.shape[1] < 3 or _has_no_skew(counts) or _whole_of(counts):
+        return []
+    place = int(counts.sum(axis=0).argmax())
+    column, others = counts[:, place], np.delete(counts, place, axis=1)
+    if _is_proportional(column, others):
+        return [_Finding(place, "is proportional to the sum of the others", DOUBTFUL)]
+    if (column >= others.sum(axis=1)).all():
+        return [_Finding(place, "is at least the sum of the others in every row, like a size", 0)]
+    return []
+
+
+def _is_proportional(column: FloatArray, others: FloatArray) -> bool:
+    """Return whether a column follows the sums of the others, although the nodes differ in size and in their labels."""
+    sums = others.sum(axis=1)
+    if len(sums) < 4 or not sums.all():
+        return False
+    nodes_differ = np.ptp(sums) > VARIED * sums.max() and np.ptp(others / sums[:, None], axis=0).max() > VARIED
+    ratios = column / sums
+    return bool(nodes_differ and np.ptp(ratios) <= STEADY * ratios.max())

@@ -10,7 +10,7 @@ import numpy as np
 
 from topokit.errors import InputError, count
 from topokit.files import MISSING, Row, Table, read_number
-from topokit.graphs.table_extras import are_units, is_total
+from topokit.graphs.table_extras import are_units, is_mean, is_total
 from topokit.matrix import FloatArray
 from topokit.sizes import COUNTED_CLASSES, COUNTED_NODES
 
@@ -54,10 +54,10 @@ def table_counts(table: Table, lines: Sequence[str]) -> Counted:
     header, rows, notes = _header_and_rows(kept)
     notes = [*table.notes, *(f"line {line} was skipped as a row of units" for line in units), *notes]
     words = [cell.casefold() for cell in header]
-    rows = _without_totals(rows, notes)
+    turned = bool(words and CLASS.fullmatch(words[0]))
+    rows = _without_totals(rows, notes, are_classes=turned)
     if columns := _long_columns(words):
         return _of_long_table(rows, columns, notes)
-    turned = bool(words and CLASS.fullmatch(words[0]))
     (COUNTED_CLASSES if turned else COUNTED_NODES).check(len(rows))
     (COUNTED_NODES if turned else COUNTED_CLASSES).check(len(rows[0][1]) - 2)  # without a name and a total
     header = _with_corner(header, rows)
@@ -158,7 +158,11 @@ def _long_columns(words: Sequence[str]) -> list[int]:
     """Return the columns of the node, the label and the count, if the header has just these."""
     start = int(len(words) == 4 and not words[0])  # pandas numbers the rows
     found = [k for kind in (NODE, CLASS, COUNT) for k in range(start, len(words)) if kind.fullmatch(words[k])]
-    if len(words) - start != 3 or len(found) < 2 or not any(map(CLASS.fullmatch, words[start + 1 :] or words)):
+    if len(words) - start != 3 or len(found) < 2:
+        return []
+    # A header that begins with "label" belongs to a table with one row per class, unless a node and a count follow.
+    has_each = all(any(map(kind.fullmatch, words[start:])) for kind in (NODE, CLASS, COUNT))
+    if not has_each and not any(map(CLASS.fullmatch, words[start + 1 :])):
         return []
     return found if len(found) == 3 else [start, start + 1, start + 2]
 
@@ -194,10 +198,12 @@ def _padded(rows: list[Row], columns: int, lines: Sequence[str], separator: str)
     return [(line, cells + [""] * (width - len(cells))) for line, cells in rows]
 
 
-def _without_totals(rows: list[Row], notes: list[str]) -> list[Row]:
+def _without_totals(rows: list[Row], notes: list[str], *, are_classes: bool) -> list[Row]:
     """Drop the last rows if they begin with a word such as "Total". They need not be complete, or hold numbers."""
     end = len(rows)
-    while end > 1 and is_total(next(filter(None, rows[end - 1][1]))):
+    while end > 1 and is_total(name := next(filter(None, rows[end - 1][1]))):
+        if are_classes and is_mean(name):  # its values tell whether it is a class
+            break
         end -= 1
     notes += [f"line {line} was skipped as a total" for line, _ in rows[end:]]
     return rows[:end]

@@ -137,3 +137,15 @@ def test_extras_in_matrices_edges_and_links_are_named(file, read, text, cause):
 
 def test_a_node_may_be_called_sum(file):
     assert read_graph(file("source,target\na,sum\nsum,b")).number_of_nodes() == 3
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "nodes"),
+    [
+        ("edges.json", '[["a", "host 1"], ["b", "host 1"], ["b", "host 2"]]', ["a", "b", "host 1", "host 2"]),
+        ("edges.csv", "a,b\nb,c\nc,a\nall,a", ["a", "all", "b", "c"]),
+    ],
+)
+def test_names_with_spaces_and_names_like_totals_are_nodes(tmp_path, name, text, nodes):
+    (tmp_path / name).write_text(text)
+    assert sorted(label for _, label in read_graph(tmp_path / name).nodes(data="label")) == nodes

@@ -97,6 +97,9 @@ EXTRAS = {
     "one class for each node": ("site,a,b,c,n\nx,5,0,0,5\ny,0,7,0,7\nz,0,0,9,9", np.diag([5, 7, 9]).tolist()),
     "two sizes beside shares": ("a,b,x,y\n0.9,0.1,200,40\n0.25,0.75,300,60", [[0.9, 0.1], [0.25, 0.75]]),
     "json": (json.dumps({k: {"a": a, "b": b, "c": c, "x": a + b + c} for k, (a, b, c) in enumerate(COUNTS)}), COUNTS),
+    "train and test samples": ("a,b,c,n\n90,5,5,125\n10,70,1,101\n7,20,60,109\n33,30,4,84", COUNTS),
+    "a mean": ("a,b,c,Mean\n90,5,5,33.3\n10,70,1,27\n7,20,60,29\n33,30,4,22.3", COUNTS),
+    "a mean below classes": ("label,w,x,y,z\na,90,10,7,33\nb,5,70,20,30\nc,5,1,60,4\nAverage,33,27,29,22", COUNTS),
     "a long table": ("node,label,count\n0,a,1\n0,b,2\n0,total,3\n1,b,5\n1,total,5", [[1, 2], [0, 5]]),
 }
 
@@ -119,6 +122,7 @@ def test_extras_are_left_out_with_a_note(read, text, counts):
         ("cat,dog,fox", [[1, 2, 3], [9, 1, 3], [8, 7, 1]]),
         ("cat,dog", [[10, 0], [0, 10], [10, 10]]),
         ("N,ALL,train", [[900, 3, 20], [700, 40, 1], [820, 0, 0]]),
+        ("poor,average,good", [[1, 30, 4], [9, 20, 2], [3, 11, 8]]),
         ("class0,class1,other", [[9, 3, 20], [7, 40, 1], [8, 0, 0]]),
         ("cat,dog,class_fox", [[5, 0, 5], [0, 7, 7], [9, 0, 9]]),
     ],
@@ -126,6 +130,22 @@ def test_extras_are_left_out_with_a_note(read, text, counts):
 def test_classes_that_resemble_extras_stay(read, header, counts):
     rows = [["site", header], *([name, *row] for name, row in zip("vwxyz", counts, strict=False))]
     assert read(rows).counts.tolist() == counts
+
+
+def test_a_column_that_exceeds_all_others_together_has_a_note(read):
+    found = read("a,Menge,b,c\n90,300,5,5\n10,95,70,1\n7,87,20,60\n33,410,30,4")
+    assert found.notes[0].startswith("the column Menge was read as a class, although it is at least the sum")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "label,x,y\ngood,5,2\npoor,3,1\naverage,9,20",
+        "label,node,count\ngood,0,5\ngood,1,2\npoor,0,3\npoor,1,1\naverage,0,9\naverage,1,20",
+    ],
+)
+def test_tables_that_begin_with_the_label_keep_a_class_called_average(read, text):
+    assert np.sort(read(text).counts).tolist() == [[3, 5, 9], [1, 2, 20]]
 
 
 def test_a_first_column_that_counts_up_is_named_in_the_report(read, tmp_path):
@@ -146,6 +166,8 @@ FORM = r"\{node: \{label: count\}\}"
     ("text", "words"),
     [
         ("cat,dog,fox\n5,0,5\n0,7,7\n9,0,9", "the column fox is the sum of the others.*begins with class_"),
+        ("a,b,c,Menge\n90,5,5,125\n10,70,1,101\n7,20,60,109\n33,30,4,84", "the column Menge is proportional"),
+        ("c0,c1,Menge\n90,5,100\n10,70,81\n7,20,87\n33,30,67", "the column Menge is at least the sum"),
         ("site,cat,dog,w\nx,5,1,0.25\ny,2,16,0.75", "the column w has fractions"),
         ("site,region,cat,dog\nx,eu,5,1\ny,eu,2,7", "the column region holds text, such as 'eu'"),
         ("site,a,b,c,cat,dog\nx,p,q,r,5,1\ny,p,q,r,2,7\nz,p,q,r,3,3", "the column a holds text"),
