@@ -114,6 +114,17 @@ def test_batches_of_tensors_give_the_bytes_and_values_of_the_cpu(height):
             assert torch.equal(there.cpu(), here), text
 
 
+@pytest.mark.parametrize(("text", "copies"), [("int:4", 2.6), ("int:8", 3.6)])
+def test_decoding_needs_few_temporary_copies(text, copies):
+    x = normal(1, 1 << 16, dtype=torch.float32).cuda()
+    compressor = make_compressor(text)(x.shape[1:], x.dtype)
+    packed = compressor.encode(x, [0])
+    torch.cuda.reset_peak_memory_stats()
+    before = torch.cuda.memory_allocated()
+    compressor.add_(x, None, packed, [0])
+    assert torch.cuda.max_memory_allocated() - before <= copies * x.nbytes
+
+
 @pytest.mark.parametrize("text", DRAWN)
 def test_random_rounding_on_the_gpu_contracts_and_is_repeated(text):
     compressor, draws = make_compressor(text)(SHAPE, torch.float64), range(200)

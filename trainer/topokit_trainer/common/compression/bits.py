@@ -81,7 +81,7 @@ def pack_integers(values: Tensor, width: int) -> Tensor:
 
 def unpack_integers(packed: Tensor, count: int) -> Tensor:
     """Invert `pack_integers`."""
-    return integers_of(unpack_bits(packed, count))
+    return integers_of_(unpack_bits(packed, count))
 
 
 def _planes(values: Tensor, width: int) -> Tensor:
@@ -94,17 +94,20 @@ def _planes(values: Tensor, width: int) -> Tensor:
     return planes.bitwise_and_(1).view(torch.bool)
 
 
-def integers_of(planes: Tensor) -> Tensor:
-    """Return the integers whose bit planes are given, lowest bit first, in the shape (rows, width, m)."""
+def integers_of_(planes: Tensor) -> Tensor:
+    """Return the integers whose bit planes are given, lowest bit first, in the shape (rows, width, m).
+
+    This overwrites `planes`, which take a byte for each bit and are therefore too large to copy.
+    """
     width = planes.shape[1]
-    values = _octets_of(planes[:, :8]).to(integer_type(width))
+    values = _octets_of_(planes[:, :8]).to(integer_type(width))
     for low in range(8, width, 8):
-        values |= _octets_of(planes[:, low : low + 8]).to(values.dtype) << low
+        values |= _octets_of_(planes[:, low : low + 8]).to(values.dtype) << low
     return values
 
 
-def _octets_of(planes: Tensor) -> Tensor:
-    shifted = planes.view(torch.uint8) << _shifts(planes.device)[: planes.shape[1], None]
+def _octets_of_(planes: Tensor) -> Tensor:
+    shifted = planes.view(torch.uint8).bitwise_left_shift_(_shifts(planes.device)[: planes.shape[1], None])
     return shifted.sum(1, dtype=torch.uint8)
 
 
@@ -144,7 +147,7 @@ def unpack_places(packed: Tensor, k: int, d: int) -> Tensor:
     if low is None:
         return _ones(bits, k)
     high = _ones(bits[:, k * low :], k) - torch.arange(k, device=packed.device)
-    return (high << low) | integers_of(bits[:, : k * low].unflatten(1, (low, k))) if low else high
+    return (high << low) | integers_of_(bits[:, : k * low].unflatten(1, (low, k))) if low else high
 
 
 def _ones(bits: Tensor, k: int) -> Tensor:

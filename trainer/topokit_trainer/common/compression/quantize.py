@@ -17,7 +17,7 @@ from topokit_trainer.common.compression.bits import (
     bytes_of,
     in_groups,
     integer_type,
-    integers_of,
+    integers_of_,
     numbers_of,
     pack_integers,
     pack_signs,
@@ -146,7 +146,7 @@ class Quantize(Compressor):
         norms = numbers_of(packed[:, : self._head], self._wide)
         units = norms.unsqueeze(2).expand(-1, -1, self.bucket) * (1 / (self.levels * self.tau))
         bits = unpack_bits(packed[:, self._head :].unflatten(1, (self._bits + 1, self._plane)), self.columns)
-        values = units.flatten(1)[:, : self.columns].mul_(integers_of(bits[:, : self._bits]))
+        values = units.flatten(1)[:, : self.columns].mul_(integers_of_(bits[:, : self._bits]))
         return values.mul_(signs_of(bits[:, self._bits])).to(self.dtype)
 
     def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
