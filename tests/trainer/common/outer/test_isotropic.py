@@ -1,6 +1,7 @@
 """Isotropic outer steps against NumPy's SVD, exact means in compressed messages, and Muon against PyTorch's."""
 
 import copy
+import threading
 from unittest import mock
 
 import numpy as np
@@ -87,6 +88,45 @@ def test_tf32_is_turned_off_during_the_step_only(setting, precisions):
     assert during - {"ieee"} == {"highest"}
     assert precisions() == before
     assert setting == "tf32" or torch.get_float32_matmul_precision() == setting
+
+
+def test_tf32_stays_off_if_another_thread_ends_its_step_first(precisions):
+    torch.set_float32_matmul_precision("high")
+    began = threading.Event()
+    first_is_done = threading.Event()
+    during = []
+    second = threading.Thread(target=isotropic, args=(torch.ones(1, 2, 2),))
+
+    def polar(X):
+        if threading.current_thread() is second:
+            began.set()
+            first_is_done.wait(60)
+        else:
+            second.start()
+            began.wait(0.2)  # the second thread gets this time to overlap with the first, if it can
+        during.append(torch.get_float32_matmul_precision())
+        return X
+
+    with mock.patch.object(isotropy, "polar_by_eigenvalues", polar):
+        isotropic(torch.ones(1, 2, 2))
+        first_is_done.set()
+        second.join()
+    assert during == ["highest", "highest"]
+    assert torch.get_float32_matmul_precision() == "high"
+
+
+@pytest.mark.skipif(not BACKENDS, reason="needs the settings of PyTorch 2.9")
+def test_tf32_can_still_be_turned_off_for_all_backends_after_a_step(precisions):
+    for backend in BACKENDS:
+        backend.fp32_precision = "none"
+    try:
+        torch.backends.fp32_precision = "tf32"
+        isotropic(torch.ones(1, 2, 2))
+        assert precisions() == ["tf32", "tf32"]
+        torch.backends.fp32_precision = "ieee"
+        assert precisions() == ["ieee", "ieee"]
+    finally:
+        torch.backends.fp32_precision = "none"
 
 
 def test_the_legacy_step_has_the_bits_of_single_matrices_in_float32():

@@ -20,6 +20,7 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from math import sqrt
+from threading import Lock
 from typing import Any
 
 import torch
@@ -37,6 +38,8 @@ LINEAR = 0.1  # they raise `FLOOR` to about this value, with all smaller values 
 CORNER = 0.04  # they round off the corner of f within this fraction of `FLOOR`
 TOLERANCE = 1e-3  # of the values that they raise to 1
 LARGEST = 1.01  # they accept singular values up to this, because rounding can lift a value above 1
+
+_PRECISION_LOCK = Lock()  # the precision is global: one thread must not restore it during the step of another
 
 
 def make_isotropic_(gradients: list[Tensor], layout: Layout, *, halfway: bool = False, legacy: bool = False) -> None:
@@ -104,23 +107,26 @@ def isotropic(G: Tensor, *, halfway: bool = False, refine: bool = True) -> Tenso
 @contextmanager
 def _full_precision() -> Iterator[None]:
     """Turn off TF32 and bfloat16 in products of float32 matrices. Their errors would be raised by 1 / `FLOOR`."""
-    # PyTorch 2.9 added a setting for each backend. It refuses to read the general setting if they contradict it.
-    backends: list[Any] = [getattr(backend, "matmul", None) for backend in (torch.backends.cuda, torch.backends.mkldnn)]
-    settings = {backend: backend.fp32_precision for backend in backends if hasattr(backend, "fp32_precision")}
-    try:
-        general = torch.get_float32_matmul_precision()
-    except RuntimeError:
-        general = None
-    if general == "highest":
-        yield
-        return
-    torch.set_float32_matmul_precision("highest")
-    try:
-        yield
-    finally:
-        torch.set_float32_matmul_precision(general or "highest")
-        for backend, setting in settings.items():
-            backend.fp32_precision = setting
+    with _PRECISION_LOCK:
+        # PyTorch 2.9 added a setting for each backend. It refuses to read the general setting if they contradict it.
+        kinds: list[Any] = [getattr(kind, "matmul", None) for kind in (torch.backends.cuda, torch.backends.mkldnn)]
+        settings = {backend: backend.fp32_precision for backend in kinds if hasattr(backend, "fp32_precision")}
+        try:
+            general = torch.get_float32_matmul_precision()
+        except RuntimeError:
+            general = None
+        if general != "highest":
+            torch.set_float32_matmul_precision("highest")
+            try:
+                yield
+            finally:
+                torch.set_float32_matmul_precision(general or "highest")
+                for backend, setting in settings.items():
+                    backend.fp32_precision = "none"  # a setting that was inherited must remain so
+                    if backend.fp32_precision != setting:
+                        backend.fp32_precision = setting
+            return
+    yield  # nothing was changed, so other threads need not wait
 
 
 def _scale_(X: Tensor, norm: Tensor) -> Tensor:
