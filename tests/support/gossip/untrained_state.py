@@ -16,6 +16,7 @@ from topokit_trainer.mixer import untrained
 
 from support.devices.emulated_cuda import counted
 from support.gossip.workers import designed, mesh_of, rank
+from support.processes.blocked_pairs import connection_ends, pretended_firewall
 
 FOLLOWED = ("in_place", "through_data", "rebound", "counter", "frozen")
 OPTIONS = {
@@ -220,6 +221,64 @@ def with_growing_buffer():
         model.table = torch.zeros(len(model.table) + rank() % 3 + 1)
         mixer.mix()
     return model.followed(), len(mixer.average_state_dict()["table"])
+
+
+def with_late_buffer(is_declared):
+    """Return the last value of the only buffer, which the first step creates."""
+    model = nn.Linear(2, 2)
+    if is_declared:
+        model.register_buffer("codes", None)
+    mixer = GossipMixer(model, designed("complete", 4))
+    model.register_buffer("codes", torch.zeros(1))
+    for _ in range(3):
+        model.codes += rank() + 1
+        model.bias.data += rank()
+        mixer.mix()
+    mixer.average_state_dict()
+    return model.codes.item()
+
+
+def with_redrawn_layer():
+    """Save a model with a frozen layer that has the shape of a trained one, and that each rank draws anew."""
+    model = Stateful()
+    mixer = mixer_of(model)
+    torch.manual_seed(rank())
+    for _ in range(3):
+        model.average.reset_parameters()
+        model.net.bias.data += rank()
+        mixer.mix()
+    mixer.average_state_dict()
+
+
+def resumed_without_one_state():
+    """Return the last state, if rank 0 has lost its mixer's state after 10 steps that changed nothing."""
+    model = Stateful()
+    mixer = mixer_of(model)
+    for _ in range(10):
+        mixer.mix()
+    saved = mixer.state_dict()
+    mixer = mixer_of(model)
+    mixer.load_state_dict(saved) if rank() else mixer.skip_to(10)
+    for _ in range(4):
+        model.step(rank() + 1)
+        mixer.mix()
+    return model.followed()
+
+
+def behind_firewalls(blocked):
+    """Return the last and the saved state with each kind of round, and this rank's connections."""
+    found = []
+    with pretended_firewall(blocked):
+        for topology, options in (("tree-packing", {}), ("ring", {"every": 2, "outer": "diloco"})):
+            model = Stateful()
+            mixer = GossipMixer(model, topology, **options)
+            for _ in range(4):
+                model.step(rank() + 1)
+                mixer.mix()
+            state = model.followed()
+            model.step(rank() + 1)
+            found.append((state, mixer.average_state_dict()["counter"].item()))
+        return found, connection_ends()
 
 
 def on_gpus():

@@ -4,11 +4,13 @@ from functools import cache
 
 import numpy as np
 import pytest
+import torch
 
 from support.devices.gpus import needs_emulator
 from support.gossip import untrained_state as workers
 from support.gossip.untrained_state import FOLLOWED, OPTIONS, Stateful, noting_warnings
 from support.gossip.workers import run_all
+from support.processes.blocked_pairs import connected_pairs
 from support.processes.ranks import run_ranks
 
 RUNS = [*OPTIONS, "start and finish"]
@@ -23,7 +25,9 @@ def launch(fast):
     calls |= {("NaN", name): (workers.with_bad_leader, name) for name in ("every step", "streamed")}
     calls |= {("short", topology): (workers.with_short_loops, topology) for topology in ("ring", "tree-packing")}
     others = ("costs", "with_batch_norm", "changing_late", "resumed", "under_a_callback", "with_growing_buffer")
-    calls |= {name: (getattr(workers, name),) for name in (*others, "with_changing_base")}
+    others += ("with_changing_base", "with_redrawn_layer", "resumed_without_one_state")
+    calls |= {name: (getattr(workers, name),) for name in others}
+    calls |= {("late", is_declared): (workers.with_late_buffer, is_declared) for is_declared in (True, False)}
     return run_all(4, {name: (noting_warnings, *call) for name, call in calls.items() if (name in FAST) == fast})
 
 
@@ -121,6 +125,37 @@ def test_a_buffer_of_unequal_shapes_stays_and_is_named():
     for rank, ((state, length), told) in enumerate(found("with_growing_buffer")):
         assert (state, length) == ({3}, 1 + 3 * (rank % 3 + 1))
         assert any("ranks differ in the shape of table" in warning for warning in told)
+
+
+@pytest.mark.slow
+def test_a_buffer_that_begins_as_none_is_copied():
+    assert list(found(("late", True))) == [(3, [])] * 4
+
+
+@pytest.mark.slow
+def test_a_buffer_that_rounds_do_not_know_is_named():
+    for _, told in found(("late", False)):
+        assert ["rounds have not copied codes" in warning for warning in told] == [True]
+
+
+@pytest.mark.slow
+def test_a_layer_that_only_looks_like_a_moving_average_is_named():
+    for _, told in found("with_redrawn_layer"):
+        assert ["the mean of average.weight, which looks like" in warning for warning in told] == [True]
+
+
+@pytest.mark.slow
+def test_a_rank_without_a_saved_state_copies_in_the_same_rounds_as_the_others():
+    assert [state for state, _ in found("resumed_without_one_state")] == [{4}] * 4
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(torch.__version__ < "2.8", reason="needs gloo's lazy connections")
+def test_state_is_passed_around_blocked_pairs():
+    blocked = [(0, 1), (0, 3), (2, 3)]  # what remains is the path 0, 2, 1, 3
+    results, ends = zip(*run_ranks(workers.behind_firewalls, 4, blocked), strict=True)
+    assert list(results) == [[({4}, 5)] * 2] * 4
+    assert not connected_pairs(ends) & set(blocked)
 
 
 @pytest.mark.slow

@@ -100,6 +100,12 @@ def persistent_buffers(module: nn.Module) -> list[Tensor]:
     return [x for name, x in module.named_buffers(recurse=False) if name not in module._non_persistent_buffers_set]
 
 
+def names_of_unset_buffers(module: nn.Module) -> list[str]:
+    """Return the names of the module's own persistent buffers that are None or lazy."""
+    unset = [name for name, x in module._buffers.items() if x is None or nn.parameter.is_lazy(x)]
+    return [name for name in unset if name not in module._non_persistent_buffers_set]
+
+
 def names_ignored_by_ddp(module: nn.Module) -> list[str]:
     """Return the names of the module's parameters and buffers that DistributedDataParallel is told to ignore."""
     # Avoid getattr: a wrapper would forward it to the inner module, and return names relative to that module.

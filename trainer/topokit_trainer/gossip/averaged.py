@@ -33,7 +33,7 @@ from topokit_trainer.mixer.untrained import UntrainedState, has_nan
 
 @contextmanager
 def averaged(
-    replica: Replica, engine: RoundEngine, schedule: Schedule, weight: float, leader: int, *, exact: bool
+    replica: Replica, engine: RoundEngine, schedule: Schedule, weight: float, leader: int | None, *, exact: bool
 ) -> Iterator[None]:
     """Replace the model by the mean over all ranks, and restore it on exit.
 
@@ -44,8 +44,8 @@ def averaged(
     weight : float
         The weight of this rank, in any unit that all ranks use. A rank that passes 0 is left out, and gets its own
         values back, for the next round to judge.
-    leader : int
-        The rank whose state that has no mean is used, unless that rank is left out.
+    leader : int or None
+        The rank whose state that has no mean is used, unless that rank is left out. None if rounds copy no state.
     exact : bool
         Whether to average the parameters in float64, even if the ranks share their slow weights. One rank suffices.
     """
@@ -53,11 +53,14 @@ def averaged(
     rows = replica.rows
     stacks = rows.gather()
     state = _differing_state(world, replica.untrained)
-    means = [real_values(x) for name, x in state.items() if replica.untrained.kind(name).has_mean(x)]
-    copied = {name: x for name, x in state.items() if not replica.untrained.kind(name).has_mean(x)}
+    means = {name: real_values(x) for name, x in state.items() if replica.untrained.kind(name).has_mean(x)}
+    copied = {name: x for name, x in state.items() if name not in means}
     share = _share(world, stacks, weight)
-    share_of_state = _share(world, [_as_row(x, world) for x in means], 0.0 if has_nan(copied.values()) else weight)
-    source = _source(world, leader, is_sound=bool(share and share_of_state)) if copied else leader
+    rows_of_state = [_as_row(x, world) for x in means.values()]
+    share_of_state = _share(world, rows_of_state, 0.0 if has_nan(copied.values()) else weight)
+    source = _source(world, leader or 0, is_sound=bool(share and share_of_state)) if copied else 0
+    if leader is None:
+        _warn_of_late_buffers([name for name in copied if replica.untrained.kind(name) is Kind.FOLLOWED], source)
 
     restored = [*plain_tensors(replica.tensors.buffers()), *state.values()]
     if weight and not share_of_state:  # this rank's state is not finite
@@ -72,9 +75,7 @@ def averaged(
                 _average_differences(replica, engine, schedule, share)
             else:
                 _average_exactly(world, _unequal(world, stacks), share)
-            for tensor in means:
-                mean = node_mean([_as_row(tensor, world)], share_of_state, world)[0]
-                tensor.copy_(mean.to(tensor.dtype).view(tensor.shape))
+            _average_state(world, replica.untrained, means, share_of_state)
             if copied:
                 tensors = list(copied.values())
                 copy_from(world, tensors, find_differing(world, tensors, source), source)
@@ -85,6 +86,26 @@ def averaged(
             for tensor, value in zip(restored, own, strict=True):
                 tensor.copy_(value)
             rows.scatter()
+
+
+def _average_state(world: World, untrained: UntrainedState, own: dict[str, Tensor], share: Tensor) -> None:
+    means = {}
+    for name, tensor in own.items():
+        mean = node_mean([_as_row(tensor, world)], share, world)[0]
+        means[name] = mean.to(tensor.dtype).view(tensor.shape)
+    if share:  # a rank that is left out is far from the mean in any case
+        untrained.warn_of_distant_means(means, own)
+    for name, tensor in own.items():
+        tensor.copy_(means[name])
+
+
+def _warn_of_late_buffers(names: list[str], source: int) -> None:
+    if names:
+        warn(
+            f"rounds have not copied {listed(names, NAMED)}, which the model did not have when the mixer was created. "
+            f"The averaged model has the values of rank {source}, which may not fit the mean of the parameters; "
+            "register such buffers in the model's constructor, if only as None"
+        )
 
 
 def _differing_state(world: World, untrained: UntrainedState) -> dict[str, Tensor]:

@@ -46,6 +46,8 @@ class FollowedState:
     ----------
     leader : int
         The rank whose values the others take.
+    is_needed : bool
+        Whether the model has state to follow. If not, rounds have no messages for it.
     """
 
     def __init__(self, exchange: Exchange, schedule: Schedule | None, state: UntrainedState) -> None:
@@ -55,7 +57,7 @@ class FollowedState:
         self._state = state
         self._for_tensors = RankTransport(self._world, exchange.count)
         self._for_offers = RankTransport(self._world, lambda _: None)  # these few bytes count only in the total
-        self._is_needed = any(self._world.gather(bool(state.names(Kind.FOLLOWED))))
+        self.is_needed = any(self._world.gather(state.may_be_followed()))
         self._last_change = 0  # the same on all ranks, so that they agree on the rounds with an offer
 
     @cached_property
@@ -64,7 +66,7 @@ class FollowedState:
 
     def is_due(self, round_number: int) -> bool:
         """Return whether all ranks must call `follow` in a round."""
-        return self._is_needed and self._state.is_due_since(round_number, self._last_change)
+        return self.is_needed and self._state.is_due_since(round_number, self._last_change)
 
     def follow(self, round_number: int, *, can_lead: bool) -> None:
         """Take the leader's changes, and pass them on. No other messages may be in flight."""
@@ -136,15 +138,15 @@ class FollowedState:
 
     def state_dict(self) -> dict[str, Any]:
         """Return what a resumed run needs to copy the same tensors in the same rounds."""
-        return {"leader": self.leader, "last change": self._last_change, "changes": self._state.state_dict()}
+        return {"leader": self.leader, "changes": self._state.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any] | None, rounds: int) -> None:
         """Restore the result of `state_dict`. Without one, begin anew after `rounds` rounds."""
+        # This is not saved, so that ranks agree on it even if some have no state. An extra offer is empty.
+        self._last_change = rounds
         if state is None:
             self.leader = 0
-            self._last_change = rounds
             self._state.restart(rounds)
         else:
             self.leader = state["leader"]
-            self._last_change = state["last change"]
             self._state.load_state_dict(state["changes"])

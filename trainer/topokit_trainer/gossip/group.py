@@ -336,8 +336,9 @@ class GossipGroup(FixedGroup):
         if self.world.rank == self._followed.leader and not self._rounds_agree():
             self._replica.untrained.warn_of_misfit(f"rank {self.world.rank}")
         exact = exact or not self._steps  # before the first step, weights may have been set in place
+        leader = self._followed.leader if self._followed.is_needed else None
         try:
-            with averaged(self._replica, self._engine, self._schedule, weight, self._followed.leader, exact=exact):
+            with averaged(self._replica, self._engine, self._schedule, weight, leader, exact=exact):
                 tensors.reshard()
                 yield
         finally:
@@ -391,5 +392,5 @@ class GossipGroup(FixedGroup):
             self._overwritten.require_not_lost(self._replica, state)
         self._memory.load_state_dict(state)
         self._guard.load_state_dict(state["updates"])
-        self._followed.load_state_dict(state.get("followed"), state["rounds"])
+        self._followed.load_state_dict(state.get("followed"), state["steps"] // self._settings.steps_per_round)
         self.coordinator.resume(state["steps"])

@@ -17,13 +17,15 @@ from torch.optim.swa_utils import AveragedModel
 from topokit.errors import listed
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.parameters.rows import local_part
-from topokit_trainer.common.parameters.untrained import NAMED, Kind, kinds_of, warn_of_misfit
+from topokit_trainer.common.parameters.untrained import NAMED, STATISTICS, Kind, kinds_of, warn_of_misfit
 from topokit_trainer.common.ranks.raw_bytes import fingerprints
+from topokit_trainer.common.torch_private import names_of_unset_buffers
 from topokit_trainer.mixer.fingerprints import plain_tensors
 from topokit_trainer.mixer.model_tensors import ModelTensors
 
 LONGEST_PAUSE = 256  # steps; hashing reads the frozen weights once, as each forward pass does
-LARGE = 1 << 26  # bytes; frozen parameters beyond this size, and beyond that of the trained ones, are a base model
+LARGE = 1 << 24  # bytes; frozen parameters beyond this size, and beyond that of the trained ones, are a base model
+FAR = 0.5  # relative distance from the mean; two unrelated matrices are at 0.7 from theirs
 
 
 class UntrainedState:
@@ -74,6 +76,13 @@ class UntrainedState:
     def names(self, *kinds: Kind) -> list[str]:
         """Return the names of the tensors of some kinds."""
         return [name for name in self._search() if self._kinds[name] in kinds]
+
+    def may_be_followed(self) -> bool:
+        """Return whether there is a tensor of the kind `Kind.FOLLOWED`, or a buffer that may be set to one later."""
+        model = self._tensors.model
+        modules = [] if model is None else model.modules()
+        unset = {name for module in modules for name in names_of_unset_buffers(module)}
+        return bool(self.names(Kind.FOLLOWED) or unset.difference(STATISTICS))
 
     def kind(self, name: str) -> Kind:
         """Return the kind of a tensor that `names` or `values` has returned."""
@@ -194,6 +203,17 @@ class UntrainedState:
             self._copied = dict.fromkeys(self._copied, False)
             warn_of_misfit(names, source)
 
+    def warn_of_distant_means(self, means: Mapping[str, Tensor], own: Mapping[str, Tensor]) -> None:
+        """Warn of the matrices that count as moving averages, although this replica's `own` are far from the mean."""
+        # Vectors are left out, because a bias near zero may be far from its mean without harm.
+        matrices = [name for name, x in own.items() if self._kinds[name] is Kind.MOVING_AVERAGE and x.ndim > 1]
+        if distant := [name for name in matrices if _is_far(means[name], own[name])]:
+            warn(
+                f"the averaged model has the mean of {listed(distant, NAMED)}, which looks like a moving average of "
+                "the weights, but differs widely between the models. If it is other state, such as a codebook, keep "
+                "it in a buffer with a name of its own, so that rounds copy it from one model"
+            )
+
     # Checkpoints
 
     def state_dict(self) -> dict[str, Any]:
@@ -208,6 +228,13 @@ class UntrainedState:
         self._changed_in = dict(state["changed in"])
         self._first_round = state["first round"]
         self._has_stepped = False
+
+
+def _is_far(mean: Tensor, own: Tensor) -> bool:
+    if not own.is_floating_point():
+        return False
+    own = own.float()
+    return bool(torch.dist(mean.to(own), own) > FAR * own.norm())
 
 
 def has_nan(tensors: Iterable[Tensor]) -> bool:

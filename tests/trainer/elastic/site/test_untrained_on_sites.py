@@ -9,6 +9,8 @@ import torch
 
 from topokit_trainer.common.outer import slow_weights
 from topokit_trainer.elastic.protocol.joining import Joining
+from topokit_trainer.elastic.protocol.participant import Participant
+from topokit_trainer.elastic.protocol.site_means import PublishedModel
 from topokit_trainer.gossip import OuterStep
 
 from support.elastic import threads
@@ -173,3 +175,48 @@ def test_a_site_with_a_gpu_and_one_without_save_the_same_bits():
         sites = run("ab", {"b": {"model": lambda: model().cuda()}}, outer="auto", compressor="int:4")
     assert_same_bits(sites)
     assert sites["b"].model.followed() == {STEPS}
+
+
+@pytest.mark.slow
+def test_a_site_that_has_loaded_the_mean_and_leaves_still_offers_its_own_last_state(monkeypatch):
+    fetch_state = PublishedModel._fetch_state
+    meet = Participant._meet
+    is_leaving = threading.Event()
+
+    def fetch_slowly(published, site, *arguments):
+        assert site == "b" or is_leaving.wait(WAIT)
+        return fetch_state(published, site, *arguments)
+
+    def announce(participant, *arguments, **options):
+        if options.get("leaves"):
+            is_leaving.set()
+        return meet(participant, *arguments, **options)
+
+    def save(site):
+        site.model.step(AMOUNTS[site.name], trains=False)
+        site.mixer.load_average()
+        site.results["saved"] = site.model.state_dict()
+
+    monkeypatch.setattr(PublishedModel, "_fetch_state", fetch_slowly)
+    monkeypatch.setattr(Participant, "_meet", announce)
+    assert_same_bits(run("ab", after=save))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("steps", [STEPS, STEPS + EVERY])
+def test_one_site_saves_while_the_other_leaves_or_trains_on(steps):
+    def save(site):
+        site.model.step(1, trains=False)
+        saving()(site)
+
+    sites = run("ab", {"a": {"after": save}, "b": {"after": lambda _: None, "steps": steps}})
+    assert sites["a"].results["saved"]["norm.running_mean"].tolist() == [STEPS * 1.5 + 0.5] * 2
+
+
+@pytest.mark.slow
+def test_a_layer_that_only_looks_like_a_moving_average_is_named():
+    def hook(site):
+        site.model.average.weight.data = torch.from_numpy(noise(site.name, site.step, 9, (4, 4))).float()
+
+    with pytest.warns(RuntimeWarning, match="the mean of average.weight, which looks like a moving average"):
+        run("ab", hook=hook)

@@ -183,7 +183,7 @@ class Participant:
     def leave(self) -> None:
         """Leave the run. This site attends one more quorum, so that its peers can receive its last messages."""
         with self.activity.during("exchange"):
-            self.model.publish_last_state()
+            self.model.before_leaving()
             quorum = self._meet(leaves=FINISHED)
         if quorum.leader.head == self.head:
             self._record(quorum)

@@ -56,6 +56,7 @@ class PublishedModel:
     ) -> None:
         self._members = members
         self._replica = replica
+        self._has_last_state = False
         self._averages_buffers = members.quorum.leader.protocol < FOLLOWING  # all of them, in the replay of an old log
         self._weights = weights or dict.fromkeys(members.sites, 1.0)
         outer = replica.outer
@@ -106,10 +107,16 @@ class PublishedModel:
             self._parts[COMPRESSED] = list(self._codec.encode(replica.rows.stacks, outer.slow))
             self._summary["slow"] = _site_fingerprint(self._members.ranks, copies)
 
-    def publish_last_state(self) -> dict[str, Tensor]:
+    def before_leaving(self) -> None:
+        """Publish the last state, unless a final mean has done so. By now, the model may hold that mean."""
+        if not self._has_last_state:
+            self._publish_last_state()
+
+    def _publish_last_state(self) -> dict[str, Tensor]:
         """Publish and return the untrained state as it is now. A script may update a moving average after ``mix``."""
         state = self._own_state(self._replica.untrained.changed())
         self._members.ranks.publish(LAST_STATE, state)
+        self._has_last_state = True
         return state
 
     def mean(self, *, exact: bool, final: bool) -> AveragedModel:
@@ -122,7 +129,7 @@ class PublishedModel:
         members = self._members
         untrained = self._replica.untrained
         own_rows = self._replica.stacks()
-        own_state = self.publish_last_state() if final else self._own_state(untrained.known_to_change())
+        own_state = self._publish_last_state() if final else self._own_state(untrained.known_to_change())
         # If this site has changed its state since the round, so will the others, which run the same script.
         awaits_state = final and self._hash(own_state) != self._summary["buffers"]
         # A site that has just joined has its donor's model, plus its own steps since then.
@@ -140,7 +147,9 @@ class PublishedModel:
                 factor = self._weights[site] / max(self._weights.values())  # equal weights then add no rounding
                 _add(rows, model.rows, factor)
                 state.add(model.state, factor)
-        return AveragedModel(_results(rows, own_rows), state.result())
+        means = state.result()
+        untrained.warn_of_distant_means(means, {name: x for name, x in own_state.items() if name in means})
+        return AveragedModel(_results(rows, own_rows), means)
 
     def _summaries(self, place: str) -> dict[str, Mapping[str, Any]]:
         """Return the summary of each site that has answered. This site's stands for that of `place`."""
