@@ -23,7 +23,7 @@ from topokit.schedule import Schedule
 from topokit.search import in_words
 from topokit.topologies.own import find_topology
 from topokit.weights.optimal.period import period_weights
-from topokit.weights.smallest_slem import refuse_unknown_options
+from topokit.weights.smallest_slem import check_option_names, refuse_unknown_options
 
 __all__ = ["ScheduleLike", "as_schedule", "design", "design_graph", "design_matrix"]  # noqa: F822
 
@@ -114,12 +114,13 @@ def _reweighted(
     refusal = f"{topology} does not accept weights (got {rule.name}): its construction fixes the weights"
     if isinstance(kind, Trees) or not isinstance(kind, Cyclic) or kind.copies > 1 or kind.mixing != "doubly-stochastic":
         raise InputError(refusal)
-    if rule.optimise is None:
+    if rule.optimise is None or rule.name == "sdp":  # the weights of a period are not a semidefinite program
         raise InputError(
             f"{refusal}; only the weights 'fmmc' and 'fdla' can be used, which keep the edges and optimise the whole "
             "period"
         )
     wanted = dict(options or {})
+    check_option_names(wanted)
     refuse_unknown_options(wanted, {"time_limit", "progress"}, f"the weights of a period such as {topology}")
     found = period_weights(
         kind.rounds,
@@ -176,9 +177,10 @@ def _weighted(
     provenance["weights"] = rule.name
     if not rule.sparse and not isinstance(graph, nx.Graph):
         graph = nx.from_scipy_sparse_array(graph, create_using=nx.DiGraph if _is_directed(graph) else nx.Graph)
+    check_option_names(options or {})
     if rule.optimise is None and options:
         raise InputError(
-            f"{next(iter(options))} applies only to optimal weights ('fdla', 'fmmc', 'auto'), not to {rule.name}"
+            f"{next(iter(options))} applies only to optimal weights ('fdla', 'fmmc', 'auto', 'sdp'), not to {rule.name}"
         )
     try:
         if rule.optimise is None:

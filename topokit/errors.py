@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 __all__ = [
     "CheckError",
     "ConvergenceError",
+    "EdgeWeightsWarning",
     "GraphError",
     "InputError",
     "LinkError",
@@ -53,6 +54,10 @@ class ConvergenceError(TopokitError):
     """An iterative solver did not converge. This is raised instead of returning an unreliable number."""
 
 
+class EdgeWeightsWarning(UserWarning):
+    """A graph has edge weights, but they were replaced by weights that the caller did not choose."""
+
+
 @contextmanager
 def located(place: str, kind: type[InputError] = InputError) -> Iterator[None]:
     """Re-raise any `InputError` from the block as `kind`, with `place` (a file or line) prefixed to its message."""
@@ -70,6 +75,28 @@ def by_name(message: str, labels: Sequence[int | str] | None) -> str:
         return label if isinstance(label, str) else f"node {label}"
 
     return re.sub(r"\bnode ([0-9]+)\b", name, message)
+
+
+def did_you_mean(name: object, known: Iterable[str]) -> str:
+    """Suggest the known name that is closest to an unknown one. Return an empty string if none is close.
+
+    Examples
+    --------
+    >>> did_you_mean("FDAL", ["fdla", "fmmc"]), did_you_mean("best", ["fdla", "fmmc"])
+    ("did you mean 'fdla'?", '')
+    """
+    from difflib import get_close_matches
+
+    typed = str(name).lower()
+    names = list(known)
+    longer = [each for each in names if len(typed) > 2 and re.search(rf"(^|[-_]){re.escape(typed)}", each)]
+    near = sorted(longer, key=len) or get_close_matches(typed, names)
+    return f"did you mean {near[0]!r}?" if near else ""
+
+
+def choices(name: object, known: Collection[str], label: str = "known") -> str:
+    """Return the end of a message about an unknown name: all known names, and the closest one if there is one."""
+    return "; ".join(filter(None, (f"{label}: {', '.join(known) or 'none'}", did_you_mean(name, known))))
 
 
 def how_to_install(extra: str) -> str:

@@ -12,14 +12,13 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from difflib import get_close_matches
 from functools import wraps
 from typing import Any, Literal, ParamSpec, Protocol, TypeVar, cast
 
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import GraphError, InputError, located
+from topokit.errors import GraphError, InputError, choices, did_you_mean, located
 from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges
 from topokit.kinds.draws import check_seed
 from topokit.matrix import Graph, IntArray, MixingMatrix
@@ -40,6 +39,21 @@ __all__ = [
 MAX_TRIED = 500_000  # the most node counts that are tried in search of a valid one; trying all takes about a second
 PARAMETERS = re.compile(r":|,(?=[^,:=]+=)")  # a comma may also separate the numbers within one value
 SMALL = 1000  # up to this many nodes, a period is built without first checking its number of nonzero weights
+# What papers and other libraries call our topologies and weightings. An error suggests our name.
+SYNONYMS = {
+    "all-to-all": "complete",
+    "best-constant": "laplacian",
+    "chain": "path",
+    "clique": "complete",
+    "cycle": "ring",
+    "expander": "random-regular",
+    "full": "complete",
+    "fully-connected": "complete",
+    "line": "path",
+    "mesh": "grid",
+    "mh": "metropolis-hastings",
+    "optimal": "fdla",
+}
 
 
 class Optimised(Protocol):
@@ -59,11 +73,15 @@ P = ParamSpec("P")
 
 
 class Registry(dict[str, EntryT]):
-    """Entries by name, in insertion order. `what` is the noun for an entry in error messages."""
+    """Entries by name, in insertion order. `what` is the noun for an entry in error messages.
 
-    def __init__(self, what: str) -> None:
+    `short_names` are accepted in place of the full names, but are not listed.
+    """
+
+    def __init__(self, what: str, short_names: Mapping[str, str] | None = None) -> None:
         super().__init__()
         self.what = what
+        self.short_names = short_names or {}
 
     def add(self, entry: EntryT) -> None:
         """Add an entry. Its name must be unique."""
@@ -72,9 +90,14 @@ class Registry(dict[str, EntryT]):
         self[entry.name] = entry
 
     def __missing__(self, name: str) -> EntryT:
-        near = get_close_matches(name, self, n=1)
-        hint = f"did you mean {near[0]!r}?" if near else f"known: {', '.join(self)}"
+        if name in self.short_names:
+            return self[self.short_names[name]]
+        hint = self._suggestion(name) or f"known: {', '.join(self)}"
         raise InputError(f"unknown {self.what} {name!r}; {hint}")
+
+    def _suggestion(self, name: str) -> str:
+        typed = re.sub("[_ ]", "-", str(name).lower())
+        return did_you_mean(SYNONYMS.get(typed, typed), [*self, *self.short_names])
 
 
 def _any_size(nodes: int, **_: Any) -> str | None:
@@ -242,8 +265,8 @@ class Topology:
             if key == "seed":
                 raise InputError("pass the seed with --seed, or with seed= in Python")
             if key not in self.parameters:
-                known = ", ".join(known for known in self.parameters if known != "seed") or "none"
-                raise InputError(f"{self.name} has no parameter {key!r}; its parameters: {known}")
+                known = [name for name in self.parameters if name != "seed"]
+                raise InputError(f"{self.name} has no parameter {key!r}; {choices(key, known, 'its parameters')}")
             if key in values:
                 raise InputError(f"the parameter {key!r} is given twice")
             annotation = signature[key].annotation
@@ -254,8 +277,8 @@ class Topology:
         """Validate the size and the parameters. For an unsupported size, the error names the nearest valid ones."""
         SCHEDULE.check(nodes)
         if unknown := sorted(set(parameters) - set(self.parameters)):
-            known = ", ".join(self.parameters) or "none"
-            raise InputError(f"{self.name} has no parameter {unknown[0]!r}; its parameters: {known}")
+            known = choices(unknown[0], self.parameters, "its parameters")
+            raise InputError(f"{self.name} has no parameter {unknown[0]!r}; {known}")
         for name, least in self.least.items():
             if (value := parameters.get(name)) is not None and value < least:
                 raise InputError(f"{name} must be at least {least}, got {value}")
@@ -330,7 +353,7 @@ class TopologyRegistry(Registry[Topology]):
             if name != (meant := f"{match[1]}-{match[2]}"):
                 raise InputError(f"unknown topology {name!r}; did you mean {meant!r}?")
             return self[match[1]], {rule.parameter: int(match[2]) - rule.offset}
-        if name not in self and not get_close_matches(name, self):
+        if name not in self and not self._suggestion(name):
             raise InputError(f"unknown topology {name!r}; known: {', '.join(self)}; or pass package.module:function")
         return self[name], {}
 
@@ -385,7 +408,7 @@ def _read(name: str, text: str, annotation: str) -> Any:
 
 
 TOPOLOGIES = TopologyRegistry("topology")
-WEIGHTS: Registry[Weighting] = Registry("weighting")
+WEIGHTS: Registry[Weighting] = Registry("weighting", {"metropolis": "metropolis-hastings"})
 
 
 def topology(

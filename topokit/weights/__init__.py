@@ -5,7 +5,7 @@ have two conventions, which have separate names here: [1]_ and [2]_ divide by a 
 learning literature divide by the degree plus one.
 
 ``fdla`` has the smallest SLEM of all symmetric weights, and ``fmmc`` the smallest of all nonnegative symmetric weights.
-The schedule contains the proof (`topokit.weights.optimal`).
+``sdp`` solves the problem of ``fdla`` with cvxpy. The schedule contains the proof (`topokit.weights.optimal`).
 
 .. [1] L. Xiao, S. Boyd, "Fast linear iterations for distributed averaging", Systems & Control Letters 53, 2004.
 .. [2] S. Boyd, P. Diaconis, L. Xiao, "Fastest mixing Markov chain on a graph", SIAM Review 46(4), 2004.
@@ -26,7 +26,7 @@ from topokit.weights.by_degree import (
 )
 from topokit.weights.directed import balanced_weights, push_sum_weights
 from topokit.weights.given import given_weights
-from topokit.weights.smallest_slem import auto_weights, fdla_weights, fmmc_weights
+from topokit.weights.smallest_slem import auto_weights, fdla_weights, fmmc_weights, sdp_weights
 
 __all__ = [
     "auto_weights",
@@ -41,5 +41,6 @@ __all__ = [
     "metropolis_hastings_weights",
     "push_sum_weights",
     "require_connected",
+    "sdp_weights",
     "uniform_weights",
 ]

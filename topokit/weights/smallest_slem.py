@@ -12,7 +12,7 @@ from functools import partial
 from math import log
 from typing import Any, Literal
 
-from topokit.errors import ConvergenceError, GraphError, InputError
+from topokit.errors import ConvergenceError, GraphError, InputError, choices
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import MixingMatrix
 from topokit.registry import Optimised, weighting
@@ -26,6 +26,15 @@ OPTION_NAMES = {
     "width": "a certificate width (--width)",
     "method": "a method (--method)",
 }
+
+
+def check_option_names(options: Mapping[str, Any]) -> None:
+    """Raise `InputError` for an option that no optimal weights have."""
+    known = (*OPTION_NAMES, "time_limit", "progress", "network", "message_bytes")
+    for name in options:
+        if name not in known:
+            meant = "upper" if name == "max_weight" else name  # the command line calls it --max-weight
+            raise InputError(f"unknown weight option {name!r}; {choices(meant, known)}")
 
 
 def refuse_unknown_options(options: Mapping[str, Any], known: Collection[str], what: str) -> None:
@@ -44,6 +53,14 @@ def _smallest(objective: Literal["fdla", "fmmc"], graph: GraphLike, **options: A
     refuse_unknown_options(options, known, "minimising the time on a network")
     options["progress"] = in_words(options.get("progress"), "{:.4g} s to reduce the error 1000-fold")
     return network_weights(graph, objective=objective, **options)
+
+
+def _through_cvxpy(graph: GraphLike, method: str = "sdp", **options: Any) -> Optimised:
+    if method not in ("sdp", "auto"):
+        raise InputError(f"the weights sdp always use cvxpy; to choose the method {method}, use --weights fdla")
+    if "network" in options:
+        raise InputError("the weights sdp do not depend on a network; to minimise the time on it, use --weights fdla")
+    return _smallest("fdla", graph, method="sdp", **options)
 
 
 def _auto(graph: GraphLike, time_limit: float | None = None, **options: Any) -> Optimised:
@@ -129,3 +146,23 @@ def auto_weights(graph: GraphLike) -> MixingMatrix:
     [0.333333, 0.333333, 0.0, 0.333333]
     """
     return _auto(graph).matrix
+
+
+@weighting(
+    "sdp",
+    summary="the same optimum as fdla, from the semidefinite program (SDP) in cvxpy",
+    source="Xiao, Boyd 2004",
+    exact=False,
+    optimise=_through_cvxpy,
+    sparse=True,
+)
+def sdp_weights(graph: GraphLike) -> MixingMatrix:
+    """Return the symmetric weights with the smallest SLEM, computed by cvxpy. `fdla_weights` is faster.
+
+    Examples
+    --------
+    >>> import networkx as nx
+    >>> sdp_weights(nx.cycle_graph(4)).to_dense()[0].round(4).tolist()
+    [0.3333, 0.3333, 0.0, 0.3333]
+    """
+    return _through_cvxpy(graph).matrix

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from topokit.errors import ConvergenceError, GraphError, InputError
+from topokit.errors import ConvergenceError, GraphError, InputError, choices
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit.search import News, Search, Tell, deadline_of
@@ -159,7 +159,7 @@ def optimal_weights(
     if not isinstance(width, (int, float)) or not 0 < width < 1:
         raise InputError(f"the certificate width must be between 0 and 1, got {width}")
     if method not in METHODS:
-        raise InputError(f"unknown method {method!r} of optimal weights; known: {', '.join(METHODS)}")
+        raise InputError(f"unknown method {method!r} of optimal weights; {choices(method, METHODS)}")
     search: Search[Iterate] = Search(deadline_of(time_limit))
     problem = graph
     if not isinstance(problem, WeightProblem):
