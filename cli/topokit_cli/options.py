@@ -43,6 +43,7 @@ SOURCES = argument(
 )
 NODES = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", min=2)
 WEIGHTS = option(None, "--weights", "Edge weights of a named graph; see `topokit list weights`.", "NAME")
+ALL = option(False, "--all", "On a terminal, show all rows, columns and metrics.")
 JSON = option(False, "--json", "Print JSON.")
 LATEX = option(False, "--latex", "Print a LaTeX table (needs the booktabs package).")
 CSV = option(False, "--csv", "Print results as CSV.")

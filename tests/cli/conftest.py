@@ -46,6 +46,19 @@ def run(monkeypatch, capsys, tmp_path):
 
 
 @pytest.fixture
+def screen(run, monkeypatch):
+    """Run a command as on a terminal of 80 columns, without escape codes."""
+
+    def run_on_terminal(*arguments, **options):
+        with monkeypatch.context() as patch:
+            patch.setenv("TTY_COMPATIBLE", "1")
+            patch.setenv("COLUMNS", "80")
+            return run(*arguments, **options)
+
+    return run_on_terminal
+
+
+@pytest.fixture
 def start(tmp_path):
     """Start a command, or code with its words, as a process in an empty folder."""
     roots = [str(ROOT), str(ROOT / "trainer"), str(ROOT / "cli")]

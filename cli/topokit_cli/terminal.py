@@ -1,0 +1,141 @@
+"""Fit text, commands and tables to the width of a terminal. rich is imported on demand, to keep start-up fast."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Iterator, Sequence
+from typing import Any, TextIO
+
+from topokit.tables import is_number, show
+
+GAP = 2  # spaces between two columns
+SHORT = 26  # cells up to this length stay on one line
+WORD = re.compile(r"\s*(?:`[^`]*`|(?<=: )topokit .*|\S)+")  # a quoted or advised command counts as one word
+COMMAND = re.compile(r" +(?:\w+=\S+ )*(?:topokit|torchrun|python) ")
+SHELL_WORD = re.compile(r"""\s*(?:-[\w-]+ (?!-))?(?:'[^']*'|"[^"]*"|\S)+""")  # an option stays with its value
+
+
+def is_terminal(stream: TextIO) -> bool:
+    """Return whether a stream is a terminal. As in rich, ``TTY_COMPATIBLE=1`` or ``0`` overrides the detection."""
+    return {"0": False, "1": True}.get(os.environ.get("TTY_COMPATIBLE", ""), stream.isatty())
+
+
+def has_escape_codes(stream: TextIO) -> bool:
+    """Return whether a stream can show bold text and redraw a line."""
+    return is_terminal(stream) and os.environ.get("TERM") != "dumb"
+
+
+def width() -> int:
+    """Return the number of columns of the terminal, or the value of ``COLUMNS``."""
+    return shutil.get_terminal_size().columns
+
+
+def wrapped(text: str, columns: int) -> str:
+    r"""Wrap text so that its commands and code can still be copied.
+
+    An indented command continues after a backslash. Other indented lines are code, and stay as they are.
+
+    Examples
+    --------
+    >>> print(wrapped("first run `topokit list weights`\n  topokit design ring --nodes 8", 26))
+    first run
+    `topokit list weights`
+      topokit design ring \
+        --nodes 8
+    """
+    lines = []
+    for line in text.split("\n"):
+        if len(line) <= columns:
+            lines.append(line)
+        elif COMMAND.match(line):
+            lines.append(" \\\n".join(_filled(SHELL_WORD.findall(line), columns - 2, indent="    ")))
+        else:
+            lines += [line] if line.startswith(" ") else _filled(WORD.findall(line), columns)
+    return "\n".join(lines)
+
+
+def _filled(words: Sequence[str], columns: int, indent: str = "") -> list[str]:
+    lines = list(words[:1])
+    for word in words[1:]:
+        if len(lines[-1] + word) <= columns:
+            lines[-1] += word
+        else:
+            lines.append(indent + word.lstrip())
+    return lines
+
+
+def bold(text: str, stream: TextIO) -> str:
+    """Return wrapped text, in bold if the stream can show that."""
+    from rich.text import Text
+
+    return _rendered(Text(wrapped(text, width()), style="bold"), stream)
+
+
+def fitted_table(headings: Sequence[str], rows: Sequence[Sequence[object]], stream: TextIO, keys: int = 1) -> str:
+    """Format a table for the terminal, without cutting anything off.
+
+    Headings and long cells wrap. Columns that still do not fit continue in another table, which repeats the first
+    `keys` columns. A table whose headings are all empty has no header.
+    """
+    from rich.cells import cell_len
+    from rich.table import Table
+    from rich.text import Text
+
+    cells = [[show(row[i]) for row in rows] for i in range(len(headings))]
+    most = [max(map(cell_len, [heading, *texts])) for heading, texts in zip(headings, cells, strict=True)]
+    least = list(map(_least_width, headings, cells))
+    tables = []
+    for block in _blocks(least, keys):
+        table = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False, show_header=any(headings))
+        for i, size in _widths(block, least, most).items():
+            numeric = all(row[i] is None or is_number(row[i]) for row in rows)
+            table.add_column(Text(headings[i]), width=size, justify="right" if numeric else "left", overflow="fold")
+        for texts in zip(*(cells[i] for i in block), strict=True):
+            table.add_row(*map(Text, texts))  # rich would read brackets in a plain string as markup
+        tables.append(_rendered(table, stream))
+    return "\n\n".join(tables)
+
+
+def _least_width(heading: str, cells: Sequence[str]) -> int:
+    """Return the width at which a column breaks no word and no short cell, but at most half of the terminal's."""
+    from rich.cells import cell_len
+
+    words = [cell_len(word) for text in (heading, *cells) for word in text.split()]
+    return min(max([1, *words, *(min(cell_len(cell), SHORT) for cell in cells)]), width() // 2 - 1)
+
+
+def _spare(block: Sequence[int], least: Sequence[int]) -> int:
+    return width() + GAP - sum(least[i] + GAP for i in block)
+
+
+def _blocks(least: Sequence[int], keys: int) -> Iterator[list[int]]:
+    """Split the indices of the columns into groups that fit side by side."""
+    block = list(range(keys))
+    for i in range(keys, len(least)):
+        if len(block) > keys and _spare([*block, i], least) < 0:
+            yield block
+            block = block[:keys]
+        block.append(i)
+    yield block
+
+
+def _widths(block: Sequence[int], least: Sequence[int], most: Sequence[int]) -> dict[int, int]:
+    """Share the spare width evenly among the columns that would wrap."""
+    widths = {i: least[i] for i in block}
+    spare = max(0, _spare(block, least))
+    for done, i in enumerate(sorted(block, key=lambda i: most[i] - least[i])):
+        extra = min(most[i] - least[i], spare // (len(block) - done))
+        widths[i] += extra
+        spare -= extra
+    return widths
+
+
+def _rendered(renderable: Any, stream: TextIO) -> str:
+    from rich.console import Console
+
+    console = Console(file=stream, width=width(), force_terminal=has_escape_codes(stream))
+    with console.capture() as captured:
+        console.print(renderable)
+    return "\n".join(line.rstrip() for line in captured.get().splitlines())
