@@ -121,7 +121,8 @@ class GossipGroup(FixedGroup):
 
     def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
         with self.coordinator.waiting(self._rounds + 1):
-            under_way = self._engine.start((self._engine.plans(self._rounds), stacks), keep=keep, mark=True)
+            plan = self._engine.plans(self._rounds)
+            under_way = self._engine.start_rounded(plan, stacks, self._replica.roundings, keep=keep, mark=True)
         self._finite.begin(under_way.fine, self._rounds + 1)
         return under_way
 
@@ -129,7 +130,7 @@ class GossipGroup(FixedGroup):
         with self.coordinator.waiting(self._rounds + 1):
             under_way.wait()
         with under_way:
-            under_way.add_to(stacks, self._finite.mix_)
+            under_way.add_to(stacks, self._finite)
         self.replaced = self._finite.replaced
 
     def _copy_followed_state(self) -> None:
@@ -177,8 +178,8 @@ class GossipGroup(FixedGroup):
             )
         if self._settings.compressor is not None and not along_trees:
             raise InputError(
-                "compression works only with mix(); either remove compressor=, or replace start() and finish() with "
-                "mix()"
+                "compression works only with mix(); either replace compressor= with message_dtype='int8', or replace "
+                "start() and finish() with mix()"
             )
         if self.world.crowded:
             warn(CROWDED)

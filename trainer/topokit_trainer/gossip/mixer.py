@@ -72,6 +72,10 @@ class GossipMixer(Mixer[FixedGroup]):
         name of one of its methods, such as ``"gossip-isoloco"`` or ``"isotropic"``. Call `mix` after every step.
     broadcast : bool
         Whether ranks begin with the parameters and buffers of rank 0, instead of their own.
+    message_dtype : {"int8", "bfloat16"}, optional
+        Round the parameters for the messages of plain gossip, which then computes x + (W - I) Q(x). This preserves the
+        mean of the models, but ranks agree only to within about one quantization step. It works on directed schedules,
+        and with `start` and `finish`. The averaged model stays exact.
     compressor : str, optional
         How to compress messages, as in ``topokit train --compressor``: for example ``"top-k:0.01"``, ``"sign"`` or
         ``"qsgd:16"``. Compressed gossip needs `mix` and a symmetric schedule, except that ``"bf16"`` with outer steps
@@ -153,6 +157,7 @@ class GossipMixer(Mixer[FixedGroup]):
         every: int | None = None,
         outer: OuterStep | str | None = None,
         broadcast: bool = True,
+        message_dtype: str | torch.dtype | None = None,
         compressor: str | None = None,
         consensus_step: float | None = None,
         trigger: str | None = None,
@@ -161,7 +166,9 @@ class GossipMixer(Mixer[FixedGroup]):
         master_weights: MasterWeights | None = None,
         split_batch: bool = False,
     ) -> None:
-        settings = Settings.of(every, outer, compressor, split_batch, trigger=trigger, acid=acid)
+        settings = Settings.of(
+            every, outer, compressor, split_batch, trigger=trigger, acid=acid, message_dtype=message_dtype
+        )
         optimizers = optimizers_of(optimizer)
         tensors = ModelTensors(model)
         world = ranks_of(mesh, tensors.device)
@@ -392,8 +399,8 @@ class GossipMixer(Mixer[FixedGroup]):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this rank's result of `state_dict`. Load the model after creating the mixer, before or after this.
 
-        This warns if another rank saved the state, or if ``every``, the trigger, the outer learning rate, the outer
-        momentum or the overlap differs from the saved run.
+        This warns if another rank saved the state, or if ``every``, ``message_dtype``, the trigger, the outer learning
+        rate, the outer momentum or the overlap differs from the saved run.
 
         Raises
         ------

@@ -106,6 +106,12 @@ def combine(
         return _on_sites(topology, settings, is_replay=group == "replay")
 
     def require(schedule: Schedule, way: Way) -> None:
+        if settings.message_dtype is not None and schedule.kind in ("pairwise", "teleport"):
+            fewer = "lower the schedule's rate" if schedule.kind == "pairwise" else "use every="
+            raise InputError(
+                "message_dtype= needs rounds in which all ranks average their own models, such as those of "
+                f"'one-peer-exponential'; to send fewer bytes on {schedule.name}, {fewer}"
+            )
         if schedule.kind == "pairwise":
             _require_asynchronous(settings, has_mesh=has_mesh)
         elif settings.acid:
@@ -136,6 +142,8 @@ def combine(
 def _way_on_ranks(settings: Settings, *, along_trees: bool) -> Way:
     if settings.acid and along_trees:
         raise InputError(NEEDS_PAIRS)
+    if settings.message_dtype is not None:
+        _require_plain_gossip(settings, along_trees=along_trees)
     if settings.trigger is not None:
         _require_public_estimates(settings, along_trees=along_trees)
     if settings.outer is None:
@@ -147,6 +155,21 @@ def _way_on_ranks(settings: Settings, *, along_trees: bool) -> Way:
         settings.outer.require_whole()
     _require_weighted_mean(settings, way)
     return way
+
+
+def _require_plain_gossip(settings: Settings, *, along_trees: bool) -> None:
+    """Refuse a `message_dtype` with the methods that compress their messages in their own way."""
+    if settings.outer is not None or along_trees:
+        instead = "int:8" if settings.message_dtype == "int8" else "bf16"
+        raise InputError(
+            "message_dtype= applies only to plain gossip, and not to outer steps, split_batch=True or a schedule of "
+            f"trees; replace it with compressor={instead!r}"
+        )
+    if settings.compressor is not None or settings.trigger is not None:
+        raise InputError(
+            "message_dtype= rounds the weights, while compressor= and trigger= send their changes; use only one of "
+            "these methods. Only message_dtype= works with start() and finish(), and on directed schedules"
+        )
 
 
 def _require_public_estimates(settings: Settings, *, along_trees: bool) -> None:

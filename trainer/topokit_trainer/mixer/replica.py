@@ -8,6 +8,7 @@ from functools import cached_property
 from torch import Tensor, nn
 
 from topokit_trainer.common.averaging.interface import Averaging
+from topokit_trainer.common.mixing.rounding import Rounding, roundings_of
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.layout import Layout
 from topokit_trainer.common.parameters.rows import ParameterRows, mixing_device, real_values
@@ -54,6 +55,11 @@ class Replica:
         mixed = self.mixed_parameters()
         return ParameterRows(mixed, set(mixed), self._masters, self.device)
 
+    @cached_property
+    def roundings(self) -> list[Rounding] | None:
+        """How each stack of `rows` is rounded for its messages, or None if they are exact."""
+        return roundings_of(self.settings.message_dtype, self.rows.stacks, self.rows.slots)
+
     def mixed_parameters(self, unfrozen: Iterable[int] | None = None) -> list[nn.Parameter]:
         """Return the parameters that are mixed, or that would be mixed with other `unfrozen` indices."""
         left_out = self.frozen.keys() - set(self.unfrozen if unfrozen is None else unfrozen)
@@ -93,6 +99,7 @@ class Replica:
             return False
         self.unfrozen = unfrozen
         vars(self).pop("rows", None)
+        vars(self).pop("roundings", None)
         if self.loaded is not None:
             self.watch_loads().take()  # this is not the run's first step
         return True

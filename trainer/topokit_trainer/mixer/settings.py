@@ -19,7 +19,8 @@ from topokit_trainer.mixer.agreement import plain
 LOCAL_STEPS = 30  # the default number of local steps between two outer steps
 EVERY = "number of local steps"
 # A resumed run may change these settings, because the saved tensors keep their meaning.
-ADJUSTABLE = frozenset({EVERY, "outer lr", "outer momentum", "outer overlap", "trigger"})
+ADJUSTABLE = frozenset({EVERY, "outer lr", "outer momentum", "outer overlap", "trigger", "message_dtype"})
+MESSAGE_DTYPES = ("int8", "bfloat16")
 
 
 @dataclass(frozen=True)
@@ -31,8 +32,8 @@ class Settings:
 
     Examples
     --------
-    >>> Settings.of(4, None, "top-k:0.10").values()
-    {'number of local steps': 4, 'outer step': None, 'compressor': 'top-k:0.1', 'split_batch': False, 'trigger': None}
+    >>> Settings.of(4, None, "top-k:0.10").values()  # doctest: +ELLIPSIS
+    {'number of local steps': 4, 'outer step': None, 'compressor': 'top-k:0.1', 'split_batch': False, ...}
     """
 
     every: int
@@ -42,8 +43,14 @@ class Settings:
     adapts: bool = False
     trigger: Trigger | None = None
     acid: bool = False
+    message_dtype: str | None = None
 
     def __post_init__(self) -> None:
+        if self.message_dtype not in (None, *MESSAGE_DTYPES):
+            raise InputError(
+                f"message_dtype is {self.message_dtype!r}; it must be 'int8', 'bfloat16', or None for the dtype of the "
+                "parameters"
+            )
         if self.outer is not None:
             self.outer.check_pace(self.every)
             self.outer.check_compressor(self.compressor)
@@ -66,6 +73,7 @@ class Settings:
         *,
         trigger: str | None = None,
         acid: bool = False,
+        message_dtype: object = None,
     ) -> Settings:
         """Return the settings for a user's arguments, or raise `InputError`."""
         adapts = bool(split_batch) and every is None and outer is None
@@ -77,7 +85,9 @@ class Settings:
             every = 1 if outer is None else LOCAL_STEPS
         step = outer if outer is None or isinstance(outer, OuterStep) else OuterStep(outer)
         parsed = None if trigger in (None, "none") else parse_trigger(str(trigger), "trigger")
-        return cls(positive("every", every, "steps"), step, compressor, bool(split_batch), adapts, parsed, bool(acid))
+        dtype = None if message_dtype is None else str(message_dtype).removeprefix("torch.")
+        every = positive("every", every, "steps")
+        return cls(every, step, compressor, bool(split_batch), adapts, parsed, bool(acid), dtype)
 
     @property
     def needs_state(self) -> bool:
@@ -100,6 +110,7 @@ class Settings:
         values = {EVERY: self.every, **outer_values(outer), "compressor": self._normalized_compressor()}
         values["split_batch"] = self.split_batch
         values["trigger"] = None if self.trigger is None else str(self.trigger)
+        values["message_dtype"] = self.message_dtype
         return {name: plain(value) for name, value in values.items()}
 
     def _normalized_compressor(self) -> str | None:

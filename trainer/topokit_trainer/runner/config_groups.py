@@ -211,6 +211,10 @@ class CompressionSettings:
         read=parse_compressor,
         group="Compression",
     )
+    message_dtype: Literal["auto", "int8", "bfloat16"] = option(
+        "auto",
+        "dtype to which the parameters are rounded in messages, which preserves their mean; 'auto' does not round",
+    )
     compress_by: Literal["tensor", "model"] = option(
         "tensor", "compress each parameter tensor separately, or the whole model as one vector"
     )

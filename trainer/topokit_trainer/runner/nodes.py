@@ -15,6 +15,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.mixing.consensus import consensus_distance, row_norms, sum_type
+from topokit_trainer.common.mixing.rounding import Rounding
 from topokit_trainer.common.ranks.world import PeerLostError, World
 from topokit_trainer.common.transport.broadcast import Branch, BroadcastTrees, pairs_of, receive_tensors_, send_tensors
 from topokit_trainer.common.transport.distributed import ring_bytes
@@ -79,6 +80,7 @@ class Nodes(RoundEngine):
         self.draw: Callable[[int], tuple[Any, Tensor]] = batches  # returns a step's batches, one per parameter row
         self.states: dict[str, AlgorithmState] = {}
         self.pace = Pace()
+        self.roundings: list[Rounding] | None = None  # of each stack, in `mix` and `start_mixing`
         self.recovery: Recovery | None = None  # if ranks are lost during a round, repeats it without them
         self.lost: tuple[int, ...] = ()
         self._overlap: Overlap | None = None
@@ -180,10 +182,11 @@ class Nodes(RoundEngine):
     def mix(self, round_number: int, *others: Sequence[Tensor]) -> None:
         """Average with the neighbours of one round: X <- W X. The stacks in `others` are mixed in the same messages."""
         tensors = [*self.parameters, *(tensor for stack in others for tensor in stack)]
+        roundings = self.roundings and self.roundings * (len(tensors) // len(self.roundings))
 
         def act() -> None:
-            with self.measured():
-                self.combine((self.plans(round_number), tensors))
+            with self.measured(), self.start_rounded(self.plans(round_number), tensors, roundings) as under_way:
+                under_way.add_to(tensors)
 
         self.run_round(act, tensors)
 
@@ -283,7 +286,8 @@ class Overlap:
         self.world: World | None = None  # the ranks that the messages were sent to
         if self.nodes.recovery is None:
             self._send(keep=True)
-            self.start = self._under_way.start
+            if self.measure:
+                self.start = [values.clone() for values in self.start]
             return
         self.start = [values.clone() for values in self.start]
         with suppress(PeerLostError):  # `finish` sends again, and finds out which rank was lost
@@ -291,7 +295,7 @@ class Overlap:
 
     def _send(self, keep: bool = False) -> None:
         nodes = self.nodes
-        self._under_way = nodes.start((nodes.plans(self.round_number), self.start), keep=keep)
+        self._under_way = nodes.start_rounded(nodes.plans(self.round_number), self.start, nodes.roundings, keep=keep)
         self.world = nodes.world
 
     def finish(self) -> None:

@@ -5,19 +5,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Self, TypeAlias
+from typing import Self
 
 from torch import Tensor
 
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
+from topokit_trainer.common.mixing.finite import FiniteOnly, mark_
+from topokit_trainer.common.mixing.rounding import EXACT, Rounding
 from topokit_trainer.common.mixing.rounds import RoundPlan, RoundPlans
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.exchange import Exchange, PendingMessages
-
-Mix: TypeAlias = Callable[[RoundPlan, Tensor, Tensor | None, Tensor], None]  # the signature of `RoundPlan.mix_`
 
 
 class RoundUnderWay:
@@ -26,7 +26,7 @@ class RoundUnderWay:
     Attributes
     ----------
     start : sequence of Tensor
-        The tensors that are being sent.
+        The messages that are being sent. Without roundings, these are the tensors themselves.
     fine : Tensor or None
         Whether each row is finite, if the round was started with ``mark=True``.
     """
@@ -34,6 +34,7 @@ class RoundUnderWay:
     def __init__(self, plans: Sequence[RoundPlan], messages: PendingMessages) -> None:
         self.plans, self.start, self.fine = plans, messages.start, messages.fine
         self._messages = messages
+        self.roundings: Sequence[Rounding] = [EXACT] * len(plans)
         self._received: list[Tensor | None] | None = None
 
     def wait(self) -> list[Tensor | None]:
@@ -53,10 +54,14 @@ class RoundUnderWay:
         """Wait for the messages, and return the round's change W x - x for the tensor with index `number`."""
         return self.plans[number].change(self.start[number], self.wait()[number])
 
-    def add_to(self, targets: Sequence[Tensor], mix: Mix = RoundPlan.mix_) -> None:
+    def add_to(self, targets: Sequence[Tensor], finite: FiniteOnly | None = None) -> None:
         """Add the round's change to the tensors, which may have been updated since the round began."""
-        for plan, target, rows, start in zip(self.plans, targets, self.wait(), self.start, strict=True):
-            mix(plan, target, rows, start)
+        each = zip(self.plans, targets, self.wait(), self.start, self.roundings, strict=True)
+        for plan, target, rows, start, rounding in each:
+            if finite is None:
+                rounding.mix_(plan, target, rows, start)
+            else:
+                finite.mix_(plan, target, rows, start, rounding)
 
 
 @dataclass
@@ -116,6 +121,26 @@ class RoundEngine:
         routes = [(plan.route, tensors) for plan, tensors in parts]
         lockstep = self.world.size == self.living > 1  # one node on each rank
         return RoundUnderWay(plans, self.exchange.start(routes, lockstep=lockstep, keep=keep, mark=mark))
+
+    def start_rounded(
+        self,
+        plan: RoundPlan,
+        tensors: Sequence[Tensor],
+        roundings: Sequence[Rounding] | None,
+        *,
+        keep: bool = False,
+        mark: bool = False,
+    ) -> RoundUnderWay:
+        """Like `start`, but send each tensor with its rounding, if there are any. Finish the round with `add_to`."""
+        if roundings is None:
+            return self.start((plan, tensors), keep=keep, mark=mark)
+        messages = [rounding.encode(x.detach()) for rounding, x in zip(roundings, tensors, strict=True)]
+        checked = [rounding.checked(message) for rounding, message in zip(roundings, messages, strict=True)]
+        fine = mark_(checked, (), known=False) if mark else None
+        under_way = self.start((plan, messages))  # the messages are copies already
+        under_way.roundings = roundings
+        under_way.fine = fine
+        return under_way
 
     def transport(self, state: Sequence[Tensor]) -> RankTransport:
         """Return the transport of an outer step, whose messages are computed from `state`."""

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.operators import cpu_kernels
+from topokit_trainer.common.mixing.rounding import EXACT, Rounding
 from topokit_trainer.common.mixing.rounds import RoundPlan
 
 REPEATED = 10  # warn a second time after this many consecutive rounds with non-finite parameters
@@ -124,22 +125,25 @@ class FiniteOnly:
                     f"{CLEAR_OPTIMIZER}"
                 )
 
-    def mix_(self, plan: RoundPlan, target: Tensor, received: Tensor | None, start: Tensor) -> None:
+    def mix_(
+        self, plan: RoundPlan, target: Tensor, received: Tensor | None, start: Tensor, rounding: Rounding = EXACT
+    ) -> None:
         """Add ``sum_j w_ij (x_j - start)`` to `target`, skipping messages that are not finite.
 
         If this rank's own values were not finite, set `target` to the weighted mean of the finite messages instead.
         """
         operator = plan.operator
         if received is None or not target.numel():
-            operator.mix_(target, received, start)
+            rounding.mix_(plan, target, received, start)
             return
         fine = received[:, :1].isfinite()
         if not self._needs_peers:
-            operator.mix_(target, rows_or(received, fine, start), start)
+            rounding.mix_(plan, target, rows_or(received, fine, start), start)
             return
         weight = operator.correction(start.new_zeros(1, 1), fine.to(start.dtype))
         if bool(weight > 0):
-            total = operator.correction(torch.zeros_like(start), torch.where(fine, received, 0))
+            values = torch.where(fine, rounding.decode(received), 0)
+            total = operator.correction(values.new_zeros(target.shape), values)
             target.copy_(total / weight)
             self.replaced = True
             self._pending.clear()  # the pending checks refer to the values that were just replaced

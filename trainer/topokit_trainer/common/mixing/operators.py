@@ -12,14 +12,14 @@ are distributed over ranks.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from types import ModuleType
 from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import ArrayLike
+from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
 from topokit.errors import how_to_install
@@ -57,6 +57,12 @@ class MixingOperator:
         out = torch.empty(x.shape, dtype=sum_type(x.dtype), device=x.device)
         self._apply(x.detach(), received, out, add=False)
         return out
+
+    def neighbours(self) -> Iterator[tuple[int, NDArray[np.int64], NDArray[np.float32]]]:
+        """Yield each row that has neighbours, with their indices and weights."""
+        for row in np.flatnonzero(self._degrees).tolist():
+            edges = slice(self._indptr[row], self._indptr[row + 1])
+            yield row, self._index[edges], self._weight[edges].astype(np.float32)
 
     def _apply(self, x: Tensor, received: Tensor | None, out: Tensor, *, add: bool) -> None:
         received = x[:0] if received is None else received

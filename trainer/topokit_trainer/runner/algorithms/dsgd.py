@@ -7,7 +7,7 @@ x_i is the model of node i, u(x) the update direction of its optimizer, eta the 
 - CTA, combine then adapt:  y = W x,  x+ = y - eta u(y)
 
 With H local steps, there are H optimizer steps between two rounds. CTA's first round comes before the first step, and
-mixes the initial models.
+mixes the initial models. With ``--message-dtype``, W x stands for x + (W - I) Q(x), where Q rounds.
 
 SGD's momentum is either local to each node or shared. Mixed momentum (DmSGD) is sent in the same messages as the
 parameters. With m the momentum buffer, beta the momentum and g the gradient at x, ATC computes
@@ -29,6 +29,7 @@ from typing import cast
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
+from topokit_trainer.common.mixing.rounding import roundings_of
 from topokit_trainer.runner.algorithms.algorithm import Algorithm, Configured, require_mean_preserving
 from topokit_trainer.runner.algorithms.momentum import QuasiGlobalMomentum, momentum_buffers, require_momentum
 from topokit_trainer.runner.config import TrainConfig
@@ -61,6 +62,11 @@ class Dsgd(Configured):
         require_mean_preserving(schedule, self.name)
         if self.mixed:
             require_momentum(optimizer, "mixed")
+
+    def prepare(self, nodes: Nodes, step: int) -> None:
+        """Set how the messages are rounded."""
+        if self.config.message_dtype != "auto":
+            nodes.roundings = roundings_of(self.config.message_dtype, nodes.parameters, nodes.stacks.slots)
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Take a local step, and mix if a round is due.
