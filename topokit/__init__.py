@@ -22,13 +22,16 @@ if TYPE_CHECKING:
     from topokit.analysis.analyzer import analyze, spectral_gap
     from topokit.analysis.comparison import compare
     from topokit.analysis.report import Report
-    from topokit.analysis.table import Comparison
-    from topokit.convergence.averaging import (
-        AveragingProof,
+    from topokit.analysis.shortcuts import (
+        beta,
+        fiedler_value,
         prove_exact_averaging,
         simulate_consensus,
+        slem,
         worst_case_rounds,
     )
+    from topokit.analysis.table import Comparison
+    from topokit.convergence.averaging import AveragingProof
     from topokit.designer import design, design_graph, design_matrix
     from topokit.errors import (
         CheckError,
@@ -41,11 +44,11 @@ if TYPE_CHECKING:
     from topokit.graphs.files import read_graph
     from topokit.matrix import MixingMatrix
     from topokit.names import as_schedule
-    from topokit.pictures import plot_consensus, plot_graph, plot_spectra, plot_sweep
+    from topokit.pictures import plot_comparison, plot_consensus, plot_graph, plot_spectra, plot_sweep
     from topokit.planner import Plan, Plans, plan
     from topokit.recommender import Recommendation, recommend
     from topokit.schedule import Claims, Schedule
-    from topokit.spectral import beta, fiedler_value, slem
+    from topokit.topologies.active_nodes import optimal_active_nodes
 
 __version__ = "0.4.0"
 
@@ -74,7 +77,9 @@ __all__ = [
     "design_graph",
     "design_matrix",
     "fiedler_value",
+    "optimal_active_nodes",
     "plan",
+    "plot_comparison",
     "plot_consensus",
     "plot_graph",
     "plot_spectra",
@@ -93,17 +98,25 @@ _HOMES = {
     "analysis.table": ("Comparison",),
     "analysis.analyzer": ("analyze", "spectral_gap"),
     "analysis.report": ("Report",),
-    "convergence.averaging": ("AveragingProof", "prove_exact_averaging", "simulate_consensus", "worst_case_rounds"),
+    "analysis.shortcuts": (
+        "beta",
+        "fiedler_value",
+        "prove_exact_averaging",
+        "simulate_consensus",
+        "slem",
+        "worst_case_rounds",
+    ),
+    "convergence.averaging": ("AveragingProof",),
     "designer": ("design", "design_graph", "design_matrix"),
     "errors": ("CheckError", "ConvergenceError", "GraphError", "InputError", "ScheduleError", "TopokitError"),
     "graphs.files": ("read_graph",),
     "matrix": ("MixingMatrix",),
     "names": ("as_schedule",),
-    "pictures": ("plot_consensus", "plot_graph", "plot_spectra", "plot_sweep"),
+    "pictures": ("plot_comparison", "plot_consensus", "plot_graph", "plot_spectra", "plot_sweep"),
     "planner": ("Plan", "Plans", "plan"),
     "recommender": ("Recommendation", "recommend"),
     "schedule": ("Claims", "Schedule"),
-    "spectral": ("beta", "fiedler_value", "slem"),
+    "topologies.active_nodes": ("optimal_active_nodes",),
 }
 
 __path__.append(str(Path(__file__).parent / "compat" / "modules"))  # the released paths of modules that have moved

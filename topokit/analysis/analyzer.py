@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
-from pathlib import Path
 
-import networkx as nx
+import numpy as np
 
+from topokit.analysis.rates import LOWER_BOUND
 from topokit.analysis.report import Report
+from topokit.analysis.shortcuts import NOT_MATRICES, is_several
 from topokit.convergence.averaging import AveragingProof
 from topokit.errors import InputError, ScheduleError, located
 from topokit.kinds import Cyclic
@@ -17,17 +19,17 @@ from topokit.kinds.rounding import notes_on_rounding, unrounded
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
 from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
-from topokit.spectral import spectral_gap as gap_of_matrix
 from topokit.trees.proof import prove_trees
 from topokit.weights.optimal.recheck import check_optimality
 
 
 def analyze(
     what: ScheduleLike,
-    name: str | None = None,
+    name: str | int | None = None,
     *,
     seed: int = 0,
     nodes: int | None = None,
+    weights: str | None = None,
     label_counts: LabelCountsLike | None = None,
 ) -> Report:
     """Analyse a mixing schedule, or one mixing matrix that is used in every round.
@@ -37,12 +39,15 @@ def analyze(
     what : Schedule, str, Path, graph, matrix, or sequence of matrices
         Anything that `topokit.as_schedule` accepts. W[i, j] is the weight that node i gives to the value from node j,
         and round 0 is applied first. A single doubly stochastic matrix is analysed even if it is not connected.
-    name : str, optional
-        Name shown in the report. Default: the name of the schedule.
+    name : str or int, optional
+        Name shown in the report. Default: the name of the schedule. An integer is the number of nodes, as in
+        ``analyze("ring", 16)``.
     seed : int, default 0
         Seed of the simulated consensus.
     nodes : int, optional
         Number of nodes. Required if `what` is the name of a topology.
+    weights : str, optional
+        The rule for the weights of a topology or a graph, such as ``"laplacian"``.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
         Each node's samples per class; see `topokit.skew.as_label_counts`. The report then has the `disagreement`.
 
@@ -70,8 +75,12 @@ def analyze(
     >>> report.exact_averaging.status, round(report.contraction, 4), report.worst_case_rounds
     ('false', 0.2091, 19)
     """
+    if name is not None and not isinstance(name, str):
+        if nodes is not None:
+            raise InputError(f"the number of nodes was given twice, as {name} and as nodes={nodes}")
+        name, nodes = None, name
     one_matrix = _is_one_matrix(what)
-    what = _schedule_of(what, nodes)
+    what = _schedule_of(what, nodes, weights)
     digest = None if one_matrix else what.content_hash
     name = name or ("matrix" if one_matrix else what.name)
     with located(name, ScheduleError):
@@ -95,10 +104,12 @@ def analyze(
     return Report(**figures)  # a new report, because the lazy one keeps all mixing matrices in memory
 
 
-def _schedule_of(what: ScheduleLike, nodes: int | None) -> Schedule:
+def _schedule_of(what: ScheduleLike, nodes: int | None, weights: str | None) -> Schedule:
     """Like `as_schedule`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
+    if is_several(what) or not isinstance(nodes, int | np.integer | None):
+        raise InputError("expected one schedule and one number of nodes; for several, use topokit.compare")
     try:
-        return as_schedule(what, nodes)
+        return as_schedule(what, nodes, weights=weights)
     except ScheduleError:
         W = unrounded(rounds_of(what)[0], "doubly-stochastic") if _is_one_matrix(what) else None
         if W is None or mixing_fault(W, "doubly-stochastic") is not None:
@@ -107,7 +118,7 @@ def _schedule_of(what: ScheduleLike, nodes: int | None) -> Schedule:
 
 
 def _is_one_matrix(what: ScheduleLike) -> bool:
-    return not isinstance(what, Schedule | str | Path | nx.Graph) and is_matrix(what)
+    return not isinstance(what, NOT_MATRICES) and is_matrix(what)
 
 
 def _advice_on_proof(schedule: Schedule, proof: AveragingProof | None) -> list[str]:
@@ -119,38 +130,36 @@ def _advice_on_proof(schedule: Schedule, proof: AveragingProof | None) -> list[s
     return ["for a proof, pass the matrices to topokit.as_schedule, which recognises fractions such as 1/3"]
 
 
-def spectral_gap(matrix: ScheduleLike, nodes: int | None = None) -> float:
-    """Return the spectral gap 1 - SLEM of a mixing matrix or a schedule.
+def spectral_gap(matrix: ScheduleLike, nodes: int | None = None, *, weights: str | None = None) -> float:
+    """Return the spectral gap per round, `Report.gap_per_round`. For one symmetric matrix, that is 1 - SLEM.
 
     Parameters
     ----------
     matrix : Schedule, str, Path, graph, matrix, or sequence of matrices
-        Anything that `topokit.as_schedule` accepts. For several rounds, the result is `Report.gap_per_round`. If only
-        rows or only columns sum to 1, that is 1 - |lambda_2|^(1/tau).
-    nodes : int, optional
-        Number of nodes. Required if `matrix` is the name of a topology.
+        Anything that `topokit.as_schedule` accepts.
+    nodes, weights
+        As in `analyze`.
 
     Raises
     ------
     InputError
-        If `analyze` would raise it, the matrix is not normal, or the schedule is random or does not average.
-    ConvergenceError
-        If the eigensolver finds no useful bounds. See `topokit.spectral.spectrum`, which also returns the bounds.
+        If `analyze` would raise it, or its report would have no gap.
+
+    Warns
+    -----
+    RuntimeWarning
+        If the schedule is so large and slow that the result is only a lower bound.
 
     Examples
     --------
     >>> round(spectral_gap("hypercube", nodes=16), 12), spectral_gap("one-peer-exponential", nodes=16)
     (0.4, 1.0)
     """
-    schedule = _schedule_of(matrix, nodes)
-    if not isinstance(schedule.rule, Cyclic):
-        raise InputError(
-            f"{schedule.name} has random rounds, so it has no spectral gap; use its expected contraction instead"
-        )
+    schedule = _schedule_of(matrix, nodes, weights)
     measured = Report.of(schedule.rule)
-    if schedule.period == schedule.copies == 1 and measured.doubly_stochastic:
-        return gap_of_matrix(schedule.rounds[0])
     if measured.gap_per_round is None:
         why = measured.notes[-1] if measured.notes else f"its rounds are for {schedule.mixing} methods"
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
+    if LOWER_BOUND in measured.notes:
+        warnings.warn(f"{schedule.name}: {LOWER_BOUND}", RuntimeWarning, stacklevel=2)
     return measured.gap_per_round

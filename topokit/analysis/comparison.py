@@ -15,7 +15,7 @@ from scipy import sparse
 from topokit.analysis.analyzer import analyze
 from topokit.analysis.figures import Cell, Column
 from topokit.analysis.figures import columns as all_columns
-from topokit.analysis.rates import ONE_PERIOD
+from topokit.analysis.rates import LOWER_BOUND
 from topokit.analysis.report import Report
 from topokit.analysis.table import NAME, VARIED, Compared, Comparison, columns_named, is_transient
 from topokit.convergence.transient import transient_iterations
@@ -267,8 +267,8 @@ def _with_transient(row: Compared, sigma: float, zeta: float, *, shown: bool) ->
 
 def _notes_on_gaps(reports: Sequence[Report]) -> list[str]:
     """Return notes on the gaps that are too small, and on the first pair that the gap ranks unlike the rounds."""
-    notes = list(dict.fromkeys(f"{report.name}: {ONE_PERIOD}" for report in reports if ONE_PERIOD in report.notes))
-    counted = [report for report in reports if ONE_PERIOD not in report.notes]
+    notes = list(dict.fromkeys(f"{report.name}: {LOWER_BOUND}" for report in reports if LOWER_BOUND in report.notes))
+    counted = [report for report in reports if LOWER_BOUND not in report.notes]
     for one, other in permutations(counted, 2):
         if one.nodes == other.nodes and _is_underrated(one, other):
             notes.append(

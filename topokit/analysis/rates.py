@@ -19,6 +19,7 @@ from topokit.convergence.proofs.numerical import run_contraction
 from topokit.convergence.proofs.push_pull import PushPullProof, prove_push_pull
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.convergence.push_sum import asymptotic_rate, dense_product, rounds_to_agree
+from topokit.convergence.sustained import sustained_contraction
 from topokit.errors import ConvergenceError, GraphError, ScheduleError, count, factor
 from topokit.kinds import Cyclic, Kind
 from topokit.kinds.faults import EXPECTED, check_connected, first_fault
@@ -35,7 +36,7 @@ IMAGINARY = 1e-12  # imaginary parts up to this size are treated as 0
 ROUNDING = 1e-13  # approximate rounding error of a computed norm near 1
 CLOSE = 1e-5  # bounds that are closer than this, relative to the spectral gap, are not printed
 LISTED = 8  # maximum number of rounds whose values are printed one by one
-ONE_PERIOD = "the gap is that of a single period, and later periods may contract faster; compare the rounds instead"
+LOWER_BOUND = f"the spectral gap may be larger: following the error until it is {FACTOR} times smaller takes too long"
 
 P = ParamSpec("P")
 ValueT = TypeVar("ValueT")
@@ -208,8 +209,8 @@ class Rates:
 
     @cached_property
     def spectral_gap(self) -> float | None:
-        """1 - SLEM."""
-        return None if self.spectrum is None else self.spectrum.gap
+        """The same number as `gap_per_round`."""
+        return self.gap_per_round
 
     @cached_property
     def beta(self) -> float | None:
@@ -244,18 +245,19 @@ class Rates:
     @property
     @figure("spectral gap", Column("gap_per_round", "gap/round", "gap", title="spectral gap per round"))
     def _gap_text(self) -> str | None:
-        """1 - SLEM, where the SLEM is the second largest eigenvalue modulus of W.
+        """The fraction of the consensus error that a round removes in the worst case: 0 never mixes, and 1 is exact.
 
-        The SLEM is the asymptotic factor by which each round multiplies the consensus error, and beta = ||W - J|| is
-        the worst-case factor of a single round. The two are equal if W is normal.
+        For one symmetric matrix W, it is 1 - SLEM, where the SLEM is the second largest eigenvalue modulus of W.
         """
-        if self._one_sided and self.gap_per_round is not None:
-            return f"{self.gap_per_round:.4g} per round, in the long run"
-        if self.slem is None and (self.gap_per_round or 0) > 1 - (self.contraction_per_round or 0) + CLOSE:
-            return f"{self.gap_per_round:.4g} per round, on average until the error is {FACTOR} times smaller"
-        if self.slem is None or self.beta is None:
+        if (gap := self.gap_per_round) is None:
             return None
-        return f"{self.spectral_gap:.4g} (SLEM {factor(self.slem)}, beta {factor(self.beta)})"
+        if self.slem is not None and self.beta is not None:
+            return f"{gap:.4g} (SLEM {factor(self.slem)}, beta {factor(self.beta)})"
+        if self._one_sided:
+            return f"{gap:.4g} per round, in the long run"
+        if gap > 1 - (self.contraction_per_round or 0) + CLOSE and LOWER_BOUND not in self.notes:
+            return f"{gap:.4g} per round, on average until the error is {FACTOR} times smaller"
+        return f"{gap:.4g} per round, in expectation" if self._random else f"{gap:.4g} per round"
 
     @property
     @figure("beta")
@@ -320,7 +322,7 @@ class Rates:
             return self._attempt("the rate", asymptotic_rate, self._cycle)
         if self.contraction is None or self.period is None:
             return self.contraction
-        status = self.exact_averaging and self.exact_averaging.status
+        status = None if self.exact_averaging is None else self.exact_averaging.status
         if status == "proved" or (status == "numerical" and self.period > 1):
             return 0.0  # the root of a rounding error would be meaningless
         return float(self.contraction ** (1 / self.period))
@@ -343,37 +345,34 @@ class Rates:
             )
         return worst
 
-    def _sustained_contraction(self) -> float | None:
-        """Return the contraction per round over `worst_case_rounds`, or None if that of one period applies."""
-        if not (self._cycle and self._plain and self.contraction_per_round) or self._is_known_as_normal():
-            return None
-        if self.nodes > DENSE_LIMIT:
-            self._note(ONE_PERIOD)
-            return None
-        product = period_product(self._cycle)
-        if is_normal(product) or self.worst_case_rounds is None:
-            return None
-        periods = ceil(self.worst_case_rounds / len(self._cycle))
-        return float(contraction_over(product, periods) ** (1 / len(self._cycle)))
-
-    def _is_known_as_normal(self) -> bool:
-        """Return whether the product of a period is normal, as far as that is known without computing it."""
-        if self.period == 1:
-            return self.spectrum is not None and self.spectrum.normal
-        return squared_symbols(self._cycle) is not None
-
     @cached_property
     def gap_per_round(self) -> float | None:
-        """1 - `contraction_per_round`. For a single normal matrix, this is the spectral gap.
+        """The spectral gap, 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T). Every command and plot shows this number.
 
-        If the product of a period is not normal, later periods contract more than the worst case of a single one. The
-        contraction is then the geometric mean over the periods that reduce the error 1000-fold.
+        T covers the whole periods that reduce the error 1000-fold. If the product of a period is normal, any number of
+        periods gives the same gap. Random rounds, two copies and push-sum have 1 - `contraction_per_round`.
         """
-        if self.contraction_per_round is None:
+        if self.spectrum is not None and self.spectrum.gap is not None:
+            gap = self.spectrum.gap  # more accurate than a subtraction, if it is small
+        elif (rate := self._sustained_rate()) is not None:
+            gap = 1 - rate
+        else:
             return None
-        sustained = self._sustained_contraction()
-        gap = 1 - (self.contraction_per_round if sustained is None else sustained)
-        return 0.0 if abs(gap) < ROUNDING else gap
+        return float(round(gap)) if abs(gap - round(gap)) < ROUNDING else gap
+
+    def _sustained_rate(self) -> float | None:
+        """Return the contraction per round over the periods that reduce the error 1000-fold."""
+        rounds, rate = self._cycle, self.contraction_per_round
+        if rate == 0 or not (rounds and self._plain) or squared_symbols(rounds) is not None:
+            return rate
+        if self.nodes > DENSE_LIMIT:
+            found = self._attempt("the contraction of several periods", sustained_contraction, rounds, FACTOR)
+            if found is None or not found[1]:
+                self._note(LOWER_BOUND)
+            return rate if found is None else found[0]
+        if is_normal(product := period_product(rounds)) or self.worst_case_rounds is None:
+            return rate
+        return float(contraction_over(product, ceil(self.worst_case_rounds / len(rounds))) ** (1 / len(rounds)))
 
     @property
     @figure("contraction", Column("contraction", "contraction", "contraction"))
@@ -437,7 +436,7 @@ class Rates:
     def _exactness(self) -> str | None:
         if self.exact_averaging is not None and self.exact_averaging.status == "false":
             return "no" if self.exact_after is None else f"after {self.exact_after}"
-        proof = self.push_pull or self.exact_averaging
+        proof = self.exact_averaging if self.push_pull is None else self.push_pull
         return None if proof is None else proof.status
 
     @cached_property

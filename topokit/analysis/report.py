@@ -139,7 +139,8 @@ class Report(Costs):
             holds ``largest`` (two bounds), ``mean``, ``kirchhoff``, ``method`` and ``sentence``; the expectation is
             ``expected_contraction``, with ``expectation_method``, ``expectation_interval`` and
             ``expectation_confidence``. Complex ``eigenvalues`` are lists of two numbers, real and imaginary part.
-            Infinity is None.
+            Infinity is None. ``spectral_gap`` is 1 - ``slem``, and None without a SLEM; ``gap_per_round`` has the
+            spectral gap of any schedule.
 
         Examples
         --------
@@ -154,7 +155,8 @@ class Report(Costs):
         if (found := values["spectrum"]) is not None:
             values["spectrum"] = {"method": found.method, **asdict(found.bounds)}
             values["spectrum"] |= {"ends": found.ends, "sentence": found.sentence()}
-        values["push_pull"] = values["push_pull"] and values["push_pull"].to_dict()
+        values["push_pull"] = None if self.push_pull is None else self.push_pull.to_dict()
+        values["spectral_gap"] = None if self.slem is None else self.gap_per_round
         prefix = "messages_"
         values["messages"] = {key[len(prefix) :]: values.pop(key) for key in list(values) if key.startswith(prefix)}
         values["rounds_to_shrink"] = {

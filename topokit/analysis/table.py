@@ -101,6 +101,8 @@ class Comparison:
     def __str__(self) -> str:
         return "\n".join(format_table(*self._over_seeds(self.columns)))
 
+    __repr__ = __str__
+
     def _repr_html_(self) -> str:
         return to_html(*self._over_seeds(self.columns))
 

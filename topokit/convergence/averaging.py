@@ -91,6 +91,13 @@ class AveragingProof:
     closed_form: float | None = None
     labels: tuple[int | str, ...] | None = None
 
+    def __bool__(self) -> bool:
+        """Return whether a period averages exactly, by proof or up to rounding."""
+        return self.status != "false"
+
+    def __str__(self) -> str:
+        return self.sentence()
+
     def sentence(self) -> str:
         """Summarise the result in one sentence.
 

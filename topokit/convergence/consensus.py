@@ -232,10 +232,10 @@ def _by_modes(squares: FloatArray, squared_error: Callable[[FloatArray], float],
         periods, rest = divmod(t, len(squares))
         return squared_error(period ** float(periods) * squares[:rest].prod(axis=0)) <= limit**2
 
-    return _first(small, MAX_PERIODS)
+    return first_true(small, MAX_PERIODS)
 
 
-def _first(holds: Callable[[int], bool], most: int) -> int | None:
+def first_true(holds: Callable[[int], bool], most: int) -> int | None:
     """Return the smallest t >= 1 for which a monotone condition holds, or None if it is above about `most`."""
     high = 1
     while not holds(high):
@@ -278,7 +278,7 @@ def _by_applying(rounds: Rounds, limit: float) -> int | None:
     def small(t: int) -> bool:
         return iterative_norm(*centred(list(islice(cycle(rounds), t))), rounds[0].nodes)[0] <= limit
 
-    return _first(small, MAX_APPLIED)
+    return first_true(small, MAX_APPLIED)
 
 
 def _by_steps(rounds: Rounds, limit: float, copies: int = 1) -> int | None:

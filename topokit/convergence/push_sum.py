@@ -5,14 +5,16 @@ from __future__ import annotations
 from itertools import cycle, islice
 
 import numpy as np
+from scipy.sparse.linalg import ArpackError, LinearOperator, eigs
 
 from topokit.convergence.consensus import MAX_APPLIED, SLACK
 from topokit.errors import ConvergenceError
-from topokit.matrix import FloatArray
+from topokit.matrix import FloatArray, MixingMatrix
 from topokit.spectral import DENSE_LIMIT, period_product
-from topokit.spectral.periods import Rounds
+from topokit.spectral.periods import ROUNDING, Rounds, mixed
 
 MAX_WORK = 3e9  # limit on the multiplications of the search for the worst case, which then takes seconds
+BASIS = 40  # number of vectors that the iterative eigensolver keeps
 AGREEMENT = 1e-3  # two computations of an eigenvalue must agree to this fraction of the gap
 
 
@@ -28,18 +30,33 @@ def asymptotic_rate(rounds: Rounds) -> float:
 
     Examples
     --------
-    >>> from topokit.matrix import MixingMatrix
     >>> round(asymptotic_rate([MixingMatrix.from_matrix([[0.5, 0.25], [0.5, 0.75]])]), 12)
     0.25
     """
-    product = dense_product(rounds)
-    if np.linalg.matrix_rank(product) == 1:  # the root of a rounding error would be meaningless
-        return 0.0
     # Rounding can move the eigenvalues of a matrix that is not normal far, and does so differently for its transpose.
-    one, other = (np.sort(np.abs(np.linalg.eigvals(P)))[-2] ** (1 / len(rounds)) for P in (product, product.T))
+    transposed = [MixingMatrix.from_matrix(W.to_csr().T) for W in reversed(rounds)]
+    one, other = (_second_modulus(period) ** (1 / len(rounds)) for period in (rounds, transposed))
     if abs(one - other) > max(AGREEMENT * abs(1 - one), 1e-12):
         raise ConvergenceError("rounding errors make the eigenvalues of this matrix unreliable")
     return float(one)
+
+
+def _second_modulus(rounds: Rounds) -> float:
+    """Return |lambda_2| of a period's product. It is exactly 0 for rank 1, since roots magnify rounding errors."""
+    nodes = rounds[0].nodes
+    if nodes <= DENSE_LIMIT:
+        product = period_product(rounds)
+        return 0.0 if np.linalg.matrix_rank(product) == 1 else float(np.sort(np.abs(np.linalg.eigvals(product)))[-2])
+    operator = LinearOperator((nodes, nodes), matvec=lambda x: mixed(rounds, x), dtype=np.float64)
+    restarts = int(MAX_WORK / BASIS / (BASIS * nodes + sum(W.nonzeros for W in rounds))) + 1
+    start = np.random.default_rng(0).standard_normal(nodes)
+    try:
+        # With only two eigenvalues requested, the solver can miss the largest of a cluster.
+        values = eigs(operator, k=8, ncv=BASIS, v0=start, tol=1e-10, maxiter=restarts, return_eigenvectors=False)
+    except ArpackError as error:
+        raise ConvergenceError(f"the eigensolver did not converge on {nodes:,} nodes") from error
+    second = float(np.sort(np.abs(values))[-2])
+    return 0.0 if second < ROUNDING else second
 
 
 def rounds_to_agree(rounds: Rounds, factor: float, *, push_sum: bool) -> int | None:

@@ -15,6 +15,7 @@ from topokit.pictures.consensus import draw_consensus
 from topokit.pictures.figures import (
     COLUMN,
     Schedules,
+    Weights,
     add_legend,
     canvas,
     fitted,
@@ -36,13 +37,19 @@ Values: TypeAlias = dict[Line, dict[Any, list[float]]]  # for each line and each
 
 
 def plot_comparison(
-    schedules: Schedules, *, seed: int = 0, width: float = 7.2, nodes: int | None = None, title: str = ""
+    schedules: Schedules,
+    nodes: int | None = None,
+    *,
+    weights: Weights = None,
+    seed: int = 0,
+    width: float = 7.2,
+    title: str = "",
 ) -> Figure:
     """Plot consensus curves above spectra. The parameters are those of `plot_consensus`.
 
     If a schedule has no spectrum, its row states the reason. `title` is shown above the figure.
     """
-    named = labelled(schedules, nodes)
+    named = labelled(schedules, nodes, weights)
     narrow = width < COLUMN
     curves_height = min(4.2, 0.66 * width)
     spectra = spectra_of(named)

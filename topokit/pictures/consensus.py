@@ -15,7 +15,16 @@ from topokit.convergence.averaging import simulate_consensus
 from topokit.convergence.proofs.numerical import product_norm
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
-from topokit.pictures.figures import CAPTIONS, Schedules, add_legend, canvas, font_size, labelled, topology_styles
+from topokit.pictures.figures import (
+    CAPTIONS,
+    Schedules,
+    Weights,
+    add_legend,
+    canvas,
+    font_size,
+    labelled,
+    topology_styles,
+)
 from topokit.pictures.style import MUTED
 from topokit.schedule import Schedule
 from topokit.spectral.periods import squared_symbols
@@ -49,19 +58,25 @@ EXPECTED = PredictedCurve(
 
 def plot_consensus(
     schedules: Schedules,
+    nodes: int | None = None,
     *,
+    weights: Weights = None,
     rounds: int | None = None,
     seed: int = 0,
     width: float = 7.2,
-    nodes: int | None = None,
     ax: Axes | None = None,
 ) -> Any:
     """Plot simulated consensus distance by round, with the predicted worst case beside it.
 
     Parameters
     ----------
-    schedules : Schedule, or mapping from label to Schedule
-        The path of a schedule file or the name of a topology is also accepted.
+    schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
+        Each is anything that `topokit.as_schedule` accepts. A list of matrices is one period; to compare matrices,
+        give them labels.
+    nodes : int, optional
+        Number of nodes. Required for names of topologies.
+    weights : str or sequence of str, optional
+        Rules for the weights of topologies and graphs. Each rule gives one schedule.
     rounds : int, optional
         Number of rounds to show. Default: enough for the fastest schedules to converge, and to show the trend of slower
         ones.
@@ -69,8 +84,6 @@ def plot_consensus(
         Seed of the random initial values (standard normal, 64 coordinates per node).
     width : float, default 7.2
         Width of the figure in inches. Below 6, the legend is placed under the curves.
-    nodes : int, optional
-        Number of nodes. Required for names of topologies.
     ax : matplotlib.axes.Axes, optional
         Axes to draw into, which are then returned instead of a new figure.
 
@@ -82,7 +95,7 @@ def plot_consensus(
         which is a bound after whole periods. For random schedules, that power bounds the root of the expected square.
         The legend tells these apart. A curve that reaches the exact mean ends in a ring on the axis.
     """
-    named = labelled(schedules, nodes)
+    named = labelled(schedules, nodes, weights)
     with canvas(ax, width, min(4.2, 0.66 * width)) as (axes,):
         draw_consensus(axes, named, own=ax is None, rounds=rounds, seed=seed)
     return axes.figure if ax is None else ax
@@ -185,7 +198,7 @@ def _worst_case(schedule: Schedule, rate: float, horizon: int) -> tuple[Predicte
 def _prediction(measured: Report) -> tuple[float | None, int | None]:
     """Return the contraction per round and the number of rounds to the exact mean. Either is None if unknown."""
     proof = measured.exact_averaging
-    if proof is not None and proof.status != "false":
+    if proof:
         return 0.0, proof.period
     return measured.contraction_per_round, measured.exact_after
 

@@ -5,20 +5,23 @@ from __future__ import annotations
 import re
 import warnings
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, MappingView, Sequence
 from contextlib import contextmanager
+from itertools import product
 from typing import TYPE_CHECKING, Any, TypeAlias
 from weakref import WeakKeyDictionary
 from zlib import crc32
 
 import numpy as np
 
+from topokit.analysis.shortcuts import is_several
+from topokit.analysis.table import Comparison
 from topokit.errors import InputError
 from topokit.names import ScheduleLike, as_schedule
 from topokit.pictures.style import COLOURS, line_styles, new_figure, styled
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
-from topokit.tables import split_math
+from topokit.tables import distinct, split_math
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -36,17 +39,40 @@ OWN = range(len(COMMON), len(COLOURS))  # the colours of all other topologies, w
 GREY = COMMON.index("all-reduce")
 HANDLE, HANDLE_PAD, COLUMN_GAP = 1.8, 0.5, 1.0  # spacing of a legend below the curves, in units of the font size
 
-Schedules: TypeAlias = "ScheduleLike | Mapping[str, ScheduleLike]"
+Schedules: TypeAlias = "ScheduleLike | Iterable[ScheduleLike] | Mapping[str, ScheduleLike] | Comparison"
+Weights: TypeAlias = str | Sequence[str] | None
 
 
-def labelled(schedules: Schedules, nodes: int | None = None) -> Mapping[str, Schedule]:
-    """Return a mapping from label to schedule. A single schedule is labelled with its name. See `as_schedule`."""
-    if not isinstance(schedules, Mapping):
-        schedule = as_schedule(schedules, nodes)
-        return {schedule.name: schedule}
-    if not schedules:
+def labelled(schedules: Schedules, nodes: int | None = None, weights: Weights = None) -> Mapping[str, Schedule]:
+    """Return a mapping from label to schedule, with one schedule for each item and each rule for weights."""
+    if not isinstance(nodes, int | np.integer | None):
+        raise InputError("the second argument is the number of nodes; pass several schedules as a list, as in [a, b]")
+    rules = [weights] if weights is None or isinstance(weights, str) else weights
+    names, details, made = [], [], []
+    for (label, item), rule in product(_items(schedules), rules):
+        schedule = as_schedule(item, nodes, weights=rule)
+        made.append(schedule)
+        names.append(schedule.name if label is None else str(label))
+        by_name = isinstance(item, str) and len(rules) == 1
+        details.append(str(item if by_name else schedule.provenance.get("weights", schedule.kind)))
+    if not made:
         raise InputError("there is nothing to plot: no schedule was given")
-    return {label: as_schedule(each, nodes) for label, each in schedules.items()}
+    return dict(zip(distinct(names, details), made, strict=True))
+
+
+def _items(schedules: Any) -> list[tuple[str | None, ScheduleLike]]:
+    """Return (label, item) pairs. The label is None if the user gave none."""
+    if isinstance(schedules, Comparison):
+        rows = [(row.name, row.schedule) for row in schedules.compared if row.schedule is not None]
+        is_sweep = len(dict(rows)) < len(rows)  # its rows share their names, which lack the number of nodes
+        return [(None if is_sweep else name, schedule) for name, schedule in rows]
+    if isinstance(schedules, Mapping):
+        return list(schedules.items())
+    if isinstance(schedules, Iterator | MappingView | set | tuple | list):
+        schedules = list(schedules)
+        if not schedules or is_several(schedules):
+            return [(None, item) for item in schedules]
+    return [(None, schedules)]
 
 
 def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]]:

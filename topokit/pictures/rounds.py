@@ -16,6 +16,7 @@ from topokit.pictures.edges import Edges, edges_of
 from topokit.pictures.figures import (
     CAPTIONS,
     Schedules,
+    Weights,
     add_legend,
     canvas,
     fitted,
@@ -52,10 +53,11 @@ class Drawing:
 
 def plot_graph(
     schedules: Schedules,
+    nodes: int | None = None,
     *,
+    weights: Weights = None,
     rounds: range | None = None,
     layout: str = "auto",
-    nodes: int | None = None,
     width: float | None = None,
     ax: Any = None,
 ) -> Any:
@@ -63,7 +65,7 @@ def plot_graph(
 
     Parameters
     ----------
-    schedules, nodes, ax
+    schedules, nodes, weights, ax
         As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes. `ax` has one Axes for each panel.
     rounds : range, optional
         Which rounds to draw, at most 60. Default: the whole period up to 24 rounds (fewer if there are many schedules),
@@ -81,7 +83,7 @@ def plot_graph(
         trees, the first panel shows all trees and the next panels show the seven largest; wider lines carry a larger
         share.
     """
-    named = labelled(schedules, nodes)
+    named = labelled(schedules, nodes, weights)
     require_few(len(named), "schedules")
     drawings = {label: _prepare(label, each, rounds, layout, len(named)) for label, each in named.items()}
     flat = all(len(drawing.rounds) == 1 for drawing in drawings.values())  # single-round schedules can share a row

@@ -1,4 +1,4 @@
-"""Pictures of spectra: a row for each schedule on one axis, a tick for each eigenvalue."""
+"""Pictures of spectra: a row for each schedule on one axis, with its eigenvalues and its spectral gap."""
 
 from __future__ import annotations
 
@@ -7,20 +7,24 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from topokit.errors import InputError
+from topokit.analysis.rates import LOWER_BOUND
+from topokit.analysis.report import Report
+from topokit.errors import InputError, count
 from topokit.pictures.figures import (
     CAPTIONS,
     COLUMN,
     MAX_NODES,
     Schedules,
+    Weights,
     canvas,
     fitted,
     font_size,
     labelled,
     require_few,
     require_nodes,
+    topology_styles,
 )
-from topokit.pictures.style import COLOURS, FAINT, MUTED
+from topokit.pictures.style import FAINT, MUTED
 from topokit.schedule import Schedule
 from topokit.spectral import eigenvalues, period_product
 
@@ -28,11 +32,14 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 SAME = 1e-8  # values closer than this count as equal
+ZERO = 1e-12  # smaller moduli are rounding errors, whose roots would be meaningless
+TINT = 0.22  # the share of a schedule's colour in the shade of its gap; the rest is white
 HALF = 0.36  # in row heights: half the length of the longest tick
 TALL = 2.4  # in row heights: a row with complex eigenvalues
 IMAGINARY = 0.46 * TALL  # in row heights: the imaginary unit
 # Moduli within this fraction of the spectral gap count as the SLEM, because optimal weights tie only approximately.
 TIED = 1e-4
+ARROW = 0.6  # a gap has room for an arrow if its product with the width in inches exceeds this
 ROW, NARROW_ROW = 0.52, 0.26  # row height in inches, for wide figures and for narrow figures
 
 
@@ -41,19 +48,33 @@ class SpectrumOfPeriod(NamedTuple):
 
     normal: bool  # if true, `values` are eigenvalues; otherwise singular values of the product minus J
     values: np.ndarray[Any, Any]
-    radius: float  # the largest modulus
-    period: int
+    period: int  # the moduli of `values` are per round: this root of the product's
 
 
-Spectra = Mapping[str, SpectrumOfPeriod | str]  # for each label, a spectrum or the reason why there is none
+class Row(NamedTuple):
+    """What the picture shows of one schedule."""
+
+    spectrum: SpectrumOfPeriod | str  # or the reason why there is none
+    report: Report
+    colour: str
 
 
-def plot_spectra(schedules: Schedules, *, width: float = 7.2, nodes: int | None = None, ax: Axes | None = None) -> Any:
-    """Plot the eigenvalues of all schedules on one axis, with one row per schedule.
+Spectra = Mapping[str, Row]
+
+
+def plot_spectra(
+    schedules: Schedules,
+    nodes: int | None = None,
+    *,
+    weights: Weights = None,
+    width: float = 7.2,
+    ax: Axes | None = None,
+) -> Any:
+    """Plot the eigenvalues and the spectral gaps on one axis, with one row and one colour per schedule.
 
     Parameters
     ----------
-    schedules, width, nodes, ax
+    schedules, width, nodes, weights, ax
         As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes. Each schedule must be periodic and
         doubly stochastic.
 
@@ -61,12 +82,12 @@ def plot_spectra(schedules: Schedules, *, width: float = 7.2, nodes: int | None 
     -------
     matplotlib.figure.Figure
         One tick per eigenvalue of the product of a period; longer ticks have higher multiplicity. The eigenvalue 1 of
-        the mean is omitted. The SLEM, the largest remaining modulus, is orange. The end of the row shows its value per
-        round. Complex eigenvalues are dots in the unit disc, which is flattened to the height of a row. If the
-        product is not normal, its eigenvalues are unreliable, so dotted ticks show the singular values of the product
-        minus J instead.
+        the mean is omitted. The spectral gap is shaded, and the legend at the end of the row gives its value. For a
+        period of k rounds, each modulus is replaced by its k-th root, so that all rows are per round. Complex
+        eigenvalues are dots in the unit disc, which is flattened to the height of a row. If the product is not normal,
+        its eigenvalues are unreliable, so dotted ticks show the singular values of the product minus J instead.
     """
-    named = labelled(schedules, nodes)
+    named = labelled(schedules, nodes, weights)
     for label, schedule in named.items():
         if (why := no_spectrum(schedule)) is not None:
             raise InputError(f"{label} {why}")
@@ -91,25 +112,35 @@ def no_spectrum(schedule: Schedule) -> str | None:
 
 def spectra_of(schedules: Mapping[str, Schedule]) -> Spectra:
     """Compute the spectra for `draw_spectra`."""
-    return {label: no_spectrum(schedule) or _spectrum(schedule) for label, schedule in schedules.items()}
+    styles = topology_styles(list(schedules.values()))
+    return {
+        label: Row(no_spectrum(schedule) or _spectrum(schedule), Report.of(schedule.rule), style["color"])
+        for (label, schedule), style in zip(schedules.items(), styles, strict=True)
+    }
 
 
 def _spectrum(schedule: Schedule) -> SpectrumOfPeriod | str:
     if schedule.nodes > MAX_NODES:
         return f"has more than {MAX_NODES} nodes"
+    if schedule.claims.exact_averaging:
+        return SpectrumOfPeriod(True, np.zeros(schedule.nodes - 1), len(schedule.rounds))
     found = eigenvalues(schedule.rounds)
     if found is None:
         values = np.linalg.svd(period_product(schedule.rounds) - 1 / schedule.nodes, compute_uv=False)[:-1]
-    elif np.abs(found.imag).max() < SAME:
-        values = found[1:].real
     else:
         values = found[1:]
-    radius = round(float(np.abs(values).max(initial=0.0)), 12)
-    return SpectrumOfPeriod(found is not None, values, radius, len(schedule.rounds))
+    moduli, period = np.abs(values), len(schedule.rounds)
+    values = np.where(moduli < ZERO, 0, values * np.maximum(moduli, ZERO) ** (1 / period - 1))
+    is_real = np.abs(values.imag).max(initial=0.0) < SAME
+    return SpectrumOfPeriod(found is not None, values.real if is_real else values, period)
+
+
+def _is_disc(row: Row) -> bool:
+    return not isinstance(row.spectrum, str) and np.iscomplexobj(row.spectrum.values)
 
 
 def _row_heights(spectra: Spectra) -> list[float]:
-    return [1 if isinstance(each, str) or np.isrealobj(each.values) else TALL for each in spectra.values()]
+    return [TALL if _is_disc(row) else 1 for row in spectra.values()]
 
 
 def spectra_height(spectra: Spectra, width: float) -> float:
@@ -120,32 +151,29 @@ def spectra_height(spectra: Spectra, width: float) -> float:
 
 def draw_spectra(axes: Axes, spectra: Spectra) -> None:
     """Draw spectra. If a schedule has no spectrum, its row states the reason."""
-    from matplotlib.patches import Patch
-
     size, width = font_size(axes), axes.bbox.width / axes.figure.dpi
     narrow = size < 9
     small = 6 if narrow else 7  # font size of remarks, in points
     size = 7 if narrow else size
     shown: list[SpectrumOfPeriod] = []
-    end: dict[str, Any] = {"transform": axes.get_yaxis_transform(), "va": "center"}
     heights = np.array(_row_heights(spectra))
     middles = heights / 2 - heights.cumsum()
-    for y, spectrum in zip(middles, spectra.values(), strict=True):
+    for y, row in zip(middles, spectra.values(), strict=True):
         axes.axhline(y, color=FAINT, linewidth=0.8, zorder=0.5)
-        if isinstance(spectrum, str):
-            words = fitted(f"no spectrum: it {spectrum.split(':')[0]}", 0.7 * width, small)
+        if words := fitted(_remark(row), 0.38 * width, small):
             blank = {"facecolor": "white", "linewidth": 0, "pad": 1}
-            axes.text(0, y, words, ha="center", va="center", color=MUTED, fontsize=small, bbox=blank)
-            continue
-        _draw_row(axes, y, spectrum)
-        shown.append(spectrum)
-        remark = _remark(spectrum)
-        raised = 0.2 if narrow and remark else 0
-        axes.text(1.02, y + raised, f"{spectrum.radius ** (1 / spectrum.period):.4g}", fontsize=size, **end)
-        axes.text(1.02, y - (0.25 if narrow else 0.33), remark, fontsize=small, color=MUTED, **end)
-    reach = 1.03 * max([1.0, *(spectrum.radius for spectrum in shown)])
-    heading = "SLEM\nper round" if any(spectrum.period > 1 for spectrum in shown) else "SLEM"
-    axes.text(1.02, 0, heading, fontsize=size, color=MUTED, linespacing=1, va="bottom", transform=end["transform"])
+            axes.text(-1, y, words, va="center", color=MUTED, fontsize=small, bbox=blank)
+        if not isinstance(row.spectrum, str):
+            _draw_values(axes, y, row.spectrum, row.colour)
+            shown.append(row.spectrum)
+        if (gap := row.report.gap_per_round) is not None:
+            _mark_gap(axes, y, row, gap)
+            sign = "≥ " if LOWER_BOUND in row.report.notes else ""
+            _add_gap_legend(axes, y, row.colour, f"{sign}{gap:.4g}", size)
+    reach = 1.03 * max([1.0, *(np.abs(each.values).max(initial=0.0) for each in shown)])
+    periodic = any(each.period > 1 for each in shown)
+    heading = "spectral gap\nper round" if periodic or len(shown) < len(spectra) else "spectral gap"
+    axes.text(1.02, 1, heading, fontsize=size, linespacing=1, va="bottom", transform=axes.transAxes)
     axes.set(xlim=(-reach, reach), ylim=(-heights.sum(), 0))
     axes.set_xticks([-1, -0.5, 0, 0.5, 1], ["-1", "-0.5", "0", "0.5", "1"])
     labels = [fitted(label, max(width / 3.5, size / 9), size, 2 if narrow else 3) for label in spectra]
@@ -153,58 +181,86 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
     axes.tick_params(axis="y", length=0)
     axes.grid(axis="y", visible=False)
     axes.spines["left"].set_visible(False)
-    axes.set_xlabel("eigenvalue" if all(each.normal for each in shown) else "eigenvalue or singular value")
+    quantity = "eigenvalue" if all(each.normal for each in shown) else "eigenvalue or singular value"
+    axes.set_xlabel(f"{quantity}, per round" if periodic else quantity)
     CAPTIONS[axes] = _caption(shown)
-    if shown:
-        marks = [Patch(color=COLOURS[1], label="largest modulus"), Patch(color=COLOURS[0], label="others")]
-        above: dict[str, Any] = {"loc": "lower right", "bbox_to_anchor": (1, 1), "borderaxespad": 0, "frameon": False}
-        axes.legend(handles=marks, ncols=2, fontsize=7, handlelength=0.7, columnspacing=1, **above)
 
 
-def _remark(spectrum: SpectrumOfPeriod) -> str:
-    """Say how the value per round follows from the largest modulus of the period."""
-    words = [] if spectrum.normal else ["norm"]
-    if spectrum.period > 1 and spectrum.radius:
-        words.append(f"({spectrum.radius:.3g})$^{{1/{spectrum.period}}}$")
-    elif spectrum.period > 1:
-        words.append(f"in {spectrum.period} rounds")
-    return " ".join(words)
+def _remark(row: Row) -> str:
+    """Say why a row has no spectrum, or after how many rounds a gap of 1 gives the exact mean."""
+    if isinstance(row.spectrum, str):
+        return f"no spectrum: it {row.spectrum.split(':')[0]}"
+    if row.report.gap_per_round != 1 or row.report.exact_after is None:
+        return ""
+    return f"exact after {count(row.report.exact_after, 'round')}"
 
 
-def _draw_row(axes: Axes, y: float, spectrum: SpectrumOfPeriod) -> None:
-    from matplotlib.patches import Ellipse
+def _shade(colour: str) -> dict[str, Any]:
+    """Return the style of the area that marks a gap. Its outline keeps a tiny gap visible."""
+    from matplotlib.colors import to_rgb
 
+    return {"facecolor": 1 - TINT * (1 - np.array(to_rgb(colour))), "edgecolor": colour, "linewidth": 0.5}
+
+
+def _mark_gap(axes: Axes, y: float, row: Row, gap: float) -> None:
+    """Shade the moduli from 1 - gap to 1: a ring of the unit disc, or the ends of the real axis."""
+    from matplotlib.patches import Ellipse, Rectangle
+
+    shade, radius = _shade(row.colour), 1 - max(gap, 0.0)
+    if _is_disc(row):
+        axes.add_patch(Ellipse((0, y), 2, 2 * IMAGINARY, **shade))
+        axes.add_patch(Ellipse((0, y), 2 * radius, 2 * IMAGINARY * radius, **shade | {"facecolor": "white"}))
+    elif gap >= 0:
+        axes.add_patch(Rectangle((radius, y - HALF), gap, 2 * HALF, **shade))
+        # The left end is shaded only if a negative eigenvalue determines the gap.
+        if not isinstance(row.spectrum, str) and (row.spectrum.values[_is_largest(row.spectrum.values)] < 0).any():
+            axes.add_patch(Rectangle((-1, y - HALF), gap, 2 * HALF, **shade))
+    if gap * axes.bbox.width / axes.figure.dpi > ARROW:
+        arrow = {"arrowstyle": "<->", "color": row.colour, "linewidth": 0.9, "shrinkA": 1, "shrinkB": 1}
+        axes.annotate("", (1, y), (radius, y), arrowprops=arrow)
+
+
+def _add_gap_legend(axes: Axes, y: float, colour: str, value: str, size: float) -> None:
+    """Add one entry of the legend, at the end of its row."""
+    from matplotlib.legend import Legend
+    from matplotlib.patches import Patch
+
+    place: dict[str, Any] = {"bbox_to_anchor": (1.02, y), "bbox_transform": axes.get_yaxis_transform()}
+    place |= {"loc": "center left", "borderaxespad": 0, "borderpad": 0, "handlelength": 1, "handletextpad": 0.5}
+    legend = Legend(axes, [Patch(**_shade(colour))], [value], fontsize=size, frameon=False, **place)
+    axes.add_artist(legend).set_clip_on(False)  # the layout leaves no room for a clipped artist
+
+
+def _is_largest(values: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+    """Return which values have the largest modulus."""
+    radius = np.abs(values).max(initial=0.0)
+    return np.asarray(np.abs(values) > radius - max(2 * SAME, TIED * min(radius, abs(1 - radius))))
+
+
+def _draw_values(axes: Axes, y: float, spectrum: SpectrumOfPeriod, colour: str) -> None:
     places, counts = np.unique(np.round(spectrum.values / SAME) * SAME, return_counts=True)
-    tolerance = max(2 * SAME, TIED * min(spectrum.radius, abs(1 - spectrum.radius)))
-    largest = np.abs(places) > spectrum.radius - tolerance
-    order = np.argsort(largest, kind="stable")  # the largest are drawn last, so that no neighbour hides them
-    places, counts, largest = places[order], counts[order], largest[order]
-    colours = np.where(largest, COLOURS[1], COLOURS[0])
     if np.iscomplexobj(places):
-        for radius, colour in ((1.0, MUTED), (spectrum.radius, COLOURS[1])):
-            axes.add_patch(
-                Ellipse((0, y), 2 * radius, 2 * IMAGINARY * radius, fill=False, edgecolor=colour, linewidth=0.7)
-            )
-        size = np.clip(150 / places.size, 3, 12) * (1 + np.log(counts))
-        axes.scatter(places.real, y + IMAGINARY * places.imag, s=size, color=colours, linewidths=0, zorder=3)
+        size = np.clip(200 / places.size, 3, 12) * (1 + np.log(counts))
+        axes.scatter(places.real, y + IMAGINARY * places.imag, s=size, color=colour, linewidths=0, zorder=3)
         return
     length = HALF * (0.4 + 0.6 * np.log(counts) / np.log(max(spectrum.values.size, 2)))
-    width = np.where(largest, 2.4, np.clip(60 / places.size, 0.5, 1.6))
+    width = np.where(_is_largest(places), 2.4, np.clip(60 / places.size, 0.5, 1.6))
     style = "solid" if spectrum.normal else (0, (1, 1))
-    axes.vlines(places, y - length, y + length, color=colours, linewidth=width, linestyle=style)
+    axes.vlines(places, y - length, y + length, color=colour, linewidth=width, linestyle=style)
 
 
 def _caption(shown: list[SpectrumOfPeriod]) -> str:
     """Explain the kinds of marks that occur."""
     if not shown:
         return ""
-    words = ["W is one round, or the product of a period. The SLEM is the largest modulus, excluding the eigenvalue 1."]
+    words = ["W is one round, or the product of a period. Its eigenvalue 1 is omitted, and the spectral gap is shaded."]
     if any(each.period > 1 for each in shown):
-        words.append("For a period of k rounds, the SLEM per round is its k-th root.")
+        words.append("For a period of k rounds, each modulus is replaced by its k-th root.")
     if any(each.normal and not np.iscomplexobj(each.values) for each in shown):
         words.append("Ticks are eigenvalues of W; longer ticks have higher multiplicity.")
     if any(np.iscomplexobj(each.values) for each in shown):
         words.append("Dots are complex eigenvalues in the unit disc, drawn flat: their height is the imaginary part.")
     if not all(each.normal for each in shown):
         words.append("Dotted ticks are singular values of W - J, shown if W is not normal.")
+        words.append("They can lie inside the gap, because later periods contract more than the first.")
     return " ".join(words)

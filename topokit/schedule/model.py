@@ -300,6 +300,9 @@ class Schedule:
             said += f"; each node keeps {self.copies} copies"
         return said if self.mixing == "doubly-stochastic" else f"{said}; {self.mixing}"
 
+    def __str__(self) -> str:
+        return self.sentence()
+
     def _repr_html_(self) -> str:
         return f"<p>{escape(self.sentence())}</p>"
 

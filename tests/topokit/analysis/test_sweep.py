@@ -89,12 +89,6 @@ def test_gaps_of_directed_matrices_are_in_the_order_of_their_rounds():
         assert 1 - report.beta < report.gap_per_round < 1 - max(abs(np.linalg.eigvals(W - 1 / 30)))
 
 
-def test_a_large_directed_matrix_keeps_the_gap_of_one_round_with_a_note():
-    table = topokit.compare("de-bruijn", 1024, columns=["gap"])
-    assert table.rows[0]["gap_per_round"] == pytest.approx(0, abs=1e-9)
-    assert "later periods may contract faster" in table.left_out[0]
-
-
 def test_a_note_says_if_a_smaller_gap_needs_fewer_rounds():
     dense = 0.1 * np.eye(25) + 0.9 / 25
     (note,) = topokit.compare({"dense": dense, "exact": "base-2"}, 25, columns=["gap"]).left_out

@@ -10,6 +10,7 @@ import pytest
 from matplotlib.collections import LineCollection
 from matplotlib.colors import to_hex
 from matplotlib.figure import Figure
+from matplotlib.legend import Legend
 from matplotlib.text import Text
 
 import topokit
@@ -114,11 +115,21 @@ def test_a_sweep_labels_its_first_and_last_size():
     assert [label.get_text() for label in figure.axes[0].get_xticklabels()] == ["8", "16", "32", "64", "256"]
 
 
-def test_the_slem_of_a_period_is_written_per_round():
-    schedule = design("one-peer-exponential", 12)
-    texts = [text.get_text() for text in plot_spectra(schedule).axes[0].texts]
-    assert f"{np.abs(expected_eigenvalues(schedule)).max() ** (1 / 4):.4g}" in texts
-    assert "SLEM\nper round" in texts
+def gaps_in_legend(axes):
+    return [legend.get_texts()[0].get_text() for legend in axes.findobj(Legend)]
+
+
+def test_a_schedule_has_one_colour_for_its_curve_its_spectrum_and_its_gap():
+    named = schedules("ring", "star", "path")
+    curves, spectra = plot_comparison(named).axes
+    colours = [to_hex(line.get_color()) for line in curves.lines if line.get_label() in named]
+    assert len(set(colours)) == 3
+    assert [to_hex(colour) for ticks in spectra.collections for colour in ticks.get_colors()] == colours
+    assert [to_hex(shade.get_edgecolor()) for shade in spectra.patches] == colours
+    assert [to_hex(legend.legend_handles[0].get_edgecolor()) for legend in spectra.findobj(Legend)] == colours
+    for schedule, shade in zip(named.values(), spectra.patches, strict=True):
+        assert shade.get_bbox().intervalx == pytest.approx([np.abs(expected_eigenvalues(schedule)).max(), 1])
+    assert "spectral gap" in [text.get_text() for text in spectra.texts]
 
 
 def rows(figure):
@@ -153,8 +164,8 @@ def test_spectra_are_rows_on_one_axis_with_a_tick_for_each_eigenvalue():
         np.testing.assert_allclose(ticks[:, 0], places, atol=1e-7)
         # The more eigenvalues, the longer the tick.
         assert (np.argsort(ticks[:, 1], kind="stable") == np.argsort(counts, kind="stable")).all()
-        assert f"{np.abs(expected).max().round(12):.4g}" in texts
-    assert texts.count(f"in {named['base-2'].period} rounds") == 1
+        assert f"{1 - np.abs(expected).max().round(12):.4g}" in gaps_in_legend(figure.axes[0])
+    assert texts.count(f"exact after {named['base-2'].period} rounds") == 1
 
 
 @pytest.mark.parametrize(("name", "nodes"), [("exponential", 64), ("one-peer-exponential", 12)])
@@ -165,6 +176,8 @@ def test_complex_eigenvalues_are_dots_in_a_flat_unit_disc(name, nodes):
     (dots,) = rows(figure)
     found = dots[:, 0] + 1j * (dots[:, 1] - disc.center[1]) / (disc.height / 2)
     expected = expected_eigenvalues(schedule)
+    expected = np.exp(1j * np.angle(expected)) * np.abs(expected).round(14) ** (1 / schedule.period)
+    assert gaps_in_legend(figure.axes[0]) == [f"{1 - np.abs(expected).max():.4g}"]
     # Each of one is near one of the other.
     assert np.abs(found[:, None] - expected[None, :]).min(axis=1).max() < 1e-7
     assert np.abs(found[:, None] - expected[None, :]).min(axis=0).max() < 1e-7
@@ -189,7 +202,7 @@ def test_a_comparison_has_curves_and_spectra_and_says_where_there_is_none():
     assert [label.get_text() for label in spectra.get_yticklabels()] == list(named)
     texts = {text.get_text() for text in spectra.texts}
     assert {"no spectrum: it has random rounds", "no spectrum: it keeps two copies"} <= texts
-    assert [text.get_text() for text in spectra.get_legend().get_texts()] == ["largest modulus", "others"]
+    assert gaps_in_legend(spectra) == [f"{topokit.spectral_gap(schedule):.4g}" for schedule in named.values()]
 
 
 def test_a_dozen_curves_stay_apart_and_clear_of_the_legend():
@@ -307,9 +320,11 @@ def test_further_schedules_of_one_topology_get_light_colours_in_any_order(name, 
 
 def test_both_ends_of_an_optimal_spectrum_are_marked_as_the_slem():
     """The fastest symmetric weights balance the largest and the smallest eigenvalue (Xiao and Boyd 2004)."""
-    (ticks,) = plot_spectra(design("karate-club", 34, weights="fdla")).axes[0].collections
+    (axes,) = plot_spectra("karate-club", 34, weights="fdla").axes
+    assert [round(shade.get_x(), 4) for shade in axes.patches] == [0.9246, -1]
+    (ticks,) = axes.collections
     places = np.array([path.vertices[0, 0] for path in ticks.get_paths()])
-    marked = np.array([to_hex(colour) == COLOURS[1].lower() for colour in ticks.get_colors()])
+    marked = np.array(ticks.get_linewidths()) > 2
     assert set(places[marked].round(4)) == {-0.9246, 0.9246}
     assert np.abs(places[~marked]).max() < np.abs(places[marked]).min()
 

@@ -77,6 +77,13 @@ class PushPullProof:
     apart: Mismatch | None = None
     never: bool = False
 
+    def __bool__(self) -> bool:
+        """Return whether both products reach their final form, by proof or up to rounding."""
+        return self.status != "false"
+
+    def __str__(self) -> str:
+        return self.sentence()
+
     def sentence(self) -> str:
         """Summarise the result in one sentence."""
         if self.apart is not None:

@@ -49,6 +49,13 @@ class Windows:
     contraction: float | None
     contraction_start: int | None
 
+    def __bool__(self) -> bool:
+        """Return whether the schedule provably averages exactly from every start round."""
+        return self.rounds_to_exact is not None
+
+    def __str__(self) -> str:
+        return self.sentence()
+
     def sentence(self) -> str:
         """Summarise the result in one sentence."""
         text = "no number of consecutive rounds is proved exact from every start round"

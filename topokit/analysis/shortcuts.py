@@ -1,0 +1,156 @@
+"""Single metrics of anything that describes a schedule. The modules that compute them take only matrices."""
+
+from __future__ import annotations
+
+from os import PathLike
+from typing import Any
+
+import networkx as nx
+import numpy as np
+from numpy.typing import ArrayLike
+
+from topokit import spectral
+from topokit.analysis.report import Report
+from topokit.convergence import averaging
+from topokit.errors import InputError
+from topokit.graphs.edge_weights import warn_if_weighted
+from topokit.kinds import Kind
+from topokit.matrix import FloatArray
+from topokit.names import ScheduleLike, as_schedule
+from topokit.schedule import Schedule
+
+NOT_MATRICES = (Schedule, str, PathLike, nx.Graph)
+
+
+def is_several(what: object) -> bool:
+    """Return whether `what` is a list of schedules, names or graphs. A list of matrices is one period instead."""
+    return isinstance(what, list | tuple) and any(isinstance(item, NOT_MATRICES) for item in what)
+
+
+def prove_exact_averaging(
+    rounds: ScheduleLike, nodes: int | None = None, *, copies: int = 1, max_work: float | None = None
+) -> averaging.AveragingProof:
+    """Decide whether one period averages exactly, in exact arithmetic if the weights are known exactly.
+
+    Parameters
+    ----------
+    rounds, nodes
+        A periodic schedule, in any form that `topokit.as_schedule` accepts. Matrices need not be stochastic.
+    copies : {1, 2}, default 1
+        For matrices, the number of values that each node keeps: row c * n + i is copy c of node i.
+    max_work : float, optional
+        Raise `ConvergenceError` if the proof takes more multiplications (1e9 take seconds).
+
+    Examples
+    --------
+    >>> [bool(prove_exact_averaging("one-peer-exponential", n)) for n in (8, 12)]
+    [True, False]
+    """
+    period, copies = _period(rounds, nodes, copies)
+    return averaging.prove_exact_averaging(period, copies=copies, max_work=max_work)
+
+
+def worst_case_rounds(
+    rounds: ScheduleLike, factor: float = 1000, *, copies: int = 1, nodes: int | None = None
+) -> int | None:
+    """Return the smallest t with ||W^(t-1) ... W^(0) - J||_2 <= 1/factor, or None if the search finds none.
+
+    The other parameters are those of `prove_exact_averaging`. Rows and columns must sum to 1.
+
+    Examples
+    --------
+    >>> worst_case_rounds("ring", nodes=12)
+    74
+    """
+    period, copies = _period(rounds, nodes, copies)
+    return averaging.worst_case_rounds(period, factor, copies=copies)
+
+
+def simulate_consensus(
+    rounds: ScheduleLike | Kind,
+    steps: int,
+    *,
+    dim: int = 64,
+    seed: int | np.random.Generator = 0,
+    start: ArrayLike | None = None,
+    nodes: int | None = None,
+) -> FloatArray:
+    """Mix vectors for `steps` rounds, and return their consensus distance before the first round and after each.
+
+    Parameters
+    ----------
+    rounds, nodes
+        Anything that `topokit.as_schedule` accepts, or the ``rule`` of a schedule.
+    dim, seed
+        Length and seed of each node's initial vector, which is drawn from the standard normal distribution.
+    start : array_like, shape (n,) or (n, d), optional
+        Initial values to use instead of random ones.
+
+    Examples
+    --------
+    >>> simulate_consensus("complete", 1, nodes=2, start=[1, 3]).tolist()
+    [1.0, 0.0]
+    """
+    rule: Any = as_schedule(rounds, nodes).rule if isinstance(rounds, NOT_MATRICES) else rounds
+    return averaging.simulate_consensus(rule, steps, dim=dim, seed=seed, start=start)
+
+
+def slem(matrix: ScheduleLike, nodes: int | None = None) -> float:
+    """Return the second largest eigenvalue modulus of a normal mixing matrix, or of a schedule that repeats one.
+
+    Examples
+    --------
+    >>> round(slem("hypercube", 16), 12)
+    0.6
+    """
+    return spectral.slem(_one_matrix(matrix, nodes))
+
+
+def beta(matrix: ScheduleLike, nodes: int | None = None) -> float:
+    """Return ||W - J||_2, the worst-case factor by which one round multiplies the consensus error; see `slem`.
+
+    Examples
+    --------
+    >>> beta(np.eye(3))
+    1.0
+    """
+    return spectral.beta(_one_matrix(matrix, nodes))
+
+
+def fiedler_value(graph: ScheduleLike, nodes: int | None = None) -> float:
+    """Return the algebraic connectivity of the unweighted graph, or of the union of a schedule's rounds.
+
+    Examples
+    --------
+    >>> round(fiedler_value(nx.cycle_graph(4)), 12), round(fiedler_value("ring", 4), 12)
+    (2.0, 2.0)
+    """
+    if not isinstance(graph, Schedule | str | PathLike):
+        warn_if_weighted(graph, "fiedler_value")
+        numbered: Any = nx.convert_node_labels_to_integers(graph) if isinstance(graph, nx.Graph) else graph
+        return spectral.fiedler_value(numbered)
+    schedule = as_schedule(graph, nodes)
+    report = Report.of(schedule.rule)
+    if report.fiedler_value is None:
+        why = report.notes[-1] if report.notes else "it does not mix along a fixed graph"
+        raise InputError(f"{schedule.name} has no Fiedler value: {why}")
+    return report.fiedler_value
+
+
+def _period(what: ScheduleLike, nodes: int | None, copies: int) -> tuple[Any, int]:
+    """Return the rounds of a period and the copies per node. Matrices stay as they are, to allow any weights."""
+    if not isinstance(what, NOT_MATRICES):
+        return what, copies
+    schedule = as_schedule(what, nodes)
+    if schedule.period is None:
+        raise InputError(f"{schedule.name} has random rounds and no period; use topokit.analyze instead")
+    return schedule.rounds, schedule.copies
+
+
+def _one_matrix(what: ScheduleLike, nodes: int | None) -> Any:
+    if not isinstance(what, NOT_MATRICES):
+        return what
+    schedule = as_schedule(what, nodes)
+    if schedule.period != 1 or schedule.copies != 1:
+        raise InputError(f"{schedule.name} is not a single mixing matrix; use topokit.spectral_gap instead")
+    return schedule.rounds[0]

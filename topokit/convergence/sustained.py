@@ -1,0 +1,68 @@
+"""The worst-case contraction over several periods, which determines the spectral gap if a period is not normal.
+
+One period of such a schedule says little: a round of de Bruijn can leave the error as it is, yet log2(n) rounds remove
+it. Norms of powers show this, and unlike the eigenvalues, they can be computed accurately.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+
+import numpy as np
+
+from topokit.convergence.consensus import DIVERGED, SLACK, first_true
+from topokit.convergence.proofs.numerical import run_contraction
+from topokit.errors import ConvergenceError
+from topokit.spectral.periods import ROUNDING, Rounds, centred
+
+MAX_WORK = 3e7  # limit on the multiplications of one pass through the periods
+PASSES = 200  # limit on the passes for one norm, which usually takes half as many
+OVERHEAD = 5000  # fixed cost of a round, in multiplications
+POWER_STEPS = 4
+
+
+def sustained_contraction(rounds: Rounds, factor: float) -> tuple[float, bool]:
+    """Return ||P^k - J||_2^(1/(k tau)) without forming the product P, and whether that norm is at most 1/factor.
+
+    k is the smallest number of periods for which it is, or else the largest within the limit on the work. Raises
+    `ConvergenceError` if a norm takes too long.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> sustained_contraction(design("de-bruijn", 64).rounds, 1000)
+    (0.0, True)
+    """
+    nodes, limit = rounds[0].nodes, SLACK / factor
+    affordable = int(MAX_WORK / sum(W.nonzeros + OVERHEAD for W in rounds))
+    most = max(affordable, nodes.bit_length() // len(rounds) + 1)  # with one peer, a value spreads in log2(n) rounds
+
+    @cache
+    def norm(periods: int) -> float:
+        found = run_contraction(list(rounds) * periods, max_work=PASSES * most * sum(W.nonzeros for W in rounds))
+        if found is None:
+            raise ConvergenceError(f"the norm of {periods} periods takes too long to compute")
+        return found
+
+    too_few = _periods_at_least(rounds, limit, most) - 1
+    more = first_true(lambda k: too_few + k >= most or not limit < norm(too_few + k) < DIVERGED, 2 * most)
+    periods = most if more is None else too_few + more
+    left = norm(periods)
+    return 0.0 if left < ROUNDING else left ** (1 / periods / len(rounds)), left <= limit
+
+
+def _periods_at_least(rounds: Rounds, limit: float, most: int) -> int:
+    """Count the periods that a nearly worst start needs. This lower bound saves most computations of a norm."""
+    apply, transposed = centred(rounds)
+    error = np.random.default_rng(0).standard_normal(rounds[0].nodes)
+    for _ in range(POWER_STEPS):
+        error /= np.linalg.norm(error)
+        periods = 0
+        while periods < most and limit < np.linalg.norm(error) < DIVERGED:
+            error = apply(error)
+            periods += 1
+        if np.linalg.norm(error) < ROUNDING:
+            break
+        for _ in range(periods):
+            error = transposed(error)
+    return periods
