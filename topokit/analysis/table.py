@@ -98,13 +98,17 @@ class Comparison:
             raise InputError("a DataFrame needs pandas, which is not installed: pip install pandas") from None
         return pandas.DataFrame(self.rows, columns=[column.key for column in self.columns])
 
+    def table(self) -> tuple[list[str], list[list[Cell | Mean]]]:
+        """Return the headings and the rows of the printed table."""
+        return self._over_seeds(self.columns)
+
     def __str__(self) -> str:
-        return "\n".join(format_table(*self._over_seeds(self.columns)))
+        return "\n".join(format_table(*self.table()))
 
     __repr__ = __str__
 
     def _repr_html_(self) -> str:
-        return to_html(*self._over_seeds(self.columns))
+        return to_html(*self.table())
 
     def _over_seeds(self, shown: Sequence[Column], *, latex: bool = False) -> tuple[list[str], list[list[Cell | Mean]]]:
         """Return the headings and rows of the table, with rows that differ only in their seed merged."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import warnings
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, MappingView, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set, ValuesView
 from contextlib import contextmanager
 from itertools import product
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -68,7 +68,7 @@ def _items(schedules: Any) -> list[tuple[str | None, ScheduleLike]]:
         return [(None if is_sweep else name, schedule) for name, schedule in rows]
     if isinstance(schedules, Mapping):
         return list(schedules.items())
-    if isinstance(schedules, Iterator | MappingView | set | tuple | list):
+    if isinstance(schedules, Iterator | ValuesView | Set | tuple | list):
         schedules = list(schedules)
         if not schedules or is_several(schedules):
             return [(None, item) for item in schedules]

@@ -209,7 +209,7 @@ def _mark_gap(axes: Axes, y: float, row: Row, gap: float) -> None:
     shade, radius = _shade(row.colour), 1 - max(gap, 0.0)
     if _is_disc(row):
         axes.add_patch(Ellipse((0, y), 2, 2 * IMAGINARY, **shade))
-        axes.add_patch(Ellipse((0, y), 2 * radius, 2 * IMAGINARY * radius, **shade | {"facecolor": "white"}))
+        axes.add_patch(Ellipse((0, y), 2 * radius, 2 * IMAGINARY * radius, **shade)).set_facecolor("white")
     elif gap >= 0:
         axes.add_patch(Rectangle((radius, y - HALF), gap, 2 * HALF, **shade))
         # The left end is shaded only if a negative eigenvalue determines the gap.
