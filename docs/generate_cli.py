@@ -14,6 +14,9 @@ HEAD = """# The command line
 <!-- Written by docs/generate_cli.py from the help texts; change those. -->
 
 This page lists every option. `topokit COMMAND --help` prints the same; for `train`, use `--help-all`.
+
+On a terminal, a command prints its answer and the main columns, and `--all` adds the rest. Piped output is complete and
+never wrapped. Set `TTY_COMPATIBLE=1` to get the terminal's form in a pipe, or `TTY_COMPATIBLE=0` for the reverse.
 """
 
 TAIL = """## JSON

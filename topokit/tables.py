@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import csv
 import io
+import os
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 from itertools import accumulate
 from math import floor, isclose, isfinite, log10
-from typing import TypeGuard
+from typing import TextIO, TypeGuard
 
-from topokit.errors import InputError
+from topokit.errors import InputError, did_you_mean
 
 ESCAPED = {letter: f"\\{letter}" for letter in "{}&%$#_"}
 ESCAPED |= {"\\": r"\textbackslash{}", "^": r"\textasciicircum{}", "~": r"\textasciitilde{}"}
@@ -48,6 +49,11 @@ def format_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> li
         ).rstrip()
         for row in cells
     ]
+
+
+def is_terminal(stream: TextIO) -> bool:
+    """Return whether a stream is a terminal. As in rich, ``TTY_COMPATIBLE=1`` or ``0`` overrides the detection."""
+    return {"0": False, "1": True}.get(os.environ.get("TTY_COMPATIBLE", ""), stream.isatty())
 
 
 def is_number(value: object) -> TypeGuard[float]:
@@ -196,7 +202,9 @@ def find_column(key: str, known: Mapping[str, str]) -> str:
             break
     if len(matches) != 1:
         problem = "several columns match" if matches else "there is no column"
-        raise InputError(f"{problem} {key!r}; the columns are {', '.join(matches or known)}")
+        message = f"{problem} {key!r}; the columns are {', '.join(matches or known)}"
+        hint = "" if matches else did_you_mean(key, [*known, *known.values()])
+        raise InputError(f"{message}; {hint}" if hint else message)
     return matches[0]
 
 

@@ -6,13 +6,24 @@ from enum import StrEnum
 
 import topokit
 from topokit.errors import CheckError, InputError
+from topokit_cli.answers import LARGE, show_report
 from topokit_cli.for_data import read_label_counts
 from topokit_cli.network_options import NetworkOptions
-from topokit_cli.options import JSON, LABEL_COUNTS, NODES, PLOT, SEED, SOURCES, WEIGHTS, option, refuse
+from topokit_cli.options import (
+    ALL,
+    GRAPH,
+    JSON,
+    LABEL_COUNTS,
+    NODES,
+    PLOT,
+    SEED,
+    SEVERAL_WEIGHTS,
+    SOURCES,
+    option,
+    refuse,
+)
 from topokit_cli.output import out
 from topokit_cli.sources import check_figure, check_folder, is_name, labelled, resolve_all, write_figure
-
-LARGE = 20_000  # above this many nodes, an analysis can take minutes
 
 
 class Property(StrEnum):
@@ -28,12 +39,13 @@ class Property(StrEnum):
 def analyze(
     sources: list[str] = SOURCES,
     nodes: int | None = NODES,
-    weights: str | None = WEIGHTS,
+    graph: str | None = GRAPH,
+    weights: list[str] = SEVERAL_WEIGHTS,
     require: list[Property] = option(
         [], "--require", "Exit with status 3 unless this property holds; may be repeated."
     ),
     min_gap: float | None = option(
-        None, "--min-gap", "Exit with status 3 if the gap per round is below X.", "X", min=0, max=1
+        None, "--min-gap", "Exit with status 3 if the spectral gap is below X.", "X", min=0, max=1
     ),
     max_contraction: float | None = option(
         None, "--max-contraction", "Exit with status 3 if the contraction per period is above X.", "X", min=0
@@ -46,6 +58,7 @@ def analyze(
     plot: str | None = PLOT,
     html: str | None = option(None, "--html", "Also save a self-contained HTML report.", "FILE"),
     json: bool = JSON,
+    everything: bool = ALL,
     network: NetworkOptions = ...,  # type: ignore[assignment]
 ) -> None:
     """Report how fast schedules mix, and check their properties.
@@ -59,9 +72,8 @@ def analyze(
     The analysis proves or refutes exact averaging, bounds the spectrum, and predicts how fast the consensus error
     shrinks and how that affects training. With a network (--bandwidth or --links), it also predicts seconds.
 
-    The gap per round is 1 minus the contraction per round. For a single symmetric (or other normal) matrix, it equals
-    the spectral gap. For random rounds, the contraction is the square root of the expected squared contraction. If a
-    check fails, the analysis is still printed, and the exit status is 3.
+    The spectral gap is the fraction of the consensus error that a round removes in the worst case (1 - SLEM for one
+    symmetric matrix). If a check fails, the analysis is still printed, and the exit status is 3.
 
     \b
     More examples:
@@ -82,22 +94,23 @@ def analyze(
         counts.of_nodes(nodes)  # fail before a large schedule is designed
     elif counts is not None and any(map(is_name, sources)):
         nodes = counts.nodes
-    schedules = resolve_all(sources, nodes, weights, seed)
+    schedules, origins = resolve_all(sources, graph, nodes, weights, seed)
     if without is not None:
         schedules = [_survivors(schedule, without) for schedule in schedules]
     if (most := max(schedule.nodes for schedule in schedules)) > LARGE:
         out.note(f"analysing {most} nodes, which may take minutes")
-    named = labelled(schedules, sources)
+    named = labelled(schedules, origins)
     networks = [network.read(schedule.nodes) for schedule in schedules]
     if network.model_size is not None and network.given is None:
         refuse("--model-size", "it requires a network: pass --bandwidth or --links")
     reports = []
     for (label, schedule), hosts in zip(named.items(), networks, strict=True):
+        out.status(f"analysing {label}")
         report = topokit.analyze(schedule, label, seed=seed, label_counts=counts)
         if hosts is not None:
             report = report.having(prediction=predict(schedule, hosts, network.model_size or "", report=report))
         reports.append(report)
-    _print(reports, json)
+    _print(reports, json, everything)
     if plot is not None:
         write_figure(topokit.plot_spectra(named), plot)
     if html is not None:
@@ -106,14 +119,23 @@ def analyze(
         save_page(html, list(map(PageEntry, schedules, reports)))
         out.note(f"wrote {html}")
     _check(reports, require, min_gap, max_contraction)
+    if out.terminal and not (json or plot or html or "-" in sources) and all(each.eigenvalues for each in reports):
+        out.advise("Plot the spectrum", f"{out.command} --plot spectrum.png")
 
 
-def _print(reports: list[topokit.Report], json: bool) -> None:
+def _print(reports: list[topokit.Report], json: bool, everything: bool) -> None:
     for report in reports:
         if json:
             out.json(report.to_dict())
+            continue
+        if report is not reports[0]:
+            out.text()
+        if out.terminal:
+            show_report(report, everything)
         else:
-            out.text(("" if report is reports[0] else "\n") + str(report))
+            out.text(str(report))
+    if out.terminal and not (json or everything):
+        out.text("\nSee all metrics with --all.")
 
 
 def _check(

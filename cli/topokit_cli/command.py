@@ -1,28 +1,36 @@
-"""The layout of every command's help: summary, examples, common options, other options, details."""
+"""What all commands share: the layout of their help, other spellings of their options, and the progress line."""
 
 from __future__ import annotations
 
 import inspect
+import os
 import re
+import shlex
+import sys
 from collections import defaultdict
 from collections.abc import Collection
+from textwrap import fill
 from typing import Any
 
 import typer
 from typer.core import TyperCommand
 
-from topokit_cli.output import out
+from topokit.tables import is_terminal
+from topokit_cli.output import out, spinner
+from topokit_cli.spellings import respelled
 
 ALL = "topokit.help.all"  # key in the context of a command: whether rare options are shown
+BRIEF = "topokit.help.brief"  # likewise: whether the help was asked for with -h
+WAITING = ("lighthouse", "sites")  # commands that wait for others, and therefore show no progress
 WIDEST = 30  # after a name that is longer than this, the explanation starts on the next line
 FIRST_GROUPS = ("Arguments", "Common options")
 COMMON = {  # the parameters that the help shows first, for commands with many options
     "design": (
         *("nodes", "topology", "graph", "weights", "max_degree", "learn"),
-        *("model_size", "links", "step_time", "out"),
+        *("model_size", "bandwidth", "links", "step_time", "out", "everything"),
     ),
-    "analyze": ("nodes", "weights", "html", "plot", "json"),
-    "compare": ("nodes", "columns", "seeds", "plot", "csv", "latex"),
+    "analyze": ("nodes", "weights", "html", "plot", "json", "everything"),
+    "compare": ("nodes", "weights", "columns", "seeds", "plot", "csv", "latex", "everything"),
     "train": ("nodes", "steps", "out", "model", "lr", "algorithm", "processes"),
 }
 EXAMPLES = re.compile(r"Examples:\n(?:  .*\n?)+")
@@ -40,6 +48,23 @@ class Command(TyperCommand):
 
     rare: Collection[str] = ()
     """Parameters that only `show_all` shows."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the words after the command's name, which may use the options of other commands."""
+        out.command = shlex.join(["topokit", str(self.name), *args])
+        ctx.meta[BRIEF] = "-h" in args
+        options: list[Any] = [p for p in self.get_params(ctx) if p.param_type_name == "option"]
+        flags = {flag: not option.is_flag for option in options for flag in option.opts}
+        has_sources = "--param" not in flags and any("NAME|FILE" in (p.metavar or "") for p in self.params)
+        return super().parse_args(ctx, respelled(args, flags, has_sources=has_sources))
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run the command, with a progress line on a terminal. Under torchrun, only rank 0 shows the line."""
+        is_watched = sys.stderr.isatty() and is_terminal(sys.stderr)
+        if out.quiet or self.name in WAITING or os.environ.get("RANK", "0") != "0" or not is_watched:
+            return super().invoke(ctx)
+        with spinner.shown(out.command):
+            return super().invoke(ctx)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Return the words after the command's name in the usage line."""
@@ -61,6 +86,9 @@ class Command(TyperCommand):
         # Each of the first groups has its own column width, so that long names elsewhere do not make its lines wrap.
         for heading, rows in first.items():
             _write_groups(formatter, {heading: rows})
+        self._write_other_groups(ctx, formatter, groups)
+
+    def _write_other_groups(self, ctx: Any, formatter: Any, groups: dict[str, list[tuple[str, str]]]) -> None:
         _write_groups(formatter, groups)
 
     def _split_help(self) -> tuple[str, str]:
@@ -87,6 +115,25 @@ class Command(TyperCommand):
             else:
                 groups["Common options" if parameter.name in common else heading].append((name, text))
         return groups
+
+
+class LongCommand(Command):
+    """A command with so many options that ``-h`` explains only the common ones, and lists the others by group."""
+
+    def format_epilog(self, ctx: Any, formatter: Any) -> None:
+        """Write the details, unless the help was asked for with ``-h``."""
+        if not ctx.meta.get(BRIEF):
+            super().format_epilog(ctx, formatter)
+
+    def _write_other_groups(self, ctx: Any, formatter: Any, groups: dict[str, list[tuple[str, str]]]) -> None:
+        if not ctx.meta.get(BRIEF):
+            _write_groups(formatter, groups)
+            return
+        with formatter.section(f"More options, which `topokit {self.name} --help` explains"):
+            for heading, rows in groups.items():
+                flags = " ".join(re.findall(r"--[\w-]+", " ".join(name for name, _ in rows)))
+                text = f"  {heading}: {flags}"
+                formatter.write(fill(text, formatter.width, subsequent_indent=" " * 4, break_on_hyphens=False) + "\n")
 
 
 def plain_record(record: tuple[str, str]) -> tuple[str, str]:
@@ -116,5 +163,5 @@ def show_all(context: typer.Context, wanted: bool) -> None:
     """Print the help including rare options, and exit. This is the callback of ``--help-all``."""
     if wanted:
         context.meta[ALL] = True
-        out.text(context.get_help())
+        out.data(context.get_help() + "\n")
         raise typer.Exit

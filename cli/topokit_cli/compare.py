@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -9,9 +10,11 @@ from typing import TYPE_CHECKING, Any, Literal
 import topokit
 from topokit.files import read_bytes
 from topokit.sizes import SWEEP
-from topokit.tables import distinct
+from topokit.tables import distinct, is_terminal
+from topokit_cli.answers import show_comparison
 from topokit_cli.network_options import NetworkOptions
 from topokit_cli.options import (
+    ALL,
     CSV,
     FIGURE_WIDTH,
     GRAPH,
@@ -20,9 +23,10 @@ from topokit_cli.options import (
     LATEX,
     PLOT,
     SEED,
+    SEVERAL_WEIGHTS,
+    SOURCES,
     TIME_LIMIT,
     WIDTH,
-    argument,
     option,
     parse_sizes,
     refuse,
@@ -31,10 +35,12 @@ from topokit_cli.output import Ticker, out
 from topokit_cli.sources import (
     check_figure,
     check_labels,
+    is_graph_file,
     name_or_file,
     read_own_graph,
     read_schedule,
     weight_options,
+    weight_rules,
     weightings,
     write_figure,
 )
@@ -45,13 +51,10 @@ if TYPE_CHECKING:
     from topokit.schedule import Schedule
 
 PAGE = 8  # the most columns of a LaTeX table that fit on a page
-NAMES = argument(
-    "Topology names (such as 'ring', 'random-regular:degree=6' or 'learned') or schedule files.", "NAME|FILE...", []
-)
 
 
 def compare(
-    names: list[str] = NAMES,
+    names: list[str] = SOURCES,
     nodes: list[str] = option(
         [],
         "--nodes -n",
@@ -59,12 +62,7 @@ def compare(
         "N",
     ),
     graph: str | None = GRAPH,
-    weights: str | None = option(
-        None,
-        "--weights",
-        "One or more rules for the edge weights, such as 'fmmc,fdla'; see `topokit list weights`.",
-        "NAME,...",
-    ),
+    weights: list[str] = SEVERAL_WEIGHTS,
     width: float | None = WIDTH,
     time_limit: float | None = TIME_LIMIT,
     seed: int = SEED,
@@ -81,6 +79,7 @@ def compare(
         None, "--columns", "Show only these columns, by name or prefix, such as 'gap,worst'.", "KEY,...", "Output"
     ),
     labels: list[str] = LABELS,
+    everything: bool = ALL,
     json: bool = JSON,
     csv: bool = CSV,
     eigenvalues: bool = option(
@@ -97,7 +96,7 @@ def compare(
     Examples:
       topokit compare ring torus exponential one-peer-exponential --nodes 64
       topokit compare ring random-regular:degree=4 -n 8:64 --seeds 10 --plot a.pdf
-      topokit compare ring base-2 -n 24 --model-size 100MB --bandwidth 1Gbit/s
+      topokit compare cluster.csv --weights metropolis,laplacian,fdla
 
     With a network (--bandwidth or --links), the table shows predicted seconds, and adds all-reduce algorithms as
     baselines. --plot draws the consensus error and the spectra.
@@ -109,8 +108,8 @@ def compare(
     Columns (empty ones are hidden):
       degree           maximum out-degree in a round
       period           rounds per period; empty for random schedules
-      gap/round        1 - contraction per round; for one normal matrix, this is
-                       the spectral gap
+      gap/round        spectral gap: the fraction of the consensus error that a
+                       round removes in the worst case
       contraction      worst-case factor on the consensus error per period; for
                        random schedules, the root-mean-square factor per round
       exact            whether a period averages exactly, and if that is proved
@@ -129,7 +128,7 @@ def compare(
     \b
     More examples:
       topokit compare mine.json ring -n 12 --label ours --label ring --plot a.pdf
-      topokit compare --graph cluster.csv --weights laplacian,fmmc,fdla
+      topokit compare ring base-2 -n 24 --model-size 100MB --bandwidth 1Gbit/s
     """
     if json + csv + latex > 1:
         refuse("--csv", "pass only one of --json, --csv and --latex")
@@ -138,10 +137,10 @@ def compare(
     check_figure(plot)
     sizes = parse_sizes(nodes)
     SWEEP.check(max(len(sizes), 1) * seeds)
-    items, sizes = _items(names, graph, weights, sizes)
+    items, sizes = _items(names, graph, sizes)
     names = names if graph is None else [*names, graph]
     check_labels(labels, len(items))
-    rules = None if weights is None else weights.split(",")
+    rules = weight_rules(weights) or None
     size = _network_size(items, sizes, network)
     sigma, zeta = _gradient_spread(sigma, zeta, run)
     swept = len(sizes) > 1 or seeds > 1
@@ -157,8 +156,10 @@ def compare(
         message_bytes=network.model_size,
         sigma=sigma,
         zeta=zeta,
-        progress=Ticker() if swept else None,
+        progress=Ticker() if swept or is_terminal(sys.stderr) else None,
     )
+    read = dict.fromkeys(f"{row.name}: {note}" for row in table.compared if row.schedule for note in row.schedule.notes)
+    table = replace(table, left_out=(*read, *table.left_out))  # how the input was read is noted in every format
     if json:
         out.json(table.rows if swept or columns else [row.to_dict() for row in table.compared], indent=2)
     elif csv:
@@ -166,24 +167,30 @@ def compare(
     elif latex:
         _print_latex(table)
     else:
-        _print_text(table, swept)
+        _print_text(table, swept, everything)
+    brief = out.terminal and not (json or csv or latex or everything or table.selected)
     for note in table.left_out:
-        out.note(note)
+        if not (brief and note.startswith("the transient iterations")):  # the short table has no such column
+            out.note(note)
+    if brief and plot is None and "-" not in names:
+        out.advise("Plot it", f"{out.command} --plot comparison.png")
     if plot is not None:
         write_figure(_figure(table, swept, figure_width or 7.2, seed, band, shorten=not labels), plot)
 
 
-def _items(names: list[str], graph: str | None, weights: str | None, sizes: list[int]) -> tuple[list[Any], list[int]]:
-    """Return the items to compare, and the node counts. Without --nodes, the size of --graph is used."""
+def _items(names: list[str], graph: str | None, sizes: list[int]) -> tuple[list[Any], list[int]]:
+    """Return the items to compare, and the node counts. Without --nodes, the size of the first graph is used."""
+    import networkx as nx
+
     from topokit.graphs.matrix_files import holds_matrices
 
-    items: list[Any] = [name_or_file(name) for name in names]
+    items: list[Any] = [read_own_graph(name) if is_graph_file(name) else name_or_file(name) for name in names]
     for item in items:
         if isinstance(item, Path) and holds_matrices(item, read_bytes(item)):
             read_schedule(str(item))  # prints how the weights are read
     if graph is not None:
-        items.append(read_own_graph(graph, weights=weights))
-        sizes = sizes or [items[-1].number_of_nodes()]
+        items.append(read_own_graph(graph))
+    sizes = sizes or [item.number_of_nodes() for item in items if isinstance(item, nx.Graph)][:1]
     if not items:
         refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
     topologies = [item for item in items if isinstance(item, str)]
@@ -234,8 +241,11 @@ def _print_latex(table: Comparison) -> None:
         out.note(f"{len(table.columns)} columns do not fit on a page: select fewer, such as --columns gap,exact")
 
 
-def _print_text(table: Comparison, swept: bool) -> None:
-    out.text(str(table))
+def _print_text(table: Comparison, swept: bool, everything: bool) -> None:
+    if out.terminal:
+        show_comparison(table, everything, swept)
+    else:
+        out.text(str(table))
     if swept:
         return
     for row in table.compared:

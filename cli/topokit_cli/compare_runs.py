@@ -7,8 +7,9 @@ from math import isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from topokit_cli.answers import show_runs
 from topokit_cli.network_options import NetworkOptions
-from topokit_cli.options import CSV, FIGURE_WIDTH, JSON, LATEX, PLOT, argument, option, refuse
+from topokit_cli.options import ALL, CSV, FIGURE_WIDTH, JSON, LATEX, PLOT, argument, option, refuse
 from topokit_cli.output import out
 from topokit_cli.sources import check_figure, write_figure
 
@@ -29,6 +30,7 @@ def compare_runs(
         "Show only these columns, such as 'accuracy,worst,MB': headings, their prefixes, or columns of metrics.csv.",
         "KEY,...",
     ),
+    everything: bool = ALL,
     json: bool = JSON,
     csv: bool = CSV,
     latex: bool = LATEX,
@@ -78,8 +80,10 @@ def compare_runs(
     _check_prediction(against, step_time, bandwidth or links, latency)
     check_figure(plot)
     found = read(runs, labels)
-    _print_table(found, columns, json=json, csv=csv, latex=latex)
+    _print_table(found, columns, everything, json=json, csv=csv, latex=latex)
     if not plot:
+        if out.terminal and not (json or csv or latex):
+            out.advise("Plot the curves", f"{out.command} --plot curves.png")
         return
     from topokit_trainer.runner.record.plots import plot_details, plot_runs
 
@@ -106,14 +110,14 @@ def _check_format(columns: str | None, *, json: bool, csv: bool, latex: bool) ->
         refuse("--columns", "it does not apply to --json, which prints all metrics of every run")
 
 
-def _print_table(runs: Runs, columns: str | None, *, json: bool, csv: bool, latex: bool) -> None:
+def _print_table(runs: Runs, columns: str | None, everything: bool, *, json: bool, csv: bool, latex: bool) -> None:
     keys = [key.strip() for key in columns.split(",")] if columns else None
     if json:
         out.json([{"run": run.name, "finished": run.finished, **run.last()} for run in runs.records], indent=2)
     elif csv or latex:
         out.data(runs.to_csv(keys) if csv else runs.to_latex(keys))
     else:
-        out.table(*runs.table(keys))
+        show_runs(runs, everything, keys)
     for note in runs.notes:
         out.note(f"note: {note}")
 

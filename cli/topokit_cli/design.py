@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import shlex
+import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import topokit
 from topokit.errors import InputError
+from topokit.tables import is_terminal
+from topokit_cli.answers import show_ranking, show_schedule
 from topokit_cli.design_options import DesignOptions
 from topokit_cli.for_data import placed_for_data, read_label_counts
 from topokit_cli.options import refuse
-from topokit_cli.output import out
+from topokit_cli.output import Ticker, out
 from topokit_cli.places import on_machines, pinned_nodes, placed
 from topokit_cli.plans import numbered, show_plans
 from topokit_cli.sources import check_schedule, noted, read_own_graph, topologies, write_schedule
@@ -23,6 +26,8 @@ if TYPE_CHECKING:
     from topokit.schedule import Schedule
     from topokit.skew import LabelCounts
 
+TRAINABLE = 32  # up to this many nodes, the default dataset of `topokit train` has a whole batch for each
+
 
 def design(options: DesignOptions) -> None:
     """Create a mixing schedule, or plan a training run for your network.
@@ -30,15 +35,15 @@ def design(options: DesignOptions) -> None:
     \b
     Examples:
       topokit design --nodes 16 -o schedule.json
-      topokit design --graph cluster.csv --weights fmmc -o schedule.json
-      topokit design -n 8 --model-size 100MB --bandwidth 1Gbit/s --step-time 200ms
+      topokit design grid --nodes 16 --weights metropolis -o schedule.json
+      topokit design --learn --nodes 10 --max-degree 3 -o learned.json
 
     Without --topology, --graph and --learn, the command ranks all topologies that fit N nodes and your limits, and
     picks the best. It counts the messages that the busiest node sends to reduce the consensus error 1000-fold. With a
     network, it predicts the seconds instead. No file is written unless you pass -o.
 
     With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
-    weights fdla, fmmc and auto are optimal, and come with a certificate that `topokit analyze` checks. After Ctrl-C or
+    weights sdp, fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. After Ctrl-C or
     --time-limit, the best result so far is kept. With --label-counts, --learn and --place design for the nodes' data.
 
     With --step-time, it ranks training plans by their predicted time to a target loss. A plan says which machines to
@@ -46,9 +51,10 @@ def design(options: DesignOptions) -> None:
 
     \b
     More examples:
-      topokit design -t random-regular -n 64 -p degree=6 --seed 1 -o schedule.json
-      topokit design --learn --nodes 10 --max-degree 3 -o learned.json
+      topokit design --graph cluster.csv --weights fmmc -o schedule.json
+      topokit design -n 8 --model-size 100MB --bandwidth 1Gbit/s --step-time 200ms
     """
+    options = options.spelled_out()
     options.check()
     from topokit.designer import was_interrupted  # imported late, so that usage errors do not wait for NumPy
 
@@ -58,7 +64,7 @@ def design(options: DesignOptions) -> None:
         return
     graph = None
     if options.graph is not None:
-        graph = read_own_graph(options.graph, options.nodes, options.directed, options.weights)
+        graph = read_own_graph(options.graph, options.nodes, options.directed)
     counts = read_label_counts(options.label_counts)
     nodes, network = _nodes_and_network(options, graph, counts)
     if counts is not None:
@@ -72,10 +78,11 @@ def design(options: DesignOptions) -> None:
     if options.place and network is not None and not interrupted:
         schedule, interrupted = placed(schedule, network, options, pinned)
     schedule = on_machines(schedule, network, options, pinned)
-    if schedule.labels:
+    if schedule.labels and not _for_terminal(options):
         out.note(f"nodes were numbered: {numbered(schedule.labels)} (all in provenance.labels)")
     _check_limits(schedule, options)
-    _report(schedule, options, ranking)
+    report = _report_on_terminal if _for_terminal(options) else _report
+    report(schedule, options, ranking)
     if interrupted:
         raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
 
@@ -119,18 +126,47 @@ def _schedule(
     return best.schedule, ranking
 
 
+def _for_terminal(options: DesignOptions) -> bool:
+    return out.terminal and not options.json and options.out != "-"
+
+
+def _report_on_terminal(schedule: Schedule, options: DesignOptions, ranking: Recommendation | None) -> None:
+    """Write the schedule, and print the answer and the next command."""
+    details = _details(schedule) | {"node numbers": numbered(schedule.labels or ())}
+    if options.out is not None:
+        schedule.save(options.out)  # first, so that Ctrl-C during the analysis below does not lose it
+    if ranking is not None:
+        show_ranking(ranking, options.everything)
+        _note_best_gossip(ranking)
+    else:
+        metrics = dict(topokit.analyze(schedule).lines()) if options.everything else {}
+        show_schedule(schedule, metrics | details)
+    out.note("")
+    if options.out is None:
+        out.advise("Save it", f"{out.command} -o schedule.json")
+        return
+    out.note(f"wrote {options.out}")
+    if schedule.nodes <= TRAINABLE and schedule.mixing == "doubly-stochastic":
+        out.advise("Train with it", f"topokit train {shlex.quote(options.out)} --steps 200")
+    else:
+        out.advise("Analyse it", f"topokit analyze {shlex.quote(options.out)}")
+
+
 def _report(schedule: Schedule, options: DesignOptions, ranking: Recommendation | None) -> None:
     """Print the result, and write the schedule."""
     if options.json:
         out.json(_facts(schedule, options.out, ranking), indent=2)
     elif ranking is None:
-        _describe(schedule, out.note if options.out == "-" else out.text)
+        say = out.note if options.out == "-" else out.text
+        say(schedule.sentence())
+        for label, text in _details(schedule).items():
+            say(f"{label}: {text}")
     if options.out is not None:
         write_schedule(schedule, options.out)
         return
     out.note("no file was written: add -o FILE to save the schedule")
     if ranking is not None:
-        out.note(f"to create the best schedule directly, run: {_command(ranking.candidates[0])}")
+        out.advise("to create the best schedule directly, run", _command(ranking.candidates[0]))
 
 
 def _made(nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None) -> Schedule:
@@ -162,20 +198,23 @@ def _active(nodes: int, options: DesignOptions) -> list[str]:
     best = optimal_active_nodes(nodes, given["inner"], iterations=options.iterations, seed=options.seed)
     out.note(
         f"warning: --active auto chose {best.active} of {nodes} nodes without knowing your task, which can be far too "
-        "few; measure the best number with `topokit train --search-active`"
+        "few"
     )
+    inner = shlex.quote(given["inner"])
+    out.advise("Measure it", f"topokit active-nodes -n {nodes} -T {options.iterations} --inner {inner} --search")
     return [f"active={best.active}"]
 
 
 def _ranked(nodes: int, options: DesignOptions, network: Network | None) -> Recommendation:
-    """Rank the topologies, and print them."""
+    """Rank the topologies, and print them unless a terminal gets the short form later."""
     from topokit.recommender import recommend
 
-    if options.out is None and network is None:
+    explains = options.out is None and not _for_terminal(options)
+    if explains and network is None:
         out.note(
             "this ranking assumes that all links are equally fast; to plan training on your network, pass --step-time"
         )
-    elif options.out is None:
+    elif explains:
         out.note("this ranking covers averaging only; to rank complete training plans by time, pass --step-time")
     found = recommend(
         nodes,
@@ -187,9 +226,12 @@ def _ranked(nodes: int, options: DesignOptions, network: Network | None) -> Reco
         fewest=options.fewest,
         # These options renumber the nodes, but trees are already designed for specific hosts.
         trees=not (options.place or options.keep),
+        progress=Ticker() if is_terminal(sys.stderr) else None,
     )
+    if _for_terminal(options) and found.best is not None:
+        return found
     if not options.json:
-        out.table(*found.table(), as_note=options.out == "-" or found.best is None)
+        out.table(*found.table(), as_note=options.out == "-" or found.best is None, keys=2)
     if found.best is None:
         raise InputError(found.sentence())
     if not options.json:
@@ -206,7 +248,7 @@ def _note_best_gossip(ranking: Recommendation) -> None:
     out.note("trees work with the mixers, local-sgd and outer steps, but not with dsgd or `topokit export`")
     gossip = next((candidate for candidate in others if candidate.schedule is not None), None)
     if gossip is not None:
-        out.note(f"for the best gossip schedule, run: {_command(gossip)}")
+        out.advise("for the best gossip schedule, run", _command(gossip))
 
 
 def _check_limits(schedule: Schedule, options: DesignOptions) -> None:
@@ -249,22 +291,22 @@ def _facts(schedule: Schedule, file: str | None, ranking: Recommendation | None)
     }
 
 
-def _describe(schedule: Schedule, say: Callable[[str], None]) -> None:
-    """Print a short description of the schedule with `say`."""
+def _details(schedule: Schedule) -> dict[str, str]:
+    """Return what is known about the optimization or the search that found the schedule, by label."""
     from topokit.weights.optimal.recheck import check_optimality
 
-    say(schedule.sentence())
+    details = {}
     if schedule.trees is not None and (packing := schedule.provenance.get("packing")):
-        say(
-            f"predicted: {packing['seconds']:.4g} s; the lower bound for any trees on this network is "
-            f"{packing['bound']:.4g} s"
+        details["predicted"] = (
+            f"{packing['seconds']:.4g} s; the lower bound for any trees on this network is {packing['bound']:.4g} s"
         )
     proof = check_optimality(schedule)
     told = schedule.provenance.get("optimality", {}).get("summary") if proof is None else proof.sentence()
     if told:
-        say(f"optimal weights: {told}")
+        details["optimal weights"] = told
     if "summary" in (search := schedule.provenance.get("search", {})):
-        say(f"learned: {search['summary']}")
+        details["learned"] = search["summary"]
+    return details
 
 
 def _command(best: Candidate) -> str:
@@ -273,7 +315,7 @@ def _command(best: Candidate) -> str:
 
     assert best.schedule is not None
     if best.schedule.trees is not None:
-        return "the same command with --topology tree-packing"
+        return f"{out.command} -o {best.schedule.name}.json"
     if (command := design_command(best.schedule)) is not None:
         return command
     options = " ".join(f"--{name.replace('_', '-')} {value}" for name, value in best.parameters.items())

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import Any, Literal
 
 from topokit import sizes
 from topokit_cli.network_options import NetworkOptions
-from topokit_cli.options import GRAPH, JSON, LABEL_COUNTS, SEED, TIME_LIMIT, WIDTH, option, refuse
-from topokit_cli.sources import topologies, weight_options
+from topokit_cli.options import ALL, GRAPH, JSON, LABEL_COUNTS, RULES, SEED, TIME_LIMIT, WIDTH, argument, option, refuse
+from topokit_cli.sources import is_name, topologies, weight_options
 
+LEARNED = "learned"  # as in topokit.names, which is too slow to import for a usage error
 SEARCH_SHARE = 0.8  # share of the time limit for the search, if optimal weights or a placement follow
 NEEDS = {  # options that require another option
     "learn": ("objective", "period", "edges", "min_edges", "host_edges", "workers"),
@@ -37,8 +38,9 @@ NO_NETWORK = "predicting seconds requires a network: pass --model-size, and --li
 class DesignOptions:
     """The options of `topokit design`, in the order in which the help lists them."""
 
+    source: str | None = argument("The same as --topology NAME, or as --graph FILE.", "NAME|FILE", None)
     nodes: int | None = option(
-        None, "--nodes -n", "Number of nodes (default: all in --links or --label-counts).", "N", "Topology", min=2
+        None, "--nodes -n", "Number of nodes; default: all in the input file.", "N", "Topology", min=2
     )
     topology: str | None = option(None, "--topology -t", "A named topology; see `topokit list topologies`.", "NAME")
     param: list[str] = option(
@@ -79,7 +81,7 @@ class DesignOptions:
         "WHAT",
     )
 
-    weights: str | None = option(None, "--weights", "Edge weights; see `topokit list weights`.", "NAME", "Weights")
+    weights: str | None = option(None, "--weights", f"Edge weights: {RULES}.", "NAME", "Weights")
     method: str | None = option(
         None,
         "--method",
@@ -213,7 +215,42 @@ class DesignOptions:
     out: str | None = option(
         None, "--out -o", "File to write (.json, .json.gz, .npz); '-' for stdout.", "FILE", "Output"
     )
+    everything: bool = ALL
     json: bool = JSON
+
+    def spelled_out(self) -> DesignOptions:
+        """Return the options with the argument, and any parameters in the topology's name, moved to their flags."""
+        if self.source is not None:
+            if self.source.isdecimal():
+                refuse("NAME|FILE", f"{self.source} is not a topology; did you mean --nodes {self.source}?")
+            field = "topology" if is_name(self.source) else "graph"
+            if getattr(self, field) is not None:
+                refuse(_flag(field), f"{self.source} is already the {field}: pass only one")
+            moved: dict[str, Any] = {"source": None, field: self.source}
+            return replace(self, **moved).spelled_out()
+        if self.topology is None:
+            return self
+        if self.topology.partition(":")[0] == LEARNED:
+            return self._as_search(":".join([self.topology, *self.param]))
+        from topokit.names import Name
+        from topokit.registry import PARAMETERS
+
+        name = Name.read(self.topology).topology
+        return replace(self, topology=name, param=[*PARAMETERS.split(self.topology[len(name) :])[1:], *self.param])
+
+    def _as_search(self, text: str) -> DesignOptions:
+        """Convert a name such as ``learned:degree=3`` to --learn with that limit."""
+        from topokit.names import Name
+
+        name = Name.read(text)
+        search = replace(self, topology=LEARNED, param=[], learn=True)
+        if not name.parameters and (self.max_degree or self.edges or self.period or self.graph):
+            return replace(search, topology=None)
+        if self.max_degree or self.edges:
+            refuse("--max-degree" if self.max_degree else "--edges", f"{text} already has a limit: pass only one")
+        if "edges" in name.parameters:
+            return replace(search, edges=name.parameters["edges"])
+        return replace(search, max_degree=name.entry.arguments(name.parameters)["degree"])
 
     @property
     def ranks(self) -> bool:
@@ -260,7 +297,7 @@ class DesignOptions:
                 refuse(_flag(changed[0]), f"it only applies with {_flag(needed)}: add {_flag(needed)}")
 
     def _check_topology(self) -> None:
-        if self.topology is None:
+        if self.topology is None or self.topology == LEARNED:
             if self.param:
                 refuse("--param", "parameters require a topology: pass --topology")
             return
@@ -286,6 +323,8 @@ class DesignOptions:
     def _check_weights_and_output(self) -> None:
         if self.weights and self.ranks:
             refuse("--weights", "weights require a graph: pass --topology or --graph")
+        if "," in (self.weights or ""):
+            refuse("--weights", "a schedule has one weighting; the commands compare, analyze and plot accept several")
         if self.directed and self.graph is None:
             refuse("--directed", "it only applies to a graph file: pass --graph")
         if self.json and self.out == "-":

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 
-from topokit.errors import CheckError, TopokitError, how_to_install
+from topokit.errors import CheckError, TopokitError, did_you_mean, how_to_install
 
 BAD_INPUT = 1
 USAGE = 2
@@ -12,6 +13,15 @@ CHECK_FAILED = 3
 INTERRUPTED = 130
 
 EXTRAS = {"cvxpy": "sdp", "matplotlib": "plot", "numba": "train", "sklearn": "train", "torch": "train"}
+TASKS = {  # tasks that sound like commands
+    **dict.fromkeys(("gap", "spectral-gap", "check", "prove", "verify"), "analyze"),
+    **dict.fromkeys(("spectra", "spectrum"), "plot --spectra"),
+    **dict.fromkeys(("rank", "recommend"), "design"),
+    "learn": "design --learn",
+    "weights": "design --weights",
+    "teleportation": "active-nodes",
+    "help": "--help",
+}
 # Replacements that make pydantic's messages about option values read like ours.
 REWORDED = {
     "Value error, ": "",
@@ -51,4 +61,19 @@ def _explain_usage(error: BaseException) -> tuple[int, str] | None:
     message = " ".join(str(format_message()).split())
     for theirs, ours in REWORDED.items():
         message = re.sub(theirs, ours, message)
+    message = _with_suggestion(message, context)
     return getattr(error, "exit_code", USAGE), f"{message}\nsee: {command} --help"
+
+
+def _with_suggestion(message: str, context: Any) -> str:
+    """Add the closest choice, option or command to a message about an unknown one."""
+    hint = ""
+    if found := re.search(r"'([^']*)' is not one of (.*)", message):
+        hint = did_you_mean(found[1], re.findall(r"'([^']*)'", found[2]))
+    elif context is not None and (found := re.match(r"No such option: --(\S+)", message)):
+        # Without their dashes, which would make all short names look alike.
+        names = [flag[2:] for each in context.command.params for flag in each.opts if flag.startswith("--")]
+        message, hint = found[0], did_you_mean(found[1], names).replace("'", "'--", 1)
+    elif (found := re.match(r"No such command '(.*?)'", message)) and found[1] in TASKS:
+        message, hint = found[0], f"did you mean {TASKS[found[1]]!r}?"
+    return f"{message.removesuffix('.')}; {hint}" if hint else message

@@ -11,7 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from topokit.errors import GraphError, InputError
+from topokit.errors import GraphError, InputError, choices
+from topokit.graphs.edge_weights import is_weighted
 from topokit.learned import OBJECTIVES, LearnedSequence, Limits, learn, learn_for_data, learn_on_network, learn_sequence
 from topokit.learned.schedules import graph_schedule, sequence_schedule
 from topokit.matrix import Graph
@@ -23,6 +24,7 @@ from topokit.threads import usable_cores
 from topokit_cli.design_options import NO_NETWORK, SEARCH_SHARE, DesignOptions
 from topokit_cli.options import refuse
 from topokit_cli.output import Ticker, out
+from topokit_cli.sources import weightings
 
 FEW = 24  # up to this many nodes, a search ends before worker processes would have started
 BRIEF = 10.0  # seconds; with a shorter time limit, starting worker processes does not pay off
@@ -55,6 +57,8 @@ def learned(
             schedule = _for_data(limits, options, counts)
         else:
             schedule = _one_graph(limits, options)
+            if (options.max_degree, options.edges, options.host_edges, graph, network) == (None,) * 5:
+                out.note("without a limit, the complete graph is best; for a sparse one, pass --max-degree or --edges")
     except (GraphError, InputError) as error:  # rename the limits in the message to their flags
         message = re.sub(r"\b(max|min|host)_(degree|edges)\b", r"--\1-\2", str(error))
         message = re.sub(r"\b(without|or) (edges|allowed)\b", lambda m: f"{m[1]} {NAMES[m[2]]}", message)
@@ -68,8 +72,9 @@ def learned(
 def _check(options: DesignOptions, network: Network | None, one_graph: bool) -> None:
     """Reject incompatible options before the search starts."""
     objective, period, per_host = options.objective, options.period, options.network.nodes_per_host
-    if objective is not None and objective not in (*OBJECTIVES, "seconds", "disagreement"):
-        raise InputError(f"unknown objective {objective!r}; known: {', '.join(OBJECTIVES)}, seconds, disagreement")
+    known = (*OBJECTIVES, "seconds", "disagreement")
+    if objective is not None and objective not in known:
+        raise InputError(f"unknown objective {objective!r}; {choices(objective, known)}")
     of_graphs = ("objective", "edges", "min_edges", "host_edges", "workers")
     given = next((name for name in of_graphs if getattr(options, name) is not None), "")
     alone = "it only applies when minimizing the SLEM of one graph, not with --period or on a network"
@@ -110,6 +115,8 @@ def _limits(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
     if graph is not None:
         if graph.is_directed():
             raise GraphError("--learn needs an undirected graph, but this one is directed: omit --directed")
+        if is_weighted(graph):
+            out.note(f"{options.graph}: the values on its edges were ignored; pass latencies or bandwidths as --links")
         allowed = [(min(pair), max(pair)) for pair in graph.edges if pair[0] != pair[1]]
     given: dict[str, Any] = {
         "allowed": allowed,
@@ -133,13 +140,16 @@ def _limits(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
 def _one_graph(limits: Limits, options: DesignOptions) -> Schedule:
     """Search for the single graph that minimizes the objective."""
     # On regular graphs, uniform weights equal Metropolis-Hastings weights.
-    suits = {name: name for name in OBJECTIVES} | {"auto": "fmmc", "uniform": "metropolis-hastings"}
+    suits = {name: name for name in OBJECTIVES} | {"auto": "fmmc", "sdp": "fdla", "uniform": "metropolis-hastings"}
     limit, weighted = options.time_limit, dict(options.weight_options)
     if weighted and limit is not None:  # reserve time to optimize the weights of the resulting graph
         limit, weighted["time_limit"] = SEARCH_SHARE * limit, (1 - SEARCH_SHARE) * limit
+    named = options.topology is not None  # learned:degree=3 is the same graph here as in every other command
+    rule = "" if named or options.weights is None else weightings()[options.weights].name
     found = learn(
         limits,
-        options.objective or suits.get(options.weights or "", "laplacian"),
+        options.objective or suits.get(rule, "laplacian"),
+        searches=1 if named else None,
         seed=options.seed,
         time_limit=limit,
         workers=_workers(limits.nodes, options),

@@ -64,7 +64,7 @@ def lighthouse(
             setting = _start_plain(stack, bind or f"127.0.0.1:{PORT}", heartbeat, join)
         else:
             setting = _start_invited(stack, invite, bind, file, renew, heartbeat, join)
-        out.text(setting)
+        out.data(f"{setting}\n")
         sys.stdout.flush()
         while True:
             time.sleep(1)

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 from topokit.tables import show
-from topokit_cli.options import JSON, argument, refuse
+from topokit_cli.options import ALL, JSON, argument, refuse
 from topokit_cli.output import out
 from topokit_cli.sources import topologies, weightings
 
@@ -34,14 +34,17 @@ LABELS = {
     "algorithms": {"needs": "needs", "memory": "memory", "traffic": "bytes", "options": "options", "source": "source"},
     "compressors": {"written": "written", "contraction": "omega", "bits": "bits", "source": "source"},
 }
+DESCRIBE = ("Describe one, with its parameters", "topokit list topologies random-regular")
 
 
 def list_names(
     what: What = argument(
-        "What to list: 'topologies', 'weights', 'objectives', 'algorithms', 'compressors', 'datasets' or 'models'.",
+        "'topologies' (the default), 'weights', 'objectives', 'algorithms', 'compressors', 'datasets' or 'models'.",
         "WHAT",
+        "topologies",
     ),
     name: str | None = argument("Name of a topology to describe.", "[NAME]", None),
+    everything: bool = ALL,
     json: bool = JSON,
 ) -> None:
     """List the available topologies, algorithms and other names.
@@ -63,10 +66,12 @@ def list_names(
     entries = [_topology(topologies().resolve(name)[0])] if name is not None else _entries(what)
     if json:
         out.json(entries, indent=2)
+    elif out.terminal and name is None and not (everything and what in LABELS):
+        _show_overview(what, entries)
     elif what == "topologies" and name is None:
         columns = {"name": "name", **COLUMNS, "source": "source"}
         out.table(list(columns.values()), [[entry[key] for key in columns] for entry in entries])
-        out.note("for a description and the parameters of one topology, run: topokit list topologies NAME")
+        out.advise(*DESCRIBE)
     elif what in LABELS:
         out.text("\n\n".join(_description(entry, LABELS[what]) for entry in entries))
         if what == "algorithms":
@@ -75,6 +80,18 @@ def list_names(
         width = max(len(entry["name"]) for entry in entries)
         for entry in entries:
             out.text(f"{entry['name']:<{width}}  {entry['summary']}")
+
+
+def _show_overview(what: What, entries: list[dict[str, Any]]) -> None:
+    """Print one row per entry, for a terminal."""
+    if what == "topologies":
+        out.table(("name", "degree", "exact"), [[entry["name"], entry["degree"], entry["exact"]] for entry in entries])
+    else:
+        out.facts((entry["name"], entry["summary"]) for entry in entries)
+    if what in LABELS:
+        out.text("\nSee the details and sources with --all.")
+    if what == "topologies":
+        out.advise(*DESCRIBE)
 
 
 def _description(entry: dict[str, Any], labels: dict[str, str]) -> str:

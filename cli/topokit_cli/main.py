@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import os
 import sys
+import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import typer
 
 from topokit import __version__
+from topokit.errors import EdgeWeightsWarning
 from topokit_cli.active_nodes import active_nodes
 from topokit_cli.analyze import analyze
-from topokit_cli.command import Command
+from topokit_cli.command import Command, LongCommand
 from topokit_cli.compare import compare
 from topokit_cli.compare_runs import compare_runs
 from topokit_cli.design import design
@@ -44,9 +46,12 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "replay": replay,
     "list": list_names,
 }
+CLASSES: dict[str, type[Command]] = {"design": LongCommand, "train": TrainCommand}
 SHORT = {
     "design": "Create a mixing schedule, or plan a training run.",
+    "analyze": "Report the spectral gap, and check exact averaging.",
     "measure": "Measure the network between the ranks.",
+    "sites": "Show the sites of an elastic run, and their speed.",
     "train": "Train a model with a decentralized algorithm.",
     "compare-runs": "Compare finished or running training runs.",
 }
@@ -70,7 +75,7 @@ app = typer.Typer(
 )
 
 for name, command in COMMANDS.items():
-    kind = TrainCommand if name == "train" else Command
+    kind = CLASSES.get(name, Command)
     app.command(name, cls=kind, short_help=SHORT.get(name))(with_fields(command))
 
 
@@ -90,9 +95,15 @@ def root(
 
     \b
     Examples:
-      topokit design --nodes 16 -o schedule.json
-      topokit analyze schedule.json --require exact
-      topokit train schedule.json --steps 200 --out run
+      topokit design -n 12 -o best.json             # choose a topology
+      topokit analyze ring -n 12                    # its spectral gap
+      topokit analyze best.json --require exact     # prove exact averaging
+      topokit design grid -n 12 --weights sdp       # optimal mixing weights
+      topokit compare grid -n 12 --weights metropolis,laplacian,sdp
+      topokit design --learn -n 10 --max-degree 3   # learn a topology
+      topokit active-nodes -n 100 -T 300 --search   # for TELEPORTATION
+      topokit plot ring torus -n 16 --spectra -o spectra.png
+      topokit train best.json --steps 200 --out run
     """
     out.quiet = quiet
     if context.invoked_subcommand is None:
@@ -103,7 +114,8 @@ def root(
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the application and return its exit status."""
     try:
-        status = app(arguments, prog_name="topokit", standalone_mode=False)
+        with warnings.catch_warnings(action="ignore", category=EdgeWeightsWarning):  # commands print a note instead
+            status = app(arguments, prog_name="topokit", standalone_mode=False)
         sys.stdout.flush()
     except KeyboardInterrupt:
         status = INTERRUPTED

@@ -61,8 +61,10 @@ def measure(
     \b
     Examples:
       torchrun --nproc-per-node 8 -m topokit_cli measure --out links.csv
-      torchrun --nnodes 8 --rdzv-backend c10d --rdzv-endpoint host0:29500 -m topokit_cli measure
-      torchrun --nproc-per-node 8 -m topokit_cli measure --model package.module:function --batch-size 64
+      torchrun --nnodes 8 --rdzv-backend c10d --rdzv-endpoint host0:29500 \\
+        -m topokit_cli measure
+      torchrun --nproc-per-node 8 -m topokit_cli measure \\
+        --model package.module:function --batch-size 64
 
     The command measures each link alone, then each host under load, then all hosts at once. Rank 0 prints the results
     and writes the file. With --model, the command also measures a training step and the gradient noise scale, and

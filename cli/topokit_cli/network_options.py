@@ -21,13 +21,11 @@ class NetworkOptions:
     model_size: str | None = option(
         None,
         "--model-size",
-        "Size of the trained parameters, such as 100MB; this is also the size of a message.",
+        "Size of the trained parameters, such as 100MB.",
         "SIZE",
         "Network",
     )
-    bandwidth: str | None = option(
-        None, "--bandwidth", "Bandwidth per host and direction, such as 1Gbit/s or 100MB/s.", "RATE"
-    )
+    bandwidth: str | None = option(None, "--bandwidth", "Bandwidth per host and direction, such as 1Gbit/s.", "RATE")
     latency: str | None = option(None, "--latency", "One-way latency between hosts, such as 50us or 1ms.", "TIME")
     duplex: Literal["full", "half"] | None = option(
         None, "--duplex", "Whether a host sends and receives at full rate at the same time."

@@ -37,12 +37,15 @@ def option(
 
 
 SOURCES = argument(
-    "Topology names (such as 'ring', 'random-regular:degree=6' or 'learned') or schedule files; '-' reads standard "
-    "input.",
+    "Topology names (such as 'ring', 'random-regular:degree=6' or 'learned'), schedule files or graph files; '-' reads "
+    "standard input.",
     "NAME|FILE...",
+    [],
 )
 NODES = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", min=2)
-WEIGHTS = option(None, "--weights", "Edge weights of a named graph; see `topokit list weights`.", "NAME")
+RULES = "'metropolis', 'laplacian', 'sdp' (optimal), or another from `topokit list weights`"
+WEIGHTS = option(None, "--weights", f"Edge weights of a graph: {RULES}.", "NAME")
+SEVERAL_WEIGHTS = option([], "--weights", f"One or more edge weightings: {RULES}.", "NAME,...")
 ALL = option(False, "--all", "On a terminal, show all rows, columns and metrics.")
 JSON = option(False, "--json", "Print JSON.")
 LATEX = option(False, "--latex", "Print a LaTeX table (needs the booktabs package).")

@@ -8,9 +8,9 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TextIO
 
-from topokit.tables import format_table, show
+from topokit.tables import format_table, is_terminal, show
 from topokit_cli.progress import Spinner
-from topokit_cli.terminal import bold, fitted_table, is_terminal, width, wrapped
+from topokit_cli.terminal import bold, fitted_table, width, wrapped
 
 if TYPE_CHECKING:
     from topokit.search import Progress
@@ -24,6 +24,7 @@ class Output:
     """The printer that all commands share. It fits text to a terminal, and never wraps text that is piped or saved."""
 
     quiet = False  # whether notes are dropped; results and errors are always printed
+    command = "topokit"  # the command line that is running, for advice that adds an option to it
 
     @property
     def terminal(self) -> bool:
@@ -58,7 +59,9 @@ class Output:
         if as_note and self.quiet:
             return
         stream = sys.stderr if as_note else sys.stdout
-        lines = [fitted_table(columns, list(rows), stream, keys)] if is_terminal(stream) else format_table(columns, rows)
+        lines = (
+            [fitted_table(columns, list(rows), stream, keys)] if is_terminal(stream) else format_table(columns, rows)
+        )
         _write(stream, "\n".join(lines) + "\n")
 
     def facts(self, facts: Iterable[tuple[str, object]]) -> None:

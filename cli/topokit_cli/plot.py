@@ -5,15 +5,29 @@ from __future__ import annotations
 from typing import Literal
 
 import topokit
-from topokit_cli.options import FIGURE_WIDTH, LABELS, NODES, SEED, SOURCES, WEIGHTS, option, parse_rounds, refuse
+from topokit_cli.options import (
+    FIGURE_WIDTH,
+    GRAPH,
+    LABELS,
+    NODES,
+    SEED,
+    SEVERAL_WEIGHTS,
+    SOURCES,
+    option,
+    parse_rounds,
+    refuse,
+)
 from topokit_cli.sources import check_figure, labelled, resolve_all, write_figure
 
 
 def plot(
     sources: list[str] = SOURCES,
     nodes: int | None = NODES,
-    weights: str | None = WEIGHTS,
-    what: Literal["graph", "spectrum", "consensus"] = option("graph", "--what -w", "What to draw."),
+    graph: str | None = GRAPH,
+    weights: list[str] = SEVERAL_WEIGHTS,
+    what: Literal["graph", "spectrum", "spectra", "consensus"] = option(
+        "graph", "--what -w", "What to draw: 'graph', 'spectrum' or 'consensus'.", "WHAT"
+    ),
     spectra: bool = option(False, "--spectra", "The same as --what spectrum."),
     output: str = option(..., "--out -o", "File to write (.png, .svg or .pdf).", "FILE"),
     rounds: str | None = option(
@@ -31,7 +45,7 @@ def plot(
     \b
     Examples:
       topokit plot one-peer-exponential --nodes 8 -o rounds.png
-      topokit plot schedule.json --rounds 4:8 --layout circle -o rounds.svg
+      topokit plot grid -n 16 --weights metropolis,fdla --spectra -o spectra.png
       topokit plot ring.json one-peer.json --what consensus -o consensus.pdf
 
     --what graph draws the graph of each round. --what spectrum draws the eigenvalues of all schedules on one axis.
@@ -40,14 +54,14 @@ def plot(
     \b
     More examples:
       topokit plot mine.json ring.json --spectra --label a --label b -o a.pdf
-      topokit design --nodes 16 -o - | topokit plot - -o rounds.png
+      topokit plot schedule.json --rounds 4:8 --layout circle -o rounds.svg
     """
     check_figure(output)
-    what = "spectrum" if spectra else what
+    what = "spectrum" if spectra or what == "spectra" else what
     chosen = parse_rounds(rounds)
     if what != "graph" and (chosen is not None or layout != "auto"):
         refuse("--layout" if chosen is None else "--rounds", f"it only applies to --what graph, not to --what {what}")
-    schedules = labelled(resolve_all(sources, nodes, weights, seed), sources, labels)
+    schedules = labelled(*resolve_all(sources, graph, nodes, weights, seed), labels)
     if what == "graph":
         figure = topokit.plot_graph(schedules, rounds=chosen, layout=layout, width=figure_width)
     elif what == "spectrum":

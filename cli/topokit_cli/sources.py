@@ -12,7 +12,7 @@ import topokit
 from topokit.errors import GraphError, InputError, count
 from topokit.tables import distinct
 from topokit_cli.options import refuse
-from topokit_cli.output import Ticker, out
+from topokit_cli.output import Ticker, out, spinner
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -47,7 +47,8 @@ def weight_options(weights: str | None, **options: Any) -> dict[str, Any]:
     for name in given:
         searches = ", or to `topokit design` with --learn or --place" if name == "time_limit" else ""
         refuse(
-            FLAGS.get(name, f"--{name}"), f"it only applies to optimal weights (--weights fdla, fmmc or auto){searches}"
+            FLAGS.get(name, f"--{name}"),
+            f"it only applies to optimal weights (--weights sdp, fdla, fmmc or auto){searches}",
         )
     return {}
 
@@ -55,7 +56,9 @@ def weight_options(weights: str | None, **options: Any) -> dict[str, Any]:
 def read_schedule(source: str) -> topokit.Schedule:
     """Read a schedule file or a file of matrices, or read a schedule from standard input if `source` is ``-``."""
     if source == "-":
-        return topokit.Schedule.loads(sys.stdin.buffer.read(), origin="standard input")
+        with spinner.cleared():  # the command that writes to the pipe shows its own progress
+            data = sys.stdin.buffer.read()
+        return topokit.Schedule.loads(data, origin="standard input")
     return noted(topokit.as_schedule(Path(source)), source)
 
 
@@ -75,10 +78,17 @@ def is_name(source: str) -> bool:
     return isinstance(name_or_file(source), str)
 
 
+def is_graph_file(source: str) -> bool:
+    """Return whether a source is a file of edges, as opposed to a schedule or a mixing matrix."""
+    from topokit.graphs.files import holds_edges
+
+    return Path(source).is_file() and holds_edges(source)
+
+
 def takes_weights(source: str) -> bool:
     """Return whether a source names a graph whose weights ``--weights`` can choose."""
     if not is_name(source):
-        return False
+        return is_graph_file(source)
     from topokit.names import Name
 
     return Name.read(source).entry.leaves_weights
@@ -93,6 +103,8 @@ def resolve(source: str, nodes: int | None = None, weights: str | None = None, s
         if nodes is None:
             refuse("--nodes' / '-n", f"pass the number of nodes for {source}")
         return noted(name.schedule(nodes, seed, weights, weight_options(weights) or None), source)
+    if is_graph_file(source):
+        return _weighted(read_own_graph(source, nodes), source, weights)
     if weights is not None:
         refuse("--weights", f"it only applies to named graphs, such as ring; {source} already has weights")
     schedule = read_schedule(source)
@@ -101,15 +113,41 @@ def resolve(source: str, nodes: int | None = None, weights: str | None = None, s
     return schedule
 
 
-def resolve_all(sources: Sequence[str], nodes: int | None, weights: str | None, seed: int) -> list[topokit.Schedule]:
-    """Return the schedule for each topology name, file or ``-``.
+def _weighted(graph: Graph, path: str, weights: str | None) -> topokit.Schedule:
+    from topokit.designer import was_interrupted
 
-    `weights` applies only to the sources that name a graph. Passing it without any such source is a usage error.
+    schedule = topokit.design_graph(graph, weights, weight_options=weight_options(weights))
+    if was_interrupted(schedule):
+        raise KeyboardInterrupt
+    return noted(schedule, path)
+
+
+def weight_rules(weights: Sequence[str]) -> list[str]:
+    """Return the names in the values of ``--weights``, which may be repeated and may hold commas."""
+    return [rule.strip() for value in weights for rule in value.split(",")]
+
+
+def resolve_all(
+    sources: Sequence[str], graph: str | None, nodes: int | None, weights: Sequence[str], seed: int
+) -> tuple[list[topokit.Schedule], list[str]]:
+    """Return the schedules of the sources and of ``--graph``, and for each the word that tells it from its namesakes.
+
+    A graph gives one schedule for each of the `weights`. Passing weights without any graph is a usage error.
     """
+    if not sources and graph is None:
+        refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
     if sources.count("-") > 1:
         raise InputError("standard input ('-') can be read only once, but was passed more than once")
-    weighted = [source for source in sources if takes_weights(source)] or sources
-    return [resolve(source, nodes, weights if source in weighted else None, seed) for source in sources]
+    rules: Sequence[str | None] = [*weight_rules(weights)] or [None]
+    own = []
+    if graph is not None:
+        edges = read_own_graph(graph, nodes)
+        nodes = edges.number_of_nodes()
+        own = [(_weighted(edges, graph, rule), graph, rule) for rule in rules]
+    weighted = [source for source in sources if takes_weights(source)] or ([] if own else sources)
+    pairs = [(source, rule) for source in sources for rule in (rules if source in weighted else [None])]
+    made = [(resolve(source, nodes, rule, seed), source, rule) for source, rule in pairs] + own
+    return [schedule for schedule, _, _ in made], [rule if rule and rules[1:] else source for _, source, rule in made]
 
 
 def name_or_file(name: str) -> str | Path | topokit.Schedule:
@@ -135,20 +173,12 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
     return read_schedule(name) if name == "-" else Path(name)
 
 
-def read_own_graph(path: str, nodes: int | None = None, directed: bool = False, weights: str | None = None) -> Graph:
-    """Read the user's graph file, and print notes on anything ambiguous in it.
-
-    `weights` names the weighting that will be applied. A note is printed if that weighting ignores the edge values.
-    """
+def read_own_graph(path: str, nodes: int | None = None, directed: bool = False) -> Graph:
+    """Read the user's graph file, and print notes on anything ambiguous in it."""
     graph = topokit.read_graph(path, directed=directed or None)
     graph.name = Path(path.removesuffix(".gz")).stem
     for note in graph.graph["notes"]:
         out.note(f"{path}: {note}")
-    if "given" not in (weights or "") and any(data.get("weight", 1) != 1 for _, _, data in graph.edges(data=True)):
-        out.note(
-            f"{path}: the values on its edges were ignored; pass --weights given to use them as mixing weights, or "
-            "--links if they are latencies or bandwidths"
-        )
     found = graph.number_of_nodes()
     if nodes is not None and nodes != found:
         raise GraphError(f"{path} has {found} nodes, but --nodes asks for {nodes}: omit --nodes, or pass {found}")
@@ -192,6 +222,7 @@ def write_figure(figure: Figure, target: str) -> None:
     """Save a figure and print its caption."""
     from topokit.pictures import caption, save_figure
 
+    out.status(f"drawing {target}")
     save_figure(figure, target)
     if words := caption(figure):
         out.note(f"caption for {target}: {words}")

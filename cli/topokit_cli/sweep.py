@@ -121,8 +121,8 @@ def _in_pairs(source: str, schedule: Schedule) -> Schedule:
     from topokit.designer import design
     from topokit.names import Name
 
-    name = Name.read(source)
-    if name.entry.directed or not (name.parameters or name.learned or ":" in name.topology):
+    name = Name.read(source) if is_name(source) else None
+    if name is not None and (name.entry.directed or not (name.parameters or name.learned or ":" in name.topology)):
         return design("pairwise", schedule.nodes, graph=name.topology)  # `design` raises an error for a directed graph
     matrix = schedule.round(0)
     links = {(i, j) for i, j in zip(matrix.source.tolist(), matrix.target.tolist(), strict=True) if i != j}

@@ -13,18 +13,8 @@ from topokit.tables import is_number, show
 GAP = 2  # spaces between two columns
 SHORT = 26  # cells up to this length stay on one line
 WORD = re.compile(r"\s*(?:`[^`]*`|(?<=: )topokit .*|\S)+")  # a quoted or advised command counts as one word
-COMMAND = re.compile(r" +(?:\w+=\S+ )*(?:topokit|torchrun|python) ")
+COMMAND = re.compile(r" +(?:\w+=\S+ )*(?:topokit|torchrun|python) |topokit [a-z-]+ -")
 SHELL_WORD = re.compile(r"""\s*(?:-[\w-]+ (?!-))?(?:'[^']*'|"[^"]*"|\S)+""")  # an option stays with its value
-
-
-def is_terminal(stream: TextIO) -> bool:
-    """Return whether a stream is a terminal. As in rich, ``TTY_COMPATIBLE=1`` or ``0`` overrides the detection."""
-    return {"0": False, "1": True}.get(os.environ.get("TTY_COMPATIBLE", ""), stream.isatty())
-
-
-def has_escape_codes(stream: TextIO) -> bool:
-    """Return whether a stream can show bold text and redraw a line."""
-    return is_terminal(stream) and os.environ.get("TERM") != "dumb"
 
 
 def width() -> int:
@@ -35,7 +25,7 @@ def width() -> int:
 def wrapped(text: str, columns: int) -> str:
     r"""Wrap text so that its commands and code can still be copied.
 
-    An indented command continues after a backslash. Other indented lines are code, and stay as they are.
+    A command continues after a backslash. Other indented lines are code, and stay as they are.
 
     Examples
     --------
@@ -135,7 +125,8 @@ def _widths(block: Sequence[int], least: Sequence[int], most: Sequence[int]) -> 
 def _rendered(renderable: Any, stream: TextIO) -> str:
     from rich.console import Console
 
-    console = Console(file=stream, width=width(), force_terminal=has_escape_codes(stream))
+    # rich ignores the width of a dumb terminal, so that one is treated as a file.
+    console = Console(file=stream, width=width(), force_terminal=os.environ.get("TERM") != "dumb")
     with console.capture() as captured:
         console.print(renderable)
     return "\n".join(line.rstrip() for line in captured.get().splitlines())

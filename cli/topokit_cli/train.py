@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields, make_dataclass, replace
 from difflib import get_close_matches
@@ -12,10 +13,11 @@ from typing import TYPE_CHECKING, Any, Literal, get_type_hints
 
 import typer
 
-from topokit.errors import InputError
+from topokit.errors import InputError, count
+from topokit_cli.answers import show_runs
 from topokit_cli.command import Command, show_all
 from topokit_cli.failures import BAD_INPUT
-from topokit_cli.options import FIGURE_WIDTH, JSON, LATEX, argument, option, refuse
+from topokit_cli.options import ALL, FIGURE_WIDTH, JSON, LATEX, WEIGHTS, argument, option, refuse
 from topokit_cli.output import out
 from topokit_cli.several_runs import Evaluations, check_all, settled, train_missing
 from topokit_cli.sources import check_figure, write_figure
@@ -98,7 +100,8 @@ class Launch:
         from topokit_trainer.runner.record.telemetry import read_metrics
 
         config = run.config
-        say = None if out.quiet else out.note
+        say = None if out.quiet else _say
+        out.status(f"preparing to train on {run.schedule.name}")
         here = self.processes == 1 and not self.survive
         if here and not config.search_active:
             return run_schedule(run.schedule, config, say)
@@ -114,10 +117,18 @@ class Launch:
 
                 file = str(Path(scratch, "schedule.json"))
                 run.schedule.save(file)
+                if out.terminal:
+                    out.note(f"starting {count(self.processes, 'rank')}")
+                out.status("")  # rank 0 shows the progress
                 status = start_ranks(file, config, self.processes, say, survive=self.survive, restarts=self.restarts)
                 if status:
                     raise typer.Exit(status)
             return [loads((folder / "search.json").read_text())] if config.search_active else read_metrics(folder)
+
+
+def _say(line: str) -> None:
+    out.status("")  # once the trainer reports, it shows its own progress, with the remaining time
+    out.note(line)
 
 
 @dataclass(frozen=True)
@@ -152,7 +163,7 @@ class TrainCommand(Command):
     """The train command, whose ``--help`` hides the rarely used options."""
 
     rare = (
-        *("config_file", "weights", "vary", "survive", "restarts", "latex"),
+        *("config_file", "weights", "vary", "survive", "restarts", "latex", "everything"),
         *(f.name for f in fields(Curves)),
         *(f.name for f in fields(TrainConfig) if not f.metadata["everyday"]),
     )
@@ -192,9 +203,7 @@ def train(
         is_eager=True,
     ),
     nodes: str | None = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", "Run"),
-    weights: str | None = option(
-        None, "--weights", "Edge weights of a named graph; see `topokit list weights`.", "NAME"
-    ),
+    weights: str | None = WEIGHTS,
     vary: list[str] = option(
         [],
         "--vary",
@@ -218,6 +227,7 @@ def train(
     ),
     json: bool = JSON,
     latex: bool = LATEX,
+    everything: bool = ALL,
 ) -> None:
     """Train a model with a decentralized algorithm, in one process or several.
 
@@ -254,9 +264,9 @@ def train(
     if runs[0].config.search_active and (curves.plot or latex):
         refuse("--search-active", "it only supports --plot and --latex in a sweep, such as one over several seeds")
     if len(runs) == 1:
-        _train_one(runs[0], launch, curves, json, latex)
+        _train_one(runs[0], launch, curves, json, latex, everything)
     else:
-        _train_several(runs, launch, curves, json, latex)
+        _train_several(runs, launch, curves, json, latex, everything)
 
 
 def _was_typed(context: typer.Context, name: str) -> bool:
@@ -272,7 +282,7 @@ def _switch(word: str) -> str:
     return name
 
 
-def _train_one(run: Run, launch: Launch, curves: Curves, json: bool, latex: bool) -> None:
+def _train_one(run: Run, launch: Launch, curves: Curves, json: bool, latex: bool, everything: bool) -> None:
     from topokit_trainer.runner.record.runs import Record, Runs
 
     rows = launch.train(run)
@@ -282,12 +292,18 @@ def _train_one(run: Run, launch: Launch, curves: Curves, json: bool, latex: bool
     elif run.config.search_active:
         _show_search(rows[-1], folder)
     else:
-        _show_table(Runs([Record("", run.config, None, rows)], [folder.name if folder else run.source]), latex)
+        _show_table(
+            Runs([Record("", run.config, None, rows)], [folder.name if folder else run.source]), latex, everything
+        )
     if curves.plot is not None:
         curves.draw(Runs([Record(run.name, run.config, run.schedule, rows, method=run.method)]))
+    elif out.terminal and folder and not (json or latex):
+        out.advise("Plot the curves", shlex.join(["topokit", "compare-runs", str(folder), "--plot", "curves.png"]))
 
 
-def _train_several(runs: Sequence[Run], launch: Launch, curves: Curves, json: bool, latex: bool) -> None:
+def _train_several(
+    runs: Sequence[Run], launch: Launch, curves: Curves, json: bool, latex: bool, everything: bool
+) -> None:
     from topokit_trainer.runner.record.runs import Record, Runs
 
     check_all(runs, launch.check)
@@ -304,7 +320,7 @@ def _train_several(runs: Sequence[Run], launch: Launch, curves: Curves, json: bo
         lines = [described[r.name] | {"chosen": (r.name, r.active) in chosen} | r.last() for r in table.records]
         out.json(lines, indent=2)
     elif done:
-        _show_table(table, latex)
+        _show_table(table, latex, everything)
     for note in table.notes:
         out.note(note)
     curves.draw(table)
@@ -312,11 +328,11 @@ def _train_several(runs: Sequence[Run], launch: Launch, curves: Curves, json: bo
         raise typer.Exit(BAD_INPUT)
 
 
-def _show_table(table: Runs, latex: bool) -> None:
+def _show_table(table: Runs, latex: bool, everything: bool) -> None:
     if latex:
         out.data(table.to_latex())
     else:
-        out.text(str(table))
+        show_runs(table, everything)
 
 
 def _described(run: Run) -> dict[str, Any]:

@@ -142,7 +142,7 @@ def test_design_takes_a_graph_from_a_file(run, tmp_path):
     (tmp_path / "g.csv").write_text("source,target,weight\n0,1,7.1\n1,2,1\n2,0,1\n0,2,1\n")
     outcome = run("design", "--graph", "g.csv", "--directed", "-o", "one-way.json")
     assert Schedule.load(tmp_path / "one-way.json").provenance["weights"] == "balanced"
-    assert "the values on its edges were ignored" in outcome.stderr
+    assert "edges were ignored" in outcome.stderr
 
 
 def test_the_number_of_active_nodes_is_found(run, tmp_path):

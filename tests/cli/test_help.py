@@ -28,19 +28,19 @@ ELSEWHERE = {"train", "compare-runs", "measure", "lighthouse", "sites", "replay"
 def examples(name):
     text = inspect.getdoc(COMMANDS[name] if name else root)
     blocks = re.findall(r"(?:Examples|More examples):\n((?:  .*\n?)+)", text)
-    return [line.strip() for block in blocks for line in block.splitlines()]
+    return [line.strip() for block in blocks for line in re.split(r"(?<!\\)\n", block.strip())]
 
 
 @pytest.mark.parametrize("name", ["", *COMMANDS])
 def test_help_is_short_and_long_and_has_examples(run, name):
     short, long = (run(*name.split(), flag) for flag in ("-h", "--help"))
-    assert len(examples(name)) <= 5
+    assert len(examples(name)) <= (5 if name else 9)  # the first page has one example for each core task
     assert (short.status, long.status) == (0, 0)
-    assert short.stdout == long.stdout
+    assert (short.stdout == long.stdout) == (name != "design")
     assert f"Usage: topokit {name}".rstrip() in long.stdout
     assert "Examples:" in long.stdout
     for line in examples(name):
-        assert line in long.stdout  # neither wrapped nor cut off
+        assert all(part in long.stdout for part in line.splitlines())  # neither wrapped nor cut off
         assert f"topokit {name}".rstrip() in line or re.search("topokit_trainer|topokit_cli", line)
 
 
@@ -55,10 +55,32 @@ def test_every_option_and_argument_is_explained(name):
 def test_the_first_screen_has_three_examples_and_the_common_options(run, monkeypatch, name):
     monkeypatch.setenv("COLUMNS", "80")
     screen = re.match(r".*?Common options:\n.*?\n\n", run(name, "--help").stdout, re.DOTALL)[0].rstrip().splitlines()
-    assert len(screen) <= 26
+    assert len(screen) <= 28
     assert max(map(len, screen)) <= 80
     assert sum(line.startswith("    topokit ") for line in screen) == 3
     assert sum(line.startswith("  -") for line in screen) == len(COMMON[name])
+
+
+def test_the_short_help_of_design_explains_a_dozen_options_and_names_the_rest(run):
+    short, long = (run("design", wanted).stdout for wanted in ("-h", "--help"))
+    explained, every = (re.findall(r"^  (?:-\w, )?(--[\w-]+)", text, re.MULTILINE) for text in (short, long))
+    assert explained == every[:12]
+    assert set(every) <= set(short.split())
+    assert run("design", "--help-all").stdout == long
+
+
+@pytest.mark.parametrize("name", ["", *COMMANDS])
+def test_help_fits_80_columns(screen, name):
+    for wanted in ("-h", "--help-all" if name else "--help"):
+        assert [line for line in screen(*name.split(), wanted).stdout.splitlines() if len(line) > 80] == []
+
+
+@pytest.mark.slow
+def test_the_core_tasks_of_the_first_page_run_in_their_order(screen):
+    for line in examples(""):
+        shorter = re.sub(r"(-T|--steps) \d+", r"\1 4", line)
+        outcome = screen(*shlex.split(shorter, comments=True)[1:])
+        assert outcome.status == 0, outcome.stderr
 
 
 def test_training_shows_few_options_first_and_all_when_asked(run):

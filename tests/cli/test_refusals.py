@@ -51,7 +51,7 @@ REFUSED = """
 2 | design -n 8 -t ring --active 4 | only teleportation has active
 2 | design -n 8 -t teleportation --active auto | --iterations T
 2 | design -n 8 -t ring --iterations 9 | only applies with --active auto
-2 | design -n 8 -t ring --time-limit 3 | only applies to optimal weights (--weights fdla, fmmc or auto), or
+2 | design -n 8 -t ring --time-limit 3 | only applies to optimal weights (--weights sdp, fdla, fmmc or auto), or
 2 | design -n 8 -t ring --keep ring.json --place $HOSTS | pass only one of them
 2 | design -n 8 -t ring --pin 2 | when nodes are renumbered: pass --keep or --place
 2 | design -n 10 -t ring --keep ring.json --pin x | there is no node x: pass a number from 0 to 9, or a host
@@ -81,12 +81,15 @@ REFUSED = """
 1 | design --learn --graph two.csv | the allowed edges never connect node 2 with node 0
 1 | analyze no.json | cannot read no.json: there is no such file
 1 | analyze . | cannot read .: it is a folder
-1 | analyze petersen.graphml | petersen.graphml: expected a schedule
+1 | analyze petersen.graphml -n 9 | has 10 nodes, but --nodes asks for 9
+2 | design ring -t torus -n 9 | ring is already the topology
+2 | design learned:degree=3 -n 8 --edges 9 | already has a limit
+2 | design ring -n 8 --weights fdla,fmmc | compare, analyze and plot accept several
 1 | analyze lie.json | lie.json: claims exact_averaging = true; found false: in a period's product
 1 | analyze - - | standard input ('-') can be read only once
 1 | analyze - | standard input: the file is empty
 1 | analyze ring.json --without x | expects comma-separated node numbers, got 'x'
-2 | analyze | Missing argument 'NAME|FILE...'
+2 | analyze | pass topology names, schedule files or --graph
 2 | analyze ring.json --require exakt | not one of 'exact', 'symmetric'
 2 | analyze ring.json --min-gap 1.5 | expected at most 1
 2 | analyze ring | pass the number of nodes for ring

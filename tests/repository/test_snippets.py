@@ -35,6 +35,7 @@ from support.processes.ranks import run_ranks, start_server
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "topokit" / "schedule" / "draws.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+ON_TERMINAL = ["learned.md"]  # pages that show what a terminal gets; the others show piped output
 ON_RANKS = {"gossip.md": 4}
 # Other tests run the Python of these pages: test_fixed_ranks, where the libraries are loaded, and test_tutorials.
 ELSEWHERE = ["callbacks.md", "cluster.md"]
@@ -101,6 +102,7 @@ def terminal(monkeypatch):
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_snippets(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("TTY_COMPATIBLE", str(int(page.name in ON_TERMINAL)))
     start_server()
     monkeypatch.setattr(compressed, "ROUNDS", ROUNDS)
     build_once(monkeypatch)

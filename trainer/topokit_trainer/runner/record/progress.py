@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import re
+import shutil
 import sys
 import time
 from datetime import timedelta
 
+from topokit.tables import is_terminal
 from topokit_trainer.runner.record.telemetry import Reporter
 
 EVERY = 0.5  # seconds between two updates
+# The parts of an evaluation's line that a narrow terminal leaves out, in this order. metrics.csv has them all.
+OPTIONAL = (r" \(nodes [^)]*\)", r"  consensus \S+", r" +[\d.]+ s\b", r"  train loss .{8}")
 
 
 class ProgressLine:
@@ -18,6 +23,8 @@ class ProgressLine:
         self.report, self.steps = report, steps
         self._shown = report is not None and sys.stderr.isatty()
         self._first, self._since, self._next, self._width = steps, 0.0, 0.0, 0
+        if self._shown:
+            self._draw("loading the data and the model")
 
     def show(self, step: int) -> None:
         """Show the current step, the steps per second and the remaining time."""
@@ -29,7 +36,9 @@ class ProgressLine:
             return
         rate, self._next = (step - self._first) / (now - self._since), now + EVERY
         left = timedelta(seconds=round((self.steps - step) / rate))
-        text = f"step {step} of {self.steps}  {rate:.3g} steps/s  {left} left"
+        self._draw(f"step {step} of {self.steps}  {rate:.3g} steps/s  {left} left")
+
+    def _draw(self, text: str) -> None:
         # Move the cursor back, so that output from other processes starts at the left margin.
         sys.stderr.write(f"\r{text.ljust(self._width)}\r")
         sys.stderr.flush()
@@ -39,7 +48,7 @@ class ProgressLine:
         """Clear the progress line and report a permanent line."""
         if self.report is not None:
             self.close()
-            self.report(line)
+            self.report(_shortened(line) if line.startswith("step ") and is_terminal(sys.stderr) else line)
 
     def close(self) -> None:
         """Clear the progress line."""
@@ -47,3 +56,10 @@ class ProgressLine:
             sys.stderr.write(f"\r{' ' * self._width}\r")
             sys.stderr.flush()
             self._width = 0
+
+
+def _shortened(line: str) -> str:
+    for part in OPTIONAL:
+        if len(line) > shutil.get_terminal_size().columns:
+            line = re.sub(part, "", line)
+    return line

@@ -1,0 +1,244 @@
+"""What a terminal shows of a result: the answer in a sentence, and then the few numbers that explain it."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from math import isclose, isfinite
+from typing import TYPE_CHECKING, Any
+
+import topokit
+from topokit.errors import count, listed
+from topokit.tables import is_number
+from topokit_cli.output import out
+
+if TYPE_CHECKING:
+    from topokit import Report, Schedule
+    from topokit.analysis.table import Comparison
+    from topokit.recommender import Candidate, Recommendation
+    from topokit_trainer.runner.record.runs import Runs
+
+LARGE = 20_000  # above this many nodes, an analysis can take minutes
+LEADERS = 4  # rows of a ranking, not counting the baselines
+BASELINES = ("one-peer-exponential", "ring")
+GOAL = "reduce the consensus error 1000-fold"
+MAIN_LINES = (
+    *("exact averaging", "push-pull", "trees", "peers per node", "messages", "weights", "optimal weights"),
+    *("seconds", "disagreement", "note"),
+)
+MAIN_COLUMNS = {
+    "name": "schedule",
+    "gap_per_round": "spectral gap",
+    "max_degree": "peers",
+    "worst_case_rounds": "rounds",
+    "messages_to_shrink": "messages",
+    "seconds_to_shrink": "seconds",
+    "exact_averaging": "exact",
+}
+COSTS = "Rounds and messages: what the busiest node needs for a 1000-fold smaller error."
+
+
+def show_ranking(ranking: Recommendation, everything: bool) -> None:
+    """Print the best topology, its closest rivals and the usual baselines."""
+    ranked = [candidate for candidate in ranking.candidates if candidate.ranked]
+    best = ranked[0]
+    pace = _pace(best.rounds or 0, exact=bool(best.exact), random=best.period is None)
+    time = "" if best.seconds is None else f" ({best.seconds:.4g} s)"
+    out.answer(f"Best for {ranking.nodes} nodes: {best.label}. It {pace}{time}.\n")
+    shown = [each for place, each in enumerate(ranked) if place < LEADERS or each.name in BASELINES]
+    if everything:
+        headings, cells = ranking.table()
+        gaps: list[Any] = ["spectral gap", *map(_candidate_gap, ranking.candidates)]
+        for line, gap in zip([headings, *cells], gaps, strict=True):
+            line.insert(2, gap)
+        out.table(headings, cells, keys=2)
+    else:
+        rows = [_ranking_row(candidate) for candidate in shown]
+        out.table(list(rows[0]), [list(row.values()) for row in rows])
+    links = ", for equally fast links" if best.seconds is None else ""
+    more = "" if everything else f" See {len(ranking.candidates) - len(shown)} more with --all."
+    out.text(f"\n{COSTS}\nRanked by {ranking.fewest}{links}.{more}")
+    if any(candidate.name == "complete" for candidate in (ranked if everything else shown)) and ranking.nodes > 3:
+        out.text("The complete graph comes last, because an all-reduce is cheaper.")
+    if ranking.all_reduce is not None:
+        out.text(f"A ring all-reduce takes {ranking.all_reduce:.4g} s. To rank training plans, pass --step-time.")
+
+
+def _ranking_row(candidate: Candidate) -> dict[str, object]:
+    return {
+        "topology": candidate.label,
+        "spectral gap": _candidate_gap(candidate),
+        "peers": candidate.max_degree,
+        "rounds": candidate.rounds,
+        "messages": candidate.score,
+        **({} if candidate.seconds is None else {"seconds": candidate.seconds}),
+        "exact": bool(candidate.exact),
+    }
+
+
+def _candidate_gap(candidate: Candidate) -> float | None:
+    if not candidate.ranked:
+        return None
+    out.status(f"computing the spectral gap of {candidate.label}")
+    return 1.0 if candidate.exact else _gap(candidate.schedule)
+
+
+def _gap(schedule: Schedule | None) -> float | None:
+    if schedule is None or schedule.nodes > LARGE:
+        return None
+    report = topokit.Report.of(schedule.rule)
+    gap = report.gap_per_round
+    for note in () if gap is None else report.notes:  # for example, that only a bound was computed
+        out.note(f"{schedule.name}: {note}")
+    return gap
+
+
+def _pace(rounds: int, *, exact: bool, random: bool = False) -> str:
+    if exact:
+        return f"averages exactly in {count(rounds, 'round')}"
+    return f"needs {'about ' if random else ''}{count(rounds, 'round')} to {GOAL}"
+
+
+def _gap_words(gap: float, period: int | None) -> str:
+    return f"{gap:.4g}{'' if period == 1 else ' per round'}"
+
+
+def show_schedule(schedule: Schedule, details: dict[str, str]) -> None:
+    """Print how well a new schedule mixes, what it consists of, and `details` on how it was found."""
+    from topokit.recommender import most_peers
+
+    out.status("computing the spectral gap")
+    out.answer(f"{_schedule_sentence(schedule)}.\n")
+    facts = {
+        "peers": None if schedule.kind == "teleport" else f"at most {most_peers(schedule)} per node and round",
+        "period": "none, the rounds are random" if schedule.period is None else count(schedule.period, "round"),
+        "weights": schedule.provenance.get("weights"),
+        "mixing": None if schedule.mixing == "doubly-stochastic" else schedule.mixing,
+        "copies": f"{schedule.copies} per node" if schedule.copies > 1 else None,
+    }
+    facts |= details
+    if _has_searched_weights(schedule):
+        facts["learned"] = re.sub(rf"^{schedule.provenance['weights']} ", "SLEM ", details["learned"])
+    out.facts((label, text) for label, text in facts.items() if text)
+
+
+def _schedule_sentence(schedule: Schedule) -> str:
+    if schedule.trees is not None:
+        return schedule.sentence()
+    if schedule.claims.exact_averaging and schedule.period:
+        return f"{schedule.name} {_pace(schedule.period, exact=True)} (spectral gap 1)"
+    gap = _gap(schedule)
+    if gap is None:
+        return schedule.sentence()
+    sentence = _gap_sentence(schedule.name, gap, schedule.period)
+    if _has_searched_weights(schedule):
+        rivals = re.search(r"no ([^;]*) is better", schedule.provenance["search"]["summary"])
+        return f"{sentence}, the best of any {rivals[1]}" if rivals else sentence
+    return sentence
+
+
+def _has_searched_weights(schedule: Schedule) -> bool:
+    """Return whether a learned graph has the weights that the search assumed. Only then is its value the SLEM."""
+    return bool(schedule.provenance.get("search", {}).get("objective") == schedule.provenance.get("weights", ""))
+
+
+def _gap_sentence(name: str, gap: float, period: int | None) -> str:
+    sentence = f"{name} has a spectral gap of {_gap_words(gap, period)}"
+    return sentence if gap > 0 else f"{sentence}: its nodes may never agree"
+
+
+def show_report(report: Report, everything: bool) -> None:
+    """Print how fast a schedule mixes, and its main metrics."""
+    out.answer(f"{_report_sentence(report)}\n")
+    if everything:
+        out.facts(report.lines())
+        return
+    lines = [line for label in MAIN_LINES for line in report.lines() if line[0] == label]
+    if report.gap_per_round is not None:
+        lines.insert(
+            0, ("spectral gap", f"{_gap_words(report.gap_per_round, report.period)} (0 never mixes, 1 is best)")
+        )
+    out.facts(lines)
+
+
+def _report_sentence(report: Report) -> str:
+    from topokit.analysis.report import verdict
+
+    proof = report.exact_averaging
+    if report.exact_after is not None:
+        return f"{report.name} {_pace(report.exact_after, exact=True)} (proved)."
+    if proof is not None and proof.status != "false":
+        how = "proved" if proof.status == "proved" else "up to rounding"
+        return f"{report.name} {_pace(proof.period, exact=True)} ({how})."
+    if report.worst_case_rounds is not None:
+        return f"{report.name} {_pace(report.worst_case_rounds, exact=False)}."
+    if report.gap_per_round is not None:
+        return f"{_gap_sentence(report.name, report.gap_per_round, report.period)}."
+    return f"{report.name}: {verdict(report)}"
+
+
+def show_comparison(table: Comparison, everything: bool, swept: bool) -> None:
+    """Print which schedule mixes fastest, and the main columns. Columns that the user selected are all shown."""
+    if sentence := _comparison_sentence(table):
+        out.answer(f"{sentence}\n")
+    if everything or table.selected:
+        out.table(*table.table(), keys=3 if swept else 1)
+        return
+    main = [replace(c, heading=heading) for key, heading in MAIN_COLUMNS.items() for c in table.columns if c.key == key]
+    out.table(*replace(table, columns=tuple(main)).table())
+    out.text(f"\n{COSTS}\nSee {len(table.columns) - len(main)} more columns with --all.")
+
+
+def _comparison_sentence(table: Comparison) -> str | None:
+    """Name the best schedule: by seconds on a network, otherwise by its gap. A sweep is judged at its largest size."""
+    sizes = {row.schedule.nodes for row in table.compared if row.schedule is not None}
+    rows: list[dict[str, Any]] = [row for row in table.rows if row.get("nodes") in (None, max(sizes))]
+    where = f"With {max(sizes)} nodes, " if len(rows) < len(table.rows) else ""
+    if seconds := _means_by_name(rows, "seconds_to_shrink"):
+        return where + _winner(seconds, "time to a 1000-fold smaller error", "lowest") + " s."
+    if gaps := _means_by_name(rows, "gap_per_round"):
+        return where + _winner(gaps, "spectral gap", "largest") + "."
+    return None
+
+
+def _means_by_name(rows: list[dict[str, Any]], key: str) -> dict[str, float]:
+    """Average a column over the seeds of each schedule."""
+    values: dict[str, list[Any]] = {}
+    weighted = {(row["name"], row.get("weights")) for row in rows}
+    for row in rows:
+        is_ambiguous = sum(name == row["name"] for name, _ in weighted) > 1
+        values.setdefault(row["name"] + (f" ({row['weights']})" if is_ambiguous else ""), []).append(row.get(key))
+    return _means(values)
+
+
+def _means(values: dict[str, list[Any]]) -> dict[str, float]:
+    """Return the mean of each list. Lists with a missing or infinite value are left out."""
+    means = {name: sum(own) / len(own) for name, own in values.items() if all(map(is_number, own))}
+    return {name: mean for name, mean in means.items() if isfinite(mean)}
+
+
+def _winner(values: dict[str, float], metric: str, superlative: str) -> str:
+    best = min(values.values()) if superlative == "lowest" else max(values.values())
+    names = [name for name, value in values.items() if isclose(value, best, rel_tol=1e-4)]  # as far as a table shows
+    if len(values) == 1:
+        return f"{names[0]} has a {metric} of {best:.4g}"
+    return f"{listed(names, most=3)} {'share' if names[1:] else 'has'} the {superlative} {metric}: {best:.4g}"
+
+
+def show_runs(runs: Runs, everything: bool, columns: list[str] | None = None) -> None:
+    """Print the table of training runs. A terminal gets the best run first, and then the main columns."""
+    from topokit_trainer.runner.record.telemetry import quality_of
+
+    headings, rows = runs.table(columns)
+    if not out.terminal:
+        out.table(headings, rows)
+        return
+    quality = quality_of(run.rows[-1] for run in runs.records)
+    if scores := _means({name: [run.rows[-1].get(quality) for run in own] for name, own in runs.methods.items()}):
+        out.answer(_winner(scores, f"test {quality}", "highest" if quality == "accuracy" else "lowest") + ".\n")
+    if everything or columns:
+        out.table(headings, rows)
+        return
+    main = [heading for heading in headings[1:] if heading not in ("nodes' mean", "loss", "consensus", "seconds")]
+    out.table(*runs.table(main))
+    out.text(f"\nSee {len(headings) - 1 - len(main)} more columns with --all.")

@@ -1,0 +1,56 @@
+"""Let each command accept the ways in which the other commands name a topology, a graph or an option."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+SYNONYMS = {"--output": "--out", "--steps": "--iterations", "--iterations": "--steps", "-T": "--steps"}
+SYNONYMS |= {"--help-all": "--help"}
+SOURCE_FLAGS = ("--topology", "-t", "--graph")
+PARAMETER_FLAGS = ("--param", "-p")
+
+
+def respelled(words: Sequence[str], takes_value: Mapping[str, bool], *, has_sources: bool) -> list[str]:
+    """Rewrite the options that a command does not have in the form that it accepts.
+
+    Parameters
+    ----------
+    takes_value : mapping
+        Each flag of the command, and whether a value follows it.
+    has_sources : bool
+        Whether the command's arguments are topology names or files.
+
+    Examples
+    --------
+    >>> respelled(["-t", "ring-lattice", "-n", "8", "-p", "degree=4"], {"-n": True}, has_sources=True)
+    ['ring-lattice:degree=4', '-n', '8']
+    """
+    borrowed = dict.fromkeys((*SOURCE_FLAGS, *PARAMETER_FLAGS), True) if has_sources else {}
+    result: list[str] = []
+    source = None  # the position of the last name or file
+    for word, *values in _with_values(words, {**borrowed, **takes_value}):
+        if values and word in SOURCE_FLAGS and word not in takes_value:
+            word = values.pop()
+        if source is not None and word in PARAMETER_FLAGS and "=" in "".join(values):  # train's -p takes a number
+            result[source] += f":{values[0]}"
+            continue
+        if has_sources and not word.startswith("-"):
+            source = len(result)
+        result += [word, *values]
+    return result
+
+
+def _with_values(words: Sequence[str], takes_value: Mapping[str, bool]) -> Iterator[list[str]]:
+    """Yield each option together with its value, and each other word alone. Synonyms are replaced."""
+    rest = list(words)
+    while rest and rest[0] != "--":
+        word = rest.pop(0)
+        flag, equals, value = word.partition("=") if word.startswith("--") else (word, "", "")
+        if flag not in takes_value and SYNONYMS.get(flag) in takes_value:
+            flag = SYNONYMS[flag]
+        if takes_value.get(flag) and (equals or rest):
+            yield [flag, value if equals else rest.pop(0)]
+        else:
+            yield [flag + equals + value]
+    if rest:
+        yield rest

@@ -1,0 +1,71 @@
+"""Every command that a message advises runs as printed."""
+
+import re
+import shlex
+
+import pytest
+from typer.main import get_command
+
+from topokit_cli.main import app
+from topokit_cli.sources import topologies
+
+from .conftest import ROOT
+from support.commands.quick_commands import leave_unpainted, once
+
+ADVICE = re.compile(r"(?:^ *|: )topokit (.*)", re.MULTILINE)
+
+
+def follow(command, words):
+    """Run a command, the commands that it advises, and theirs in turn. Return how many were advised."""
+    outcome = command(*words)
+    assert outcome.status == 0, (words, outcome.stderr)
+    advised = ADVICE.findall((outcome.stdout + outcome.stderr).replace("\\\n", ""))
+    # Training is cut short, and nothing else is changed.
+    lines = [f"{line} --steps 2" if line.startswith("train") else line for line in advised]
+    return sum(1 + follow(command, shlex.split(line)) for line in lines)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "design -n 4",
+        "design ring -n 32 -o 'my ring.json'",
+        "design ring -n 100",
+        "design learned:degree=3 -n 6",
+        "design exponential -n 6 --weights push-sum",
+        "design teleportation -n 6 --active auto -T 4",
+        pytest.param("design -n 4 --model-size 1GB --bandwidth 1Gbit/s", marks=pytest.mark.slow),
+        "analyze ring -n 8",
+        "compare ring random-matching one-peer-exponential -n 8 --weights metropolis,laplacian",
+        "list topologies",
+        "train ring -n 4 --steps 2 --out run",
+        pytest.param("active-nodes -n 100 -T 4", marks=pytest.mark.slow),
+        pytest.param("design -n 4 --step-time 1s", marks=pytest.mark.slow),
+    ],
+)
+def test_the_advice_on_a_terminal_runs(screen, monkeypatch, line):
+    leave_unpainted(monkeypatch)
+    assert follow(screen, shlex.split(line)) > 0
+
+
+@pytest.mark.parametrize("line", ["design -n 12", "list"])
+def test_the_advice_in_a_log_runs(run, line):
+    assert follow(run, line.split()) > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name, entry in topologies().items() if entry.kind != "static"])
+def test_the_advice_for_each_kind_of_rounds_runs(screen, monkeypatch, name):
+    leave_unpainted(monkeypatch)
+    source = {"teleportation": "teleportation:active=4"}.get(name, name)
+    assert follow(screen, ["design", source, "-n", 16, "-o", "s.json"]) > 0
+
+
+def test_the_commands_and_options_that_messages_mention_exist():
+    commands = once(get_command)(app).commands
+    files = [file for folder in ("topokit", "trainer", "cli") for file in (ROOT / folder).rglob("*.py")]
+    mentions = [found for file in files for found in re.findall(r"`topokit ([a-z-]+)([^`]*)`", file.read_text("utf-8"))]
+    assert mentions
+    for name, rest in mentions:
+        flags = {"--help", *(flag for parameter in commands[name].params for flag in parameter.opts)}
+        assert set(re.findall(r"--[a-z-]+", rest)) <= flags, f"topokit {name}{rest}"

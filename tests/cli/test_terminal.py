@@ -1,0 +1,128 @@
+"""On a terminal, the answer comes first, everything fits the width, and slow commands show progress."""
+
+import io
+import os
+import shlex
+import subprocess
+import sys
+from math import cos, pi
+
+import pytest
+
+from topokit_cli.terminal import fitted_table, wrapped
+
+RING_GAP = f"{2 / 3 * (1 - cos(2 * pi / 12)):.4g}"
+NETWORK = "--model-size 1MB --bandwidth 1Gbit/s"
+ANSWERS = {
+    "design -n 12": "Best for 12 nodes: base-3. It averages exactly in 3 rounds.",
+    f"design -n 2 {NETWORK}": "Best for 2 nodes: ",
+    "design ring -n 12": f"ring-12 has a spectral gap of {RING_GAP}.",
+    "design ring -n 8 --weights metropolis-boyd": "ring-8 has a spectral gap of 0: its nodes may never agree.",
+    "design path -n 4 --weights fdla": f"path-4 has a spectral gap of {1 - cos(pi / 4):.4g}.",
+    "design learned:degree=3 -n 10": f"learned-10 has a spectral gap of {4 / 7:.4g}, the best of any 3-regular graph",
+    "design learned:degree=3 -n 10 --weights uniform": "learned-10 has a spectral gap of 0.5.",
+    "analyze ring -n 12": "ring-12 needs 74 rounds to reduce the consensus error 1000-fold.",
+    "analyze one-peer-exponential -n 16": "one-peer-exponential-16 averages exactly in 4 rounds (proved).",
+    "analyze random-matching -n 12": f"random-matching-12 has a spectral gap of {1 - (5 / 11) ** 0.5:.4g} per round.",
+    "compare ring torus hypercube -n 16": "torus-16 and hypercube-16 share the largest spectral gap: 0.4.",
+    "compare ring hypercube -n 8,16": "With 16 nodes, hypercube has the largest spectral gap: 0.4.",
+    f"compare ring -n 4 {NETWORK}": "all-reduce (ring) has the lowest time to a 1000-fold smaller error: 0.012 s.",
+    "train ring -n 4 --steps 2": "ring has a test accuracy of 0.",
+}
+
+
+def too_wide(outcome):
+    return [line for line in (outcome.stdout + outcome.stderr).splitlines() if len(line) > 80]
+
+
+@pytest.mark.parametrize("line", ANSWERS)
+def test_the_answer_comes_first_and_few_lines_follow(screen, line):
+    short, full = screen(*line.split()), screen(*line.split(), "--all")
+    for outcome in (short, full):
+        assert outcome.stdout.startswith(ANSWERS[line]), outcome.stderr
+        assert too_wide(outcome) == []
+    assert len(short.stdout.splitlines()) <= 15
+
+
+@pytest.mark.parametrize("line", ["list", "list weights", "list algorithms", "list --all", "design rong -n 8"])
+def test_lists_and_errors_fit(screen, line):
+    assert too_wide(screen(*line.split())) == []
+
+
+@pytest.mark.parametrize("line", ["design -n 12", "analyze ring -n 12", "compare ring torus -n 12"])
+def test_every_command_shows_the_same_gap(screen, line):
+    assert RING_GAP in screen(*line.split()).stdout.split()
+
+
+@pytest.mark.parametrize("line", ["analyze ring -n 12", "compare ring base-3 -n 12", "list topologies"])
+def test_all_shows_every_word_that_a_pipe_gets(run, screen, line):
+    piped = run(*line.split()).stdout
+    assert set(piped.split()) <= set(screen(*line.split(), "--all").stdout.split())
+    assert run(*line.split(), "--all").stdout == piped
+
+
+@pytest.mark.parametrize("line", ["analyze ring -n 6 --json", "compare ring -n 6 --csv", "design ring -n 6 -o -"])
+def test_data_is_the_same_on_a_terminal(run, screen, line):
+    assert screen(*line.split()).stdout == run(*line.split()).stdout != ""
+
+
+def test_a_label_is_not_markup(screen):
+    label = "[/b]:smile:[red]"
+    assert screen("compare", "ring", "-n", 6, "--label", label).stdout.count(label) == 2
+
+
+@pytest.mark.parametrize("columns", [40, 80, 200])
+def test_a_table_loses_nothing_at_any_width(monkeypatch, columns):
+    monkeypatch.setenv("COLUMNS", str(columns))
+    monkeypatch.setenv("TERM", "dumb")
+    numbers = range(10**6, 10**6 + 20)
+    table = fitted_table(["name", *["a long heading"] * 21], [["row", *numbers, "x" * 150]], io.StringIO())
+    assert columns / 2 < max(map(len, table.splitlines())) <= columns
+    assert set(map(str, numbers)) <= set(table.split())
+    assert table.count("x") == 150
+    assert table.count("row") == table.count("name")
+
+
+def test_a_wrapped_command_has_the_same_words():
+    words = ["topokit", "design", "--graph", "it's my graph.csv", "--script", 'a.py --x "1 2"', "-o", "b c.json"]
+    text = wrapped(f"  {shlex.join(words)}", 30)
+    assert "\n" in text
+    assert shlex.split(text.replace("\\\n", "")) == words
+
+
+def test_piped_commands_do_not_import_rich(start):
+    code = "import sys; from topokit_cli.main import main; main(['list', 'models']); sys.exit('rich' in sys.modules)"
+    assert start(code=code).wait() == 0
+
+
+# The command computes, without a word, until the test has seen its progress.
+SILENT = """
+import sys
+from topokit_cli import listing, main, progress
+progress.SILENCE = 0
+listing._entries = lambda what: [{"name": input(), "summary": "done"}]
+main.main(["list", "models"])
+"""
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs a pseudo-terminal")
+def test_a_silent_command_shows_progress_and_then_erases_it(start):
+    reader, writer = os.openpty()
+    process = start(code=SILENT, stdin=subprocess.PIPE, stdout=writer, stderr=writer)
+    os.close(writer)
+    shown = b""
+    while shown.count(b" s  topokit list models") < 2:
+        shown += os.read(reader, 4096)
+    process.communicate("result\n")
+    while b"done" not in shown:
+        shown += os.read(reader, 4096)
+    os.close(reader)
+    *_, progress, blank, result = shown.rstrip().replace(b"\r\r", b"\r").split(b"\r")
+    assert (blank, result) == (b" " * len(progress), b"result  done")
+
+
+def test_a_ranking_says_which_topology_it_measures(screen, monkeypatch):
+    said = []
+    monkeypatch.setattr("topokit_cli.output.Output.status", lambda self, text: said.append(text))
+    screen("design", "-n", 12)
+    assert any("torus" in text for text in said)
