@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 import shlex
+import textwrap
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from math import ceil, inf
 from typing import TYPE_CHECKING, Any
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from topokit_cli.options import refuse
 from topokit_cli.output import out
 from topokit_cli.sources import write_schedule
+from topokit_cli.terminal import COMMAND, width
 
 if TYPE_CHECKING:
     from topokit.planner import Plan, Plans
@@ -20,53 +22,89 @@ if TYPE_CHECKING:
     from topokit_cli.design_options import DesignOptions
 
 HOST_NAME = re.compile(r"[A-Za-z0-9][\w.-]*", re.ASCII)  # also matches an IPv4 address
+CODE_PIECE = re.compile(r'#.*|(?:"(?:\\.|[^"\\])*"|[^,#"])+(?:, )?')  # a comment, or code up to a comma outside strings
 
 
 def show_plans(options: DesignOptions) -> None:
     """Print the ranked training plans, the instructions for running the best one, and its speed-up over one machine."""
     script = _words(options.script, "--script") or ["train.py"]
     settings = _words(options.train_options, "--train-options")
-    plans = _plans(options)
-    if options.script is not None:
-        plans = plans.for_own_script()
-    _print_notes(plans, options)
     to_stdout = options.out == "-"
     file = None if to_stdout else options.out
-    say = out.note if to_stdout else out.text
+    answer_first = out.terminal and not (options.json or to_stdout)
+    postponed: list[str] = []
+    note: Callable[[str], None] = postponed.append if answer_first else out.note
+    plans = _plans(options, note)
+    if options.script is not None:
+        plans = plans.for_own_script()
+    _note_assumptions(plans, options, note)
+    instructions = _instructions(plans, file, script, settings)
+    if options.invite and plans.best.elastic:
+        instructions = _site_instructions(plans, options.invite, script)
+    remarks = [*(plans.explanation().splitlines() if options.explain else ()), *plans.caveats()]
     if options.json:
         out.json(_as_json(plans, file, settings, options.invite), indent=2)
+    elif answer_first:
+        _print_on_terminal(plans, remarks, instructions, everything=options.everything)
     else:
         out.table(plans.columns, plans.rows(), as_note=to_stdout)
-        if options.explain:
-            say(plans.explanation())
-        instructions = _instructions(plans, file, script, settings)
-        if options.invite and plans.best.elastic:
-            instructions = _site_instructions(plans, options.invite, script)
-        for line in (*plans.caveats(), *instructions):
-            say(line)
+        lines = filter(None, (*remarks, *instructions, plans.comparison(), plans.sentence()))
+        (out.note if to_stdout else out.text)("\n".join(lines))
+    if postponed:
+        out.note("\n".join(["", *postponed]))
     if options.out is not None:
         write_schedule(plans.best.schedule, options.out)
-    if not options.json:
-        say(plans.sentence())
 
 
-def _print_notes(plans: Plans, options: DesignOptions) -> None:
-    """Print the assumptions that the best plan depends on, and the plans that do not fit the memory."""
+def _print_on_terminal(plans: Plans, remarks: Sequence[str], instructions: Iterable[str], *, everything: bool) -> None:
+    """Print the verdict, a short table and the instructions, within the width of the terminal."""
+    out.answer(plans.sentence())
+    if comparison := plans.comparison():
+        out.text(comparison)
+    out.text()
+    out.table(plans.columns, plans.rows(len(plans.plans) if everything else 2))
+    if remarks:
+        out.text("\n".join(["", *map(str.strip, remarks)]))  # indented lines would not wrap
+    for line in instructions:
+        if not line.startswith(" "):
+            out.text(f"\n{line}")
+        else:
+            out.text(line if COMMAND.match(line) else _wrapped_code(line, width()))
+
+
+def _wrapped_code(line: str, columns: int) -> str:
+    """Break a long line of Python between its arguments, and move its comment above it."""
+    if len(line) <= columns:
+        return line
+    indent = " " * (len(line) - len(line.lstrip()))
+    pieces = CODE_PIECE.findall(line.lstrip())
+    comment = pieces.pop()[2:] if pieces[-1].startswith("#") else ""
+    lines = textwrap.wrap(comment, columns, initial_indent=f"{indent}# ", subsequent_indent=f"{indent}# ")
+    code = [indent + piece for piece in pieces[:1]]
+    for piece in pieces[1:]:
+        if len((code[-1] + piece).rstrip()) > columns and "(" in code[0]:
+            code.append(f"{indent}    ")
+        code[-1] += piece
+    return "\n".join(map(str.rstrip, lines + code))
+
+
+def _note_assumptions(plans: Plans, options: DesignOptions, note: Callable[[str], None]) -> None:
+    """Note the assumptions that the best plan depends on, and the plans that do not fit the memory."""
     if options.noise_scale is None:
         assumed = f"--noise-scale {plans.best.task.noise_scale:g}, which `topokit measure --model` estimates"
-        out.note(f"assumed: {assumed}; {plans.sensitivity()}")
+        note(f"assumed: {assumed}; {plans.sensitivity()}")
     if options.pass_time is None and plans.best.method.has_outer_momentum:
-        out.note("assumed: outer steps run on one CPU core; measure --pass-time with `topokit measure --model`")
+        note("assumed: outer steps run on one CPU core; measure --pass-time with `topokit measure --model`")
     if options.batch_size is None and plans.best.shares:
         least = ceil(round(1 / min(plans.best.shares), 3))
-        out.note(f"assumed: a batch of at least {least} samples; for a smaller one, pass --batch-size")
+        note(f"assumed: a batch of at least {least} samples; for a smaller one, pass --batch-size")
     if options.invite is None and _is_far_apart(plans):
-        out.note(
+        note(
             "assumed: a private network; for machines in different places, pass --invite HOST to plan an encrypted run "
             "with a lighthouse"
         )
     for line in plans.too_large():
-        out.note(line)
+        note(line)
 
 
 def _is_far_apart(plans: Plans) -> bool:
@@ -122,8 +160,23 @@ def _instructions(plans: Plans, file: str | None, script: list[str], settings: l
     if command:
         yield "or train without a script:"
         yield from _indented(filter(None, (design, command)))
+    elif best.method.has_buckets:
+        yield from _best_without_script(plans, settings)
     if file is None and not (name or (design and command)):
         yield f"add -o {best.schedule.name}.json to write the schedule, and copy it to every host"
+
+
+def _best_without_script(plans: Plans, settings: Sequence[str]) -> Iterator[str]:
+    """Yield the commands of the best plan that ``topokit train`` can run on the same machines, since it has no DDP."""
+    from topokit.page.command import design_command
+
+    for plan in plans.plans:
+        design = design_command(plan.schedule)
+        command = _train_command(plan, None, settings)
+        if design and command and plan.checked and plan.machines == plans.best.machines:
+            yield f"or train without a script, by another plan with a speed-up of {plans.gain(plan):.3g}:"
+            yield from _indented((design, command))
+            return
 
 
 def _site_instructions(plans: Plans, invite: str, script: list[str]) -> Iterator[str]:
@@ -240,8 +293,8 @@ def _launch_lines(plan: Plan, hosts: Counter[str], program: str) -> Iterator[str
     )
 
 
-def _plans(options: DesignOptions) -> Plans:
-    """Rank the plans, and print the assumptions."""
+def _plans(options: DesignOptions, note: Callable[[str], None]) -> Plans:
+    """Rank the plans, and note the assumptions."""
     from topokit.network.names import node_names
     from topokit.planner import plan
     from topokit.planner.steps import NOISE_SCALE
@@ -250,19 +303,19 @@ def _plans(options: DesignOptions) -> Plans:
     asked = options.network
     if asked.given is None:
         asked = replace(asked, bandwidth="1Gbit/s")
-        out.note(f"assumed: --bandwidth {asked.bandwidth}")
+        note(f"assumed: --bandwidth {asked.bandwidth}")
     if asked.model_size is None:
         asked = replace(asked, model_size="100MB")
-        out.note(f"assumed: --model-size {asked.model_size}")
+        note(f"assumed: --model-size {asked.model_size}")
     if not options.heterogeneity:
-        out.note("assumed: i.i.d. data (--heterogeneity 0)")
+        note("assumed: i.i.d. data (--heterogeneity 0)")
     if options.iterations is None:
-        out.note("assumed: a long run; for a short one, pass --iterations, the steps that one machine needs")
+        note("assumed: a long run; for a short one, pass --iterations, the steps that one machine needs")
     network = asked.read(options.nodes)
     assert network is not None
     nodes = network.nodes
     if asked.avoid:
-        out.note(f"node numbers in the plans: {numbered(node_names(network))}")
+        note(f"node numbers in the plans: {numbered(node_names(network))}")
     common, own = parse_speeds(options.speeds)
     if strange := [node for node in own if node >= nodes]:
         refuse("--speeds", f"there is no node {strange[0]}; the last is {nodes - 1}")

@@ -5,6 +5,7 @@ start of a split batch.
 
 Steps are counted with virtual nodes, each plan at its best learning rate; those of a split batch on real ranks, at the
 learning rate of one machine. They do not depend on the links, and are kept in results/tuned-steps.jsonl.
+The hooks of DDP are assumed to need its steps.
 Seconds are measured on network namespaces (root is needed), which train a stand-in model that waits instead of
 computing. The planner is told the measured links and step times, the gradient noise scale, and the steps of one
 machine. Timed are its plan, one machine, and the two best other plans by counted steps. Some networks time further
@@ -50,6 +51,7 @@ from tuned_steps import ALONE, HELD_OUT, TASKS, Counts
 from topokit.errors import InputError
 from topokit.network import Host, Link, Network, Site
 from topokit.planner import Plan, Plans, plan
+from topokit.planner.methods import FP16_HOOK, SMALL_BUCKETS, TREE_HOOK
 from topokit.planner.steps import CALIBRATION
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks.world import World
@@ -81,8 +83,13 @@ DDP_INSIDE, FSDP, SPLIT = "DDP inside sites", "FSDP", "split batch"
 # The numbers of the networks on which each kind of plan is timed, however the planner ranks it.
 CHECKS = {
     "allreduce": (2, 9),
+    SMALL_BUCKETS: (2, 9),
+    FP16_HOOK: (5, 7),
+    TREE_HOOK: (9, 19),
+    f"{TREE_HOOK} --compressor": (4, 19),
     GOSSIP: (2, 7),
     HIDDEN: (5, 9),
+    f"{HIDDEN} --message-dtype": (4, 7),
     LOCAL_GOSSIP: (10, 14),
     LOCAL_SGD: (3, 12),
     AVERAGE: (5, 16),
@@ -179,10 +186,11 @@ class StandIn(nn.Sequential):
     def forward(self, inputs: Tensor) -> Tensor:
         seconds = self.seconds * len(inputs)
         time.sleep(seconds / 3)
-        logits = super().forward(inputs)
-        if isinstance(logits, Tensor) and logits.requires_grad:
-            logits.register_hook(lambda _: time.sleep(2 * seconds / 3))
-        return logits
+        for layer in self:  # each layer waits, so that DDP's buckets become ready one after another
+            inputs = layer(inputs)
+            if isinstance(inputs, Tensor) and inputs.requires_grad:
+                inputs.register_hook(lambda _: time.sleep(2 * seconds / 3 / LAYERS))
+        return inputs
 
 
 def step_seconds(one: Plan | None, world: World, speed: float) -> float:
@@ -191,7 +199,7 @@ def step_seconds(one: Plan | None, world: World, speed: float) -> float:
     data = TensorDataset(inputs, torch.arange(16) % 10)
     StandIn.seconds, local = 0.0, one.method.local_steps if one else 1
     step: Callable[[int], object]
-    if one and one.team > 1:
+    if one and (one.team > 1 or one.method.has_buckets):
         step = loop_of(one, StandIn(), inputs[:1])
     else:
         options = {"algorithm": one.algorithm, **one.options} if one else {}
@@ -323,6 +331,8 @@ def steps_of(case: Case, counts: Counts, one: Plan, train: bool = True) -> float
     """Return the counted steps of a plan."""
     if one.shares:
         return split_steps(counts, case.task, one, [case.speeds[node] for node in one.machines], train=train)
+    if one.method.has_buckets:  # virtual nodes have no hooks
+        return counts.steps(case.task, one.schedule, "allreduce", {}, train=train) if one.checked else inf
     return counts.steps(case.task, one.schedule, one.algorithm, one.options, one.team, train=train)
 
 

@@ -87,6 +87,8 @@ def test_every_plan_can_be_trained(optimizer, tmp_path, monkeypatch):
     found = plan(16, network=Network.uniform(16, "1Gbit/s"), optimizer=optimizer, most_steps=1000, **asked)
     assert {one.algorithm for one in found.plans} == {method.algorithm for method in METHODS}
     for one in (one for one in found.plans if len(one.machines) == 16 and one.method.local_steps <= 30):
+        if one.command() is None:
+            continue  # the variants of DDP need a script
         if optimizer == "adamw" and not one.method.has_outer_momentum:
             continue  # trained with SGD
         config = TrainConfig(
@@ -237,6 +239,14 @@ def test_the_printed_lines_run_under_the_printed_torchrun_command(run, tmp_path)
     steps = int(re.search(r"train for (\d+) steps", said)[1])
     callback = "\n".join(lines_under("or to a script with", said))
     (tmp_path / "train.py").write_text(LOOP.format(set_up="\n".join(set_up), mix=mix, steps=steps, callback=callback))
+    launch_two_hosts(said, tmp_path)
+    for front in ("loop", "trainer"):
+        (rounds, first), (_, second) = (torch.load(tmp_path / f"{front}{rank}") for rank in range(2))
+        assert rounds >= 4
+        torch.testing.assert_close(first, second)
+
+
+def launch_two_hosts(said, tmp_path):
     (launch,) = lines_under("launch it", said)
     launch = launch.replace("29500", str(free_port()))
     commands = [shlex.split(launch.replace(" K ", f" {host} "))[1:] for host in range(2)]
@@ -249,13 +259,67 @@ def test_the_printed_lines_run_under_the_printed_torchrun_command(run, tmp_path)
         for host in hosts:
             host.terminate()
             host.wait()
-    for front in ("loop", "trainer"):
-        (rounds, first), (_, second) = (torch.load(tmp_path / f"{front}{rank}") for rank in range(2))
-        assert rounds >= 4
-        torch.testing.assert_close(first, second)
+
+
+WITH_HOOK = "--model-size", "20MB", "--step-time", "1s", "--heterogeneity", 1
+HOOKED = """
+import os, torch
+from transformers import Trainer, TrainingArguments
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return (super().forward(x).square().mean(),)
+torch.manual_seed(int(os.environ["RANK"]))
+model = Model(8, 8)
+{lines}
+model(torch.randn(4, 8))[0].backward()
+arguments = TrainingArguments("run", max_steps=3, use_cpu=True, save_strategy="no", report_to=[], {cap})
+trainer = Trainer(Model(8, 8), arguments, train_dataset=[dict(x=torch.randn(8)) for _ in range(64)])
+{callback}
+trainer.train()
+assert model._comm_hooks and trainer.model_wrapped._comm_hooks
+torch.save((model.module.weight.grad, trainer.model.state_dict()), os.environ["RANK"])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+@pytest.mark.timeout(600)
+def test_the_printed_hook_runs_in_a_loop_and_in_the_trainer(run, tmp_path):
+    pytest.importorskip("transformers")
+    (tmp_path / "links.csv").write_text("from,to,bandwidth\nlocalhost,other,50Mbit/s\n")
+    said = run("design", "--links", "links.csv", *WITH_HOOK, "-o", "trees.json").stdout
+    lines, callback = code_under("add to your", said), code_under("or to a script with", said)
+    assert lines.endswith('register_hook(model, "trees.json", compressor="int:4")')
+    cap = re.search(r"ddp_bucket_cap_mb=\S+", callback)[0]
+    (tmp_path / "train.py").write_text(HOOKED.format(lines=lines, callback=callback, cap=cap))
+    launch_two_hosts(said, tmp_path)
+    torch.testing.assert_close(torch.load(tmp_path / "0"), torch.load(tmp_path / "1"), rtol=0, atol=0)
+
+
+def test_a_hook_comes_with_another_plan_for_topokit_train(run):
+    said = run("design", "-n", 2, "--bandwidth", "50Mbit/s", *WITH_HOOK).stdout
+    designing, training = (shlex.split(line)[1:] for line in lines_under("or train without a script, by another", said))
+    assert run(*designing).status == run(*training, "--steps", 2, "--batch-size", 4).status == 0
 
 
 HOMES = *FINE_TUNING, "--latency", "30ms", "--speeds", "1,1:0.25", "--noise-scale", 5
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [
+        (*FINE_TUNING, "--explain", "-o", 'a, "b" # c, d.json'),
+        (*HOMES, "--invite", "example.org"),
+        ("design", "-n", 2, "--bandwidth", "50Mbit/s", *WITH_HOOK, "--all"),
+        ("design", "-n", 4, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--uplink", "50Mbit/s", "--sites", 2),
+    ],
+)
+def test_a_terminal_gets_the_answer_first_and_the_same_code_in_80_columns(run, screen, asked):
+    piped, shown = run(*asked).stdout, screen(*asked).stdout
+    assert shown.splitlines()[0] == piped.splitlines()[-1]
+    assert max(map(len, shown.splitlines())) <= 80
+    for heading in ("add to your", "or to a script with"):
+        assert ast.dump(ast.parse(code_under(heading, shown))) == ast.dump(ast.parse(code_under(heading, piped)))
 
 
 def test_far_machines_are_told_of_an_elastic_run(run):

@@ -23,7 +23,7 @@ from topokit.kinds.trees import MOST_NODES as MOST_EVEN_TREES
 from topokit.matrix import FloatArray
 from topokit.network import Network, parse_seconds, parse_size
 from topokit.network.names import of_nodes
-from topokit.planner.exchanges import SIGNS, Exchanges
+from topokit.planner.exchanges import INT8, SIGNS, Exchanges
 from topokit.planner.machines import Machines
 from topokit.planner.methods import (
     ALL_REDUCE,
@@ -38,7 +38,7 @@ from topokit.planner.methods import (
 )
 from topokit.planner.one_plan import Plan, single_node
 from topokit.planner.steps import Task
-from topokit.planner.timing import all_reduce_step, step_seconds, waiting_factor
+from topokit.planner.timing import all_reduce_step, bucket_counts, bucketed_step, step_seconds, waiting_factor
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 
@@ -189,12 +189,18 @@ class Cluster:
 
     def _methods(self, *exchanges: Exchange) -> Iterator[PlanMethod]:
         for method in self.methods:
-            between_sites = method.exchange not in ("hidden", "signs") and method is not ALL_REDUCE
+            between_sites = method.exchange not in ("hidden", "signs", "ddp", "hook") and method is not ALL_REDUCE
             if method.exchange in exchanges and (self.team == 1 or between_sites):
                 yield method
 
     def _plan(
-        self, method: PlanMethod, schedule: Schedule, messages: float, apart: tuple[float, float], peers: int = 1
+        self,
+        method: PlanMethod,
+        schedule: Schedule,
+        messages: float,
+        apart: tuple[float, float],
+        peers: int = 1,
+        buckets: int = 0,
     ) -> Plan:
         """Return a plan, from the seconds of the messages in one exchange and the disagreement of the replicas."""
         work = self.work
@@ -208,10 +214,14 @@ class Cluster:
         elif self.team > 1:
             processing += self.inside / 2  # the machines of a replica gather their shares
             memory += work.size  # the buckets of DDP
+        if buckets:
+            step = bucketed_step(compute, messages, processing, buckets)
+        else:
+            step = step_seconds(method, compute, messages, processing, work.size)
         return Plan(
             method=method,
             schedule=schedule,
-            step_seconds=step_seconds(method, compute, messages, processing, work.size),
+            step_seconds=step,
             exchange_seconds=messages + processing,
             memory=memory,
             task=self.task,
@@ -221,6 +231,7 @@ class Cluster:
             sharded=self.sharded,
             final_seconds=self._final_seconds(method, schedule, processing),
             firewalled=self.incomplete,
+            bucket_bytes=work.size / buckets if buckets else None,
         )
 
     def _final_seconds(self, method: PlanMethod, schedule: Schedule, processing: float) -> float:
@@ -248,6 +259,18 @@ class Cluster:
         seconds = self.exchanges.ring()
         for method in self._methods("exact"):
             yield self._exact_plan(method, self._any_schedule, seconds)
+        yield from self._in_buckets("ddp", self._any_schedule)
+
+    def _in_buckets(self, exchange: Exchange, schedule: Schedule) -> Iterator[Plan]:
+        """Yield the plans of DDP and its hooks, each with its best bucket size."""
+        if self.incomplete:  # DDP's own broadcasts do not follow the schedule
+            return
+        for method in self._methods(exchange):
+            tried = []
+            for buckets in bucket_counts(method, self.work.size):
+                messages = self.exchanges.in_buckets(schedule, method, buckets)
+                tried.append(self._plan(method, schedule, messages, (0.0, 0.0), buckets=buckets))
+            yield min(tried, key=lambda plan: plan.step_seconds)
 
     def _along_trees(self) -> Iterator[Plan]:
         if not any(self._methods("trees", "sparse")):
@@ -259,6 +282,7 @@ class Cluster:
             for trees in filter(self.limits.allow, schedules):
                 for method in self._methods("trees"):
                     yield self._exact_plan(method, trees, self.exchanges.along_trees(trees, method))
+                yield from self._in_buckets("hook", trees)
                 gather = cache(partial(self.exchanges.gather, trees))
                 for method in self._methods("sparse"):
                     yield self._exact_plan(method, trees, gather(method.fragments))
@@ -270,16 +294,16 @@ class Cluster:
                     yield self._exact_plan(method, self._any_schedule, seconds)
 
     def _by_gossip(self, schedule: Schedule) -> Iterator[Plan]:
-        seconds = self.exchanges.round(schedule)
+        round_seconds = cache(partial(self.exchanges.round, schedule))
         apart = disagreement(schedule.rule, self.replicas)
         peers = most_messages(schedule.rule) if schedule.period else int(schedule.rule.sent(0).max())
         for method in self._methods("round", "hidden"):
             late = method.exchange == "hidden"
+            seconds = round_seconds(INT8 if "message_dtype" in method.options else 1.0)
             yield self._plan(method, schedule, seconds, apart.at_gradients(method.local_steps, late=late), peers)
         if schedule.period == 1 and schedule.claims.symmetric:
             for method in self._methods("signs"):
-                compressed = self.exchanges.round(schedule, SIGNS)
-                yield self._plan(method, schedule, compressed, apart.at_gradients(UNPACKED), peers)
+                yield self._plan(method, schedule, round_seconds(SIGNS), apart.at_gradients(UNPACKED), peers)
 
     def _with_tokens(self) -> Iterator[Plan]:
         """Yield the plan in which a quarter of the nodes is active at a time."""

@@ -21,12 +21,13 @@ from topokit.network.cost import RoundCost
 from topokit.network.names import of_nodes
 from topokit.network.tree_cost import cost_of_trees, handling_seconds
 from topokit.planner.machines import sampled_pairs
-from topokit.planner.methods import PlanMethod
+from topokit.planner.methods import FP16_HOOK, POWER_SGD, POWER_SGD_RANK, REAL_SIZE, PlanMethod
 from topokit.schedule import Schedule
 from topokit.trees.gather import gather_seconds, sparse_message_bytes
 
 # Sizes of compressed messages, as fractions of a model in float32.
 INT4 = 36 / 256  # 64 numbers in 4 bits each, and their scale
+INT8 = 264 / 1024  # 256 numbers in 8 bits each, with their scale and offset
 SIGNS = 0.02  # a tenth of the numbers, as positions and signs
 SAMPLED_PEERS = 63  # that stand for all peers of a node in a large all-to-all
 FIRST_WINDOW = 14_480  # bytes: TCP starts with ten segments
@@ -63,6 +64,15 @@ class Exchanges:
     def ring(self) -> float:
         """Return the seconds of a ring all-reduce between the replicas."""
         return self._rings(0, self.size / self.team)
+
+    def in_buckets(self, schedule: Schedule, method: PlanMethod, buckets: int) -> float:
+        """Return the seconds in which DDP or its hook averages all buckets, one after another."""
+        if method.exchange == "hook":
+            return self.along_trees(schedule, method._replace(options={**method.options, "fragments": buckets}))
+        if method.algorithm == POWER_SGD:  # one all-reduce for the vectors, and one for each factor of the matrices
+            return 3 * self._rings(0, _low_rank_fraction(self.size) * self.size / 3)
+        fraction = 0.5 if method.algorithm == FP16_HOOK else 1.0
+        return buckets * self._rings(0, fraction * self.size / buckets)
 
     def _rings(self, axis: int, size: float) -> float:
         length = int(self.mesh.shape[axis])
@@ -178,6 +188,13 @@ class Exchanges:
         cost = message_seconds(self.network, self.mesh[source].ravel(), self.mesh[target].ravel(), size)
         handling = 2 * (count - 1) * handling_seconds(self.network)
         return 2 * max(cost.transfer, handling) + 3 * cost.latency
+
+
+def _low_rank_fraction(size: float) -> float:
+    """Return the fraction that PowerSGD sends of a transformer with `size` bytes and the proportions of GPT-2."""
+    width = 768 * float((size / REAL_SIZE) ** (1 / 3))
+    # A block of width w has 12 w^2 weights in matrices with 16 w rows and columns in all, and 13 w in vectors.
+    return min(1.0, (16 * POWER_SGD_RANK + 13) / (12 * width))
 
 
 def _with_handshake(cost: RoundCost) -> float:

@@ -7,20 +7,36 @@ from typing import Any, Literal, NamedTuple
 
 from topokit.network.ways import COMPRESSOR, LOCAL_STEPS
 
-Exchange = Literal["exact", "trees", "sparse", "round", "hidden", "tokens", "signs", "pairs"]
+Exchange = Literal["exact", "trees", "sparse", "round", "hidden", "tokens", "signs", "pairs", "ddp", "hook"]
 
 AUTO = "outer-auto"  # the name of outer="auto" in `topokit train`
 SPARSE = "sparse-isoloco"
 GRADIENTS = "gradients"  # a split batch without local steps
+# Variants of DistributedDataParallel with a chosen bucket size, which `topokit train` does not run.
+SMALL_BUCKETS = "ddp-small-buckets"
+FP16_HOOK = "ddp-fp16-hook"
+POWER_SGD = "ddp-powersgd-hook"
+TREE_HOOK = "ddp-topokit-hook"
+DDP_LABELS = {
+    SMALL_BUCKETS: "DDP with small buckets",
+    FP16_HOOK: "DDP with the fp16 hook",
+    POWER_SGD: "DDP with PowerSGD",
+    TREE_HOOK: "DDP with topokit's hook",
+}
 WITH_OUTER_MOMENTUM = (AUTO, SPARSE, "diloco", "gossip-diloco")
 ISOTROPIC = (AUTO, SPARSE)
 WITHOUT_GOSSIP = (AUTO, SPARSE, "allreduce", "local-sgd", "average", "diloco")
 # `make bench NAME=plans` checks the predictions of all other algorithms. Its runs are too short for sparse steps, and
-# have too few nodes for TELEPORTATION; asynchronous gossip has no common steps that it could time.
-UNCHECKED = (SPARSE, "teleportation", "async-gossip")
+# have too few nodes for TELEPORTATION; asynchronous gossip has no common steps that it could time. The bytes and
+# the loss of PowerSGD depend on the shapes of the model, which the planner does not know.
+UNCHECKED = (SPARSE, "teleportation", "async-gossip", POWER_SGD)
 
 UNPACKED = 4  # fitted: compressed gossip leaves nodes as far apart as uncompressed gossip with this many local steps
 TRAINED = 32  # the most local steps in the runs that the predictions of steps are based on
+POWER_SGD_RANK = 4
+POWER_SGD_STEPS = (
+    1.2  # assumed: times the steps of DDP; a small GPT ended with a 4 % higher loss at DDP's learning rate
+)
 FRAGMENTS = 3  # the number of fragments in plans with overlap
 STATE = {"sgd": 3, "adamw": 4}  # model sizes: parameters, gradients, and the optimizer's state
 
@@ -43,7 +59,8 @@ class PlanMethod(NamedTuple):
     options: Mapping[str, Any]
     exchange: Exchange
     extra: float = 1.0  # a factor on the steps, beyond what the disagreement of the nodes explains
-    kept: int = 0  # model sizes besides the training state and incoming messages
+    kept: float = 0  # model sizes besides the training state and incoming messages
+    codec_passes: float = 0  # to encode and decode the messages of a hook, or of gossip in 8 bits
 
     @property
     def local_steps(self) -> int:
@@ -68,7 +85,12 @@ class PlanMethod(NamedTuple):
     @property
     def is_exact(self) -> bool:
         """Whether an exchange leaves all nodes with the same model."""
-        return self.exchange in ("exact", "trees", "sparse")
+        return self.exchange in ("exact", "trees", "sparse") or self.has_buckets
+
+    @property
+    def has_buckets(self) -> bool:
+        """Whether the method is DDP with a bucket size that the planner chooses, with or without a hook."""
+        return self.exchange in ("ddp", "hook")
 
     @property
     def ends_equal(self) -> bool:
@@ -93,7 +115,7 @@ class PlanMethod(NamedTuple):
     def processing_seconds(self, size: float, pass_seconds: float, team: int = 1) -> float:
         """Return the time of the outer step, compression and isotropy in one exchange of `size` bytes."""
         if self.algorithm == "allreduce" or self.exchange not in PASSES:
-            return 0.0
+            return self.codec_passes * pass_seconds
         if self.algorithm == GRADIENTS:
             compression = CODEC_SECONDS + (PASSES["trees"] - PASSES["exact"]) * pass_seconds
             return GRADIENT_PASSES * pass_seconds + (compression if self.is_compressed else 0.0)
@@ -114,7 +136,7 @@ class PlanMethod(NamedTuple):
             return models + peers
         if self.overlap:
             return models + STREAMED + 2 / self.fragments
-        return models + STREAMED if self.kept else models
+        return models + STREAMED if self.kept and not self.has_buckets else models
 
 
 def _streamed(method: PlanMethod, overlap: int | None = None) -> PlanMethod:
@@ -148,8 +170,14 @@ ALL_REDUCE = PlanMethod("allreduce", {}, "exact")
 # None of these has a setting that needs tuning, apart from the learning rate.
 METHODS = (
     ALL_REDUCE,
+    PlanMethod(SMALL_BUCKETS, {}, "ddp"),
+    PlanMethod(FP16_HOOK, {}, "ddp", kept=0.5, codec_passes=4),
+    PlanMethod(POWER_SGD, {}, "ddp", extra=POWER_SGD_STEPS, kept=2, codec_passes=17),
+    PlanMethod(TREE_HOOK, {}, "hook", kept=1, codec_passes=1),
+    PlanMethod(TREE_HOOK, {"compressor": COMPRESSOR}, "hook", kept=1.5, codec_passes=5),
     PlanMethod("dsgd", {}, "round"),
     PlanMethod("dsgd", {"order": "awc"}, "hidden", kept=1),
+    PlanMethod("dsgd", {"order": "awc", "message_dtype": "int8"}, "hidden", codec_passes=3),
     *(PlanMethod("dsgd", {"local_steps": steps}, "round") for steps in (4, 16, 32)),
     *(PlanMethod("local-sgd", {"local_steps": steps}, "exact", kept=1) for steps in (4, 16, 32)),
     PlanMethod("average", {"local_steps": 4, "outer_compressor": "int:4"}, "trees", kept=2),

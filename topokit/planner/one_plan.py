@@ -13,7 +13,7 @@ from topokit.compat import old_keywords, plan_keywords
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.network.ways import LOCAL, WayName
-from topokit.planner.methods import ALL_REDUCE, UNCHECKED, WITHOUT_GOSSIP, PlanMethod
+from topokit.planner.methods import ALL_REDUCE, DDP_LABELS, UNCHECKED, WITHOUT_GOSSIP, PlanMethod
 from topokit.planner.scripts import (
     DDP_IMPORT,
     FSDP_IMPORT,
@@ -23,6 +23,8 @@ from topokit.planner.scripts import (
     all_reduce_lines,
     callback_lines,
     elastic_lines,
+    hook_callback_lines,
+    hook_lines,
     mixer_arguments,
     mixer_lines,
     site_lines,
@@ -32,6 +34,9 @@ from topokit.planner.steps import MOST_OUTER_NODES, Task, fewest_steps
 from topokit.schedule import Schedule
 
 MARGIN = 1.03  # the factor by which a plan must be faster than a simpler one to rank above it
+HOOK_MARGIN = (
+    1.01  # the same for PyTorch's own hooks and bucket sizes, which therefore rank above an equally fast mixer
+)
 FILE_MARGIN = 1.002  # the same for trees that are designed for the network, because every host needs their file
 DERIVED: Any = None  # the default of a field that `__post_init__` fills in
 
@@ -81,6 +86,8 @@ class Plan:
     way : str or None
         The way that a split batch is expected to choose: ``"exact"``, ``"compressed"`` or ``"local"``. None if the
         printed lines leave it no choice.
+    bucket_bytes : float or None
+        The size of DDP's buckets, if the plan sets it.
     """
 
     method: PlanMethod = ALL_REDUCE
@@ -99,6 +106,7 @@ class Plan:
     elastic: bool = False
     start_seconds: float = 0.0
     way: WayName | None = None
+    bucket_bytes: float | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.method, PlanMethod):
@@ -109,7 +117,10 @@ class Plan:
 
     @property
     def algorithm(self) -> str:
-        """The value of ``topokit train --algorithm``, or ``"gradients"`` for a split batch without local steps."""
+        """The value of ``topokit train --algorithm``, if that command can run the method.
+
+        A split batch without local steps has ``"gradients"``, and the variants of DDP begin with ``"ddp-"``.
+        """
         return self.method.algorithm
 
     @property
@@ -188,6 +199,11 @@ class Plan:
         return self.algorithm not in UNCHECKED
 
     @property
+    def is_pytorch_ddp(self) -> bool:
+        """Whether the plan is DDP, without a hook or with one that ships with PyTorch."""
+        return self.label == "allreduce" or self.method.exchange == "ddp"
+
+    @property
     def has_enough_rounds(self) -> bool:
         """Whether the run has the minimum number of rounds of its method. The planner lengthens a shorter run."""
         return self.planned_steps is None or self.planned_steps >= fewest_steps(self.method)
@@ -197,7 +213,7 @@ class Plan:
         """The factor by which this plan must be faster than an all-reduce to rank above it."""
         if self.algorithm == "allreduce":
             return 1.0
-        margin = MARGIN
+        margin = HOOK_MARGIN if self.is_pytorch_ddp else MARGIN
         if self.method.overlap:
             margin *= MARGIN
         if "packing" in self.schedule.provenance:
@@ -214,6 +230,8 @@ class Plan:
         """The algorithm with its options and schedule, for instance ``dsgd --order awc on base-2-25``."""
         if self.schedule.nodes == 1:
             return "FSDP" if self.sharded else "alone"
+        if self.method.has_buckets:
+            return ", ".join([DDP_LABELS[self.algorithm], *self.options.values()])
         if self.way == LOCAL:
             return f"split batch, {self.method.local_steps} local steps"
         if self.way is not None:
@@ -228,14 +246,15 @@ class Plan:
     def command(self, file: str | None = None) -> str | None:
         """Return the ``topokit train`` command that runs the plan.
 
-        Return None if the plan requires your own script: for DDP or FSDP inside sites, a split batch or an elastic run.
+        Return None if the plan requires your own script: for a variant of DDP, DDP or FSDP inside sites, a split batch
+        or an elastic run.
 
         Parameters
         ----------
         file : str, optional
             The schedule file. Default: the name of the schedule, with ``.json``.
         """
-        if self.team > 1 or self.shares or self.elastic:
+        if self.team > 1 or self.shares or self.elastic or self.method.has_buckets:
             return None
         words = ["topokit train", shlex.quote(self._file(file)), "--algorithm", self.algorithm, *self._words()]
         if self.optimizer != "sgd":  # the default learning rate of `topokit train` suits SGD only
@@ -283,8 +302,9 @@ class Plan:
         lines = []
         if self.team > 1:
             lines = [MESH_IMPORT, FSDP_IMPORT if self.sharded else DDP_IMPORT, *self.set_up()]
-        elif self.algorithm == "allreduce" and len(self.machines) > 1:
-            lines = all_reduce_lines(has_group=self.firewalled)
+        elif self.method.has_buckets or (self.algorithm == "allreduce" and len(self.machines) > 1):
+            lines = all_reduce_lines(has_group=self.firewalled, bucket_bytes=self.bucket_bytes)
+            lines += hook_lines(self.method, self._file(file))
         arguments = self._arguments(file)
         if arguments is not None and self.elastic:
             lines = elastic_lines(self.method, arguments, with_ddp=len(self.machines) > self.schedule.nodes)
@@ -295,13 +315,15 @@ class Plan:
     def trainer_lines(self, file: str | None = None) -> list[str]:
         """Return the Python lines to add to a script with the Hugging Face ``trainer``; `file` as in `script_lines`.
 
-        The list is empty if the plan uses no mixer, or if the callback does not support it, as with FSDP.
+        The list is empty if the script needs no change, or if the callback does not support the plan, as with FSDP.
 
         Examples
         --------
         >>> Plan(ALL_REDUCE._replace(algorithm="dsgd")).trainer_lines("ring")[-1]
         'trainer.add_callback(GossipCallback(trainer, "ring"))'
         """
+        if self.bucket_bytes is not None:
+            return hook_callback_lines(self.method, self._file(file), self.bucket_bytes)
         arguments = self._arguments(file)
         if arguments is None or self.sharded or self.method.needs_own_loop:
             return []

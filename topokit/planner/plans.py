@@ -12,7 +12,7 @@ from topokit.compat import old_keywords, plans_keywords
 from topokit.errors import InputError, count
 from topokit.network import Network, format_rate, format_seconds, format_size
 from topokit.planner.machines import GAP, sampled_pairs
-from topokit.planner.one_plan import DERIVED, MARGIN, Plan
+from topokit.planner.one_plan import DERIVED, HOOK_MARGIN, MARGIN, Plan
 from topokit.planner.steps import LOSS_RANGE, MOST_OUTER_NODES, PESSIMISTIC, Task
 from topokit.planner.timing import FORMULAS
 from topokit.tables import to_html
@@ -100,6 +100,26 @@ class Plans:
     def all_reduce(self) -> Plan | None:
         """The plan of all machines with an all-reduce after every step; None if a link that it needs is missing."""
         return next((plan for plan in self.considered if plan.label == "allreduce" and self._of_all(plan)), None)
+
+    @cached_property
+    def baseline(self) -> Plan | None:
+        """The best plan of DDP and PyTorch's hooks, on any number of machines; None if no such plan can run."""
+        return min((plan for plan in self.plans if plan.is_pytorch_ddp), key=lambda plan: plan.rank, default=None)
+
+    def comparison(self) -> str | None:
+        """Return one sentence that compares the best plan with `baseline`; None without one, or if one machine wins."""
+        baseline = self.baseline
+        if baseline is None or self.best is self.alone:
+            return None
+        name = baseline.label if baseline.method.has_buckets else "plain DDP"
+        if len(baseline.machines) != len(self.best.machines):
+            name += f" on {self._counted(len(baseline.machines))}"
+        if baseline is self.best:
+            return f"Use {name}: no checked plan of topokit is clearly faster."
+        ratio = baseline.time / self.best.time
+        if ratio < 1:
+            return f"Also try {name}{_remark(baseline)}: it may be {_times(1 / ratio)} as fast as this plan."
+        return f"This plan is {_times(ratio)} as fast as the best of DDP and PyTorch's hooks ({name})."
 
     def speedup(self, plan: Plan) -> float | None:
         """Return the speed-up of a plan over an all-reduce after every step."""
@@ -257,7 +277,7 @@ class Plans:
             given += f", x = {_short(self.all_reduce.exchange_seconds)} for an all-reduce"
         shown = [f"  x = {_short(p.exchange_seconds)} for {p.label}" for p in self._shown(SHOWN) if p.exchange_seconds]
         margins = [
-            f"to rank above DDP, a plan must be {MARGIN} times as fast",
+            f"to rank above DDP, a plan must be {MARGIN} times as fast, and a hook of PyTorch {HOOK_MARGIN} times",
             "  overlap needs the same factor again",
         ]
         return "\n".join([*FORMULAS, given, *shown, *self.best.task.formulas(), *margins])
@@ -270,20 +290,23 @@ class Plans:
         return {
             "best": self.best.label,
             "why": why,
+            "baseline": None if self.baseline is None else self.baseline.label,
             "caveats": self.caveats(),
             "compute_seconds": self.compute_seconds,
             "plans": [self._entry(plan, file if plan is self.best else None) for plan in self.plans],
         }
 
     def _entry(self, plan: Plan, file: str | None) -> dict[str, Any]:
-        return {**plan.to_dict(file), "speedup": self.speedup(plan), "gain": self.gain(plan)}
+        over_baseline = None if self.baseline is None else self.baseline.time / plan.time
+        ratios = {"speedup": self.speedup(plan), "speedup_over_baseline": over_baseline, "gain": self.gain(plan)}
+        return plan.to_dict(file) | ratios
 
     columns = ("plan", "nodes", "step time [s]", "steps", "memory", "speed-up")
 
     def rows(self, most: int = SHOWN) -> list[tuple[object, ...]]:
         """Return the rows of a table: the best plan of the first `most` algorithms, and some baselines.
 
-        The baselines are the best plan without extrapolation, the best split batch, an all-reduce, and one machine.
+        These are the best plan without extrapolation, the best split batch, `baseline`, an all-reduce, and one machine.
         Unchecked plans follow if they are predicted to be faster. Steps and speed-up are relative to one machine.
         """
         rows: list[tuple[object, ...]] = []
@@ -300,12 +323,14 @@ class Plans:
         by_algorithm: dict[tuple[str, bool, bool], Plan] = {}
         checked = [plan for plan in self.plans if plan.checked]
         for plan in checked:
-            by_algorithm.setdefault((plan.algorithm, plan is self.alone, bool(plan.shares)), plan)
+            if plan is self.best or plan.method.exchange != "ddp":  # the baseline stands for PyTorch's other hooks
+                by_algorithm.setdefault((plan.algorithm, plan is self.alone, bool(plan.shares)), plan)
         tested = next((plan for plan in checked if self._of_all(plan) and not plan.extrapolated), None)
         split = next((plan for plan in self.plans if plan.shares), None)
-        wanted = [*list(by_algorithm.values())[:most], tested, split, self.all_reduce, self.alone]
-        unique = {id(plan): plan for plan in wanted if plan is not None}
-        return sorted(unique.values(), key=lambda plan: plan.rank) + self._promising()
+        wanted = [*list(by_algorithm.values())[:most], tested, split, self.baseline, self.all_reduce, self.alone]
+        promising = self._promising()
+        unique = {id(plan): plan for plan in wanted if plan is not None and plan not in promising}
+        return sorted(unique.values(), key=lambda plan: (plan is not self.best, plan.rank)) + promising
 
 
 def _remark(plan: Plan) -> str:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+from math import ceil, floor, log10
 
-from topokit.planner.methods import AUTO, PlanMethod
+from topokit.planner.methods import AUTO, FP16_HOOK, POWER_SGD, POWER_SGD_RANK, TREE_HOOK, PlanMethod
 
 OUTER_NAMES = {AUTO: "auto", "local-sgd": "average"}  # where `outer=` differs from `topokit train --algorithm`
 OWN_ARGUMENT = {"teleportation": "optimizer=optimizer", "async-gossip": "acid=True"}
@@ -13,12 +14,13 @@ DDP_IMPORT = "from torch.nn.parallel import DistributedDataParallel"
 GROUP_IMPORT = "from topokit_trainer.gossip import init_process_group"
 ROUTED_GROUP = 'init_process_group("gloo")  # at the start of the script, because some hosts cannot connect'
 FSDP_IMPORT = "from torch.distributed.fsdp import fully_shard"
+HOOKS_MODULE = "torch.distributed.algorithms.ddp_comm_hooks"
 LOOP = ("for batch in mixer.loader(loader, steps=steps):", "    ...  # your training step", "    mixer.mix()")
 
 
 def mixer_arguments(method: PlanMethod, schedule: str, team: int, *, is_chosen_by_run: bool) -> str | None:
     """Return the arguments of `GossipMixer` after the model, as source code; None if the method uses no mixer."""
-    if method.algorithm == "allreduce":
+    if method.algorithm == "allreduce" or method.has_buckets:
         return None
     if is_chosen_by_run:
         return _string(schedule)
@@ -35,6 +37,8 @@ def mixer_arguments(method: PlanMethod, schedule: str, team: int, *, is_chosen_b
         arguments.append(f"outer={_outer(method)}")
     if "outer_compressor" in method.options:
         arguments.append(f"compressor={_string(method.options['outer_compressor'])}")
+    if "message_dtype" in method.options:
+        arguments.append(f"message_dtype={_string(method.options['message_dtype'])}")
     return ", ".join(arguments)
 
 
@@ -81,10 +85,58 @@ def site_lines(replicas: int, team: int, sharded: bool) -> list[str]:
     return [mesh, f"forward = {wrapper}  # call it instead of model"]
 
 
-def all_reduce_lines(*, has_group: bool) -> list[str]:
-    """Return the lines for plain DDP. They create the process group, unless earlier lines have done so."""
+def all_reduce_lines(*, has_group: bool, bucket_bytes: float | None = None) -> list[str]:
+    """Return the lines for DDP. They create the process group, unless earlier lines have done so."""
     group = [] if has_group else [GROUP_IMPORT, "init_process_group()"]
-    return [DDP_IMPORT, *group, "model = DistributedDataParallel(model)"]
+    cap = "" if bucket_bytes is None else f", {_bucket_cap(bucket_bytes)}"
+    return [DDP_IMPORT, *group, f"model = DistributedDataParallel(model{cap})"]
+
+
+def _bucket_cap(size: float) -> str:
+    """Return DDP's argument for buckets of `size` bytes, rounded up to two digits."""
+    mebibytes = size / 2**20
+    unit = 10.0 ** (floor(log10(mebibytes)) - 1)
+    return f"bucket_cap_mb={ceil(mebibytes / unit) * unit:g}"
+
+
+def hook_lines(method: PlanMethod, schedule: str, model: str = "model") -> list[str]:
+    """Return the import of a method's hook, and the lines that register it on the DDP module `model`."""
+    if method.algorithm == TREE_HOOK:
+        compressor = _string(method.options["compressor"]) if method.is_compressed else None
+        return [
+            "from topokit_trainer.ddp import register_hook",
+            f"register_hook({model}, {_string(schedule)}, compressor={compressor})",
+        ]
+    if method.algorithm == FP16_HOOK:
+        return [
+            f"from {HOOKS_MODULE} import default_hooks",
+            f"{model}.register_comm_hook(None, default_hooks.fp16_compress_hook)",
+        ]
+    if method.algorithm == POWER_SGD:
+        return [
+            f"from {HOOKS_MODULE} import powerSGD_hook",
+            f"state = powerSGD_hook.PowerSGDState(None, {POWER_SGD_RANK}, start_powerSGD_iter=2)",
+            f"{model}.register_comm_hook(state, powerSGD_hook.powerSGD_hook)",
+        ]
+    return []
+
+
+def hook_callback_lines(method: PlanMethod, schedule: str, bucket_bytes: float) -> list[str]:
+    """Return the lines that give the DDP module of the Hugging Face Trainer its bucket size and its hook."""
+    cap = f"# Pass ddp_{_bucket_cap(bucket_bytes)} to TrainingArguments."
+    lines = hook_lines(method, schedule, "trainer.model_wrapped")
+    if not lines:
+        return [cap]
+    hook_import, *calls = lines
+    return [
+        "from transformers import TrainerCallback",
+        hook_import,
+        cap,
+        "class Hook(TrainerCallback):",
+        "    def on_train_begin(self, *args, **kwargs):",
+        *(f"        {call}" for call in calls),
+        "trainer.add_callback(Hook())",
+    ]
 
 
 def mixer_lines(method: PlanMethod, arguments: str, *, split: bool) -> list[str]:

@@ -10,7 +10,7 @@ from math import inf, sqrt
 from typing import NamedTuple
 
 from topokit.network.ways import LOCAL_STEPS
-from topokit.planner.methods import GRADIENTS, ISOTROPIC, TRAINED, PlanMethod
+from topokit.planner.methods import GRADIENTS, ISOTROPIC, POWER_SGD_STEPS, TRAINED, PlanMethod
 
 MOST_STEPS = 4.0  # times the steps of an all-reduce; predictions beyond that are not trusted
 NOISE_SCALE = 100.0  # batches; the default where it has not been measured
@@ -121,6 +121,8 @@ class Task(NamedTuple):
             return self.known_factor
         if method.exchange == "tokens":  # a quarter of the machines computes
             return max(method.extra, self.share(machines // 4) / self.share(machines))
+        if method.has_buckets:
+            return method.extra
         from_noise = self._from_noise(method, machines, noise)
         if method.algorithm in ISOTROPIC:
             # However short the run is, k machines are not predicted to be more than k times as fast as one.
@@ -209,6 +211,7 @@ class Task(NamedTuple):
             f"  async-gossip has the disagreement of a ring, and is priced as a run of at most {FITTED_LENGTH} steps",
             f"a split batch needs the steps of one machine up to H = {SPLIT_STEPS}; a larger H costs as in auto",
             f"  with H > 1, and shares w with 1/sum(w^2) above {MOST_SPLIT_SITES:g}, the steps grow in proportion",
-            "int:4 costs no steps, and an overlap counts twice in H",
+            "int:4, int8 and fp16 cost no steps, and an overlap counts twice in H",
+            f"PowerSGD multiplies the steps by {POWER_SGD_STEPS}",
             f"a run of fewer than {FEWEST_ROUNDS} rounds is lengthened to {FEWEST_ROUNDS}",
         ]

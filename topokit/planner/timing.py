@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from math import log, sqrt
+from math import ceil, log, sqrt
 from statistics import NormalDist
 
 from topokit.network.ways import AFFORDABLE, FEWEST_ROUNDS
-from topokit.planner.methods import CODEC_SECONDS, ISOTROPY_PASSES, PASSES, PlanMethod
+from topokit.planner.methods import CODEC_SECONDS, ISOTROPY_PASSES, PASSES, POWER_SGD, PlanMethod
 
 BUCKET = 25 * 2**20  # bytes that DistributedDataParallel reduces at once; the last bucket follows the backward pass
+BUCKET_COUNTS = (1, 4, 16)  # more buckets overlap better, but each of them pays the latency
 
 FORMULAS = (
     "step time, with the compute time c, the time x of an exchange, and H local steps between two exchanges:",
     "  allreduce           c + x, of which the backward pass (2c/3) hides all but the last 25 MiB",
-    "  dsgd --order awc    max(c, x): the exchange runs during the next gradient",
+    "  DDP with b buckets  max(c + e + m/b, c/3 + (2c/3 + e)/b + m), where x = e + m: the codec and the messages",
+    "  dsgd --order awc    max(c, m) + e: the messages travel during the next gradient",
     "  async-gossip        max(c, x), where c is the harmonic mean over the nodes, and each node averages once in x",
     "  with overlap        c + (x - hidden)/H: each fragment hides its messages behind --outer-overlap steps",
     "  all others          c + x/H",
@@ -38,6 +40,19 @@ def all_reduce_step(compute: float, exchange: float, size: float) -> float:
     return compute + max(last_bucket, exchange - 2 * compute / 3)
 
 
+def bucket_counts(method: PlanMethod, size: float) -> list[int]:
+    """Return the numbers of DDP's buckets to try for a model of `size` bytes."""
+    if method.algorithm == POWER_SGD:  # with several buckets, ranks can start its all-reduces in different orders
+        return [1]
+    return sorted({max(count, ceil(size / BUCKET)) for count in BUCKET_COUNTS})
+
+
+def bucketed_step(compute: float, messages: float, processing: float, buckets: int) -> float:
+    """Return the seconds of a step whose backward pass fills equal buckets, which are averaged one after another."""
+    first_is_ready = compute / 3 + (2 * compute / 3 + processing) / buckets
+    return max(first_is_ready + messages, compute + processing + messages / buckets)
+
+
 def step_seconds(method: PlanMethod, compute: float, messages: float, processing: float, size: float) -> float:
     """Return the mean seconds per training step, including the exchanges.
 
@@ -47,7 +62,7 @@ def step_seconds(method: PlanMethod, compute: float, messages: float, processing
     if method.algorithm == "allreduce":
         return all_reduce_step(compute, messages, size)
     if method.exchange in ("hidden", "pairs"):
-        return max(compute, messages)
+        return max(compute, messages) + processing
     hidden = method.fragments * method.overlap * compute
     return compute + (max(0.0, messages - hidden) + processing) / method.local_steps
 

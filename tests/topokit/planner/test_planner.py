@@ -13,9 +13,9 @@ from topokit.errors import InputError
 from topokit.network import Host, Link, Network, Site
 from topokit.planner import candidates, plan
 from topokit.planner.exchanges import Exchanges
-from topokit.planner.methods import ALL_REDUCE, PlanMethod
+from topokit.planner.methods import ALL_REDUCE, POWER_SGD, TREE_HOOK, PlanMethod
 from topokit.planner.steps import PESSIMISTIC, PUBLISHED
-from topokit.planner.timing import waiting_factor
+from topokit.planner.timing import bucketed_step, waiting_factor
 from topokit.trees import even_trees, tree_seconds
 
 from support.cases.grids import grid
@@ -125,6 +125,62 @@ def test_a_round_that_hides_costs_no_time():
     found = plan(8, network=Network.uniform(8, "5Gbit/s"), **TASK)
     hidden = next(one for one in found.plans if one.options.get("order") == "awc")
     assert hidden.step_seconds == found.compute_seconds == 0.2
+
+
+def test_gossip_in_8_bits_sends_a_quarter_and_waits_for_its_codec():
+    found = plan(2, network=Network.uniform(2, "100Mbit/s"), pass_seconds=0.1, **TASK)
+    rounded = next(one for one in found.plans if "message_dtype" in one.options)
+    assert rounded.step_seconds == pytest.approx(8 / 4 * (1 + 8 / 256) + 0.1 * rounded.method.codec_passes)
+    assert rounded.script_lines("ring")[1] == 'mixer = GossipMixer(model, "ring", message_dtype="int8")'
+
+
+@pytest.mark.parametrize("messages", [0.1, 0.8, 5.0])
+@pytest.mark.parametrize("buckets", [1, 7])
+def test_the_step_of_buckets_is_that_of_a_queue(messages, buckets):
+    ready, arrived = 0.3, 0.0
+    for _ in range(buckets):
+        ready += (0.6 + 0.1) / buckets
+        arrived = max(arrived, ready) + messages / buckets
+    assert bucketed_step(0.9, messages, 0.1, buckets) == pytest.approx(arrived)
+
+
+def test_a_long_latency_asks_for_fewer_buckets():
+    given = {"message_bytes": "16MB", "step_seconds": 1}
+    found = [plan(2, network=Network.uniform(2, "50Mbit/s", latency), **given) for latency in (0, "200ms")]
+    assert [of_algorithm(each, TREE_HOOK).bucket_bytes for each in found] == [1e6, 16e6]
+
+
+def test_power_sgd_sends_the_factors_of_gpt_2():
+    matrices = [(768, 2304), (768, 768), (768, 3072), (3072, 768)]
+    sent = sum(4 * (rows + columns) + columns for rows, columns in matrices) + 4 * 768  # with biases and norms
+    fraction = sent / sum(rows * columns for rows, columns in matrices)
+    found = plan(2, network=Network.uniform(2, 1e6), message_bytes=496e6, step_seconds=1, pass_seconds=0)
+    assert of_algorithm(found, POWER_SGD).step_seconds == pytest.approx(1 + 496 * fraction)
+
+
+@pytest.mark.parametrize(
+    ("rate", "baseline", "verdict"),
+    [
+        ("100Gbit/s", "allreduce", "Use plain DDP: "),
+        ("2Gbit/s", "DDP with small buckets", "Use DDP with small buckets: "),
+        ("300Mbit/s", "DDP with the fp16 hook", "This plan is 1."),
+        ("100Mbit/s", "DDP with PowerSGD", "This plan is 1."),
+    ],
+)
+def test_the_baseline_is_the_best_of_ddp_and_its_hooks(rate, baseline, verdict):
+    found = plan(2, network=Network.uniform(2, rate), message_bytes="50MB", step_seconds=1)
+    values = found.to_dict()
+    assert values["baseline"] == baseline
+    assert found.comparison().startswith(verdict)
+    assert sum(row[0].startswith(baseline) for row in found.rows(1)) == 1
+    assert values["plans"][0]["speedup"] == found.all_reduce.time / found.best.time
+    assert values["plans"][0]["speedup_over_baseline"] == found.baseline.time / found.best.time
+
+
+def test_power_sgd_is_named_where_it_may_beat_every_plan():
+    found = plan(4, network=Network.uniform(4, "200Mbit/s"), heterogeneity=1, pass_seconds=0, **TASK)
+    assert found.comparison().startswith("Also try DDP with PowerSGD (unchecked): it may be ")
+    assert [row[0] for row in found.rows()].count("DDP with PowerSGD (unchecked)") == 1
 
 
 @pytest.mark.parametrize("nodes", [100, pytest.param(10_000, marks=pytest.mark.slow)])
