@@ -2,73 +2,199 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import asdict
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, fields
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import topokit
 from topokit.errors import listed
-from topokit_cli.options import JSON, SEED, option
+from topokit_cli.active_search import run_trials, show_trials
+from topokit_cli.options import ALL, JSON, SEED, argument, option, refuse
 from topokit_cli.output import out
+from topokit_cli.sources import check_schedule, topologies, write_schedule
+from topokit_cli.train import settings_options
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config_groups import DataSettings, OptimizerSettings
 from topokit_trainer.runner.settings import flag
 
 if TYPE_CHECKING:
     from topokit.topologies.active_nodes import ActiveNodes
 
 INNER = ["ring", "torus", "exponential", "one-peer-exponential", "base-2", "complete"]
-FROM_CONSTANTS = ("active", "bound", "bounds", "closed_form", "candidate")  # results that need the task's constants
+SEARCHED = ["base-2"]  # TELEPORTATION's default, which exists for any number of active nodes
+DEFAULT_SAMPLES = 1293  # the default dataset's training samples, without the validation data
+TASK = {f.name for group in (DataSettings, OptimizerSettings) for f in fields(group)} - {"for_data", "validate", "lr"}
+Task: Any = settings_options({*TASK, "local_steps", "handover", "device"})
 
 
-def active_nodes(
-    nodes: int = option(..., "--nodes -n", "Number of nodes.", "N", min=2),
-    iterations: int = option(..., "--iterations -T", "Number of training steps.", "T", min=1),
+@dataclass(frozen=True)
+class Request:
+    """The options that apply to both the bound and the search."""
+
+    names: list[str] | None = argument("Same as --inner.", "NAME...", None)
+    nodes: int = option(..., "--nodes -n", "Number of nodes.", "N", min=2)
+    iterations: int = option(..., "--iterations -T", "Number of training steps.", "T", min=1)
+    search: bool = option(False, "--search", "Measure the best number by training, instead of using the bound.")
     inner: list[str] = option(
-        INNER, "--inner", "Name of the topology among the active nodes; may be repeated.", "NAME"
-    ),
-    smoothness: float | None = option(None, "--smoothness", "Smoothness constant of the loss.", "L"),
-    initial_gap: float | None = option(None, "--initial-gap", "Initial loss minus the minimum loss.", "R"),
+        [],
+        "--inner --topology -t",
+        "Topology among the active nodes; may be repeated. Default: six common ones, or base-2 with --search.",
+        "NAME",
+    )
+    file: str | None = option(None, "--out -o", "Write the best schedule to this file; '-' prints it.", "FILE")
+    seed: int = SEED
+    json: bool = JSON
+    everything: bool = ALL
+
+    @property
+    def named(self) -> list[str]:
+        """The inner topologies that the user named."""
+        return [*(self.names or ()), *self.inner]
+
+    @property
+    def run(self) -> dict[str, Any]:
+        """The steps and the seed, as options of `topokit train`."""
+        return {"steps": self.iterations} | ({"seed": self.seed} if self.seed else {})
+
+
+@dataclass(frozen=True)
+class Constants:
+    """The task's constants in the convergence bound."""
+
+    smoothness: float | None = option(
+        None, "--smoothness", "Smoothness constant of the loss.", "L", "Constants of the bound (1 by default)"
+    )
+    initial_gap: float | None = option(None, "--initial-gap", "Initial loss minus the minimum loss.", "R")
     noise: float | None = option(
         None, "--noise --sigma", "Standard deviation of the gradient noise on a node.", "SIGMA"
-    ),
+    )
     heterogeneity: float | None = option(
         None, "--heterogeneity --zeta", "Standard deviation of the gradients across nodes.", "ZETA"
-    ),
-    seed: int = SEED,
-    json: bool = JSON,
-) -> None:
-    """Estimate the best number of active nodes for TELEPORTATION.
-
-    \b
-    Examples:
-      topokit active-nodes --nodes 64 --iterations 100000
-      topokit active-nodes -n 256 -T 1000000 --smoothness 1 --initial-gap 2 --sigma 5 --zeta 3
-
-    With L, R, SIGMA and ZETA, the best number minimizes the bound on the gradient after T iterations, whose other
-    constants are set to 1. Without them, it is unknown, and the table shows only how it grows with T.
-    `topokit train --search-active` needs no constants: it tries the numbers in the column "search".
-    """
-    from topokit.topologies.active_nodes import optimal_active_nodes
-
-    constants = {"smoothness": smoothness, "initial_gap": initial_gap, "noise": noise, "heterogeneity": heterogeneity}
-    given = {name: value for name, value in constants.items() if value is not None}
-    missing = [flag(name) for name in constants if name not in given]
-    found = [optimal_active_nodes(nodes, name, iterations=iterations, seed=seed, **given) for name in inner]
-    if json:
-        out.json([_as_json(best, is_known=not missing) for best in found], indent=2)
-    elif missing:
-        rows = [[best.inner, best.growth, best.rate, _searched(best)] for best in found]
-        out.table(["inner", "best grows", "bound falls", "search"], rows)
-    else:
-        _show_best(found, nodes, seed)
-    if missing:
-        out.note(f"the best number of active nodes is unknown without {listed(missing)}")
-    topology = inner[0] if len(inner) == 1 else "base-2"
-    out.note(
-        f"to measure it on your task: topokit train {topology} --nodes {nodes} --steps {iterations} --search-active"
     )
 
 
-def _as_json(best: ActiveNodes, *, is_known: bool) -> dict[str, Any]:
-    values: dict[str, Any] = asdict(best) | ({} if is_known else dict.fromkeys(FROM_CONSTANTS))
+def active_nodes(
+    request: Request,
+    constants: Constants,
+    lr: str | None = option(
+        None,
+        "--lr",
+        "Learning rate, or several to choose from, such as 0.1,0.3.",
+        "RATE",
+        "Task of --search (with the defaults of `topokit train`)",
+    ),
+    task: Task = ...,
+) -> None:
+    """Find the best number of active nodes for TELEPORTATION.
+
+    \b
+    Examples:
+      topokit active-nodes -n 100 -T 300 --search -o t.json
+      topokit active-nodes ring -n 24 -T 100 --search --partition dirichlet
+      topokit active-nodes -n 256 -T 100000 --sigma 5 --zeta 3
+
+    With --search, the command trains with 1, 2, 4, ... and N active nodes, in at most three runs, and picks the lowest
+    validation loss. The default batch size is reduced if the nodes have fewer samples.
+
+    Otherwise, it minimizes a bound on the gradient after T steps. Unless you pass L, R, SIGMA and ZETA, the result is
+    only a starting point. The bound's number can be far smaller than the measured one.
+    """
+    known, options = _given(vars(constants)), _given({**vars(task), "lr": lr})
+    if request.search and known:
+        refuse(flag(next(iter(known))), "it is a constant of the bound, which --search does not use")
+    if options and not request.search:
+        refuse(flag(next(iter(options))), "it only applies with --search")
+    if request.json and request.file == "-":
+        refuse("--json", "it cannot share standard output with the schedule; pass -o FILE")
+    check_schedule(request.file)
+    if request.search:
+        _by_search(request, options)
+    else:
+        _by_bound(request, known)
+
+
+def _given(options: Mapping[str, Any]) -> dict[str, Any]:
+    passed = {name: value for name, value in options.items() if value is not None}
+    return {name: str(value) if isinstance(value, Path) else value for name, value in passed.items()}
+
+
+def _by_search(request: Request, options: Mapping[str, Any]) -> None:
+    for name in request.named:
+        topologies().resolve(name)  # reject a misspelt name before any training
+    trials = run_trials(request.nodes, request.named or SEARCHED, {**request.run, **options})
+    best = trials[0]
+    if request.json:
+        out.json([trial.to_dict() for trial in trials], indent=2)
+    else:
+        show_trials(trials, as_note=request.file == "-")
+    if request.file is None:
+        out.advise("Save it", _design_command(request, best.inner, best.result.best.active))
+        return
+    write_schedule(best.result.schedule, request.file)
+    _advise_training(request.file, best.options)
+
+
+def _by_bound(request: Request, known: Mapping[str, float]) -> None:
+    from topokit.topologies.active_nodes import best_of, optimal_active_nodes
+
+    nodes, seed = request.nodes, request.seed
+    names = request.named or INNER
+    found = [optimal_active_nodes(nodes, name, iterations=request.iterations, seed=seed, **known) for name in names]
+    missing = [flag(f.name) for f in fields(Constants) if f.name not in known]
+    best = best_of(found)
+    active = None if best.active == nodes else best.active  # if all nodes train, the models need not move
+    command = _design_command(request, best.inner, active)
+    is_brief = out.terminal and not request.everything and request.file != "-" and not request.json
+    if request.json:
+        out.json([_as_json(one) | {"basis": "starting point" if missing else "bound"} for one in found], indent=2)
+    elif is_brief:
+        _show_briefly(found, is_guess=bool(missing))
+    else:
+        _show_all(found, command, is_guess=bool(missing), as_note=request.file == "-")
+    _note_limits(found, missing)
+    if request.file is not None:
+        write_schedule(_schedule(request, best.inner, active), request.file)
+    elif is_brief:
+        out.advise("Save it", command)
+    _advise_after_bound(request, best.inner)
+
+
+def _schedule(request: Request, inner: str, active: int | None) -> topokit.Schedule:
+    if active is None:
+        return topokit.design(inner, request.nodes, seed=request.seed)
+    return topokit.design("teleportation", request.nodes, active=[active], inner=inner, seed=request.seed)
+
+
+def _design_command(request: Request, inner: str, active: int | None) -> str:
+    topology = inner if active is None else f"teleportation --active {active} -p inner={inner}"
+    seeded = f" --seed {request.seed}" if request.seed else ""
+    return f"topokit design --nodes {request.nodes} --topology {topology}{seeded} -o schedule.json"
+
+
+def _advise_after_bound(request: Request, inner: str) -> None:
+    """Print the commands that train and search on the default dataset, if it has a sample for each node."""
+    share = DEFAULT_SAMPLES // request.nodes
+    if not share:
+        out.note("To measure the number, pass --search and a dataset (--data) that has samples for every node.")
+        return
+    if request.file is not None:
+        _advise_training(request.file, request.run | ({"batch_size": share} if share < TrainConfig.batch_size else {}))
+    out.advise("Measure it", f"topokit active-nodes {inner} -n {request.nodes} -T {request.iterations} --search")
+
+
+def _advise_training(file: str, options: Mapping[str, Any]) -> None:
+    if file == "-":
+        return
+    words = ["topokit", "train", file]
+    for name, value in options.items():
+        words += [flag(name)] if value is True else [flag(name), str(value)]
+    out.advise("Train with it", shlex.join(words))
+
+
+def _as_json(best: ActiveNodes) -> dict[str, Any]:
+    values = asdict(best)
     return values | {"search": values.pop("plan") | {"candidate": values.pop("candidate")}}
 
 
@@ -77,23 +203,42 @@ def _searched(best: ActiveNodes) -> str:
     return ",".join(map(str, best.plan.together)) + then
 
 
-def _show_best(found: Sequence[ActiveNodes], nodes: int, seed: int) -> None:
-    """Print the best numbers by the bound, the conclusion, and the command that creates the best schedule."""
-    from topokit.topologies.active_nodes import EQUAL, best_of, conclusion
+def _show_briefly(found: Sequence[ActiveNodes], *, is_guess: bool) -> None:
+    from topokit.topologies.active_nodes import best_of
+
+    best = best_of(found)
+    basis = "Starting point" if is_guess else "By the convergence bound"
+    out.answer(f"{basis}: {best.active} of {best.nodes} nodes active on {best.inner}.")
+    out.text()
+    out.table(
+        ["inner", "active", "bound on the squared gradient"], [[one.inner, one.active, one.bound] for one in found]
+    )
+    out.text()
+    if any(one.inner == "complete" and one.bound < best.bound for one in found):
+        out.note("The complete graph is not chosen, because an all-reduce is cheaper.")
+
+
+def _show_all(found: Sequence[ActiveNodes], command: str, *, is_guess: bool, as_note: bool) -> None:
+    """Print all columns, the conclusion, and the command that creates the best schedule."""
+    from topokit.topologies.active_nodes import EQUAL, conclusion
 
     columns = ["inner", "best", "bound", "best grows", "bound falls", "search", "best of these"]
     rows = [[one.inner, one.active, one.bound, one.growth, one.rate, _searched(one), one.candidate] for one in found]
-    out.table(columns, rows)
+    out.table(columns, rows, as_note=as_note)
     out.note(
-        f"best: the number of active nodes with the lowest bound; all {nodes} nodes are preferred if their bound is at "
-        f"most {EQUAL} times the lowest"
+        f"best: the number of active nodes with the lowest bound; all {found[0].nodes} nodes are preferred if their "
+        f"bound is at most {EQUAL} times the lowest"
     )
+    say = out.note if as_note else out.text
+    say(conclusion(found) + (" (a starting point, for unit constants)" if is_guess else ""))
+    say(f"  {command}" if out.terminal else command)  # a terminal wraps an indented command so that it still runs
+
+
+def _note_limits(found: Sequence[ActiveNodes], missing: Sequence[str]) -> None:
+    """Say which numbers were skipped, and how far the bound can be trusted."""
     for best in found:
-        for label, text in best.lines():
-            if label == "note":
-                out.note(f"{best.inner}: {text}")
-    out.text(conclusion(found))
-    best = best_of(found)
-    topology = best.inner if best.active == nodes else f"teleportation --active {best.active} -p inner={best.inner}"
-    seeded = f" --seed {seed}" if seed else ""
-    out.text(f"topokit design --nodes {nodes} --topology {topology}{seeded} -o schedule.json")
+        if note := dict(best.lines()).get("note"):
+            out.note(f"{best.inner}: {note}")
+    if missing:
+        out.note(f"This starting point minimizes a bound with {listed(missing)} set to 1.")
+    out.note("The bound can favour far fewer active nodes than training does.")

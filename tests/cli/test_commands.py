@@ -161,18 +161,6 @@ def test_the_number_of_active_nodes_is_found(run, tmp_path):
         assert [team.active for team in Schedule.load(tmp_path / "t.json").rule.teams] == active
 
 
-def test_without_the_constants_of_the_task_no_number_of_active_nodes_is_recommended(run):
-    words = ("active-nodes", "-n", 100, "-T", 500, "--inner", "ring", "--sigma", 3, "--zeta", 1)
-    outcome = run(*words)
-    assert outcome.status == 0
-    assert outcome.stdout.split()[-6:] == ["ring", "T^(1/7)", "T^(-4/7)", "1,2,4,8,16,32", "then", "100"]
-    assert "unknown without --smoothness and --initial-gap" in outcome.stderr
-    assert "topokit train ring --nodes 100 --steps 500 --search-active" in outcome.stderr
-    [found] = json.loads(run(*words, "--json").stdout)
-    assert {found[key] for key in ("active", "bound", "bounds", "closed_form")} == {None}
-    assert found["search"] == {"together": [1, 2, 4, 8, 16, 32], "alone": 100, "candidate": None}
-
-
 def test_compare_says_what_analyze_says(run, monkeypatch):
     leave_unpainted(monkeypatch)
     design("ring", 16).save("mine.json")

@@ -82,6 +82,13 @@ def test_the_best_candidate_is_that_of_separate_runs(tmp_path):
     assert "1 + 2 + 4 of 8 nodes active, mixing by ring" in lines
 
 
+@pytest.mark.parametrize("nodes", [2, 3, 7, 8, 9, 100])
+def test_a_plan_can_cover_all_powers_of_two(nodes):
+    runs = plan_search(design("base-2", nodes), all_powers=True).runs.values()
+    tried = [team.active for run in runs for team in run.rule.teams]
+    assert tried == [k for k in range(1, nodes) if k.bit_count() == 1] + [nodes]
+
+
 def test_the_test_set_has_no_say_in_the_choice():
     config = settings(steps=10, lr=0.1, partition="sorted")
     x, y = PARTS["data"].test.tensors

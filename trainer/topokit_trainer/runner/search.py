@@ -3,7 +3,8 @@
 In the first run, the candidates 1, 2, 4, ... train side by side on disjoint nodes. In the second, all nodes are active.
 The candidates add up to at most n nodes, so the first run costs no more than plain decentralized SGD. Every number of
 active nodes up to n/2 is within a factor of two of a candidate, and that factor changes the error bound only by a
-constant. The candidate with the lowest loss on validation data wins.
+constant. The candidate with the lowest loss on validation data wins. An optional third run tries the one power of two
+below n that does not fit into the first run.
 
 References
 ----------
@@ -33,6 +34,10 @@ from topokit_trainer.runner.record.telemetry import Metrics, write_json
 __all__ = ["Candidate", "SearchPlan", "SearchResult", "plan_search", "search_active"]
 
 
+class DivergenceError(TopokitError):
+    """All candidates of a search have diverged."""
+
+
 @dataclass(frozen=True)
 class Candidate:
     """One candidate of the search: its number of active nodes, and the final metrics of its averaged model.
@@ -49,13 +54,14 @@ class Candidate:
 
 @dataclass(frozen=True)
 class SearchPlan:
-    """The schedules of the two runs that search for the best number of active nodes."""
+    """The schedules of the runs that search for the best number of active nodes."""
 
     nodes: int
     inner: str  # the topology among the active nodes
     seed: int
     together: Schedule  # all candidates side by side
     everyone: Schedule | None  # all nodes active; None if the topology does not exist for n nodes
+    between: Schedule | None = None  # the power of two below n that does not fit beside the others, if it is tried
 
     def schedule(self, active: int) -> Schedule:
         """Return the schedule for a given number of active nodes."""
@@ -64,7 +70,8 @@ class SearchPlan:
     @property
     def runs(self) -> dict[str, Schedule]:
         """The schedule of each run, by the name of its folder."""
-        return {"together": self.together} | ({"everyone": self.everyone} if self.everyone else {})
+        runs = {"together": self.together, "between": self.between, "everyone": self.everyone}
+        return {name: schedule for name, schedule in runs.items() if schedule is not None}
 
     @property
     def notes(self) -> list[str]:
@@ -96,8 +103,10 @@ class SearchResult:
     metrics: list[Metrics]
 
 
-def plan_search(schedule: Schedule) -> SearchPlan:
+def plan_search(schedule: Schedule, *, all_powers: bool = False) -> SearchPlan:
     """Plan the runs of a search, from a teleportation schedule or from a named topology for the active nodes.
+
+    With `all_powers`, the plan covers every power of two below n, which can take a third run.
 
     Examples
     --------
@@ -136,7 +145,11 @@ def plan_search(schedule: Schedule) -> SearchPlan:
         everyone = design("teleportation", n, active=[n], inner=name, seed=seed)
     except InputError:
         everyone = None
-    return SearchPlan(n, name, seed, together, everyone)
+    plan = SearchPlan(n, name, seed, together, everyone)
+    left_out = 2 * search_plan(n)[-1]
+    if all_powers and left_out < n and rounds_obstacle(left_out, name) is None:
+        return replace(plan, between=plan.schedule(left_out))
+    return plan
 
 
 def settings_of_runs(config: TrainConfig) -> TrainConfig:
@@ -151,16 +164,18 @@ def search_active(
     config: TrainConfig,
     world: World | None = None,
     report: Callable[[str], None] | None = None,
+    *,
+    all_powers: bool = False,
     **parts: Any,
 ) -> SearchResult:
     """Find the best number of active nodes. Under a launcher, every rank calls this with the same arguments.
 
     Parameters
     ----------
-    schedule : Schedule
+    schedule, all_powers
         See `plan_search`.
     config : TrainConfig
-        The settings of both runs. The folder ``out`` receives their subfolders ``together`` and ``everyone``, the file
+        The settings of all runs. The folder ``out`` receives a subfolder for each of `SearchPlan.runs`, the file
         ``search.json``, and the schedule and averaged model of the best candidate.
     world, report, **parts
         As for `topokit_trainer.Trainer`.
@@ -173,7 +188,7 @@ def search_active(
     world, say = world or World(), report or (lambda line: None)
     with world.agreed():
         settings = settings_of_runs(config)
-        plan = plan_search(schedule)
+        plan = plan_search(schedule, all_powers=all_powers)
         if config.out and (config.out / "metrics.jsonl").exists():
             raise InputError(f"{config.out} already holds a single run; pass a different --out for the search")
         if _began_without_validation(config):
@@ -194,7 +209,7 @@ def search_active(
         for note in notes:
             say(f"note: {note}")
     best = _best(candidates, loss)
-    came_from = "everyone" if best.active == plan.nodes else "together"
+    came_from = next(name for name, part in plan.runs.items() if best.active in team_sizes(part))
     result = SearchResult(candidates, best, plan.schedule(best.active), metrics[came_from])
     if config.out and world.rank == 0:
         result.schedule.save(config.out / "schedule.json")
@@ -219,5 +234,5 @@ def _candidate(active: int, row: Metrics) -> Candidate:
 def _best(candidates: list[Candidate], loss: str) -> Candidate:
     finite = [candidate for candidate in candidates if getattr(candidate, loss) is not None]
     if not finite:
-        raise TopokitError("no candidate ended with a finite loss: a lower --lr or --clip may help")
+        raise DivergenceError("no candidate ended with a finite loss: a lower --lr or --clip may help")
     return min(finite, key=attrgetter(loss))

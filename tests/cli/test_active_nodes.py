@@ -1,0 +1,91 @@
+"""``topokit active-nodes``: each way gives a number, a schedule, and commands that run."""
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+from topokit import Schedule
+from topokit.topologies.active_nodes import optimal_active_nodes
+from topokit_cli.active_nodes import DEFAULT_SAMPLES
+
+CONSTANTS = "--smoothness 1 --initial-gap 2 --sigma 5 --zeta 3"
+
+
+def advised(outcome):
+    return [shlex.split(line) for line in re.findall(r"topokit (.*)", outcome.stderr.replace("\\\n", " "))]
+
+
+@pytest.mark.parametrize(
+    ("options", "label"), [("", "Starting point"), (CONSTANTS, "By the convergence bound"), ("--search", "Measured")]
+)
+def test_the_answer_comes_first_and_is_the_schedule_that_is_saved(screen, options, label):
+    words = f"active-nodes ring -n 12 -T 2 {options}".split()
+    outcome = screen(*words, "-o", "t.json")
+    written = Schedule.load("t.json")
+    assert outcome.stdout.startswith(f"{label}: {written.rule.active} of 12 nodes active on ring")
+    assert max(map(len, (outcome.stdout + outcome.stderr).splitlines())) <= 80
+    assert screen(*advised(screen(*words))[0]).status == 0
+    assert Schedule.load("schedule.json") == written == Schedule.loads(screen(*words, "-o", "-").stdout)
+
+
+@pytest.mark.parametrize(("options", "commands"), [("", ["train", "active-nodes"]), ("--search", ["train"])])
+def test_training_advice_runs_although_nodes_have_less_than_the_default_batch(run, options, commands):
+    advice = advised(run(*f"active-nodes -n 100 -T 2 {options}".split(), "-o", "my file.json"))
+    assert [(words[0], run(*words).status) for words in advice] == [(command, 0) for command in commands]
+
+
+def test_the_training_advice_reproduces_the_loss_of_the_search(run):
+    task = "-T 5 --partition sorted --momentum 0.5 --nesterov --seed 3 --lr 0.001,0.2,1e30"
+    outcome = run(*f"active-nodes ring -n 6 --search --json -o t.json {task}".split())
+    best, slow = json.loads(outcome.stdout)
+    assert (best["lr"], slow["lr"]) == (0.2, 0.001)
+    assert "diverged on ring at rate 1e+30" in outcome.stderr
+    losses = {one["active"]: one["validation_loss"] for one in best["candidates"]}
+    assert list(losses) == [1, 2, 4, 6]
+    assert best["active"] == min(losses, key=losses.get) >= 4  # these had a run of their own
+    [train] = advised(outcome)
+    again = json.loads(run(*train, "--validate", "--json").stdout)
+    assert again["validation_loss"] == pytest.approx(losses[best["active"]], rel=1e-4)
+
+
+def test_missing_constants_are_1_and_are_named(run):
+    outcome = run("active-nodes", "ring", "-n", 100, "-T", 500, "--sigma", 3, "--zeta", 1, "--json")
+    [found] = json.loads(outcome.stdout)
+    best = optimal_active_nodes(100, "ring", iterations=500, noise=3)
+    assert (found["active"], found["bound"], found["basis"]) == (best.active, best.bound, "starting point")
+    assert found["search"] == {"together": [1, 2, 4, 8, 16, 32], "alone": 100, "candidate": best.candidate}
+    assert "--smoothness and --initial-gap set to 1" in outcome.stderr
+
+
+def test_no_training_is_advised_for_more_nodes_than_samples(run):
+    words = ("active-nodes", "ring", "-n", DEFAULT_SAMPLES + 1, "-T", 2, "-o", "t.json")
+    assert advised(run(*words)) == []
+    assert f"has {DEFAULT_SAMPLES} training samples, too few" in run(*words, "--search").stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--lr 0.1", "only applies with --search"),
+        ("--search --sigma 1", "which --search does not use"),
+        ("--search --model mlp,cnn", "only --lr accepts several"),
+        ("--search ring rings", "did you mean 'ring'"),
+        ("--search --batch-size 500", "fewer than --batch-size 500"),
+        ("--search -o nowhere/t.json", "does not exist"),
+        ("--json -o -", "pass -o FILE"),
+    ],
+)
+def test_bad_requests_are_refused(run, options, message):
+    outcome = run(*f"active-nodes -n 8 -T 2 {options}".split())
+    assert outcome.status != 0
+    assert message in outcome.stderr
+
+
+def test_the_bound_does_not_load_torch(tmp_path):
+    code = "import sys; from topokit_cli.main import main; sys.exit(main(sys.argv[1:]) or 'torch' in sys.modules)"
+    words = ["active-nodes", "-n", "8", "-T", "9", "-o", str(tmp_path / "t.json")]
+    subprocess.run([sys.executable, "-c", code, *words], check=True, capture_output=True, timeout=120)
