@@ -9,13 +9,16 @@ round. The caller can also choose explicitly between rounds, messages and second
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, fields, replace
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
-from html import escape
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, get_args
+from math import inf
+from typing import Any, NamedTuple, get_args
 
 from topokit.convergence.averaging import worst_case_rounds
+from topokit.convergence.consensus import MAX_APPLIED
+from topokit.convergence.lower_bounds import least_mean_degree, stays_above
 from topokit.convergence.messages import busiest_messages, expected_rounds
 from topokit.designer import design  # which fills the registry
 from topokit.errors import ConvergenceError, GraphError, InputError, LinkError, count
@@ -23,169 +26,27 @@ from topokit.learned.schedules import sequence_schedule
 from topokit.learned.sequences.sequences import learn_sequence
 from topokit.network import Network, round_seconds
 from topokit.network.allreduce import linked_allreduce_seconds
+from topokit.ranking import FACTOR, LEARNED, Candidate, Fewest, Recommendation, cost_of
 from topokit.registry import TOPOLOGIES, Topology
 from topokit.schedule import Schedule
+from topokit.search import Search, Tell
 from topokit.sizes import RANKED_PERIOD, RANKING
-from topokit.tables import to_html
+from topokit.spectral import DENSE_LIMIT
+from topokit.spectral.periods import squared_symbols
 from topokit.topologies.tree_packing import TREE_PACKING
 
 __all__ = ["Candidate", "Fewest", "Recommendation", "recommend"]
 
-Fewest = Literal["rounds", "messages", "seconds"]
+Family = Callable[[Candidate | None], Iterable[Candidate]]  # builds its candidates, given the best of earlier families
 
-LEARNED = "learned-sequence"
-FACTOR = 1000
 MAX_PEERS = 4
 MAX_PERIOD = 200  # topologies with a longer period, in rounds, are not ranked
 DRAWN = 20  # number of rounds that are sampled to measure a random schedule
 SEARCHED = 10  # sequences are searched only up to this many nodes, where a search takes about a second
 STEPS = 50  # number of moves in each chain of that sequence search
-SHOWN = 8  # number of candidates that a notebook displays
 MAX_COMPLETE = 300  # above this many nodes, the complete graph is not built, because all its metrics are known
 MAX_KEPT = 1000  # above this many nodes, a ranking keeps only the schedule of its best candidate in memory
-
-
-@dataclass(frozen=True)
-class Candidate:
-    """One topology in a ranking, with its metrics.
-
-    Attributes
-    ----------
-    name, parameters
-        Name and parameters of the topology, including its seed. The parameters of ``"learned-sequence"`` are options of
-        `topokit design --learn`.
-    ranked, why
-        Whether the topology fits the limits and was measured, and a short explanation of its result.
-    schedule, period, exact, contraction, symmetric
-        The schedule, if it was built, and its `topokit.Claims`. Above 1,000 nodes, only the best candidate keeps its
-        schedule in memory; the other schedules are rebuilt on first access.
-    max_degree : int or None
-        Maximum in-degree and out-degree in a round.
-    rounds, score, seconds
-        The cost of reducing the consensus error 1000-fold (in the worst case, or in expectation for random schedules):
-        the number of rounds, which is the period if averaging is exact; the messages that the busiest node sends; and
-        the predicted seconds, if a network was given.
-    """
-
-    name: str
-    parameters: Mapping[str, Any]
-    ranked: bool
-    why: str
-    schedule: Schedule | None = field(default=None, repr=False)
-    period: int | None = None
-    max_degree: int | None = None
-    rounds: int | None = None
-    score: float | None = None
-    seconds: float | None = None
-    exact: bool | None = None
-    contraction: float | None = None
-    symmetric: bool | None = None
-
-    def _release_schedule(self) -> None:
-        """Free the memory of the schedule; `__getattribute__` builds it again on demand."""
-        kept = vars(self)["schedule"]
-        # Searched sequences and packed trees cannot be designed from a name and parameters alone.
-        if isinstance(kept, Schedule) and self.name not in (LEARNED, TREE_PACKING):
-            vars(self)["schedule"] = partial(design, self.name, kept.nodes, **self.parameters)
-
-    if not TYPE_CHECKING:  # if type checkers saw `__getattribute__`, they would accept any attribute name
-
-        def __getattribute__(self, name: str) -> Any:
-            if name == "schedule" and isinstance(build := vars(self)[name], partial):
-                vars(self)[name] = build()
-            return super().__getattribute__(name)
-
-    @property
-    def label(self) -> str:
-        """The name with the parameters that were chosen, for instance ``random-regular degree=4 seed=0``."""
-        return " ".join([self.name, *(f"{name}={value}" for name, value in self.parameters.items())])
-
-    def to_dict(self) -> dict[str, Any]:
-        """Return all attributes except the schedule as a JSON-serializable dict."""
-        found = {part.name: getattr(self, part.name) for part in fields(self) if part.name != "schedule"}
-        return found | {"parameters": dict(self.parameters)}
-
-
-@dataclass(frozen=True)
-class Recommendation:
-    """A ranking of topologies, best first. Topologies that do not fit the limits come last.
-
-    Attributes
-    ----------
-    all_reduce : float or None
-        Predicted seconds of a ring all-reduce of the same vector, if a network was given.
-    fewest : {"rounds", "messages", "seconds"}
-        The metric that the topologies are ranked by.
-    """
-
-    nodes: int
-    candidates: tuple[Candidate, ...]
-    all_reduce: float | None = None
-    fewest: Fewest = "messages"
-
-    @property
-    def best(self) -> Candidate | None:
-        """The best candidate, or None if no topology fits the limits."""
-        return next((c for c in self.candidates if c.ranked), None)
-
-    def sentence(self) -> str:
-        """Return one sentence that names the best topology and its cost.
-
-        Examples
-        --------
-        >>> print(recommend(24).sentence())
-        base-3 reduces the consensus error 1000-fold with the fewest messages: at most 5 per node
-        """
-        best = self.best
-        if best is None:
-            return f"no topology fits: {self._way_out()}"
-        amount = _amount(best, self.fewest)
-        # All-to-all exchanges are ranked last even if they are cheaper.
-        beaten = any(_amount(other, self.fewest) < amount for other in self.candidates if other.ranked)
-        aside = " (excluding all-to-all)" if beaten else ""
-        cost = {
-            "rounds": f"in the fewest rounds{aside}: {best.rounds}",
-            "messages": f"with the fewest messages{aside}: at most {amount:.4g} per node",
-            "seconds": f"in the least time{aside}: {amount:.4g} s",
-        }
-        text = f"{best.label} reduces the consensus error {FACTOR}-fold {cost[self.fewest]}"
-        if best.period is None:
-            text += " in expectation"
-        if self.all_reduce is None:
-            return text
-        per_round = (best.seconds or 0) / (best.rounds or 1)
-        return f"{text} (one round: {per_round:.4g} s; ring all-reduce: {self.all_reduce:.4g} s)"
-
-    def __str__(self) -> str:
-        return self.sentence()
-
-    def table(self) -> tuple[list[str], list[list[Any]]]:
-        """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
-        columns = {"topology": "label", "peers per round": "max_degree", "rounds": "rounds", "messages": "score"}
-        columns |= {"seconds": "seconds"} if any(c.seconds is not None for c in self.candidates) else {}
-        columns |= {"symmetric": "symmetric", "why": "why"}
-        return ["", *columns], [
-            [place if c.ranked else "out", *(getattr(c, name) for name in columns.values())]
-            for place, c in enumerate(self.candidates, start=1)
-        ]
-
-    def _repr_html_(self) -> str:
-        headings, rows = self.table()
-        return f"<p>{escape(self.sentence())}</p>{to_html(headings, rows[:SHOWN])}"
-
-    def _way_out(self) -> str:
-        unlinked = [c for c in self.candidates if c.score is not None]  # unranked only because a link is missing
-        if unlinked:
-            return (
-                f"every topology needs links that the network does not have ({unlinked[0].name}: "
-                f"{unlinked[0].why}); each row of a links file describes one direction only; `topokit design "
-                "--learn` uses only links that exist in both directions"
-            )
-        degrees = [(c.max_degree, c.name) for c in self.candidates if c.max_degree is not None]
-        if not degrees:
-            return "; ".join(f"{c.name} {c.why}" for c in self.candidates)
-        degree, name = min(degrees, key=lambda pair: pair[0])
-        return f"the smallest degree of any topology for {count(self.nodes, 'node')} is {degree} ({name})"
+MAX_ITERATED = 10_000  # above this many weights in a period, counting rounds with an eigensolver can take minutes
 
 
 def recommend(
@@ -198,6 +59,7 @@ def recommend(
     seed: int = 0,
     fewest: Fewest | None = None,
     trees: bool = True,
+    progress: Tell | None = None,
 ) -> Recommendation:
     """Rank every topology that exists for a number of nodes (at least 2) and fits the limits.
 
@@ -216,6 +78,8 @@ def recommend(
     trees : bool, default True
         Whether a ranking by seconds includes ``tree-packing``, designed for the network. If False, only gossip
         topologies are ranked.
+    progress : callable, optional
+        Called with the progress before each family of topologies is evaluated.
 
     Returns
     -------
@@ -223,7 +87,8 @@ def recommend(
         The candidates, best first. Ties are broken by fewer rounds, then fewer messages, exact averaging, symmetric
         matrices, and the shorter period. Up to 10 nodes, the result of a short search for sequences is included. The
         complete graph of more than three nodes comes last, because an all-reduce computes the same mean with 2(n-1)/n
-        messages per node instead of n-1.
+        messages per node instead of n-1. Above 1,000 nodes, a topology that is slow to measure is not ranked if a lower
+        bound shows that it cannot win; its ``why`` says so.
 
     Examples
     --------
@@ -248,23 +113,25 @@ def recommend(
     if by == "seconds" and network is None:
         raise InputError("ranking by seconds requires a network: pass one, or rank by 'messages' or 'rounds'")
     RANKING.check(nodes)
-    asked = _Request(nodes, max_degree, undirected, seed, by)
-    families: list[Iterable[Candidate]] = [asked.of_family(entry) for entry in TOPOLOGIES.values() if entry.ranked]
-    families.append(asked.searched())
+    asked = _Request(nodes, max_degree, undirected, seed, by, network, message_bytes)
+    families: dict[str, Family] = {e.name: partial(asked.of_family, e) for e in TOPOLOGIES.values() if e.ranked}
+    families[LEARNED] = lambda _: asked.searched()
     all_reduce = None
     if network is not None and message_bytes is not None:
         if trees and by == "seconds":
-            families.append([asked.packed_trees(network, message_bytes)])
-        families = [map(partial(_timed, network=network, message_bytes=message_bytes), family) for family in families]
+            families[TREE_PACKING] = lambda _: [asked.packed_trees()]
         all_reduce = linked_allreduce_seconds(network, message_bytes)
-    return Recommendation(nodes, _best_of_each(families, asked), all_reduce, by)
+    return Recommendation(nodes, _best_of_each(families, asked, progress), all_reduce, by)
 
 
-def _best_of_each(families: Iterable[Iterable[Candidate]], asked: _Request) -> tuple[Candidate, ...]:
+def _best_of_each(families: Mapping[str, Family], asked: _Request, progress: Tell | None) -> tuple[Candidate, ...]:
     """Rank the best candidate of each family. Candidates are built one at a time, to save memory."""
+    search: Search[Candidate] = Search(tell=progress)
     candidates: list[Candidate] = []
-    for family in families:
-        best = min(family, key=asked.place, default=None)
+    for number, (name, family) in enumerate(families.items(), start=1):
+        search.say(f"ranking {number} of {len(families)}: {name}")
+        leader = next((c for c in candidates if c.ranked and not asked.all_to_all(c)), None)
+        best = min(map(asked.timed, family(leader)), key=asked.place, default=None)
         if best is None:
             continue
         candidates.append(best)
@@ -275,20 +142,6 @@ def _best_of_each(families: Iterable[Iterable[Candidate]], asked: _Request) -> t
     return tuple(candidates)
 
 
-def _timed(candidate: Candidate, network: Network, message_bytes: str | float) -> Candidate:
-    if candidate.schedule is None or candidate.rounds is None:
-        return candidate
-    try:
-        cost = round_seconds(candidate.schedule, network, message_bytes)
-    except LinkError as error:
-        return replace(candidate, ranked=False, why=str(error)) if candidate.ranked else candidate
-    return replace(candidate, seconds=candidate.rounds * cost.seconds)
-
-
-def _amount(candidate: Candidate, fewest: Fewest) -> float:
-    return {"rounds": candidate.rounds, "messages": candidate.score, "seconds": candidate.seconds}[fewest] or 0
-
-
 class _Request(NamedTuple):
     """The arguments of `recommend`."""
 
@@ -297,13 +150,15 @@ class _Request(NamedTuple):
     undirected: bool
     seed: int
     fewest: Fewest
+    network: Network | None
+    message_bytes: str | float | None
 
     def place(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key of a candidate in the ranking; smaller is better."""
         return (
             not candidate.ranked,
             candidate.ranked and self.all_to_all(candidate),
-            _amount(candidate, self.fewest),
+            cost_of(candidate, self.fewest),
             candidate.rounds or 0,
             candidate.score or 0,
             not candidate.exact,
@@ -321,7 +176,7 @@ class _Request(NamedTuple):
             return False  # tree packing sends only shares of the vector, as an all-reduce does
         return candidate.max_degree == self.nodes - 1 > 2 and candidate.rounds == 1
 
-    def of_family(self, entry: Topology) -> Iterator[Candidate]:
+    def of_family(self, entry: Topology, leader: Candidate | None) -> Iterator[Candidate]:
         """Yield the candidates of one topology family, one for each number of peers that is worth trying.
 
         If the family has a ``degree`` parameter, the largest feasible degree up to its default is used.
@@ -333,13 +188,30 @@ class _Request(NamedTuple):
             exist = (degree for degree in fitting if entry.obstacle(self.nodes, degree=degree) is None)
             parameters["degree"] = next(exist, usual)
         if "peers" not in entry.parameters:
-            yield self.candidate(entry, parameters)
+            yield self.candidate(entry, parameters, leader)
             return
         least = int(entry.parameters["peers"])
         most = max(least, min(MAX_PEERS, self.max_degree or MAX_PEERS))
         tried = {*range(least, most + 1), *(self.shortest(entry, least) if self.fewest == "rounds" else ())}
+        to_beat = inf
         for peers in sorted(tried):
-            yield self.candidate(entry, {**parameters, "peers": peers})
+            variant = {**parameters, "peers": peers}
+            if to_beat < inf and self.least_messages(entry, variant) > to_beat:
+                continue  # a ranking shows only the best candidate of a family
+            found = self.candidate(entry, variant, leader)
+            # On a network, a candidate can still turn out to need a missing link.
+            if found.ranked and self.fewest == "messages" and self.network is None and self.nodes > DENSE_LIMIT:
+                to_beat = min(to_beat, cost_of(found, "messages"))
+            yield found
+
+    def least_messages(self, entry: Topology, parameters: Mapping[str, Any]) -> float:
+        """Return a lower bound on the messages of a random topology without drawing its rounds, and 0 for others."""
+        if entry.kind != "random" or entry.obstacle(self.nodes, **parameters) is not None:
+            return 0
+        contraction = design(entry.name, self.nodes, **parameters).claims.expected_contraction
+        if contraction is None:
+            return 0
+        return (expected_rounds(contraction, FACTOR) or 0) * least_mean_degree(self.nodes, contraction)
 
     def shortest(self, entry: Topology, least: int) -> list[int]:
         """Return the numbers of peers to try when minimising rounds: the smallest for each achievable exact period.
@@ -368,18 +240,18 @@ class _Request(NamedTuple):
                 found.append(self.judged(_measured(LEARNED, parameters, sequence_schedule(again))))
         return found
 
-    def packed_trees(self, network: Network, message_bytes: str | float) -> Candidate:
+    def packed_trees(self) -> Candidate:
         """Return the candidate of trees designed for the network.
 
         It is not ranked if the network is too large, or is not connected by links in both directions.
         """
         try:
-            schedule = design(TREE_PACKING, self.nodes, network=network, message_bytes=message_bytes)
+            schedule = design(TREE_PACKING, self.nodes, network=self.network, message_bytes=self.message_bytes)
         except (GraphError, LinkError) as error:
             return Candidate(TREE_PACKING, {}, False, str(error))
         return self.judged(_measured(TREE_PACKING, {}, schedule))
 
-    def candidate(self, entry: Topology, parameters: dict[str, Any]) -> Candidate:
+    def candidate(self, entry: Topology, parameters: dict[str, Any], leader: Candidate | None) -> Candidate:
         """Build and evaluate one topology. It is not ranked if it does not exist or would take too long to evaluate."""
         name = entry.label(parameters)
         fixed = () if entry.numbered is None else (entry.numbered.parameter,)
@@ -397,21 +269,67 @@ class _Request(NamedTuple):
         try:
             if promise is not None:
                 RANKED_PERIOD.check(promise.nonzeros(self.nodes))
-            return self.judged(_measured(name, shown, design(name, self.nodes, **shown)))
+            schedule = design(name, self.nodes, **shown)
+            if _is_slow_to_measure(schedule):
+                found = _described(name, shown, schedule)
+                if against := self.misfit(found) or self.beaten(schedule, leader):
+                    return replace(found, ranked=False, why=against)
+            return self.judged(_measured(name, shown, schedule))
         except (GraphError, ConvergenceError) as error:
             return Candidate(name, shown, False, str(error))
 
+    def beaten(self, schedule: Schedule, leader: Candidate | None) -> str | None:
+        """Return why a periodic schedule cannot win, if the rounds that cost as much as the leader are too few."""
+        if leader is None or not schedule.claims.nonnegative:  # with negative weights, fewer rounds might be enough
+            return None
+        try:
+            seconds = self.seconds_per_round(schedule) or 0
+        except LinkError as error:
+            return str(error)
+
+        def cost(rounds: int) -> float:
+            if self.fewest == "messages":
+                return busiest_messages(schedule.rule, rounds)
+            return rounds * seconds if self.fewest == "seconds" else rounds
+
+        budget = cost_of(leader, self.fewest)
+        affordable = bisect_right(range(1, MAX_APPLIED + 1), budget, key=cost)
+        if affordable == MAX_APPLIED or not stays_above(schedule.rounds, affordable, 1 / FACTOR):
+            return None
+        return f"cannot win: it needs more than the {budget:.4g} {self.fewest} of {leader.name}"
+
+    def seconds_per_round(self, schedule: Schedule) -> float | None:
+        """Predict the seconds of a round, if there is a network. Raise `LinkError` if a link is missing."""
+        if self.network is None or self.message_bytes is None:
+            return None
+        return round_seconds(schedule, self.network, self.message_bytes).seconds
+
+    def timed(self, candidate: Candidate) -> Candidate:
+        """Return the candidate with its predicted seconds, if there is a network."""
+        if candidate.schedule is None or candidate.rounds is None:
+            return candidate
+        try:
+            seconds = self.seconds_per_round(candidate.schedule)
+        except LinkError as error:
+            return replace(candidate, ranked=False, why=str(error)) if candidate.ranked else candidate
+        return candidate if seconds is None else replace(candidate, seconds=candidate.rounds * seconds)
+
+    def misfit(self, found: Candidate) -> str | None:
+        """Return why a candidate does not fit plain D-SGD or the user's limits, or None if it fits."""
+        schedule, most = found.schedule, found.max_degree or 0
+        if schedule is not None and not _is_plain(schedule):
+            what = f"keeps {schedule.copies} copies of the model" if schedule.copies > 1 else f"is {schedule.mixing}"
+            return f"{what}, which plain D-SGD cannot use"
+        if self.max_degree is not None and most > self.max_degree:
+            return f"a node sends {count(most, 'message')} per round, more than the limit of {self.max_degree}"
+        if self.undirected and not found.symmetric:
+            return "it is directed, but an undirected topology was requested"
+        return None
+
     def judged(self, found: Candidate) -> Candidate:
         """Check a candidate against the user's limits, and return it with `ranked` and `why` set accordingly."""
-        schedule, most, against = found.schedule, found.max_degree or 0, None
-        if schedule is not None and (schedule.copies > 1 or schedule.mixing != "doubly-stochastic"):
-            what = f"keeps {schedule.copies} copies of the model" if schedule.copies > 1 else f"is {schedule.mixing}"
-            against = f"{what}, which plain D-SGD cannot use"
-        elif self.max_degree is not None and most > self.max_degree:
-            against = f"a node sends {count(most, 'message')} per round, more than the limit of {self.max_degree}"
-        elif self.undirected and not found.symmetric:
-            against = "it is directed, but an undirected topology was requested"
-        elif found.rounds is None:
+        schedule, against = found.schedule, self.misfit(found)
+        if against is None and found.rounds is None:
             known = found.period is not None or schedule is None or schedule.claims.expected_contraction is not None
             against = "does not converge for all initial values" if known else "its expected contraction is not known"
         if against is not None:
@@ -438,16 +356,35 @@ class _Request(NamedTuple):
         return f"each round {left}" if found.period == 1 else f"each period of {after} {left}"
 
 
+def _is_plain(schedule: Schedule) -> bool:
+    return schedule.copies == 1 and schedule.mixing == "doubly-stochastic"
+
+
+def _is_slow_to_measure(schedule: Schedule) -> bool:
+    """Return whether a schedule is large, and has no structure from which its worst-case rounds follow."""
+    claims = schedule.claims
+    if schedule.nodes <= DENSE_LIMIT or schedule.period is None or not _is_plain(schedule):
+        return False
+    if claims.exact_averaging or (schedule.period == 1 and claims.symmetric):
+        return False
+    return sum(W.nonzeros for W in schedule.rounds) > MAX_ITERATED and squared_symbols(schedule.rounds) is None
+
+
 def _measured(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
     claims, rounds = schedule.claims, schedule.period
     if rounds is None:
         expected = claims.expected_contraction
         rounds = None if expected is None else expected_rounds(expected, FACTOR)
     elif not claims.exact_averaging:
-        plain = schedule.copies == 1 and schedule.mixing == "doubly-stochastic"
-        rounds = worst_case_rounds(schedule.rounds, FACTOR) if plain else None
+        rounds = worst_case_rounds(schedule.rounds, FACTOR) if _is_plain(schedule) else None
     score = None if rounds is None else busiest_messages(schedule.rule, rounds)
-    found = Candidate(name, parameters, True, "", schedule, schedule.period, most_peers(schedule), rounds, score)
+    return replace(_described(name, parameters, schedule), rounds=rounds, score=score)
+
+
+def _described(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
+    """Return a candidate with the properties of its schedule, but without its costs."""
+    claims = schedule.claims
+    found = Candidate(name, parameters, True, "", schedule, schedule.period, most_peers(schedule))
     return replace(
         found, exact=claims.exact_averaging, contraction=claims.period_contraction, symmetric=claims.symmetric
     )

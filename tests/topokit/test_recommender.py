@@ -236,3 +236,41 @@ def test_a_large_ranking_builds_the_schedules_of_the_losers_again(monkeypatch):
     for one, other in zip(kept.candidates, released.candidates, strict=True):
         assert one.to_dict() == other.to_dict()
         assert (one.schedule and one.schedule.content_hash) == (other.schedule and other.schedule.content_hash)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "limits"),
+    [
+        (24, {}),
+        (23, {"max_degree": 1}),
+        (27, {"fewest": "rounds", "max_degree": 2}),
+        (18, {"undirected": True}),
+        (
+            15,
+            {
+                "network": Network.uniform(15, latency="1ms", bandwidth="1Gbit/s"),
+                "message_bytes": "1MB",
+                "trees": False,
+            },
+        ),
+    ],
+)
+def test_bounds_drop_only_candidates_that_lose_the_exhaustive_ranking(monkeypatch, nodes, limits):
+    exhaustive = recommend(nodes, **limits)
+    monkeypatch.setattr(recommender, "DENSE_LIMIT", 0)
+    monkeypatch.setattr(recommender, "_is_slow_to_measure", lambda s: s.period and s.copies == 1)
+    bounded = recommend(nodes, **limits)
+    assert bounded.best.to_dict() == exhaustive.best.to_dict()
+    assert any(c.why.startswith("cannot win") for c in bounded.candidates)
+    assert len(bounded.candidates) == len(exhaustive.candidates)
+    measured = [c.to_dict() for c in exhaustive.candidates]
+    assert all(c.to_dict() in measured for c in bounded.candidates if c.ranked)
+
+
+def test_a_large_ranking_names_what_it_drops_and_reports_its_progress(periodic):
+    news = []
+    found = recommend(1280, progress=news.append)
+    dropped = {c.name: c.why for c in found.candidates if c.why.startswith("cannot win")}
+    assert dropped == {"inner-outer-exponential": "cannot win: it needs more than the 11 messages of euclid"}
+    assert found.best.name == "euclid"
+    assert news[0].text == f"ranking 1 of {len(news)}: base"

@@ -1,0 +1,25 @@
+"""The lower bounds never exceed what dense matrices give."""
+
+import numpy as np
+import pytest
+
+from topokit import design
+from topokit.convergence.lower_bounds import least_mean_degree, stays_above
+
+
+@pytest.mark.parametrize("name", ["generalized-de-bruijn", "inner-outer-exponential", "euclid", "ring"])
+def test_the_probe_is_sound_and_close_to_the_norm(name):
+    schedule, product = design(name, 30), np.eye(30)
+    for steps in range(12):
+        norm = np.linalg.norm(product - 1 / 30, 2)
+        assert not stays_above(schedule.rounds, steps, norm + 1e-12)
+        assert norm < 1e-12 or stays_above(schedule.rounds, steps, norm / 2)
+        product = schedule.round(steps).to_dense() @ product
+
+
+@pytest.mark.parametrize("name", ["random-matching", "random-groups", "epidemic"])
+@pytest.mark.parametrize("peers", [1, 3])
+def test_random_rounds_have_at_least_the_least_degree(name, peers):
+    schedule = design(name, 31, peers=peers)
+    mean = np.mean([np.count_nonzero(schedule.round(t).to_dense()) / 31 - 1 for t in range(100)])
+    assert 0.9 * mean < least_mean_degree(31, schedule.claims.expected_contraction) <= mean + 1e-9

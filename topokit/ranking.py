@@ -1,0 +1,170 @@
+"""A ranking of topologies, as returned by `topokit.recommend`: its candidates, its sentence and its table."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from functools import partial
+from html import escape
+from typing import TYPE_CHECKING, Any, Literal
+
+from topokit.designer import design
+from topokit.errors import count
+from topokit.schedule import Schedule
+from topokit.tables import to_html
+from topokit.topologies.tree_packing import TREE_PACKING
+
+Fewest = Literal["rounds", "messages", "seconds"]
+
+LEARNED = "learned-sequence"
+FACTOR = 1000
+SHOWN = 8  # number of candidates that a notebook displays
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """One topology in a ranking, with its metrics.
+
+    Attributes
+    ----------
+    name, parameters
+        Name and parameters of the topology, including its seed. The parameters of ``"learned-sequence"`` are options of
+        `topokit design --learn`.
+    ranked, why
+        Whether the topology fits the limits and was measured, and a short explanation of its result.
+    schedule, period, exact, contraction, symmetric
+        The schedule, if it was built, and its `topokit.Claims`. Above 1,000 nodes, only the best candidate keeps its
+        schedule in memory; the other schedules are rebuilt on first access.
+    max_degree : int or None
+        Maximum in-degree and out-degree in a round.
+    rounds, score, seconds
+        The cost of reducing the consensus error 1000-fold (in the worst case, or in expectation for random schedules):
+        the number of rounds, which is the period if averaging is exact; the messages that the busiest node sends; and
+        the predicted seconds, if a network was given.
+    """
+
+    name: str
+    parameters: Mapping[str, Any]
+    ranked: bool
+    why: str
+    schedule: Schedule | None = field(default=None, repr=False)
+    period: int | None = None
+    max_degree: int | None = None
+    rounds: int | None = None
+    score: float | None = None
+    seconds: float | None = None
+    exact: bool | None = None
+    contraction: float | None = None
+    symmetric: bool | None = None
+
+    def _release_schedule(self) -> None:
+        """Free the memory of the schedule; `__getattribute__` builds it again on demand."""
+        kept = vars(self)["schedule"]
+        # Searched sequences and packed trees cannot be designed from a name and parameters alone.
+        if isinstance(kept, Schedule) and self.name not in (LEARNED, TREE_PACKING):
+            vars(self)["schedule"] = partial(design, self.name, kept.nodes, **self.parameters)
+
+    if not TYPE_CHECKING:  # if type checkers saw `__getattribute__`, they would accept any attribute name
+
+        def __getattribute__(self, name: str) -> Any:
+            if name == "schedule" and isinstance(build := vars(self)[name], partial):
+                vars(self)[name] = build()
+            return super().__getattribute__(name)
+
+    @property
+    def label(self) -> str:
+        """The name with the parameters that were chosen, for instance ``random-regular degree=4 seed=0``."""
+        return " ".join([self.name, *(f"{name}={value}" for name, value in self.parameters.items())])
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return all attributes except the schedule as a JSON-serializable dict."""
+        found = {part.name: getattr(self, part.name) for part in fields(self) if part.name != "schedule"}
+        return found | {"parameters": dict(self.parameters)}
+
+
+@dataclass(frozen=True)
+class Recommendation:
+    """A ranking of topologies, best first. Topologies that do not fit the limits come last.
+
+    Attributes
+    ----------
+    all_reduce : float or None
+        Predicted seconds of a ring all-reduce of the same vector, if a network was given.
+    fewest : {"rounds", "messages", "seconds"}
+        The metric that the topologies are ranked by.
+    """
+
+    nodes: int
+    candidates: tuple[Candidate, ...]
+    all_reduce: float | None = None
+    fewest: Fewest = "messages"
+
+    @property
+    def best(self) -> Candidate | None:
+        """The best candidate, or None if no topology fits the limits."""
+        return next((c for c in self.candidates if c.ranked), None)
+
+    def sentence(self) -> str:
+        """Return one sentence that names the best topology and its cost.
+
+        Examples
+        --------
+        >>> from topokit import recommend
+        >>> print(recommend(24).sentence())
+        base-3 reduces the consensus error 1000-fold with the fewest messages: at most 5 per node
+        """
+        best = self.best
+        if best is None:
+            return f"no topology fits: {self._way_out()}"
+        amount = cost_of(best, self.fewest)
+        # All-to-all exchanges are ranked last even if they are cheaper.
+        beaten = any(cost_of(other, self.fewest) < amount for other in self.candidates if other.ranked)
+        aside = " (excluding all-to-all)" if beaten else ""
+        cost = {
+            "rounds": f"in the fewest rounds{aside}: {best.rounds}",
+            "messages": f"with the fewest messages{aside}: at most {amount:.4g} per node",
+            "seconds": f"in the least time{aside}: {amount:.4g} s",
+        }
+        text = f"{best.label} reduces the consensus error {FACTOR}-fold {cost[self.fewest]}"
+        if best.period is None:
+            text += " in expectation"
+        if self.all_reduce is None:
+            return text
+        per_round = (best.seconds or 0) / (best.rounds or 1)
+        return f"{text} (one round: {per_round:.4g} s; ring all-reduce: {self.all_reduce:.4g} s)"
+
+    def __str__(self) -> str:
+        return self.sentence()
+
+    def table(self) -> tuple[list[str], list[list[Any]]]:
+        """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
+        columns = {"topology": "label", "peers per round": "max_degree", "rounds": "rounds", "messages": "score"}
+        columns |= {"seconds": "seconds"} if any(c.seconds is not None for c in self.candidates) else {}
+        columns |= {"symmetric": "symmetric", "why": "why"}
+        return ["", *columns], [
+            [place if c.ranked else "out", *(getattr(c, name) for name in columns.values())]
+            for place, c in enumerate(self.candidates, start=1)
+        ]
+
+    def _repr_html_(self) -> str:
+        headings, rows = self.table()
+        return f"<p>{escape(self.sentence())}</p>{to_html(headings, rows[:SHOWN])}"
+
+    def _way_out(self) -> str:
+        unlinked = [c for c in self.candidates if c.score is not None]  # unranked only because a link is missing
+        if unlinked:
+            return (
+                f"every topology needs links that the network does not have ({unlinked[0].name}: "
+                f"{unlinked[0].why}); each row of a links file describes one direction only; `topokit design "
+                "--learn` uses only links that exist in both directions"
+            )
+        degrees = [(c.max_degree, c.name) for c in self.candidates if c.max_degree is not None]
+        if not degrees:
+            return "; ".join(f"{c.name} {c.why}" for c in self.candidates)
+        degree, name = min(degrees, key=lambda pair: pair[0])
+        return f"the smallest degree of any topology for {count(self.nodes, 'node')} is {degree} ({name})"
+
+
+def cost_of(candidate: Candidate, fewest: Fewest) -> float:
+    """Return the cost of a candidate in the metric of a ranking, or 0 if it has none."""
+    return {"rounds": candidate.rounds, "messages": candidate.score, "seconds": candidate.seconds}[fewest] or 0
