@@ -1,16 +1,26 @@
-"""What a training step costs: gossip by topokit beside DDP, decent-dp, bare messages and no messages at all.
+"""The time of a training step behind a limited link: topokit's gossip and hook beside DDP, its hooks and Decent-DP.
 
     python tests/benchmarks/bench_step.py
-    python tests/benchmarks/bench_step.py --models mlp-512 resnet-20 --turns 20 --late 0.1
+    python tests/benchmarks/bench_step.py --parts slow --ways powersgd hook-int4 --mbit 300 --buckets 4
+    python tests/benchmarks/bench_step.py --late 0.1 --models mlp-512 resnet-20 --turns 20
     python tests/benchmarks/bench_step.py --straggler 0.1 --models mlp-512 --turns 5
 
-Ranks on this machine, one thread each, talk through gloo. All variants live in the same processes and take turns, in an
-order that rotates. A turn is a block of steps between two barriers, after one that is not timed: what a variant leaves
-under way at the end of a block was under way at its beginning, too. Ratios are taken within a turn; the tables show
-their medians and quartiles. With --late, a random rank sleeps in each step, the same one for all variants.
+Hosts are network namespaces (root is needed). They share no memory, and each keeps to one core. The parts are:
 
-With --straggler, each step sleeps for the given seconds in place of a larger model, and three times as long on the last
-rank. The table then shows how much of their own speed the other ranks keep, also with asynchronous gossip.
+    fast    two hosts train a GPT of 4.8 million parameters, on links at which DDP takes about 1.3 steps
+    slow    the same, at about 3.5 steps
+    eight   eight hosts at about 5 steps; they sleep in place of most computation, which hides the codecs' CPU time
+    racks   the same hosts in two racks; the limited link is between the racks, and the hosts' own are ten times faster
+    memory  the peak memory of the hook beyond DDP's, with 124 million parameters
+
+A short pilot chooses each way's bucket size. Then all ways take turns in the same processes, in an order that rotates.
+A turn is a block of steps between two barriers, after one step that is not timed. Ratios are taken within a turn, and
+the tables show their medians and quartiles. A way's limit is the larger of the step without messages and the time that
+its bytes, as the kernel counts them, need on the link.
+
+Two other measurements run on one machine, without root. With --late, a random rank sleeps in each step, the same one
+for all ways. With --straggler, each step sleeps for the given seconds in place of a larger model, and three times as
+long on the last rank; the table shows how much of their own speed the other ranks keep, also with asynchronous gossip.
 
 decent-dp is installed from PyPI into a folder of its own, .venv-peers/decent-dp, unless --peers names one.
 
@@ -21,11 +31,8 @@ from __future__ import annotations
 
 import argparse
 import os
-import subprocess
 import sys
-import time
 from collections.abc import Iterator, Mapping, Sequence
-from importlib.metadata import distributions
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -36,47 +43,38 @@ import torch.distributed as dist
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+import step_hosts
 import step_straggler
-from step_memory import measure_memory
+from step_memory import hook_memory_table, measure_memory
 from step_models import MODELS, case_of
-from step_variants import ASYNCHRONOUS, DDP, DECENT_DP, SITES, VARIANTS, Loss, Variant, Work
+from step_variants import (
+    ASYNCHRONOUS,
+    DDP,
+    DECENT_DP,
+    SITES,
+    VARIANTS,
+    Loss,
+    Variant,
+    Work,
+    measure,
+    quartiles,
+    warmed_up,
+)
 
+from support.gossip.ways import peers_folder, use_peers
 from support.processes.ranks import run_ranks
 
 ROOT = Path(__file__).parents[2]
-PEERS = ROOT / ".venv-peers" / "decent-dp"
-WARM_UP = 4  # steps; the first ones of DDP and decent-dp sort parameters into buckets
+PARTS = (*step_hosts.CLUSTERS, "memory")
+ONE_MACHINE = {"models": MODELS, "processes": 4, "late": 0.0, "straggler": 0.0}  # options and their defaults
 
 
 # What the ranks do
 
 
 def prepare(work: Work, names: Sequence[str]) -> dict[str, Variant]:
-    """Make variants, the last first: for a while the trainer needs several times the memory that it keeps."""
-    made = {name: (VARIANTS | ASYNCHRONOUS | SITES)[name](work) for name in reversed(names)}
-    return {name: made[name] for name in names}
-
-
-def measure(
-    variants: Mapping[str, Variant], loss: Loss, steps: int, turns: int, late: float = 0.0
-) -> dict[str, list[float]]:
-    """Give the seconds of a step of each variant in each turn, in which a random rank sleeps in each step."""
-    rank, size = dist.get_rank(), dist.get_world_size()
-    names, seconds = list(variants), {name: list[float]() for name in variants}
-    for turn in range(turns):
-        sleepers = np.random.default_rng(turn).integers(size, size=1 + steps)
-        first = turn % len(names)
-        for name in names[first:] + names[:first]:
-            for step, sleeper in enumerate(sleepers):
-                if step == 1:
-                    dist.barrier()
-                    start = time.perf_counter()
-                loss.pause = late if sleeper == rank else 0.0
-                variants[name].step()
-            dist.barrier()
-            seconds[name].append((time.perf_counter() - start) / steps)
-            variants[name].settle()
-    return seconds
+    """Make variants and warm them up."""
+    return {name: warmed_up((VARIANTS | ASYNCHRONOUS | SITES)[name](work)) for name in names}
 
 
 def join(kind: str) -> torch.device:
@@ -99,15 +97,12 @@ def run_job(processes: int, peers: Path | None, job: dict[str, Any]) -> dict[str
 
 def _work(job: dict[str, Any], peers: Path | None) -> dict[str, Any]:
     """Measure the steps of one model, or memory, as a rank."""
-    if peers is not None:
-        sys.path.append(str(peers))
-        os.environ["LOGURU_LEVEL"] = "ERROR"  # decent-dp tells about its set-up
+    use_peers(peers)
     device = join(job["device"])
     if "values" in job:
         return measure_memory(device, job["values"], job["as_gpu"])
     case, loss = case_of(job["model"]), Loss()
     variants = prepare(Work(case, loss, device), job["variants"])
-    _warm_up(variants)
     parameters = sum(parameter.numel() for parameter in next(iter(variants.values())).model.parameters())
     return {"parameters": parameters, "seconds": measure(variants, loss, case.steps, job["turns"], job["late"])}
 
@@ -117,15 +112,7 @@ def _race(model: str, step_seconds: float, turns: int) -> step_straggler.Turns:
     join("cpu")
     loss = Loss()
     variants = prepare(Work(case_of(model), loss), step_straggler.NAMES)
-    _warm_up(variants)
     return step_straggler.race(variants, loss, step_seconds, turns)
-
-
-def _warm_up(variants: Mapping[str, Variant]) -> None:
-    for variant in variants.values():
-        for _ in range(WARM_UP):
-            variant.step()
-        variant.settle()
 
 
 # What runs here
@@ -138,23 +125,8 @@ def table(seconds: Mapping[str, Sequence[float]]) -> Iterator[str]:
     yield f"|{' --- |' * (2 + len(references))}"
     for name, own in seconds.items():
         cells = [name, f"{1e3 * median(own):.1f}"]
-        for reference in references:
-            low, middle, high = np.percentile(np.divide(own, seconds[reference]), (25, 50, 75))
-            cells.append("1" if name == reference else f"{middle:.2f} ({low:.2f} to {high:.2f})")
+        cells += ["1" if name == other else quartiles(np.divide(own, seconds[other])) for other in references]
         yield f"| {' | '.join(cells)} |"
-
-
-def peers_folder(given: Path | None) -> Path | None:
-    """Give the folder that has decent-dp, installed if none is named; None where it cannot be had."""
-    folder = given or PEERS
-    if given is None and not (folder / "decent_dp").exists():
-        print(f"installing decent-dp into {folder}", file=sys.stderr)
-        install = [sys.executable, "-m", "pip", "install", "--quiet", "--target", str(folder), "--no-deps"]
-        subprocess.run([*install, "decent-dp", "loguru"], stdout=sys.stderr, check=False)
-    if (folder / "decent_dp").exists():
-        return folder
-    print(f"note: there is no decent-dp in {folder}; its row is left out", file=sys.stderr)
-    return None
 
 
 def _model(name: str) -> str:
@@ -176,37 +148,81 @@ def _show_straggler(given: argparse.Namespace) -> None:
         print("\n".join(step_straggler.table(ranks)), flush=True)
 
 
-def main(arguments: Sequence[str] | None = None) -> None:
-    """Print a table for each model."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--models", nargs="+", type=_model, default=MODELS, help=f"of {', '.join(MODELS)}, mlp-WIDTH")
-    parser.add_argument("--turns", type=int, default=12, help="of each variant")
-    parser.add_argument("--processes", type=int, default=4, help="ranks, a power of two")
-    parser.add_argument("--late", type=float, default=0.0, metavar="SECONDS", help="that a random rank sleeps a step")
-    parser.add_argument("--straggler", type=float, default=0.0, metavar="SECONDS", help="of a fast rank's step")
-    parser.add_argument("--peers", type=Path, metavar="FOLDER", help="where decent-dp is installed")
-    given = parser.parse_args(arguments)
-    if given.processes < 2 or given.processes & (given.processes - 1):
-        parser.error(f"--processes must be 2, 4, 8 ..., got {given.processes}")
-    if given.turns < 1 or given.late < 0 or given.straggler < 0:
-        parser.error("--turns must be at least 1, and --late and --straggler at least 0")
-    if given.straggler and given.late:
-        parser.error("--straggler and --late are different measurements; pass one of them")
-    if given.straggler:
-        _show_straggler(given)
-        return
-    peers = peers_folder(given.peers)
+def _peers(given: argparse.Namespace) -> Path | None:
+    folder = peers_folder(given.peers)
+    if folder is None:
+        print("note: decent-dp is not installed; its row is left out", file=sys.stderr)
+    return folder
+
+
+def _show_late(given: argparse.Namespace) -> None:
+    peers = _peers(given)
     names = [name for name in VARIANTS if peers or name != DECENT_DP]
-    versions = [f"PyTorch {torch.__version__}"]
-    if peers:
-        versions += [f"{one.name} {one.version}" for one in distributions(path=[str(peers)]) if one.name == "decent-dp"]
-    late = f", a random one {given.late:g} s late in each step" if given.late else ""
-    print(f"{given.processes} ranks on {os.cpu_count()} cores{late}; {given.turns} turns; {', '.join(versions)}")
+    print(
+        f"{given.processes} ranks on {os.cpu_count()} cores, a random one {given.late:g} s late in each step; "
+        f"{given.turns} turns; PyTorch {torch.__version__}"
+    )
     for model in given.models:
         job = {"device": "cpu", "model": model, "variants": names, "turns": given.turns, "late": given.late}
         found = run_job(given.processes, peers, job)
         print(f"\n{model}, {found['parameters']:,} parameters\n")
         print("\n".join(table(found["seconds"])), flush=True)
+
+
+def _show_hosts(given: argparse.Namespace) -> None:
+    peers = _peers(given) if given.ways is None or DECENT_DP in given.ways else None
+    print(f"{os.cpu_count()} cores; PyTorch {torch.__version__}")
+    for part in given.parts or PARTS:
+        if part == "memory":
+            lines = hook_memory_table()
+        else:
+            cluster = step_hosts.CLUSTERS[part]
+            ways = [way for way in given.ways or cluster.ways if peers or way != DECENT_DP]
+            job = step_hosts.Job(ways, given.turns or cluster.turns, given.buckets or step_hosts.BUCKETS, peers)
+            lines = step_hosts.report(cluster, job, given.mbit)
+        print(f"\n{part}: " + "\n".join(lines), flush=True)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--turns", type=int, help="of each way")
+    parser.add_argument("--peers", type=Path, metavar="FOLDER", help="where decent-dp is installed")
+    hosts = parser.add_argument_group("on hosts")
+    hosts.add_argument("--parts", nargs="+", choices=PARTS, help="default: all")
+    hosts.add_argument("--ways", nargs="+", choices=step_hosts.WAYS, help="besides the step without messages")
+    hosts.add_argument("--mbit", type=float, help="the rate of the limited links (default: from the measured step)")
+    hosts.add_argument("--buckets", nargs="+", type=int, help="the pilot divides the model's size by these (1 4 16)")
+    machine = parser.add_argument_group("on one machine")
+    machine.add_argument("--late", type=float, metavar="SECONDS", help="that a random rank sleeps a step")
+    machine.add_argument("--straggler", type=float, metavar="SECONDS", help="of a fast rank's step")
+    machine.add_argument("--models", nargs="+", type=_model, help=f"of {', '.join(MODELS)}, mlp-WIDTH")
+    machine.add_argument("--processes", type=int, help="ranks, a power of two (4)")
+    return parser
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Print a table for each part, or for each model on one machine."""
+    parser = _parser()
+    given = parser.parse_args(arguments)
+    typed = {name: value for name, value in vars(given).items() if value is not None}
+    if min(typed.get("turns", 1), typed.get("mbit", 1), *typed.get("buckets", ())) <= 0:
+        parser.error("--turns, --mbit and --buckets must be positive")
+    if typed.keys().isdisjoint(ONE_MACHINE):
+        _show_hosts(given)
+        return
+    vars(given).update({"turns": 12} | ONE_MACHINE | typed)
+    if given.parts or given.ways or given.mbit or given.buckets:
+        parser.error("the options for hosts cannot be combined with those for one machine")
+    if given.processes < 2 or given.processes & (given.processes - 1):
+        parser.error(f"--processes must be 2, 4, 8 ..., got {given.processes}")
+    if given.late < 0 or given.straggler < 0:
+        parser.error("--late and --straggler must be at least 0")
+    if given.straggler and given.late:
+        parser.error("--straggler and --late are different measurements; pass one of them")
+    if given.straggler:
+        _show_straggler(given)
+    else:
+        _show_late(given)
 
 
 if __name__ == "__main__":

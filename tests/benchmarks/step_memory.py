@@ -1,22 +1,30 @@
-"""The memory that a mixer takes, in models: what it keeps, and what an operation needs besides for a moment."""
+"""The memory that a mixer or the hook takes, in models: what it keeps, and what it needs besides for a moment."""
 
 from __future__ import annotations
 
 import ctypes
 import gc
+import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from unittest import mock
 
+import numpy as np
 import torch
+import torch.distributed as dist
+from timing import emulated_hosts
 from torch import nn
 
 from topokit_trainer.common.parameters import rows as parameters
 from topokit_trainer.common.transport import shared_memory
 from topokit_trainer.gossip import GossipMixer, OuterStep
+from topokit_trainer.runner.local.gpt import GPT
 
+from support.gossip.ways import LABELS, set_up
+
+GPT2 = {"vocabulary": 50257, "context": 1024, "layers": 12, "heads": 12, "width": 768}
 PAGE = 4096  # bytes
 MMAP_THRESHOLD = -3  # glibc's name of what makes it give freed tensors back at once
 
@@ -104,3 +112,38 @@ def _operations(mixer: GossipMixer, outer: OuterStep | None) -> dict[str, Callab
         "`averaged()`": average,
         "`start()` to `finish()`": overlapped,
     }
+
+
+def hook_memory_table() -> Iterator[str]:
+    """Yield a title and a Markdown table of the peak memory on two hosts. Each way gets new processes."""
+    with emulated_hosts([10_000] * 2) as hosts:
+        peaks = {way: np.max(hosts.run(_peaks, way, timeout=600), axis=0) for way in ("ddp", "hook", "hook-int4")}
+    yield "peak memory with the shapes of GPT-2, in copies of the gradients, without the weights and the optimizer\n"
+    yield "|  | first two steps | later steps | first two steps, beyond DDP | later steps, beyond DDP |"
+    yield f"|{' --- |' * 5}"
+    for way, own in peaks.items():
+        cells = [f"{copies:.2f}" for copies in (*own, *(own - peaks["ddp"]))]
+        yield f"| {LABELS[way]} | {' | '.join(cells)} |"
+
+
+def _peaks(way: str) -> list[float]:
+    """Return this rank's peak memory until DDP has rebuilt its buckets, and afterwards."""
+    ctypes.CDLL(None).mallopt(MMAP_THRESHOLD, 1 << 18)
+    dist.init_process_group("gloo")
+    model = GPT(**GPT2)
+    size = sum(parameter.nbytes for parameter in model.parameters())
+    before = _status("VmRSS")
+    wrapped = set_up(way, model).module
+    peaks = []
+    for steps in (2, 3):
+        for _ in range(steps):
+            model.zero_grad()
+            wrapped(torch.randint(GPT2["vocabulary"], (1, 8))).square().mean().backward()
+        peaks.append((_status("VmHWM") - before) / size)
+        Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+    dist.barrier()
+    return peaks
+
+
+def _status(field: str) -> int:
+    return 1024 * int(re.search(rf"{field}:\s*(\d+) kB", Path("/proc/self/status").read_text())[1])

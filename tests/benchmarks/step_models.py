@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 
 import torch
@@ -12,8 +14,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import SGD, AdamW, Optimizer
 
+from topokit_trainer.runner.local.gpt import GPT
+
 MODELS = ("mlp-512", "mlp-2048", "mlp-4608", "resnet-20", "transformer")
 CLASSES, VOCABULARY, LENGTH = 10, 1000, 64
+BYTES, LAYERS = 256, 6  # of the GPT
 
 
 @dataclass(frozen=True)
@@ -38,6 +43,24 @@ def case_of(name: str) -> Case:
     raise ValueError(f"there is no model {name!r}; take {', '.join(MODELS)} or another mlp-WIDTH")
 
 
+def gpt_case(width: int, texts: int, length: int, sleep: float = 0.0) -> Case:
+    """Return a GPT on bytes, whose passes also sleep for `sleep` seconds in all, in place of a larger batch."""
+    optimizer = partial(AdamW, lr=1e-4, fused=True)
+    return Case(partial(_gpt, width, length, sleep), partial(_texts, BYTES, texts, length), optimizer, steps=3)
+
+
+def _gpt(width: int, length: int, sleep: float) -> nn.Module:
+    def emulate(block: nn.Module, inputs: object, output: Tensor) -> None:
+        time.sleep(sleep / 3 / LAYERS)
+        output.register_hook(lambda _: time.sleep(2 * sleep / 3 / LAYERS))  # a backward pass takes twice as long
+
+    model = GPT(BYTES, length, LAYERS, width=width)
+    if sleep:
+        for block in model.blocks:
+            block.register_forward_hook(emulate)
+    return model
+
+
 def _sgd(parameters: Iterable[nn.Parameter]) -> Optimizer:
     return SGD(parameters, lr=0.01, momentum=0.9)
 
@@ -46,8 +69,8 @@ def _labelled(*shape: int) -> tuple[Tensor, Tensor]:
     return torch.randn(shape), torch.randint(CLASSES, shape[:1])
 
 
-def _texts() -> tuple[Tensor, Tensor]:
-    tokens = torch.randint(VOCABULARY, (8, LENGTH + 1))
+def _texts(vocabulary: int = VOCABULARY, texts: int = 8, length: int = LENGTH) -> tuple[Tensor, Tensor]:
+    tokens = torch.randint(vocabulary, (texts, length + 1))
     return tokens[:, :-1], tokens[:, 1:]
 
 

@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from step_models import Case
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.nn import functional
-from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, TensorDataset
 
-from topokit import design
-from topokit_trainer import TrainConfig, Trainer
-from topokit_trainer.common.ranks.world import World
+from topokit.network.ways import ExchangeSeconds, choose_way
 from topokit_trainer.gossip import GossipMixer
+from topokit_trainer.mixer.split import plan
+from topokit_trainer.runner.local.losses import cross_entropy
 
-TOPOLOGY = "one-peer-exponential"
+from support.gossip.ways import TOPOLOGY, TREES, Way, nothing, set_up
+
+WARM_UP = 2  # steps, in which DDP and decent-dp sort parameters into buckets, and PowerSGD does not compress yet
 EPOCH = 50  # batches a rank that there are to draw from
 DDP, DECENT_DP = "DDP", "decent-dp"
 CPU = torch.device("cpu")
@@ -35,7 +38,7 @@ class Loss:
         """Give the mean over the batch."""
         if self.pause:
             time.sleep(self.pause)
-        return functional.cross_entropy(outputs, targets)
+        return cross_entropy(outputs, targets)
 
 
 class Work:
@@ -59,43 +62,42 @@ class Work:
         return self.case.model().to(self.device)
 
 
-def _nothing() -> None:
-    pass
-
-
 @dataclass(frozen=True)
 class Variant:
     """A way to take a step; `settle` waits for messages that steps leave under way."""
 
     model: nn.Module
     step: Callable[[], None]
-    settle: Callable[[], None] = _nothing
+    settle: Callable[[], None] = nothing
     averagings: Callable[[], int] = int  # of asynchronous gossip so far
 
 
-def _stepping(
-    work: Work,
-    model: nn.Module,
-    before: Callable[[], object] = _nothing,
-    between: Callable[[], object] = _nothing,
-    after: Callable[[], object] = _nothing,
-) -> Variant:
-    """Make plain steps, with something before the gradient, between it and the optimizer's update, and after that."""
-    optimizer = work.case.optimizer(model.parameters())
+def _stepping(work: Work, way: Way, batch: Callable[[], Iterator[Tensor]] | None = None) -> Variant:
+    optimizer = work.case.optimizer(way.module.parameters())
+    batch = batch or work.batch
 
     def step() -> None:
-        before()
-        inputs, targets = work.batch()
-        work.loss(model(inputs), targets).backward()
-        between()
+        way.before()
+        inputs, targets = batch()
+        work.loss(way.module(inputs), targets).backward()
+        way.between()
         optimizer.step()
         optimizer.zero_grad()
-        after()
+        way.after()
 
-    return Variant(model, step)
+    return Variant(way.module, step)
 
 
-def _decent_dp(work: Work) -> Variant:
+def variant_of(name: str, work: Work, bucket: float | None = None, trees: str = TREES) -> Variant:
+    """Return the steps of "decent-dp", "split" or a way of `set_up`. `bucket` is in MiB."""
+    if name == DECENT_DP:
+        return _decent_dp(work, bucket)
+    if name == "split":
+        return _exact_split_batch(work)
+    return _stepping(work, set_up(name, work.model(), bucket, trees))
+
+
+def _decent_dp(work: Work, bucket: float | None) -> Variant:
     from decent_dp.ddp import DecentralizedDataParallel
 
     # It makes an optimizer for each bucket of parameters, and steps in the backward pass.
@@ -103,6 +105,7 @@ def _decent_dp(work: Work) -> Variant:
         work.model(),
         optim_fn=lambda named: work.case.optimizer([parameter for _, parameter in named]),
         topology="one-peer-exp",
+        bucket_size_in_mb=bucket or 25,
     )
 
     def step() -> None:
@@ -117,34 +120,22 @@ def _decent_dp(work: Work) -> Variant:
     return Variant(model, step, settle)
 
 
-def _messages(work: Work) -> Variant:
-    """One-peer exponential gossip as one would write it: the parameters are views of a vector, which travels."""
-    model, rank, size = work.model(), dist.get_rank(), dist.get_world_size()
-    mine = nn.utils.parameters_to_vector(model.parameters()).detach()
-    nn.utils.vector_to_parameters(mine, model.parameters())
-    theirs = torch.empty_like(mine)
-    distance = 1
+def _exact_split_batch(work: Work) -> Variant:
+    """Split the batch that the ranks of the other variants have together."""
 
-    def gossip() -> None:
-        nonlocal distance
-        posts = (dist.irecv, theirs, (rank + distance) % size), (dist.isend, mine, (rank - distance) % size)
-        for under_way in dist.batch_isend_irecv([dist.P2POp(*post) for post in posts]):
-            under_way.wait()
-        mine.lerp_(theirs, 0.5)
-        distance = 2 * distance % size or 1
+    def as_if_messages_were_free(paces, exchanges, steps, **options):
+        return choose_way(paces, ExchangeSeconds(0.0, 0.0, 0.0), steps, **options | {"may_leave": False})
 
-    return _stepping(work, model, after=gossip)
-
-
-def _mix(work: Work) -> Variant:
+    plan.choose_way = as_if_messages_were_free  # on a limited link, the run would soon change to another way
     model = work.model()
-    return _stepping(work, model, after=GossipMixer(model, TOPOLOGY).mix)
+    mixer = GossipMixer(model, TREES, split_batch=True)
+    loader = DataLoader(TensorDataset(*work.data), work.batch_size * mixer.size)
+    batches = iter(mixer.loader(loader, steps=100_000))
 
+    def check() -> None:
+        assert mixer.way == "exact", mixer.way
 
-def _start_and_finish(work: Work) -> Variant:
-    model = work.model()
-    mixer = GossipMixer(model, TOPOLOGY)
-    return _stepping(work, model, before=mixer.start, between=mixer.finish)
+    return replace(_stepping(work, Way(model, after=mixer.mix), partial(next, batches)), settle=check)
 
 
 def _asynchronous(work: Work, acid: bool) -> Variant:
@@ -155,7 +146,7 @@ def _asynchronous(work: Work, acid: bool) -> Variant:
         with mixer.join():  # afterwards, the mixer is idle until its next step
             pass
 
-    return Variant(model, _stepping(work, model, after=mixer.mix).step, settle, lambda: mixer.averagings)
+    return Variant(model, _stepping(work, Way(model, after=mixer.mix)).step, settle, lambda: mixer.averagings)
 
 
 def _sites(work: Work, how: str) -> Variant:
@@ -163,31 +154,42 @@ def _sites(work: Work, how: str) -> Variant:
     mesh = init_device_mesh(work.device.type, (dist.get_world_size() // 2, 2), mesh_dim_names=("sites", "shards"))
     model = work.model()
     fully_shard(model, mesh=mesh if how == "all-reduce" else mesh["shards"])
-    after = _nothing if how == "all-reduce" else GossipMixer(model, TOPOLOGY, mesh=mesh["sites"]).mix
-    return _stepping(work, model, after=after)
+    after = nothing if how == "all-reduce" else GossipMixer(model, TOPOLOGY, mesh=mesh["sites"]).mix
+    return _stepping(work, Way(model, after=after))
 
 
-def _trainer(work: Work, order: str) -> Variant:
-    """Take the steps of ``topokit train``."""
+def warmed_up(variant: Variant) -> Variant:
+    for _ in range(WARM_UP):
+        variant.step()
+    variant.settle()
+    return variant
+
+
+def measure(
+    variants: Mapping[str, Variant], loss: Loss, steps: int, turns: int, late: float = 0.0
+) -> dict[str, list[float]]:
+    """Give the seconds of a step of each variant in each turn, in which a random rank sleeps in each step."""
     rank, size = dist.get_rank(), dist.get_world_size()
-    data = torch.utils.data.TensorDataset(*work.data)
-    trainer = Trainer(
-        design(TOPOLOGY, size),
-        TrainConfig(order=order, batch_size=work.batch_size, checkpoint_every=0, device=str(work.device)),
-        World(rank, size, work.device, dist.get_backend()),
-        data=(data, torch.utils.data.Subset(data, range(work.batch_size))),
-        model=work.model,
-        optimizer=lambda model: work.case.optimizer(model.parameters()),
-        loss=work.loss,
-    )
-    number = 0
+    names, seconds = list(variants), {name: list[float]() for name in variants}
+    for turn in range(turns):
+        sleepers = np.random.default_rng(turn).integers(size, size=1 + steps)
+        first = turn % len(names)
+        for name in names[first:] + names[:first]:
+            for step, sleeper in enumerate(sleepers):
+                if step == 1:
+                    dist.barrier()
+                    start = time.perf_counter()
+                loss.pause = late if sleeper == rank else 0.0
+                variants[name].step()
+            dist.barrier()
+            seconds[name].append((time.perf_counter() - start) / steps)
+            variants[name].settle()
+    return seconds
 
-    def step() -> None:
-        nonlocal number
-        trainer.algorithm.step(trainer.nodes, number)
-        number += 1
 
-    return Variant(trainer.nodes.stacks.modules[0], step)
+def quartiles(ratios: np.ndarray) -> str:
+    low, middle, high = np.percentile(ratios, (25, 50, 75))
+    return f"{middle:.2f} ({low:.2f} to {high:.2f})"
 
 
 def _repeated(tensor: Tensor, times: int) -> Tensor:
@@ -195,14 +197,11 @@ def _repeated(tensor: Tensor, times: int) -> Tensor:
 
 
 VARIANTS: dict[str, Callable[[Work], Variant]] = {
-    "local": lambda work: _stepping(work, work.model()),
-    DDP: lambda work: _stepping(work, DistributedDataParallel(work.model())),
-    DECENT_DP: _decent_dp,
-    "isend/irecv": _messages,
-    "GossipMixer, mix": _mix,
-    "GossipMixer, start and finish": _start_and_finish,
-    "topokit train, ATC": lambda work: _trainer(work, "atc"),
-    "topokit train, AWC": lambda work: _trainer(work, "awc"),
+    "local": partial(variant_of, "local"),
+    DDP: partial(variant_of, "ddp"),
+    DECENT_DP: partial(variant_of, DECENT_DP),
+    "GossipMixer, mix": partial(variant_of, "mix"),
+    "GossipMixer, start and finish": partial(variant_of, "overlap"),
 }
 
 ASYNCHRONOUS: dict[str, Callable[[Work], Variant]] = {

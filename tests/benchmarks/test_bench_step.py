@@ -2,14 +2,16 @@
 
 import numpy as np
 import pytest
+import step_hosts
 import step_straggler
 import torch
 from bench_step import main, table
-from step_models import case_of
+from step_models import case_of, gpt_case
 from step_variants import DDP, DECENT_DP, VARIANTS
 from torch import nn
 
 from support.gossip.step_workers import learn, note_pauses
+from support.processes.hosts import namespaces_allowed
 from support.processes.ranks import run_ranks
 
 OWN = [name for name in VARIANTS if name != DECENT_DP]
@@ -18,20 +20,44 @@ OWN = [name for name in VARIANTS if name != DECENT_DP]
 @pytest.mark.slow
 @pytest.mark.dist
 def test_all_learn():
-    ranks = run_ranks(learn, 4, OWN, 3)
-    found = {name: np.stack([rank[name] for rank in ranks]) for name in OWN}  # by rank, step and parameter
+    ways = ["local", *(way for way in step_hosts.USUAL if way != DECENT_DP)]
+    ranks = run_ranks(learn, 2, ways, 3)
+    found = {name: np.stack([rank[name] for rank in ranks]) for name in ways}  # by rank, step and parameter
     for name, values in found.items():
         np.testing.assert_array_equal(values[0, 0], found["local"][0, 0], err_msg=name)
         assert (np.abs(np.diff(values, axis=1)).max(axis=2) > 1e-5).all(), name
     apart = {name: np.abs(values[0, -1] - values[1, -1]).max() for name, values in found.items()}
     assert apart["local"] > 1e-3
-    assert apart[DDP] == 0
-    combined = [found[name] for name in ("isend/irecv", "GossipMixer, mix", "topokit train, ATC")]
-    overlapped = [found[name] for name in ("GossipMixer, start and finish", "topokit train, AWC")]
-    for first, *others in (combined, overlapped):
-        for other in others:
-            np.testing.assert_allclose(other, first, atol=1e-6)
-    assert np.abs(combined[0] - overlapped[0]).max() > 1e-3
+    assert all(apart[name] == 0 for name in ("ddp", "fp16", "powersgd", "hook", "hook-int4"))
+    assert 0 < apart["overlap"] < apart["local"]
+    for name in ("hook", "mix"):  # two ranks that average after each step of SGD take DDP's steps
+        np.testing.assert_allclose(found[name], found["ddp"], atol=1e-6)
+
+
+def test_the_limit_of_a_way_is_its_computation_or_its_bytes_with_their_headers():
+    timings = {
+        "local": step_hosts.Timing(np.array([0.5]), 0),
+        "ddp": step_hosts.Timing(np.array([3.028]), 1_448_000, bucket=2),  # 1,000 frames of 1,514 bytes
+        "overlap-int8": step_hosts.Timing(np.array([0.55]), 362_000),
+    }
+    assert list(step_hosts.table(timings, mbit=8))[3:] == [
+        "| DDP | 2 | 1.45 | 3028 | 6.06 (6.06 to 6.06) | 2.00 |",
+        "| overlapped gossip, 8 bits |  | 0.36 | 550 | 1.10 (1.10 to 1.10) | 1.10 |",
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+def test_each_way_sends_its_bytes_through_the_link(monkeypatch, capfd):
+    if not namespaces_allowed():
+        pytest.skip("needs network namespaces")
+    bits = {"ddp": 32, "fp16": 16, "mix": 32, "overlap-int8": 8.25, "hook-int4": 4.5, "split": 32}
+    cluster = step_hosts.Cluster(2, gpt_case(width=64, texts=2, length=4), 2, turns=1, ways=tuple(bits))
+    monkeypatch.setitem(step_hosts.CLUSTERS, "fast", cluster)
+    main(["--parts", "fast", "--ways", *bits, "--buckets", "1", "2"])
+    rows = [line.split(" | ") for line in capfd.readouterr().out.splitlines()[-len(bits) :]]
+    sent = [32e6 * float(row[2]) / cluster.model_bytes for row in rows]
+    assert sent == pytest.approx(list(bits.values()), rel=0.1)
 
 
 @pytest.mark.dist
@@ -106,7 +132,8 @@ def test_the_command_with_a_straggler(capfd):
     [
         (["--models", "lenet"], "there is no model 'lenet'"),
         (["--processes", "3"], "--processes must be 2, 4, 8"),
-        (["--turns", "0"], "--turns must be at least 1"),
+        (["--turns", "0"], "must be positive"),
+        (["--late", "0.1", "--parts", "fast"], "cannot be combined"),
     ],
 )
 def test_mistakes(words, message, capsys):

@@ -4,9 +4,8 @@ from dataclasses import replace
 
 import numpy as np
 import torch.distributed as dist
-from bench_step import measure, prepare
 from step_models import case_of
-from step_variants import Loss, Variant, Work
+from step_variants import Loss, Variant, Work, measure, variant_of
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
@@ -17,7 +16,9 @@ def learn(names: list[str], steps: int) -> dict[str, list[np.ndarray]]:
     case = case_of("mlp-8")
     alike = replace(case, batch=lambda: tuple(tensor[:1].repeat_interleave(64, dim=0) for tensor in case.batch()))
     found = {}
-    for name, variant in prepare(Work(alike, Loss()), names).items():
+    work = Work(alike, Loss())
+    for name in names:
+        variant = variant_of(name, work)
         found[name] = []
         for _ in range(steps + 1):
             found[name].append(parameters_to_vector(variant.model.parameters()).detach().numpy().copy())

@@ -106,6 +106,12 @@ class Hosts:
         return run_ranks(_on_host, size, self.names, ranks_per_host, function, arguments, timeout=timeout, **more)
 
 
+def keep_to_one_core() -> None:
+    """Pin this rank, and the threads that it starts from now on, to one core. Ranks take the cores in turn."""
+    cores = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, {cores[int(os.environ["RANK"]) % len(cores)]})
+
+
 @cache
 def namespaces_allowed() -> bool:
     """Whether this machine and this user can make network namespaces with shaped links."""
@@ -125,11 +131,13 @@ def network_hosts(
     closed: Sequence[int] = (),
     pairs: Sequence[Pair] = (),
     nats: Sequence[Nat] = (),
+    burst_seconds: float = BURST_SECONDS,
 ) -> Iterator[Hosts]:
     """Make one host for each rate, in bits a second, and take everything down again at the end.
 
     Host k has the address 10.77.0.(k + 1). Those that are `closed` take no incoming connections. Latencies of
-    `pairs` cannot be combined with uplinks or `nats`.
+    `pairs` cannot be combined with uplinks or `nats`. After a pause, a host's link passes `burst_seconds` of its rate
+    at once, or two small segments if that is more.
     """
     uplinks = [*uplinks, *(nat.uplink() for nat in nats)]
     closed = [*closed, *(nat.host for nat in nats)]
@@ -149,7 +157,7 @@ def network_hosts(
             bridge = {host: host + 1 for host in range(len(rates))}
             _add_delaying_switch(switch, len(rates), delays, cables)
         for k, (name, rate) in enumerate(zip(names, rates, strict=True)):
-            _add_host(switch, k, name, rate, bridge.get(k, 0))
+            _add_host(switch, k, name, rate, bridge.get(k, 0), burst_seconds)
             _shape_pairs(name, rate, [pair for pair in pairs if pair.source == k])
         for k in closed:
             _drop_incoming(switch, f"port{k}")
@@ -189,8 +197,8 @@ def _by_address(hosts: int, delays: dict[tuple[int, int], float], source: int, f
     return [(target, 0.0) for target in range(hosts) if target != source]
 
 
-def _add_host(switch: str, k: int, name: str, rate: float, bridge: int) -> None:
-    burst = rate / 8 * BURST_SECONDS
+def _add_host(switch: str, k: int, name: str, rate: float, bridge: int, burst_seconds: float) -> None:
+    burst = rate / 8 * burst_seconds
     segment = int(min(max(burst / 2, SEGMENTS[0]), SEGMENTS[1]))
     _ip([f"link add {INTERFACE} netns {name} type veth peer name port{k} netns {switch}"])
     _ip([f"link set port{k} gso_max_size {segment} master bridge{bridge} up"], switch)
