@@ -137,11 +137,11 @@ floors:
 
 # Environments
 
-# The packages for training and plotting. constraints.txt pins torch, so that a CPU build of about 200 MB is enough.
+# The packages of the demo. constraints.txt pins torch, so that a CPU build of about 200 MB is enough.
 .venv/demo: pyproject.toml constraints.txt
 	$(PYTHON) -c 'import sys; sys.exit("topokit needs Python 3.11 or newer, this is " + sys.version.split()[0]) if sys.version_info < (3, 11) else None'
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable ".[train,plot]"
+	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable ".[train,plot,sdp]"
 	touch $@
 
 # The additional packages for tests, benchmarks and documentation.
