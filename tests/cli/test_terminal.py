@@ -111,7 +111,7 @@ def test_a_silent_command_shows_progress_and_then_erases_it(start):
     process = start(code=SILENT, stdin=subprocess.PIPE, stdout=writer, stderr=writer)
     os.close(writer)
     shown = b""
-    while shown.count(b" s  topokit list models") < 2:
+    while shown.count(b" s] topokit list models") < 2:
         shown += os.read(reader, 4096)
     process.communicate("result\n")
     while b"done" not in shown:
