@@ -5,7 +5,8 @@ have two conventions, which have separate names here: [1]_ and [2]_ divide by a 
 learning literature divide by the degree plus one.
 
 ``fdla`` has the smallest SLEM of all symmetric weights, and ``fmmc`` the smallest of all nonnegative symmetric weights.
-``sdp`` solves the problem of ``fdla`` with cvxpy. The schedule contains the proof (`topokit.weights.optimal`).
+``sdp`` solves the problem of ``fdla`` with cvxpy. The schedule contains the proof
+(`topokit.weights.optimal`).
 
 .. [1] L. Xiao, S. Boyd, "Fast linear iterations for distributed averaging", Systems & Control Letters 53, 2004.
 .. [2] S. Boyd, P. Diaconis, L. Xiao, "Fastest mixing Markov chain on a graph", SIAM Review 46(4), 2004.

@@ -13,7 +13,7 @@ from topokit.weights.optimal.first_order import first_order
 from topokit.weights.optimal.interior_point import interior_point
 from topokit.weights.optimal.one_weight import KEPT, one_weight
 from topokit.weights.optimal.problem import WeightProblem
-from topokit.weights.optimal.sdp import sdp_weights
+from topokit.weights.optimal.sdp import sdp_iterates
 
 METHODS = ("auto", "closed-form", "characters", "interior-point", "first-order", "sdp")
 CLOSED_NODES = 1000  # `auto` tries the closed form only up to this many nodes, because it needs all eigenvectors
@@ -44,11 +44,11 @@ def iterates(problem: WeightProblem, method: str, search: Search[Iterate]) -> It
     if method == "interior-point":
         return ((method, found) for found in interior_point(problem))
     if problem.directed:
-        raise InputError(f"the method {method} needs an undirected graph; use 'auto' to select a suitable method")
+        raise InputError(f"the method {method} needs an undirected graph; use --weights fdla or fmmc without --method")
     if method == "first-order":
         return ((method, found) for found in first_order(problem))
     if method == "sdp":
-        return iter([(method, sdp_weights(problem, search.time_left))])
+        return ((method, found) for found in sdp_iterates(problem, search))
     closed = _closed_form(problem)
     if closed is None:
         raise InputError(
