@@ -5,12 +5,14 @@ A graph whose largest degree is D needs D matchings, and by Vizing's theorem nev
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import pairwise, product
+from random import Random
 
 import networkx as nx
 import numpy as np
 
+from topokit.graphs.adjacency import graph_of_edges, sorted_edges
 from topokit.graphs.messages import messages_of
 from topokit.matrix import Graph, IntArray
 
@@ -38,6 +40,30 @@ def decompose(graph: Graph) -> list[IntArray]:
         colouring.save_last()
     classes = (colouring.edges(colour) for colour in range(largest + 1))
     return [np.array(edges, dtype=np.int64) for edges in classes if edges]
+
+
+def largest_first(graph: Graph, priority: Callable[[Graph, int], int], seed: int = 0) -> list[IntArray]:
+    """Split a graph into matchings by removing a maximum matching again and again. This may take more than D + 1.
+
+    Each step takes the maximum matching whose nodes have the largest sum of ``priority(remaining graph, node)``. The
+    seed breaks ties, so that the result does not depend on how networkx breaks them.
+
+    Examples
+    --------
+    >>> [pairs.tolist() for pairs in largest_first(nx.path_graph(4), lambda rest, node: 1)]
+    [[[0, 1], [2, 3]], [[1, 2]]]
+    """
+    rest = graph_of_edges(len(graph), messages_of(graph, "MATCHA").edges)
+    draws = Random(seed)  # Python guarantees the sequence of `random` for all its versions
+    matchings = []
+    while rest.number_of_edges():
+        of_node = [priority(rest, node) for node in rest]
+        for u, v, data in rest.edges(data=True):
+            data["weight"] = (of_node[u] + of_node[v]) * 2**40 + int(draws.random() * 2**30)
+        pairs = nx.max_weight_matching(rest, maxcardinality=True)
+        rest.remove_edges_from(pairs)
+        matchings.append(sorted_edges(len(graph), *np.array(list(pairs), dtype=np.int64).T))
+    return matchings
 
 
 class _Colouring:

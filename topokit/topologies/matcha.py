@@ -7,7 +7,8 @@ graph, and the mixing weight is then chosen to minimise the expected contraction
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -15,10 +16,10 @@ from scipy import optimize, sparse
 
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges, weighted_laplacian
-from topokit.graphs.edge_colouring import decompose
+from topokit.graphs.edge_colouring import decompose, largest_first
 from topokit.graphs.messages import require_connected
 from topokit.kinds import Matchings
-from topokit.matrix import FloatArray, Graph
+from topokit.matrix import FloatArray, Graph, IntArray
 from topokit.registry import Promise, topology
 from topokit.sizes import MATCHA
 from topokit.topologies.common import six_decimals
@@ -28,6 +29,9 @@ from topokit.weights.optimal.connectivity import ConnectivityProblem, connectivi
 TOLERANCE = 1e-8  # the solver's relative tolerance; a tighter one adds rounding errors to the centre of the optimal set
 ACCEPTED = 1e-4  # the largest relative gap to the bound that is accepted if rounding errors stop the solver early
 ROUNDING = 1e-13  # the rounding error of eigenvalues, relative to the largest degree
+GAIN = 1.01  # another split must mix this many times as fast, so that rounding errors do not decide between equal ones
+SPLITS = 8  # the most splits that are tried besides the edge colouring
+SPLIT_EDGES = 1000  # the most edges in all those splits together, because maximum matchings of large graphs are slow
 
 
 def _connected(matchings: Sequence[Any], nodes: int, probabilities: Sequence[float]) -> Matchings:
@@ -110,6 +114,39 @@ def matcha_rounds(matchings: Sequence[Any], nodes: int, budget: float, seed: int
     return kind
 
 
+def _fastest_rounds(graph: Graph, budget: float, seed: int) -> Matchings:
+    """Try several splits into matchings, and return the rounds that mix fastest in at most the same time per round.
+
+    An edge colouring has few matchings, but of similar sizes. With some large matchings, the same budget activates
+    more edges. No single way of finding those is best on all graphs.
+    """
+    colouring = decompose(graph)
+    best = matcha_rounds(colouring, len(graph), budget, seed)
+    if budget == 1 or min(map(len, colouring)) == len(graph) // 2:  # no other split activates more edges
+        return best
+    for split in _other_splits(graph):
+        if len(split) > len(colouring):  # its rounds would take longer
+            continue
+        with suppress(ConvergenceError):
+            other = matcha_rounds(split, len(graph), budget, seed)
+            if _contraction(other) < _contraction(best) ** GAIN:
+                best = other
+    return best
+
+
+def _other_splits(graph: Graph) -> Iterator[list[IntArray]]:
+    priorities: list[Callable[[Graph, int], int]] = [
+        lambda rest, node: len(rest[node]),  # busy nodes first, which keeps the matchings few
+        lambda rest, node: len(graph) - len(graph[node]),  # poorly connected nodes first
+    ]
+    for attempt in range(min(SPLITS, SPLIT_EDGES // graph.number_of_edges())):
+        yield largest_first(graph, priorities[attempt % 2], seed=attempt)
+
+
+def _contraction(kind: Matchings) -> float:
+    return mixing_weight(kind.matchings, kind.nodes, kind.probabilities)[1]
+
+
 def _no_matcha(nodes: int, graph: str | Graph = "erdos-renyi", budget: float = 0.5, seed: int = 0) -> str | None:
     _require_budget(budget)
     MATCHA.check(nodes)
@@ -124,7 +161,7 @@ def _promise(nodes: int, graph: str | Graph = "erdos-renyi", budget: float = 0.5
 @topology(
     "matcha",
     "random",
-    summary="activates random matchings of a graph within a message budget, favouring those that improve connectivity",
+    summary="activates random matchings of a graph; the budget is the average fraction of matchings in use",
     source="Wang, Sahu, Yang, Joshi, Kar 2019 (arXiv 1905.09435)",
     obstacle=_no_matcha,
     sizes="as its graph",
@@ -160,4 +197,4 @@ def matcha_topology(nodes: int, graph: str | Graph = "erdos-renyi", budget: floa
     >>> len(kind.matchings), kind.probabilities, kind.weight
     (2, (0.5, 0.5), 0.607369)
     """
-    return matcha_rounds(decompose(underlying_graph(nodes, graph, seed, "matcha")), nodes, budget, seed)
+    return _fastest_rounds(underlying_graph(nodes, graph, seed, "matcha"), budget, seed)

@@ -1,7 +1,7 @@
 """MATCHA: matchings of a graph, the best probabilities within a budget, and the best weight for them."""
 
 from itertools import product
-from math import cos, pi
+from math import cos, log, pi
 
 import networkx as nx
 import numpy as np
@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from topokit.designer import design
 from topokit.errors import ConvergenceError, GraphError, InputError
-from topokit.graphs.edge_colouring import decompose
+from topokit.graphs.edge_colouring import decompose, largest_first
 from topokit.topologies.matcha import activation_probabilities, matcha_rounds, mixing_weight
 
 from support.oracles.small_graphs import atlas, laplacian
@@ -50,6 +50,33 @@ def test_every_small_graph_is_split_into_matchings():
     assert len(graphs) == 142
     for graph in graphs:
         assert_decomposition(graph, decompose(graph))
+
+
+def test_largest_matchings_split_a_graph_whatever_the_order_of_edges():
+    graph = nx.karate_club_graph()
+    reverse = nx.Graph(list(graph.edges)[::-1])
+    one, other = (largest_first(each, lambda rest, node: len(rest[node])) for each in (graph, reverse))
+    assert_decomposition(graph, one)
+    assert len(one[0]) == 13
+    assert [edges.tolist() for edges in one] == [edges.tolist() for edges in other]
+
+
+def test_large_matchings_save_rounds_at_equal_time():
+    """The edge colouring needs 19.2 rounds, and a known split into large matchings 13.2."""
+    graph = nx.Graph({0: [1, 4, 6], 1: [3, 4, 6], 2: [3, 4, 6], 3: [5, 6], 4: [6, 7], 5: [6, 7], 6: [7]})
+    schedule = design("matcha", 8, graph=graph)
+    assert sum(schedule.rule.probabilities) <= 3.5 + 1e-5
+    assert log(1e-6) / log(schedule.claims.expected_contraction) < 1.05 * 13.2
+
+
+@pytest.mark.parametrize("graph", [nx.barbell_graph(5, 0), nx.complete_graph(6), nx.wheel_graph(7)], ids=str)
+def test_the_chosen_split_is_never_slower_than_the_edge_colouring(graph):
+    chosen = design("matcha", len(graph), graph=graph, budget=0.3)
+    plain = matcha_rounds(decompose(graph), len(graph), 0.3)
+    assert sum(chosen.rule.probabilities) <= 0.3 * min(len(plain.matchings), len(chosen.rule.matchings)) + 1e-5
+    assert (
+        chosen.claims.expected_contraction <= mixing_weight(plain.matchings, len(graph), plain.probabilities)[1] + 1e-5
+    )
 
 
 @given(st.integers(2, 40), st.floats(0.1, 1), st.integers(0, 10**6))
