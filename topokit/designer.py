@@ -15,6 +15,8 @@ from topokit import __version__
 from topokit.compat import moved_names
 from topokit.errors import GraphError, InputError, by_name
 from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
+from topokit.graphs.edge_weights import is_weighted, warn
+from topokit.graphs.files import relabel
 from topokit.kinds import Cyclic, Kind, Trees
 from topokit.matrix import MatrixLike, MixingMatrix
 from topokit.network import Network
@@ -33,8 +35,8 @@ __getattr__ = moved_names(__name__, {"ScheduleLike": "topokit.names", "as_schedu
 
 
 def design(
-    topology: str,
-    nodes: int,
+    topology: str | GraphLike,
+    nodes: int | None = None,
     *,
     weights: str | None = None,
     weight_options: Mapping[str, Any] | None = None,
@@ -45,9 +47,12 @@ def design(
 
     Parameters
     ----------
-    topology : str
+    topology : str or graph
         A name from `topokit.registry.TOPOLOGIES`, one with a number such as ``"base-3"``, or your own
-        ``"package.module:function"``.
+        ``"package.module:function"``. A registered name may include parameters, as in ``"ring-lattice:degree=4"``. A
+        graph is passed to `design_graph`.
+    nodes : int
+        Number of nodes. It is optional for a graph.
     weights : str, optional
         A name from `topokit.registry.WEIGHTS`, for topologies that are graphs; each topology has its own default.
     weight_options : mapping, optional
@@ -75,7 +80,12 @@ def design(
     >>> design("ring", 5, weights="uniform").round(0).fractions()[0]
     Fraction(1, 3)
     """
+    if not isinstance(topology, str):
+        _check_graph(topology, nodes, parameters)
+        return design_graph(topology, weights, weight_options=weight_options)
     entry, preset = find_topology(topology)
+    if nodes is None:
+        raise InputError(f"{topology} is a topology: specify the number of nodes, for instance nodes=8")
     try:
         size = operator.index(nodes)
     except TypeError:
@@ -98,13 +108,30 @@ def design(
         if default == "metropolis-hastings" and isinstance(built, nx.DiGraph):
             default = "balanced"
         rule = WEIGHTS[weights or default]
+        provenance |= _notes(built, rule.name, is_chosen=weights is not None)
         return _weighted(built, rule, weight_options, provenance)
+    if entry.takes_graph:
+        provenance |= _notes(arguments["graph"], entry.name, is_chosen=False)
     if isinstance(built, MixingMatrix | np.ndarray):
         built = [built]
     kind = built if isinstance(built, Kind) else Cyclic(built)
     if weights is not None:
         kind = _reweighted(kind, topology, WEIGHTS[weights], weight_options, provenance)
     return Schedule.of(kind, provenance=_signed({**provenance, **kind.remarks}))
+
+
+def _check_graph(graph: Any, nodes: int | None, parameters: Mapping[str, Any]) -> None:
+    """Check the arguments of `design` if the first one is not a name."""
+    if not isinstance(graph, nx.Graph) and not sparse.issparse(graph):
+        raise InputError(
+            f"expected the name of a topology or a graph, as in design('ring', 8), got {type(graph).__name__}; "
+            "topokit.as_schedule converts matrices and files, and topokit.recommend chooses a topology"
+        )
+    if parameters:
+        raise InputError(f"a graph has no parameters, got {next(iter(parameters))!r}")
+    size = len(graph) if isinstance(graph, nx.Graph) else graph.shape[0]
+    if nodes not in (None, size):
+        raise InputError(f"the graph has {size} nodes, but the argument nodes is {nodes!r}; omit it")
 
 
 def _reweighted(
@@ -145,13 +172,14 @@ def design_graph(
     Parameters
     ----------
     graph : networkx.Graph, networkx.DiGraph or SciPy sparse array, shape (n, n)
-        A connected graph with nodes numbered 0 to n - 1. In a directed graph, an edge u -> v means that u sends to v.
+        A connected graph, whose nodes may have any names. In a directed graph, an edge u -> v means that u sends to v.
         An adjacency matrix describes an undirected graph if its sparsity pattern is symmetric; otherwise a nonzero A[u,
         v] means that u sends to v. Its values are ignored. With an adjacency matrix, a graph of a million nodes takes
         only seconds. The node attribute ``label`` is stored in the provenance as ``labels``.
     weights : str, optional
         A name from `topokit.registry.WEIGHTS`; by default ``"metropolis-hastings"``, and for directed graphs
-        ``"balanced"``.
+        ``"balanced"``. Only ``"given"`` uses the graph's own edge weights. Otherwise `Schedule.notes` says that they
+        were ignored, and the default also issues an `EdgeWeightsWarning`.
     weight_options : mapping, optional
         Options for optimal weights; see `design`.
     name : str, optional
@@ -167,7 +195,10 @@ def design_graph(
     """
     rule = WEIGHTS[weights or ("balanced" if _is_directed(graph) else "metropolis-hastings")]
     title = graph.name if isinstance(graph, nx.Graph) else ""
-    return _weighted(graph, rule, weight_options, {"topology": name or str(title or "graph"), **_labels(graph)})
+    provenance = {"topology": name or str(title or "graph"), **_notes(graph, rule.name, is_chosen=weights is not None)}
+    if isinstance(graph, nx.Graph) and set(graph) != set(range(len(graph))):
+        graph = relabel(graph)
+    return _weighted(graph, rule, weight_options, provenance | _labels(graph))
 
 
 def _weighted(
@@ -243,6 +274,23 @@ def _labels(graph: object) -> dict[str, Any]:
         return {}
     given = [node if label is None else label for node, label in sorted(labels.items())]
     return {"labels": [label if isinstance(label, int) else str(label) for label in given]}
+
+
+def _notes(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
+    """Return a provenance entry if `rule` replaces a graph's edge weights. Also warn, unless the caller chose it."""
+    if rule == "given" or not is_weighted(graph):
+        return {}
+    note = f"the values on the graph's edges were ignored, and {rule} weights were computed"
+    if not isinstance(graph, nx.Graph):
+        note += "; to use the values as mixing weights, pass the matrix to topokit.design_matrix"
+    elif rule in WEIGHTS:
+        note += (
+            '; pass --weights given (in Python, weights="given") to use the values as mixing weights, or --links if '
+            "they are latencies or bandwidths"
+        )
+    if not is_chosen:
+        warn(note)
+    return {"notes": [note]}
 
 
 def _recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:

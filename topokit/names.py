@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard
@@ -13,7 +13,7 @@ import networkx as nx
 
 from topokit.designer import design, design_graph, was_interrupted
 from topokit.errors import InputError
-from topokit.graphs.files import relabel
+from topokit.graphs.files import holds_edges, read_graph, relabel
 from topokit.matrix import Graph, MatrixLike
 from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
@@ -113,18 +113,20 @@ def is_name(what: object) -> TypeGuard[str]:
     return not ({".", "/", "\\"} & set(head) or os.path.exists(what))
 
 
-def as_schedule(what: ScheduleLike, nodes: int | None = None) -> Schedule:
+def as_schedule(what: ScheduleLike, nodes: int | None = None, *, weights: str | None = None) -> Schedule:
     """Turn anything that describes a schedule into a `Schedule`. Every function that takes a schedule calls this.
 
     Parameters
     ----------
     what : Schedule, str, Path, networkx graph, matrix, or sequence of matrices
         The name of a topology, optionally with parameters (``"ring-lattice:degree=4"``); your own
-        ``"package.module:function"``; a schedule file; a file of mixing matrices; a graph; or one mixing matrix for
-        each round of a period. W[i, j] is the weight that node i gives to the value from node j. Weights such as 1/3
-        are recognised as fractions, and sums that are off by rounding are repaired; see `Schedule.notes`.
+        ``"package.module:function"``; a schedule file; a file of mixing matrices or of edges; a graph; or one mixing
+        matrix for each round of a period. W[i, j] is the weight that node i gives to the value from node j. Weights
+        such as 1/3 are recognised as fractions, and sums that are off by rounding are repaired; see `Schedule.notes`.
     nodes : int, optional
         Number of nodes. Required for the name of a topology, and otherwise ignored.
+    weights : str, optional
+        The rule for the weights of a named topology or a graph, as in `topokit.design`.
 
     Examples
     --------
@@ -133,13 +135,27 @@ def as_schedule(what: ScheduleLike, nodes: int | None = None) -> Schedule:
     >>> as_schedule([[0.333] * 3] * 3).claims.exact_averaging
     True
     """
-    if isinstance(what, Schedule):
-        return what
     if is_name(what):
         name = Name.read(what)
         if nodes is None:
             raise InputError(f"{what} is a topology: specify the number of nodes, for instance nodes=8")
-        return name.schedule(nodes)
+        return name.schedule(nodes, weights=weights)
+    if isinstance(what, str | os.PathLike) and holds_edges(os.fspath(what)):
+        return _schedule_of_edges(os.fspath(what), weights)
+    if isinstance(what, nx.Graph):
+        return design_graph(relabel(what), weights)
+    if weights is not None:
+        raise InputError("weights= applies only to graphs and named topologies; schedules and matrices have their own")
+    if isinstance(what, Schedule):
+        return what
     if isinstance(what, str | os.PathLike):
         return schedule_of_file(os.fspath(what))
-    return design_graph(relabel(what)) if isinstance(what, nx.Graph) else schedule_of_matrices(what)
+    return schedule_of_matrices(what)
+
+
+def _schedule_of_edges(path: str, weights: str | None) -> Schedule:
+    """Design the schedule of a graph file, and keep the notes on how the file was read."""
+    graph = read_graph(path)
+    schedule = design_graph(graph, weights, name=Path(path.removesuffix(".gz")).stem)
+    notes = [*graph.graph["notes"], *schedule.notes]
+    return replace(schedule, provenance={**schedule.provenance, "notes": notes}) if notes else schedule

@@ -22,9 +22,10 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import GraphError, InputError, count
+from topokit.errors import GraphError, InputError, count, listed
 from topokit.files import MISSING, Row, Table, as_text, read_bytes, read_json, read_number
 from topokit.graphs import matrix_files
+from topokit.graphs.counts_line import without_counts
 from topokit.graphs.matrix_files import NUMBER, Matrices, named_numbers
 from topokit.graphs.pajek import Pajek
 from topokit.graphs.table_extras import beside_matrix, explained, refuse, totals_row, units_row
@@ -35,6 +36,7 @@ TARGET_NAMES = {"target", "to", "dst"}
 # A first row like these is a header, unless an edge uses one of the names as a node.
 HEADERS = {("host", "peer"), ("node1", "node2"), ("u", "v"), ("sender", "receiver")}
 MEASURED = {"bandwidth", "capacity", "delay", "latency", "rtt"}  # edge attributes that are not mixing weights
+IDENTIFIERS = {"id", "index", "key", "label", "name"}  # edge attributes whose numbers are no quantities
 GENERATED = re.compile("n?[0-9]+")  # node ids that programs generate, such as "n0"; the real name is then an attribute
 # Float columns write integers as "1.0"; "07" is a name, not an integer.
 INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
@@ -93,6 +95,24 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
         raise GraphError(f"{path}: {error}") from None
 
 
+def holds_edges(path: str | Path) -> bool:
+    """Return whether a file can only be meant as a graph, and not as a schedule or as mixing matrices."""
+    suffix = matrix_files.suffix_of(path)
+    if suffix not in matrix_files.TEXT:
+        return suffix in READERS and suffix not in (".json", *matrix_files.BINARY)
+    with suppress(InputError):  # the reader of matrices reports it
+        text = as_text(matrix_files.unpacked(read_bytes(path)))
+        rows = matrix_files.table_of("\n".join(text.split("\n", 20)[:20])).rows  # a matrix may be huge
+        names = {cell.lower() for _, cells in rows[:5] for cell in cells}
+        if names & SOURCE_NAMES and names & TARGET_NAMES:
+            return not text.lstrip().startswith("{") and not names & MEASURED  # not JSON, and no links file
+        # With only two different cells, the rows may be 2 x 2 matrices.
+        return (
+            min(len(names), len(rows)) > 2 and max(len(row) for _, row in rows) == 2 and not _begins_with_weights(rows)
+        )
+    return False
+
+
 def relabel(graph: Graph) -> Graph:
     """Renumber the nodes 0 to n - 1, keeping the old names as node attribute ``label`` if they change.
 
@@ -117,7 +137,7 @@ class _Draft:
     directed: bool = False
     nodes: dict[Hashable, dict[str, Any]] = field(default_factory=dict)
     edges: list[tuple[Hashable, Hashable, str, Any]] = field(default_factory=list)
-    measured: set[str] = field(default_factory=set)
+    unread: set[str] = field(default_factory=set)  # the edge attributes that may have been meant as weights
     notes: list[str] = field(default_factory=list)
 
     def add_edge(self, u: Hashable, v: Hashable, place: str, attributes: Mapping[Any, Any]) -> None:
@@ -125,10 +145,10 @@ class _Draft:
         self.nodes.setdefault(u, {})
         self.nodes.setdefault(v, {})
         named = {str(name).lower(): value for name, value in attributes.items()}
-        weight = named.get("weight")
+        weight = named.pop("weight", None)
         if weight is None and NUMBER.fullmatch(str(named.get("value", ""))):
-            weight = named["value"]
-        self.measured |= MEASURED & named.keys()
+            weight = named.pop("value")
+        self.unread.update(name for name in named if name in MEASURED or read_number(str(named[name])) is not None)
         self.edges.append((u, v, place, None if weight is None else _weight(weight, place)))
 
     def add_matrices(self, found: Matrices) -> None:
@@ -170,8 +190,10 @@ class _Draft:
         unweighted = [f"{place}: the edge {u} - {v}" for u, v, place, weight in self.edges if weight is None]
         if 0 < len(unweighted) < len(self.edges):
             self.notes.append(f"{unweighted[0]} has no weight, unlike other edges")
-        if what := " and ".join(sorted(self.measured)):
+        if what := " and ".join(sorted(self.unread & MEASURED)):
             self.notes.append(f"the {what} of its edges was ignored; pass latencies and bandwidths with --links")
+        if what := listed(map(repr, sorted(self.unread - MEASURED - IDENTIFIERS)), most=4):
+            self.notes.append(f"the numbers in {what} were ignored; edge weights must have the name 'weight'")
         result = relabel(graph)
         numbered = all(isinstance(name, int) for name in graph)
         called = [_name_of(graph.nodes[name]) for name in (sorted(graph) if numbered else graph)]
@@ -269,7 +291,7 @@ def _read_table(draft: _Draft, data: bytes) -> None:
         refuse(totals_row(table.rows))  # its label would become a node
         draft.notes += table.notes
         if table.rows:
-            _read_edges(draft, _without_count(draft, table))
+            _read_edges(draft, table._replace(rows=without_counts(table.rows, draft.notes)))
 
 
 def _is_matrix(table: Table) -> bool:
@@ -302,22 +324,12 @@ def _is_adjacency_matrix(rows: list[Row], has_header: bool) -> bool:
     return True
 
 
-def _without_count(draft: _Draft, table: Table) -> Table:
-    """Remove a first line that gives the number of nodes, as DecentralizePy writes it, and check that number."""
-    (line, cells), *rows = table.rows
-    if len(cells) > 1 or not INTEGER.fullmatch(cells[0]) or not rows:
-        return table
-    found = len({cell for _, row in rows for cell in row[:2]})
-    if float(cells[0]) != found:
-        raise GraphError(f"line {line}: {cells[0]} is not an edge, nor the number of nodes, which is {found}")
-    return table._replace(rows=rows)
-
-
 def _read_edges(draft: _Draft, table: Table) -> None:
     first, columns = _columns(draft, table)
     for line, cells in table.rows[first:]:
         place = f"line {line}"
         named: dict[str, Any] = {name: cell for name, cell in zip(columns, cells, strict=False) if name and cell}
+        named |= {f"column {k}": cell for k, cell in enumerate(cells[len(columns) :], len(columns) + 1)}
         source, target, kind = (named.pop(name, None) for name in ("source", "target", "type"))
         if source is None or target is None:
             raise GraphError(
@@ -353,7 +365,7 @@ def _columns(draft: _Draft, table: Table) -> tuple[int, list[str]]:
             if row:
                 draft.notes.append(f"the lines above the header in line {line} were skipped")
             names[names.index(ends[0])], names[names.index(ends[1])] = "source", "target"
-            return row + 1, [name if names.index(name) == k else "" for k, name in enumerate(names)]
+            return row + 1, [name if names.index(name) == k else f"column {k + 1}" for k, name in enumerate(names)]
     return _unnamed_columns(draft, table)
 
 
@@ -391,8 +403,9 @@ def _read_by_networkx(draft: _Draft, what: str, read: Callable[[], Graph]) -> No
         raise GraphError(f"the file is not a {what} graph that can be used: {reason}") from None
     draft.directed = graph.is_directed()
     draft.nodes.update((node, dict(attributes)) for node, attributes in graph.nodes(data=True))
+    defaults = graph.graph.get("edge_default", {}) if what == "GraphML" else {}
     for u, v, attributes in graph.edges(data=True):
-        draft.add_edge(u, v, f"the edge {u} - {v}", attributes)
+        draft.add_edge(u, v, f"the edge {u} - {v}", defaults | attributes)
 
 
 def _read_graphml(draft: _Draft, data: bytes) -> None:

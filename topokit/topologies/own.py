@@ -13,7 +13,7 @@ from topokit.errors import GraphError, InputError
 from topokit.graphs.files import relabel
 from topokit.kinds import Kind
 from topokit.own_code import import_object
-from topokit.registry import TOPOLOGIES, Topology
+from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
 from topokit.schedule.given import schedule_of_matrices
 
@@ -35,7 +35,14 @@ def own_path(text: str) -> str | None:
 def find_topology(name: str) -> tuple[Topology, dict[str, Any]]:
     """Return the family that a name refers to, and the parameters that the name fixes. This may import a module."""
     if own_path(name) != name:
-        return TOPOLOGIES.resolve(name)
+        head, *pairs = PARAMETERS.split(name)
+        if head == "learned":
+            raise InputError("a learned graph comes from a search, such as topokit.as_schedule('learned:degree=3', 8)")
+        entry, preset = TOPOLOGIES.resolve(head)
+        given = entry.read_parameters(pairs)
+        if twice := sorted(preset.keys() & given.keys()):
+            raise InputError(f"the name {head} already sets {twice[0]}; omit the parameter")
+        return entry, preset | given
     function = import_object(name, "the topology")
     registered = next((entry for entry in TOPOLOGIES.values() if entry.build is function), None)
     return registered or _family(name, function), {}

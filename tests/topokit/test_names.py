@@ -1,0 +1,59 @@
+"""The names and arguments that a newcomer tries first work, or lead to the right ones."""
+
+import networkx as nx
+import pytest
+
+from topokit import as_schedule, design
+from topokit.errors import InputError
+from topokit.graphs.files import holds_edges
+
+
+def test_first_guesses_give_the_same_schedules():
+    assert design("grid", 6, weights="metropolis").dumps() == design("grid", 6, weights="metropolis-hastings").dumps()
+    assert design("ring-lattice:degree=6", 9) == design("ring-lattice", 9, degree=6)
+    assert design(nx.grid_2d_graph(3, 3)).content_hash == design("grid", 9).content_hash
+    assert as_schedule("path", 5, weights="laplacian") == design("path", 5, weights="laplacian")
+
+
+@pytest.mark.parametrize(
+    ("topology", "arguments", "meant"),
+    [
+        ("RING", {}, "ring"),
+        ("cycle", {}, "ring"),
+        ("fully_connected", {}, "complete"),
+        ("erdos", {}, "erdos-renyi"),
+        ("random-regular", {"degre": 3}, "degree"),
+        ("erdos-renyi:prob=0.5", {}, "probability"),
+        ("ring", {"weights": "metropolos"}, "metropolis"),
+        ("ring", {"weights": "SDP"}, "sdp"),
+        ("ring", {"weights": "fdla", "weight_options": {"timelimit": 1}}, "time_limit"),
+        ("ring", {"weights": "fdla", "weight_options": {"max_weight": 1}}, "upper"),
+        ("ring", {"weights": "fdla", "weight_options": {"method": "first_order"}}, "first-order"),
+    ],
+)
+def test_a_near_miss_gets_a_suggestion(topology, arguments, meant):
+    with pytest.raises(InputError, match=f"did you mean '{meant}'"):
+        design(topology, 8, **arguments)
+
+
+def test_arguments_that_cannot_apply_are_refused():
+    with pytest.raises(InputError, match="the graph has 4 nodes"):
+        design(nx.path_graph(4), 5)
+    with pytest.raises(InputError, match="applies only to graphs"):
+        as_schedule(design("ring", 4), weights="fdla")
+
+
+@pytest.mark.parametrize(
+    ("text", "is_graph"),
+    [
+        ("source,target\na,b", True),
+        ("0,1\n1,2\n2,0", True),
+        ("0,1\n1,0\n1,0\n0,1", False),
+        ("1,0\n0,1\n.5,.5\n.5,.5", False),
+        ("from,to,bandwidth\na,b,1Gbit/s", False),
+        ("", False),
+    ],
+)
+def test_edges_are_told_from_matrices_and_links(tmp_path, text, is_graph):
+    (tmp_path / "file.csv").write_text(text)
+    assert holds_edges(tmp_path / "file.csv") is is_graph

@@ -1,0 +1,43 @@
+"""Tell the user when the weights on the edges of their graph are not used."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from traceback import walk_stack
+from typing import Any
+
+import networkx as nx
+import numpy as np
+from scipy import sparse
+
+from topokit.errors import EdgeWeightsWarning
+
+
+def is_weighted(graph: Any) -> bool:
+    """Return whether a networkx graph or a sparse adjacency matrix has an edge whose weight is not 1.
+
+    Examples
+    --------
+    >>> is_weighted(nx.karate_club_graph()), is_weighted(nx.path_graph(3))
+    (True, False)
+    """
+    if isinstance(graph, nx.Graph):
+        return any(not np.all(data["weight"] == 1) for *_, data in graph.edges(data=True) if "weight" in data)
+    if not sparse.issparse(graph):
+        return False
+    values = sparse.csr_array(graph).data
+    return bool(((values != 0) & (values != 1)).any())
+
+
+def warn_if_weighted(graph: object, what: str) -> None:
+    """Warn if the graph has edge weights. `what` names the function that ignores them."""
+    if is_weighted(graph):
+        warn(f"{what} ignores the graph's edge weights, and uses only its edges")
+
+
+def warn(message: str) -> None:
+    """Issue an `EdgeWeightsWarning` at the user's line, because Python shows a warning only once for each line."""
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(sys._getframe()))
+    level = next((level for level, module in enumerate(modules, 1) if not module.startswith("topokit")), 1)
+    warnings.warn(message, EdgeWeightsWarning, stacklevel=level)
