@@ -31,7 +31,7 @@ from topokit.registry import TOPOLOGIES, Topology
 from topokit.schedule import Schedule
 from topokit.search import Search, Tell
 from topokit.sizes import RANKED_PERIOD, RANKING
-from topokit.spectral import DENSE_LIMIT
+from topokit.spectral import DENSE_LIMIT, centred, iterative_norm
 from topokit.spectral.periods import squared_symbols
 from topokit.topologies.tree_packing import TREE_PACKING
 
@@ -262,6 +262,9 @@ class _Request(NamedTuple):
         promise = None if entry.promise is None else entry.promise(self.nodes, **parameters)
         if promise is not None and promise.period is not None and promise.period > MAX_PERIOD:
             return Candidate(name, shown, False, f"its period of {promise.period} rounds is too long")
+        if entry.name == "random-regular" and parameters["degree"] == 2 and self.nodes > DENSE_LIMIT:
+            # Few such graphs are connected, so drawing one can take minutes.
+            return Candidate(name, shown, False, "not measured: it is a ring in random order, and mixes as slowly")
         if entry.name == "complete" and self.nodes > MAX_COMPLETE:
             most = self.nodes - 1  # the metrics are known without building the n(n - 1) messages
             known = Candidate(name, shown, True, "", period=1, max_degree=most, rounds=1, score=most)
@@ -370,12 +373,23 @@ def _is_slow_to_measure(schedule: Schedule) -> bool:
     return sum(W.nonzeros for W in schedule.rounds) > MAX_ITERATED and squared_symbols(schedule.rounds) is None
 
 
+def _needs_one_period(schedule: Schedule) -> bool:
+    """Return whether a schedule that is too large for a proof of exact averaging needs precisely one period.
+
+    This avoids the norms of its partial products, on which the eigensolver may not converge.
+    """
+    if schedule.claims.exact_averaging is False or not schedule.claims.nonnegative or not _is_slow_to_measure(schedule):
+        return False
+    rounds, limit = schedule.rounds, 1 / FACTOR
+    return stays_above(rounds, len(rounds) - 1, limit) and iterative_norm(*centred(rounds), schedule.nodes)[0] <= limit
+
+
 def _measured(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
     claims, rounds = schedule.claims, schedule.period
     if rounds is None:
         expected = claims.expected_contraction
         rounds = None if expected is None else expected_rounds(expected, FACTOR)
-    elif not claims.exact_averaging:
+    elif not (claims.exact_averaging or _needs_one_period(schedule)):
         rounds = worst_case_rounds(schedule.rounds, FACTOR) if _is_plain(schedule) else None
     score = None if rounds is None else busiest_messages(schedule.rule, rounds)
     return replace(_described(name, parameters, schedule), rounds=rounds, score=score)

@@ -274,3 +274,14 @@ def test_a_large_ranking_names_what_it_drops_and_reports_its_progress(periodic):
     assert dropped == {"inner-outer-exponential": "cannot win: it needs more than the 11 messages of euclid"}
     assert found.best.name == "euclid"
     assert news[0].text == f"ranking 1 of {len(news)}: base"
+
+
+def test_a_sequence_that_is_too_large_to_prove_still_wins(monkeypatch):
+    families = TopologyRegistry("topology")
+    for name in ("euclid", "random-regular"):
+        families.add(TOPOLOGIES[name])
+    monkeypatch.setattr(recommender, "TOPOLOGIES", families)
+    monkeypatch.setattr("topokit.schedule.claims.MAX_PROOF_WORK", 1e6)  # give up the proof sooner
+    euclid, ring = recommend(10_007, max_degree=2).candidates
+    assert (euclid.name, euclid.exact, euclid.rounds) == ("euclid", None, TOPOLOGIES["euclid"].promise(10_007).period)
+    assert ring.why.startswith("not measured: it is a ring")
