@@ -242,7 +242,10 @@ def _settings_line(plan: Plan, settings: Sequence[str]) -> str:
     measured = f" ({shlex.join(settings)})" if settings else ""
     if plan.shares:
         return f"{length}keep the batch size and the learning rate of one machine{measured}"
-    return f"{length}keep the batch size per rank{measured}; use the learning rate that suits DDP on these machines"
+    rate = "use the learning rate that suits DDP on these machines"
+    if plan.algorithm == "dsgd":
+        rate += "; with Adam, gossip ends at a higher loss, so also try up to twice that rate"
+    return f"{length}keep the batch size per rank{measured}; {rate}"
 
 
 def _planned_steps(plan: Plan) -> int | None:

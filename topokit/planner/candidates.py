@@ -27,6 +27,7 @@ from topokit.planner.exchanges import INT8, SIGNS, Exchanges
 from topokit.planner.machines import Machines
 from topokit.planner.methods import (
     ALL_REDUCE,
+    HOOK_SECONDS,
     METHODS,
     PASS_SECONDS,
     STATE,
@@ -208,6 +209,8 @@ class Cluster:
         if method.exchange == "pairs":  # fast nodes take more steps, so speeds add up
             compute = float(1 / (1 / work.seconds[list(self.machines)]).mean())
         processing = method.processing_seconds(work.size, work.pass_seconds, self.team)
+        if method.exchange == "hook":
+            processing += buckets * HOOK_SECONDS
         memory = method.models(self.task.optimizer, peers) * work.size + work.frozen
         if self.sharded:
             memory /= self.team

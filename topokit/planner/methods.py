@@ -50,6 +50,10 @@ GRADIENT_PASSES = 6  # counted, not measured: those that replace the outer step 
 STREAMED = 0.7  # model sizes by which the memory of an outer step peaks above what it keeps
 CODEC_SECONDS = 3e-3  # of every compressed exchange, however small the model is
 STEP_PASSES = 20  # assumed: a training step takes at least this many passes, which bounds a pass on a faster device
+# From the CPU time of two ranks with a transformer of 5 million parameters; `make bench NAME=step` times these ways.
+HOOK_PASSES = {FP16_HOOK: 5, POWER_SGD: 17, TREE_HOOK: 4}
+QUANTIZATION_PASSES = {COMPRESSOR: 5, "int8": 3}  # in topokit's hook, and in gossip
+HOOK_SECONDS = 1.5e-3  # that topokit's hook takes for each bucket, however small it is
 
 
 class PlanMethod(NamedTuple):
@@ -60,7 +64,6 @@ class PlanMethod(NamedTuple):
     exchange: Exchange
     extra: float = 1.0  # a factor on the steps, beyond what the disagreement of the nodes explains
     kept: float = 0  # model sizes besides the training state and incoming messages
-    codec_passes: float = 0  # to encode and decode the messages of a hook, or of gossip in 8 bits
 
     @property
     def local_steps(self) -> int:
@@ -115,7 +118,8 @@ class PlanMethod(NamedTuple):
     def processing_seconds(self, size: float, pass_seconds: float, team: int = 1) -> float:
         """Return the time of the outer step, compression and isotropy in one exchange of `size` bytes."""
         if self.algorithm == "allreduce" or self.exchange not in PASSES:
-            return self.codec_passes * pass_seconds
+            codec = self.options.get("compressor") or self.options.get("message_dtype", "")
+            return (HOOK_PASSES.get(self.algorithm, 0) + QUANTIZATION_PASSES.get(codec, 0)) * pass_seconds
         if self.algorithm == GRADIENTS:
             compression = CODEC_SECONDS + (PASSES["trees"] - PASSES["exact"]) * pass_seconds
             return GRADIENT_PASSES * pass_seconds + (compression if self.is_compressed else 0.0)
@@ -171,13 +175,13 @@ ALL_REDUCE = PlanMethod("allreduce", {}, "exact")
 METHODS = (
     ALL_REDUCE,
     PlanMethod(SMALL_BUCKETS, {}, "ddp"),
-    PlanMethod(FP16_HOOK, {}, "ddp", kept=0.5, codec_passes=4),
-    PlanMethod(POWER_SGD, {}, "ddp", extra=POWER_SGD_STEPS, kept=2, codec_passes=17),
-    PlanMethod(TREE_HOOK, {}, "hook", kept=1, codec_passes=1),
-    PlanMethod(TREE_HOOK, {"compressor": COMPRESSOR}, "hook", kept=1.5, codec_passes=5),
+    PlanMethod(FP16_HOOK, {}, "ddp", kept=0.5),
+    PlanMethod(POWER_SGD, {}, "ddp", extra=POWER_SGD_STEPS, kept=2),
+    PlanMethod(TREE_HOOK, {}, "hook", kept=1),
+    PlanMethod(TREE_HOOK, {"compressor": COMPRESSOR}, "hook", kept=1.5),
     PlanMethod("dsgd", {}, "round"),
     PlanMethod("dsgd", {"order": "awc"}, "hidden", kept=1),
-    PlanMethod("dsgd", {"order": "awc", "message_dtype": "int8"}, "hidden", codec_passes=3),
+    PlanMethod("dsgd", {"order": "awc", "message_dtype": "int8"}, "hidden"),
     *(PlanMethod("dsgd", {"local_steps": steps}, "round") for steps in (4, 16, 32)),
     *(PlanMethod("local-sgd", {"local_steps": steps}, "exact", kept=1) for steps in (4, 16, 32)),
     PlanMethod("average", {"local_steps": 4, "outer_compressor": "int:4"}, "trees", kept=2),

@@ -34,9 +34,7 @@ from topokit.planner.steps import MOST_OUTER_NODES, Task, fewest_steps
 from topokit.schedule import Schedule
 
 MARGIN = 1.03  # the factor by which a plan must be faster than a simpler one to rank above it
-HOOK_MARGIN = (
-    1.01  # the same for PyTorch's own hooks and bucket sizes, which therefore rank above an equally fast mixer
-)
+HOOK_MARGIN = 1.02  # the same for PyTorch's hooks and bucket sizes, so that they rank above an equally fast mixer
 FILE_MARGIN = 1.002  # the same for trees that are designed for the network, because every host needs their file
 DERIVED: Any = None  # the default of a field that `__post_init__` fills in
 

@@ -13,7 +13,7 @@ from topokit.errors import InputError
 from topokit.network import Host, Link, Network, Site
 from topokit.planner import candidates, plan
 from topokit.planner.exchanges import Exchanges
-from topokit.planner.methods import ALL_REDUCE, POWER_SGD, TREE_HOOK, PlanMethod
+from topokit.planner.methods import ALL_REDUCE, POWER_SGD, QUANTIZATION_PASSES, TREE_HOOK, PlanMethod
 from topokit.planner.steps import PESSIMISTIC, PUBLISHED
 from topokit.planner.timing import bucketed_step, waiting_factor
 from topokit.trees import even_trees, tree_seconds
@@ -130,7 +130,7 @@ def test_a_round_that_hides_costs_no_time():
 def test_gossip_in_8_bits_sends_a_quarter_and_waits_for_its_codec():
     found = plan(2, network=Network.uniform(2, "100Mbit/s"), pass_seconds=0.1, **TASK)
     rounded = next(one for one in found.plans if "message_dtype" in one.options)
-    assert rounded.step_seconds == pytest.approx(8 / 4 * (1 + 8 / 256) + 0.1 * rounded.method.codec_passes)
+    assert rounded.step_seconds == pytest.approx(8 / 4 * (1 + 8 / 256) + 0.1 * QUANTIZATION_PASSES["int8"])
     assert rounded.script_lines("ring")[1] == 'mixer = GossipMixer(model, "ring", message_dtype="int8")'
 
 
