@@ -122,14 +122,14 @@ def design(
 
 def _check_graph(graph: Any, nodes: int | None, parameters: Mapping[str, Any]) -> None:
     """Check the arguments of `design` if the first one is not a name."""
-    if not isinstance(graph, nx.Graph) and not sparse.issparse(graph):
+    if not isinstance(graph, nx.Graph) and not isinstance(graph, sparse.sparray | sparse.spmatrix):
         raise InputError(
             f"expected the name of a topology or a graph, as in design('ring', 8), got {type(graph).__name__}; "
             "topokit.as_schedule converts matrices and files, and topokit.recommend chooses a topology"
         )
     if parameters:
         raise InputError(f"a graph has no parameters, got {next(iter(parameters))!r}")
-    size = len(graph) if isinstance(graph, nx.Graph) else graph.shape[0]
+    size = len(graph) if isinstance(graph, nx.Graph) else pattern_of(graph).shape[0]
     if nodes not in (None, size):
         raise InputError(f"the graph has {size} nodes, but the argument nodes is {nodes!r}; omit it")
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from topokit.errors import GraphError, count
 from topokit.files import Row
 
-COUNT = re.compile(r"[0-9]{1,18}(\.0+)?")
+COUNT = re.compile(r"[0-9]{1,15}(\.[0-9]+)?([eE]\+0[0-9])?")
 SETTLE = "if it holds counts, delete it; if it is an edge, add a header with the columns source and target"
 
 
@@ -23,9 +23,9 @@ def without_counts(rows: list[Row], notes: list[str]) -> list[Row]:
     [(2, ['a', 'b']), (3, ['b', 'c'])]
     """
     (line, cells), *edges = rows
-    if not edges or len(cells) > 3 or not all(map(COUNT.fullmatch, cells)):
+    if not edges or len(cells) > 3 or not all(map(_is_count, cells)):
         return rows
-    numbers = [int(cell.partition(".")[0]) for cell in cells]
+    numbers = [int(float(cell)) for cell in cells]
     names = {name for _, row in edges for name in _ends(row)}
     if len(numbers) == 1:  # as DecentralizePy writes it
         if numbers[0] != len(names):
@@ -44,6 +44,8 @@ def without_counts(rows: list[Row], notes: list[str]) -> list[Row]:
         return edges
     if fits and not names.issuperset(_ends(cells)):  # the two readings differ even in the number of nodes
         raise GraphError(f"line {line}: {' '.join(cells)} may count the nodes and edges, or be an edge; {SETTLE}")
+    if numbers == [len(edges)] * 2 and len(edges) > 2 and all(len(row) == len(edges) for _, row in edges):
+        raise GraphError(f"line {line} gives the size of the matrix below it; delete that line")
     # Counts do not fit if a node has no edges, or if somebody has since added or deleted an edge.
     nearly_fits = (counts[0] == len(names) <= counts[1] + 1) or (counts[1] in sizes and counts[0] > len(names))
     if fits or nearly_fits:
@@ -51,9 +53,14 @@ def without_counts(rows: list[Row], notes: list[str]) -> list[Row]:
     return rows
 
 
+def _is_count(cell: str) -> bool:
+    """Return whether a cell is a whole number. Spreadsheets and NumPy write 5 as 5.0 or 5.0e+00."""
+    return bool(COUNT.fullmatch(cell)) and float(cell).is_integer()
+
+
 def _ends(cells: Sequence[str]) -> list[str]:
-    """Return the two nodes of an edge. A column of floats writes node 1 as 1.0."""
-    return [cell.partition(".")[0] if COUNT.fullmatch(cell) else cell for cell in cells[:2]]
+    """Return the two nodes of an edge, with one spelling for each number."""
+    return [str(int(float(cell))) if _is_count(cell) else cell for cell in cells[:2]]
 
 
 def _cannot_be_edge(cells: Sequence[str], edges: list[Row], names: set[str]) -> bool:

@@ -14,7 +14,7 @@ from scipy import sparse
 from topokit.errors import EdgeWeightsWarning
 
 
-def is_weighted(graph: Any) -> bool:
+def is_weighted(graph: object) -> bool:
     """Return whether a networkx graph or a sparse adjacency matrix has an edge whose weight is not 1.
 
     Examples
@@ -24,9 +24,10 @@ def is_weighted(graph: Any) -> bool:
     """
     if isinstance(graph, nx.Graph):
         return any(not np.all(data["weight"] == 1) for *_, data in graph.edges(data=True) if "weight" in data)
-    if not sparse.issparse(graph):
+    if not isinstance(graph, sparse.sparray | sparse.spmatrix):
         return False
-    values = sparse.csr_array(graph).data
+    entries: Any = graph
+    values = sparse.csr_array(entries).data
     return bool(((values != 0) & (values != 1)).any())
 
 

@@ -144,7 +144,7 @@ def _other_splits(graph: Graph) -> Iterator[list[IntArray]]:
 
 
 def _contraction(kind: Matchings) -> float:
-    return mixing_weight(kind.matchings, kind.nodes, kind.probabilities)[1]
+    return mixing_weight(kind.matchings, kind.nodes, list(map(float, kind.probabilities)))[1]
 
 
 def _no_matcha(nodes: int, graph: str | Graph = "erdos-renyi", budget: float = 0.5, seed: int = 0) -> str | None:

@@ -16,7 +16,7 @@ def written(folder, first, start, weight="", edges=EDGES):
 
 @pytest.mark.parametrize(
     ("first", "start", "weight"),
-    [("5 6", 0, ""), ("6 5", 0, ""), ("5.0 6.0", 0, ""), ("5 6", 1, "0.2"), ("5 5 6", 1, ""), ("5 5 6", 1, "2")],
+    [("5 6", 0, ""), ("6 5", 0, ""), ("5.0 6.00e+00", 0, ""), ("5 6", 1, "0.2"), ("5 5 6", 1, ""), ("5 5 6", 1, "2")],
 )
 def test_counts_are_skipped(tmp_path, first, start, weight):
     graph = read_graph(written(tmp_path, first, start, weight))
@@ -33,6 +33,11 @@ def test_counts_that_may_be_the_edge_to_one_more_node_are_refused(tmp_path):
 @pytest.mark.parametrize(("first", "edges"), [("5 7", EDGES), ("5 4", EDGES[:3] + EDGES[4:5])])
 def test_a_doubtful_edge_is_kept_with_a_note(tmp_path, first, edges):
     assert f"line 1: {first} was read as an edge" in as_schedule(written(tmp_path, first, 1, edges=edges)).notes[0]
+
+
+def test_the_size_of_a_matrix_is_no_edge(tmp_path):
+    with pytest.raises(GraphError, match="line 1 gives the size of the matrix"):
+        read_graph(written(tmp_path, "3 3\n0 1 1\n1 0 1\n1 1 0", 0, edges=[]))
 
 
 def test_an_ordinary_first_edge_has_no_note(tmp_path):
