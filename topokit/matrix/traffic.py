@@ -24,9 +24,10 @@ def messages_of_matrix(W: MixingMatrix, copies: int = 1) -> MessageList:
     source, target = W.source[apart], W.target[apart]
     if copies == 1:
         return MessageList(source, target, np.ones(source.size))
-    states = np.unique(np.stack((target % n, source)), axis=1)
-    pairs, vectors = np.unique(states % n, axis=1, return_counts=True)
-    return MessageList(pairs[1], pairs[0], vectors.astype(np.float64))
+    # Pairs are encoded as single integers, which sort much faster than columns.
+    receiver, state = np.divmod(np.unique(target % n * W.nodes + source), W.nodes)
+    pairs, vectors = np.unique(receiver * n + state % n, return_counts=True)
+    return MessageList(pairs % n, pairs // n, vectors.astype(np.float64))
 
 
 class Traffic(NamedTuple):
