@@ -39,8 +39,9 @@ OPTIONS = {
     "noloco": {"every": EVERY, "outer": "noloco"},
     "gasloc": {"every": EVERY, "outer": "gasloc"},
     "isoloco": {"every": EVERY, "outer": "isoloco"},
+    "int8": {"every": EVERY, "message_dtype": "int8"},
 }
-KEEP_THE_MEAN = {"every step", "local steps", "top-k", "overlapped plain averaging"}
+KEEP_THE_MEAN = {"every step", "local steps", "top-k", "int8", "overlapped plain averaging"}
 USUAL = {"every": EVERY, "outer": OuterStep(overlap=2)}
 
 
@@ -159,6 +160,8 @@ def measure(worker: str, folder: Path, name: str, dtype: str) -> dict[str, Any]:
     library.fit_run(resting)
     found["moved at the end"] = np.linalg.norm(resting.trajectory[-1] - resting.trajectory[-1 - 5 * EVERY])
     found["moved in all"] = np.linalg.norm(resting.trajectory[-1] - resting.first)
+    last = resting.trajectory[-1]
+    found["one step of int8 in each value"] = np.ptp(last) / 254 * np.sqrt(last.size)
     return found
 
 

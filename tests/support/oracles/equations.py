@@ -17,7 +17,8 @@ from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.common.triggers import parse_trigger
 from topokit_trainer.runner.option_values import parse_outer_step
 
-from support.cases.problems import Softmax
+from support.cases.problems import CLASSES, FEATURES, Softmax
+from support.oracles import rounding
 from support.oracles.compressors import by_hand
 from support.oracles.sparse import sparse_round
 from support.runner.workers import final_parameters
@@ -124,23 +125,27 @@ def dsgd(run: ByHand) -> np.ndarray:
     """X = W u(X) (atc), u(W X) (cta) or W X + u(X) - X (awc); momentum local, mixed, or that of the whole change."""
     X, order, mixing = run.start, run.config.order, run.config.momentum_mixing
     beta, quasi = run.config.momentum, np.zeros_like(X)
+
+    def mixed(W: np.ndarray, Y: np.ndarray) -> np.ndarray:
+        return Y + rounding.change(W, Y, [CLASSES * FEATURES, CLASSES], run.config.message_dtype)
+
     for step in range(run.steps):
         W = run.matrix(step)
         if run.begins(step):
             before, passed = X, 0.0
-            X = W @ X if order == "cta" else X
+            X = mixed(W, X) if order == "cta" else X
             if (order, mixing) == ("cta", "mixed"):
-                run.momentum = W @ run.momentum
+                run.momentum = mixed(W, run.momentum)
         if mixing == "quasi-global":
             run.momentum = quasi
         X = run.descend(X, step)
         passed += run.lr(step)
         if order == "atc" and run.ends(step):
-            X = W @ X
+            X = mixed(W, X)
             if mixing == "mixed":
-                run.momentum = W @ run.momentum
+                run.momentum = mixed(W, run.momentum)
         if order == "awc" and (run.ends(step) or step + 1 == run.steps):
-            X = X + W @ before - before
+            X = X + mixed(W, before) - before
         if run.ends(step):
             quasi = beta * quasi + (1 - beta) * (before - X) / passed
         X = run.outer_step(X, step)

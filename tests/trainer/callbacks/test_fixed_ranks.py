@@ -183,7 +183,8 @@ def check_invariants(case, ranks):
         if name in invariants.KEEP_THE_MEAN:  # Adam moves by the learning rate where gradients are constant
             wanted = -invariants.STEPS * invariants.LEARNING_RATE
             assert one["counter"] == pytest.approx(wanted, rel=max(rounding, 1e-5)), case
-        assert one["moved at the end"] < 0.02 * one["moved in all"], case
+        at_rest = one["one step of int8 in each value"] if name == "int8" else 0.02 * one["moved in all"]
+        assert one["moved at the end"] < at_rest, case
         for reported, carried in one["bytes"]:
             assert reported == pytest.approx(carried, rel=0.05), case
 

@@ -38,6 +38,8 @@ CHOCO = {"compressor": "top-k:0.1+sign", "consensus_step": 0.3}
 ON_RANKS = {
     "plain": Case(by_hooks, {"schedule": "ring"}),
     "start and finish": Case(by_hooks, {"overlap": True}, HALF),
+    "int8": Case(by_hooks, {"overlap": True, "message_dtype": "int8"}, HALF),
+    "bfloat16": Case(by_calls, {"message_dtype": "bfloat16"}),
     "compressed": Case(by_calls, CHOCO),
     "low rank": Case(by_calls, CHOCO | {"compressor": "low-rank:2"}),
     "random k": Case(by_calls, CHOCO | {"compressor": "rand-k:0.2"}),
@@ -127,7 +129,7 @@ def test_fixed_ranks_with_nccl(name, on_cpus, with_nccl):
 @pytest.mark.timeout(600)
 def test_fixed_ranks_that_share_a_gpu(on_cpus):
     names = ["plain", "start and finish", "compressed", "all-reduce", "period", "auto on trees", "sparse on trees"]
-    names += ["callbacks", *(["auto with DDP"] if RANKS == 4 else [])]
+    names += ["int8", "callbacks", *(["auto with DDP"] if RANKS == 4 else [])]
     for name, updates in updates_on_ranks({name: ON_RANKS[name] for name in names}, "cuda", "auto", gpus=1).items():
         assert_same_updates(updates, on_cpus[name], ON_RANKS[name])
 

@@ -19,6 +19,7 @@ CASES = {
     "average": (UNEVEN, "average", True, {}),
     "outer": (UNEVEN, "mix", True, {"every": 4, "outer": "gossip-diloco"}),
     "compressed": (UNEVEN, "mix", True, {"compressor": "sign", "consensus_step": 0.5}),
+    "int8": (UNEVEN, "start", True, {"message_dtype": "int8"}),
     "no data": ([0, 2, 0, 0], "mix", True, {}),
     "no data, exact mean": ([0, 4, 0, 0], "mix", True, {"every": 2, "outer": "auto"}),
 }

@@ -13,6 +13,7 @@ from support.gossip.workers import Case, equal_steps, run_all, train
 SHARED = {
     "mix": Case(model="DDP"),
     "start": Case(how="start", model="DDP"),
+    "int8": Case(how="start", model="DDP", options={"message_dtype": "int8"}),
     "outer": Case(model="DDP", options={"every": 2, "outer": OuterStep(fragments=2)}),
     "diloco": Case(model="DDP", options={"every": 2, "outer": "diloco"}),
     "shards": Case(model="DDP", options={"every": 2, "outer": "diloco", "compressor": "int:8"}),

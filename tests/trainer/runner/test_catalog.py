@@ -267,6 +267,7 @@ def test_options_belong_to_algorithms_and_are_refused_by_others(option):
         "compress_by": "model",
         "consensus_step": "0.5",
         "trigger": "constant:1",
+        "message_dtype": "int8",
         "acid": True,
         "clock": "simulated",
         "on_failure": "reweight",

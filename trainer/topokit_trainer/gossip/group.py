@@ -23,6 +23,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import version_of
 from topokit_trainer.common.transport.exchange import CROWDED
 from topokit_trainer.gossip import initial_sync
+from topokit_trainer.gossip.advice import LongWaits
 from topokit_trainer.gossip.averaged import averaged
 from topokit_trainer.gossip.coordinator import AVERAGE, JOIN, LOAD, UNFREEZE, Coordinator
 from topokit_trainer.gossip.counting import FixedGroup
@@ -69,6 +70,7 @@ class GossipGroup(FixedGroup):
         self._finite = FiniteOnly(world.rank)
         collect = self.coordinator.collect if world.rank == 0 else None
         self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator.publish, collect)
+        self._long_waits = LongWaits(self._settings.message_dtype, can_overlap=not world.crowded)
         self._started = (-1, -1)  # the step count and a parameter's version counter at the last call of `start`
 
     # Rounds after a step
@@ -115,14 +117,17 @@ class GossipGroup(FixedGroup):
         if outer is None or not outer.step.overlap:
             self._copy_followed_state()
         self._end_round()
+        if not (self._settings.needs_state or self._is_shadowing) and self.world.global_rank(self.world.rank) == 0:
+            self._long_waits.after_round(self.waited)
 
     def _mix_compressed(self, compressed: CompressedRounds, stacks: list[Tensor]) -> Tensor:
         return compressed.mix(stacks, self._rounds)
 
     def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
+        plan = self._engine.plans(self._rounds)
+        roundings = self._replica.roundings
         with self.coordinator.waiting(self._rounds + 1):
-            plan = self._engine.plans(self._rounds)
-            under_way = self._engine.start_rounded(plan, stacks, self._replica.roundings, keep=keep, mark=True)
+            under_way = self._engine.start_rounded(plan, stacks, roundings, keep=keep, mark=True)
         self._finite.begin(under_way.fine, self._rounds + 1)
         return under_way
 

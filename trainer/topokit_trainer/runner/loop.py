@@ -402,7 +402,7 @@ class Trainer:
 
     def _predicted(self, round_number: int | None) -> Metrics:
         """Return the predicted contraction of a round: in the worst case, and for errors in random directions."""
-        if round_number is None or self.world.rank or self.algorithm.packs:
+        if round_number is None or self.world.rank or self.algorithm.packs or self.nodes.roundings:
             return {"contraction_bound": None, "contraction_expected": None}
         matrix = self.nodes.rounds.round(round_number)
         n = matrix.nodes

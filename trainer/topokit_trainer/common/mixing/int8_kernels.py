@@ -12,7 +12,7 @@ from typing import Any
 import numba
 import numpy as np
 
-from topokit_trainer.common.mixing.cpu_kernels import _compile
+from topokit_trainer.common.mixing.cpu_kernels import compile_kernel
 
 MAGNITUDE = np.int32(0x7FFFFFFF)
 
@@ -79,7 +79,7 @@ def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bou
 def encode() -> Callable[..., None]:
     """Return the kernel that writes the grids and the codes of the buckets of `x`, which lie between `bounds`."""
     signature = "void(float32[::1], uint64[::1], UniTuple(float32, 3), float32[:, ::1], uint8[::1])"
-    return _compile(_encode, signature, "encode_int8")
+    return compile_kernel(_encode, signature, "encode_int8")
 
 
 @lru_cache
@@ -93,4 +93,4 @@ def mix() -> Callable[..., None]:
     messages = "float32[:, ::1]"
     edges = f"int64[::1], {values}"
     signature = f"void({values}, int64, {messages}, {messages}, {edges}, uint64[::1], Tuple((int64, uint64)), {values})"
-    return _compile(_mix, signature, "mix_int8")
+    return compile_kernel(_mix, signature, "mix_int8")

@@ -17,10 +17,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from topokit_trainer.common.batches import to_device
+from topokit_trainer.common.mixing.consensus import sum_type
 from topokit_trainer.common.mixing.operators import GPU_SCRATCH, SCRATCH, cpu_kernels
 from topokit_trainer.common.mixing.rounds import RoundPlan
 
 BUCKET = 256  # values that share a grid; its 8 bytes add 3 % to the message
+LONGEST_BLOCK = 1 << 23  # values in one call of a compiled kernel
 # A grid's step is the largest of these three.
 OF_RANGE = 1 / 254  # both ends of the bucket's range may be rounded outwards, which needs the last of 256 codes
 OF_MAGNITUDE = 2.0**-20  # float32 then holds the number of steps from zero with a few bits to spare
@@ -56,6 +58,23 @@ class Bfloat16(Rounding):
     def encode(self, x: Tensor) -> Tensor:
         """Return a rounded copy."""
         return x.clone() if x.element_size() <= 2 else x.bfloat16()
+
+    def mix_(self, plan: RoundPlan, target: Tensor, received: Tensor | None, own: Tensor) -> None:
+        """Add (W - I) Q(x) to `target`. Blocks are widened first, for the kernels and for a float64 target."""
+        if own.dtype == target.dtype:
+            plan.mix_(target, received, own)
+            return
+        dtype = sum_type(target.dtype)
+        width = _scratch_columns(target)
+        for start in range(0, target.shape[1], width):
+            columns = slice(start, start + width)
+            others = None if received is None else received[:, columns].to(dtype)
+            plan.mix_(target[:, columns], others, own[:, columns].to(dtype))
+
+
+def _scratch_columns(stack: Tensor) -> int:
+    """Return the number of columns to decode at a time."""
+    return max((SCRATCH if stack.device.type == "cpu" else GPU_SCRATCH) // len(stack), BUCKET)
 
 
 class Block(NamedTuple):
@@ -95,9 +114,12 @@ class Int8(Rounding):
         self._bounds = to_device(torch.from_numpy(bounds), stack.device)
         self._head = 2 * (len(bounds) - 1)
         self._kernels = _kernels() if stack.device.type == "cpu" and stack.dtype != torch.float64 else None
-        values = SCRATCH if stack.device.type == "cpu" else GPU_SCRATCH
-        rows = 1 if self._kernels else max(len(stack), 1)  # the kernels take one row at a time
-        self._blocks = _blocks_of(bounds, max(values // (rows * BUCKET), 1))
+        self._blocks = _blocks_of(bounds, self._block_columns(stack) // BUCKET)
+
+    def _block_columns(self, stack: Tensor) -> int:
+        if self._kernels is not None:  # they take one row at a time, and need a copy only of other dtypes
+            return LONGEST_BLOCK if stack.dtype == torch.float32 else SCRATCH
+        return _scratch_columns(stack)
 
     def checked(self, messages: Tensor) -> Tensor:
         """Return the grids."""
@@ -157,7 +179,7 @@ class Int8(Rounding):
         if self._kernels is not None and plan.gain is None:
             self._mix_compiled(self._kernels, plan, target, own if received is None else received.contiguous(), own)
             return
-        dtype = torch.promote_types(target.dtype, torch.float32)
+        dtype = sum_type(target.dtype)
         for block in self._blocks:
             others = None if received is None else self._decode_block(received, block).to(dtype)
             plan.mix_(target[:, block.columns], others, self._decode_block(own, block).to(dtype))
@@ -188,6 +210,8 @@ def _kernels() -> ModuleType | None:
         return None
     from topokit_trainer.common.mixing import int8_kernels
 
+    int8_kernels.encode()  # load both now, so that the time of a round does not include that
+    int8_kernels.mix()
     return int8_kernels
 
 

@@ -1,0 +1,50 @@
+"""Tell a run of blocking gossip, once, how it can wait less."""
+
+from __future__ import annotations
+
+from time import perf_counter
+
+from topokit_trainer.common.messages import logger
+
+# The waits are judged after this many rounds and seconds, so that one evaluation or checkpoint of a peer counts little.
+ROUNDS = 10
+SECONDS = 10.0
+TOO_LONG = 1 / 3  # as a fraction of the time
+
+
+class LongWaits:
+    """Logs what to pass if blocking rounds wait for too much of the run's time.
+
+    Parameters
+    ----------
+    message_dtype : str or None
+        The mixer's present setting.
+    can_overlap : bool
+        Whether `GossipMixer.start` would return before the messages have arrived.
+    """
+
+    def __init__(self, message_dtype: str | None, *, can_overlap: bool) -> None:
+        remedies = [] if message_dtype == "int8" else ['pass message_dtype="int8"']
+        if can_overlap:
+            remedies.append("use start() and finish() instead of mix() in your own loop (overlap=True in gossip())")
+        self._remedy = ", and ".join(remedies) or "raise every="
+        self._has_told = False
+        self._rounds = 0
+        self._first = 0.0, 0.0  # the time and the total wait after the first round, which also loads kernels
+
+    def after_round(self, waited: float) -> None:
+        """Call this after each blocking round, with the total seconds that this rank has waited."""
+        now = perf_counter()
+        if not self._rounds:
+            self._first = now, waited
+        self._rounds += 1
+        seconds = now - self._first[0]
+        if self._has_told or self._rounds <= ROUNDS or seconds < SECONDS:
+            return
+        fraction = (waited - self._first[1]) / seconds
+        if fraction > TOO_LONG:
+            self._has_told = True
+            logger.info(
+                f"rank 0 has waited for its peers for {fraction:.0%} of the time. If the network is slow, "
+                f'{self._remedy}. On very slow links, use outer="auto" instead; for slow peers, split_batch=True'
+            )
