@@ -14,15 +14,16 @@ train, test = data.random_split(data.TensorDataset(images, labels), [0.8, 0.2])
 
 model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-mixer = GossipMixer(model, "one-peer-exponential")
+mixer = GossipMixer(model, "one-peer-exponential", message_dtype="int8")
 
 for epoch in range(20):
     sampler = data.DistributedSampler(train, mixer.size, mixer.rank, seed=epoch)
     for x, y in data.DataLoader(train, batch_size=32, sampler=sampler):
+        mixer.start()  # messages travel while the gradient is computed
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(x), y).backward()
+        mixer.finish()
         optimizer.step()
-        mixer.mix()
 
 model.eval()
 correct = 0
