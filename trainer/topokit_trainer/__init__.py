@@ -45,7 +45,7 @@ _HOMES = {
     "runner.record.telemetry": ["RunResult"],
 }
 __path__.append(str(Path(__file__).parent / "compat" / "modules"))  # the released paths of modules that have moved
-__getattr__, _, _ = lazy_loader.attach(__name__, ["config"], _HOMES)
+__getattr__, _, _ = lazy_loader.attach(__name__, ["config", "ddp"], _HOMES)
 
 
 def __dir__() -> list[str]:

@@ -5,9 +5,9 @@
 - All ranks call the same collective, with the same dtype and size.
 - Tensors are contiguous, on the current device, and of a dtype that NCCL has.
 - A result is garbage until ``wait()``, and a tensor that is being sent must not change until then.
-- Messages are sent in batches, from the main thread, and only after a collective or ``device_id=`` has created the
-  group's communicator. Real NCCL creates another communicator for an unbatched message; and its first batch hangs
-  unless all ranks take part.
+- Messages are sent in batches, from the main thread or a backward pass, and only after a collective or ``device_id=``
+  has created the group's communicator. Real NCCL creates another communicator for an unbatched message; and its first
+  batch hangs unless all ranks take part.
 
 ``wait()`` blocks the host, because the device computes at once. See `host_runs_ahead` for a wait like a GPU's.
 """
@@ -220,7 +220,8 @@ class StrictNccl(dist.ProcessGroup):
     def batch(self, messages: Sequence[dist.P2POp]) -> Operation:
         if not (self.is_eager or self._has_communicator):
             raise RuntimeError("the first NCCL operation of a group is a batch, which hangs unless all ranks take part")
-        if threading.current_thread() is not threading.main_thread():
+        is_in_backward = torch._C._current_graph_task_id() >= 0  # the main thread then waits for autograd's thread
+        if threading.current_thread() is not threading.main_thread() and not is_in_backward:
             raise RuntimeError("NCCL's operations have no fixed order if a second thread sends messages")
         sends = [message for message in messages if message.op is dist.isend]
         receives = [message for message in messages if message.op is dist.irecv]

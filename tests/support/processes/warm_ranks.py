@@ -22,6 +22,7 @@ import topokit_trainer.gossip
 import topokit_trainer.runner.ranks.measure
 import topokit_trainer.runner.search
 from topokit import design
+from topokit_trainer.common.compression import kernels
 from topokit_trainer.common.mixing import cpu_kernels
 from topokit_trainer.elastic.quorum.lighthouse import coordination
 
@@ -32,7 +33,7 @@ from support.runner import workers
 
 assert design("ring", 4).content_hash  # with tables of its own
 torch.optim.SGD([torch.zeros(1)]).step()  # which loads the profiler
-cpu_kernels.largest_values(np.ones(1, np.float32), 1)  # or each rank would compile the quantizer in a fresh clone
+kernels.largest_values(np.ones(1, np.float32), 1)  # or each rank would compile the quantizer in a fresh clone
 os.fsync = lambda _: None  # as in conftest.py
 if find_spec("torchft"):
     coordination()

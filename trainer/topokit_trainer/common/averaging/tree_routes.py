@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import TypeAlias
@@ -11,7 +11,7 @@ import networkx as nx
 import numpy as np
 
 from topokit.kinds.trees import Tree, even_trees
-from topokit.matrix import IntArray
+from topokit.matrix import IntArray, MixingMatrix
 
 Rows: TypeAlias = slice | list[int]
 
@@ -145,4 +145,29 @@ def shallowest_trees(
     for root in roots:
         parents = dict(nx.bfs_predecessors(graph, root))
         trees.append(Tree(Fraction(1, len(roots)), tuple(parents.get(node, -1) for node in range(nodes))))
+    return tuple(trees)
+
+
+def trees_of_rounds(rounds: Sequence[MixingMatrix]) -> tuple[Tree, ...]:
+    """Return for each node a tree of the paths by which rounds that average exactly bring it the values of all nodes.
+
+    With equal shares, the trees are a reduce-scatter along the rounds, followed by an all-gather in reverse. Unlike
+    the rounds themselves, they give all nodes the same bits, and need only 2 (n - 1) vectors of traffic in total.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> trees_of_rounds(design("one-peer-hypercube", 4).rounds)[0].parents
+    (-1, 0, 0, 2)
+    """
+    nodes = rounds[0].nodes
+    trees = []
+    for root in range(nodes):
+        parents = np.full(nodes, -1)
+        is_reached = np.arange(nodes) == root
+        for W in reversed(rounds):
+            is_new = is_reached[W.target] & ~is_reached[W.source]
+            parents[W.source[is_new]] = W.target[is_new]
+            is_reached[W.source[is_new]] = True
+        trees.append(Tree(Fraction(1, nodes), tuple(parents.tolist())))
     return tuple(trees)

@@ -30,6 +30,14 @@ class Cast(Compressor):
         """Reinterpret the bytes as values."""
         return numbers_of(packed, self.kind).to(self.dtype)
 
+    def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
+        """Add the values to `target`, without a copy if their bytes are aligned."""
+        is_aligned = not any(n % self.kind.itemsize for n in (packed.data_ptr(), packed.storage_offset()))
+        if rows is None and is_aligned and packed.stride() == (self.size, 1):
+            target.add_(packed.view(self.kind).to(self.dtype))
+        else:
+            super().add_(target, rows, packed, draws)
+
 
 class ScaledHalf(Compressor):
     """Casts to float16 after scaling each row by a power of two, which avoids overflow and most underflow.

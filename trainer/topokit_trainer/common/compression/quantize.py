@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from importlib import import_module
 from math import sqrt
 from types import ModuleType
 from typing import TypeAlias
@@ -35,6 +36,11 @@ INCREMENT = 0x9E3779B97F4A7C15 - (1 << 64)
 MIXING = ((30, 0xBF58476D1CE4E5B9 - (1 << 64)), (27, 0x94D049BB133111EB - (1 << 64)))
 
 Floats: TypeAlias = NDArray[np.float32]
+
+
+def _kernels() -> ModuleType | None:
+    """Return the module of compiled kernels, or None if numba is missing."""
+    return cpu_kernels() and import_module("topokit_trainer.common.compression.kernels")
 
 
 def uniform_numbers(draw: int, count: int) -> Tensor:
@@ -96,7 +102,7 @@ class Quantize(Compressor):
         """Return, for each row, the norms of its buckets, followed by the quantization levels and the signs."""
         if not draws:
             return x.new_empty((0, self.size), dtype=torch.uint8)
-        if self._fits(x) and (kernels := cpu_kernels()):
+        if self._fits(x) and (kernels := _kernels()):
             packed = x.new_empty((len(x), self.size), dtype=torch.uint8)
             for numbers, data, draw in zip(x.numpy(), packed.numpy(), draws, strict=True):
                 uniform, largest = self._rounding_of(numbers, draw, kernels)
@@ -151,7 +157,7 @@ class Quantize(Compressor):
 
     def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
         """Decompress and add to `target`, using the compiled CPU kernel if it supports the tensor."""
-        kernels = cpu_kernels() if self._fits(target) else None
+        kernels = _kernels() if self._fits(target) else None
         if kernels is None:
             super().add_(target, rows, packed, draws)
             return

@@ -1,11 +1,8 @@
-"""Compiled CPU kernels for mixing (float32 and float64) and for QSGD (float32).
+"""Compiled CPU kernels for mixing in float32 and float64.
 
 PyTorch's CSR and dense products move several times more bytes than mixing needs. This kernel reads and writes each row
 once: it copies a block of columns of all rows into a scratch buffer that stays in the L2 cache, and computes the new
 rows from there.
-
-For QSGD, NumPy and PyTorch make a dozen passes over the values, one bit plane at a time. These kernels make one pass
-and give identical bytes. They pack and unpack eight values at a time, using one byte of a 64-bit word per value.
 
 This module imports numba, so `topokit_trainer.common.mixing.operators.cpu_kernels` loads the module only on first use.
 """
@@ -152,7 +149,7 @@ def _compiled(dtype: str) -> Callable[..., None]:
         f"void({real}, {real}, {real}, UniTuple(uint64, 3), UniTuple(uint64, 3), {ints}, {ints}, {real}, boolean, "
         f"UniTuple(uint64, 2), {real}, {real})"
     )
-    return _compile(_mix, signature, f"mix_{dtype}")
+    return compile_kernel(_mix, signature, f"mix_{dtype}")
 
 
 def _copy_finite(to: Any, values: Any, infinity: Any) -> Any:  # compiled by _compiled_copy
@@ -167,7 +164,7 @@ def _copy_finite(to: Any, values: Any, infinity: Any) -> Any:  # compiled by _co
 @lru_cache
 def _compiled_copy(kind: str) -> Callable[..., Any]:
     """Compile `_copy_finite` for floats viewed as ``"uint32"`` or ``"uint64"``, or load it from numba's cache."""
-    return _compile(_copy_finite, f"boolean({kind}[::1], {kind}[::1], {kind})", f"copy_{kind}")
+    return compile_kernel(_copy_finite, f"boolean({kind}[::1], {kind}[::1], {kind})", f"copy_{kind}")
 
 
 def copy_finite(to: Values, values: Values) -> bool:
@@ -184,7 +181,7 @@ def copy_finite(to: Values, values: Values) -> bool:
     return bool(_compiled_copy(kind)(to.view(kind), values.view(kind), infinity))
 
 
-def _compile(function: Callable[..., Any], signature: str, name: str) -> Callable[..., Any]:
+def compile_kernel(function: Callable[..., Any], signature: str, name: str) -> Callable[..., Any]:
     """Compile a kernel that releases the GIL, or load the kernel from numba's cache on disk."""
     # Use one cache file per kernel, dtype and processor. numba's index of several kernels in one file is not safe when
     # ranks, or hosts that share a home directory, compile at the same time.
@@ -267,107 +264,3 @@ def mix_rows(
         wait(others_at_work)
     for done in others_at_work:
         done.result()
-
-
-Floats = NDArray[np.float32]
-Octets = NDArray[np.uint8]
-
-CODES = 8192  # the number of values quantized at a time, small enough to stay in the L1 cache
-EIGHT = np.uint64(8)
-HALVES = np.full(CODES, 0.5, dtype=np.float32)
-MAGNITUDE = np.uint32(0x7FFFFFFF)
-# A lookup table from a byte to a 64-bit word: bit k of the byte becomes the lowest bit of the word's byte k.
-SPREAD = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1, bitorder="little").view(np.uint64)[:, 0].copy()
-LOWEST, GATHER, TOP_BYTE = np.uint64(0x0101010101010101), np.uint64(0x0102040810204080), np.uint64(56)
-
-
-def _add_codes(target: Any, planes: Any, units: Any, bits: Any, bucket: Any, spread: Any, words: Any) -> None:
-    codes = words.view(np.uint8)
-    count, block = np.uint64(target.size), np.uint64(codes.size)
-    top = np.uint8((1 << bits) - 1)
-    for start in range(np.uint64(0), count, block):
-        n = min(block, count - start)
-        first, octets = start // EIGHT, (n + EIGHT - ONE) // EIGHT
-        for b in range(octets):
-            words[b] = spread[planes[0, first + b]]
-        for plane in range(1, bits + 1):
-            for b in range(octets):
-                words[b] |= spread[planes[plane, first + b]] << np.uint64(plane)
-        j = np.uint64(0)
-        while j < n:
-            number = (start + j) // bucket
-            end = min(n, (number + ONE) * bucket - start)
-            unit = units[number]
-            for q in range(j, end):
-                level = np.float32(np.int32(codes[q] & top))
-                target[start + q] += (-level if codes[q] > top else level) * unit
-            j = end
-
-
-def _pack_codes(x: Any, uniform: Any, norms: Any, levels: Any, planes: Any, bits: Any, bucket: Any, words: Any) -> None:
-    codes = words.view(np.uint8)
-    count, block, most = np.uint64(x.size), np.uint64(codes.size), np.float32(levels)
-    for start in range(np.uint64(0), count, block):
-        n = min(block, count - start)
-        first, octets = start // EIGHT, (n + EIGHT - ONE) // EIGHT
-        words[octets - ONE] = 0
-        # A shorter `uniform` is reused for every block of values.
-        offset = start if uniform.size == x.size else np.uint64(0)
-        j = np.uint64(0)
-        while j < n:
-            number = (start + j) // bucket
-            end = min(n, (number + ONE) * bucket - start)
-            norm = norms[number] if norms[number] != 0 else np.float32(1)
-            for q in range(j, end):
-                value = x[start + q]
-                level = min(abs(value) / norm * most + uniform[offset + q], most)
-                codes[q] = np.uint8(np.int32(level)) | np.uint8(np.uint8(value < 0) << bits)
-            j = end
-        for plane in range(bits + 1):
-            for b in range(octets):
-                lowest = (words[b] >> np.uint64(plane)) & LOWEST
-                planes[plane, first + b] = np.uint8((lowest * GATHER) >> TOP_BYTE)
-
-
-def _largest(bits: Any, bucket: Any, found: Any) -> None:
-    # Compare floats as integers without the sign bit, which vectorizes. The order is by magnitude, with NaN on top.
-    count = np.uint64(bits.size)
-    for number in range(np.uint64(found.size)):
-        most = np.uint32(0)
-        for q in range(number * bucket, min(count, (number + ONE) * bucket)):
-            most = max(most, np.uint32(bits[q] & MAGNITUDE))
-        found[number] = most
-
-
-@lru_cache
-def _qsgd() -> tuple[Callable[..., None], ...]:
-    real, octets, words = "float32[::1]", "uint8[:, ::1]", "uint64[::1]"
-    add = _compile(_add_codes, f"void({real}, {octets}, {real}, int64, uint64, {words}, {words})", "add_levels")
-    pack = _compile(
-        _pack_codes, f"void({real}, {real}, {real}, int64, {octets}, int64, uint64, {words})", "pack_levels"
-    )
-    return add, pack, _compile(_largest, "void(uint32[::1], uint64, uint32[::1])", "largest_values")
-
-
-def add_levels(target: Floats, planes: Octets, units: Floats, bucket: int) -> None:
-    """Decode quantized values, and add them to `target`: each level times its bucket's step size in `units`.
-
-    `planes` holds the bit planes of the levels, followed by the sign bits.
-    """
-    _qsgd()[0](target, planes, units, len(planes) - 1, bucket, SPREAD, np.empty(CODES // 8, dtype=np.uint64))
-
-
-def pack_levels(x: Floats, uniform: Floats | None, norms: Floats, levels: int, planes: Octets, bucket: int) -> None:
-    """Quantize `x` relative to each bucket's norm, and write the bit planes of levels and signs into `planes`.
-
-    `uniform` holds the random offsets for stochastic rounding. With None, values are rounded to the nearest level.
-    """
-    words = np.empty(CODES // 8, dtype=np.uint64)
-    _qsgd()[1](x, HALVES if uniform is None else uniform, norms, levels, planes, len(planes) - 1, bucket, words)
-
-
-def largest_values(x: Floats, bucket: int) -> Floats:
-    """Return the largest absolute value of each bucket."""
-    found = np.empty(-(-x.size // bucket), dtype=np.float32)
-    _qsgd()[2](x.view(np.uint32), bucket, found.view(np.uint32))
-    return found

@@ -25,9 +25,12 @@ class RankTransport:
     ----------
     count : callable
         Called with the number of bytes whenever this rank sends.
+    tag : int
+        On gloo, the messages of transports with different tags are independent of each other. NCCL ignores tags.
     """
 
-    def __init__(self, world: World, count: Callable[[int], None]) -> None:
+    def __init__(self, world: World, count: Callable[[int], None], tag: int = 0) -> None:
+        self._tag = tag
         self._world = world
         self._count = count
         self._announced: Iterator[Sequence[Receive]] = iter(())
@@ -37,7 +40,7 @@ class RankTransport:
     def announce(self, receives: Iterable[Sequence[Receive]]) -> None:
         """Declare the receives of all upcoming calls of `start`, so that the receives can be posted early.
 
-        The process group must carry no other messages until those calls are done.
+        The process group must carry no other messages with this tag until those calls are done.
 
         gloo sends a message only after the receiver has requested it. On a slow link, a late request queues behind the
         receiver's own outgoing data, so only one direction is busy at a time.
@@ -49,7 +52,7 @@ class RankTransport:
     def _post_ahead(self) -> None:
         while self._posted_bytes < AHEAD and (receives := next(self._announced, None)) is not None:
             inboxes = Inboxes(self._world, receives)
-            self._posted.append((inboxes, Transfers(self._world, [], inboxes.tensors)))
+            self._posted.append((inboxes, Transfers(self._world, [], inboxes.tensors, self._tag)))
             self._posted_bytes += inboxes.size
 
     def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Arrivals:
@@ -61,10 +64,10 @@ class RankTransport:
             assert inboxes.receives == receives, "these receives differ from the announced receives"
             self._posted_bytes -= inboxes.size
             self._post_ahead()
-            sending = Transfers(world, outgoing, [])
+            sending = Transfers(world, outgoing, [], self._tag)
         else:
             inboxes = Inboxes(world, receives)
-            sending = receiving = Transfers(world, outgoing, inboxes.tensors)
+            sending = receiving = Transfers(world, outgoing, inboxes.tensors, self._tag)
         if world.crowded:
             sending.wait()
 
@@ -148,7 +151,7 @@ class Transfers:
     """Point-to-point operations of torch.distributed that are in progress."""
 
     def __init__(
-        self, world: World, sends: Sequence[tuple[int, Tensor]], inboxes: Sequence[tuple[int, Tensor]]
+        self, world: World, sends: Sequence[tuple[int, Tensor]], inboxes: Sequence[tuple[int, Tensor]], tag: int = 0
     ) -> None:
         if world.staged and (sends or inboxes):
             sends = [(peer, _on_host(tensor)) for peer, tensor in sends]
@@ -161,7 +164,7 @@ class Transfers:
         for peer in self._peers:  # connect first, so that a blocked pair fails before any operation is posted
             world.connect(peer)
         # The operations keep their tensors alive until `wait`.
-        self._operations = [dist.P2POp(act, x, world.global_rank(peer), world.group) for act, peer, x in posts]
+        self._operations = [dist.P2POp(act, x, world.global_rank(peer), world.group, tag) for act, peer, x in posts]
         self._works: list[dist.Work] = []
         if posts:
             with collective("a round of gossip"):

@@ -16,16 +16,14 @@ import torch
 from torch import Tensor, nn
 
 from topokit.errors import InputError
-from topokit_trainer.common.averaging.all_reduce import AllReduce
+from topokit_trainer.common.averaging.header import WithHeader, header_block
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
-from topokit_trainer.common.averaging.pipeline import Pipeline, whole_blocks
-from topokit_trainer.common.averaging.trees import TreeMean
+from topokit_trainer.common.averaging.pipeline import Pipeline
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.consensus import sum_type
 from topokit_trainer.common.parameters.layout import Layout, Roles
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.torch_private import copy_each_, scale_each_
-from topokit_trainer.common.transport.interface import Receive, Transport
 
 VALUES = 64  # the most values that travel with a gradient
 SAME_STEP = 1e-4  # above the rounding of the mean of the step counts, and below what one machine can change
@@ -139,13 +137,9 @@ class GradientMean:
     def _exchange(self, averaging: Averaging, step: int, header: Tensor) -> None:
         if averaging.feedback and not self._errors:
             self._errors = [torch.zeros_like(stack) for stack in self._stacks]
-        if self._averaging is None or self._averaging.of_gradients is not averaging:
+        if self._averaging is None or self._averaging.of_values is not averaging:
             self._averaging = WithHeader(averaging)
-        (first,) = whole_blocks(self._averaging.of_header, [header])
-        first.values = [header]
-        first.pieces = 1
-        self._averaging.header = first
-        blocks = [first, *self._blocks(averaging, step)]
+        blocks = [header_block(header), *self._blocks(averaging, step)]
         Pipeline(self._averaging, averaging.members.transport(self._stacks), blocks).advance(1.0)
 
     def _blocks(self, averaging: Averaging, step: int) -> Iterator[ExchangeBlock]:
@@ -157,35 +151,6 @@ class GradientMean:
             yield ExchangeBlock(
                 step, number, shape, dtypes, averaging.pieces(shape, whole), shape.of(self._stacks), errors
             )
-
-
-class WithHeader(Averaging):
-    """Averages one block, the `header`, along the same routes as all others, but without compression."""
-
-    header: ExchangeBlock
-
-    def __init__(self, of_gradients: Averaging) -> None:
-        super().__init__(of_gradients.members)
-        self.stages = of_gradients.stages
-        self.of_gradients = of_gradients
-        self.of_header: Averaging = AllReduce(self.members, exact=True)
-        if isinstance(of_gradients, TreeMean):
-            self.of_header = TreeMean(self.members, of_gradients.trees, None)
-
-    def _for(self, block: ExchangeBlock) -> Averaging:
-        return self.of_header if block is self.header else self.of_gradients
-
-    def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
-        """Average one piece of a block."""
-        return self._for(block).run(transport, block, piece)
-
-    def receives(self, block: ExchangeBlock, piece: int) -> Sequence[Sequence[Receive]] | None:
-        """Return the messages that `run` will receive in each stage."""
-        return self._for(block).receives(block, piece)
-
-    def lag(self, blocks: int, pieces: int, overlap: int) -> int:
-        """Return the lag of the gradients, with room for the header."""
-        return self.of_gradients.lag(blocks - 1, pieces - 1, overlap) + 1
 
 
 def scale_gradients_(parameters: Sequence[nn.Parameter], factor: float) -> None:

@@ -1,0 +1,1 @@
+"""What the ranks do in the tests of the hook for DDP."""

@@ -1,0 +1,89 @@
+"""The hook for DDP on real ranks. The checks themselves are in `support.ddp.workers`."""
+
+from collections import Counter
+
+import pytest
+import torch
+
+from topokit import design
+from topokit_trainer.common.averaging.tree_routes import trees_of_rounds
+
+from support.ddp import workers
+from support.devices.gpus import needs_emulator
+from support.oracles.trees import hosts_in_a_plane
+from support.processes.ranks import in_turn, mortal_ranks, run_ranks
+
+pytestmark = pytest.mark.dist
+
+COMPRESSORS = ["int:4", "qsgd:3", "sign", "top-k:0.1", "rand-k:0.1", "low-rank:2", "top-k:0.1+int:4"]
+EVERYWHERE = [workers.follows_the_equations, workers.accumulates, workers.keeps_errors_of_unused, workers.resumes]
+ON_CPU = [workers.trains_like_ddp, workers.joins_uneven_ranks, workers.serves_two_models, workers.overlaps]
+
+
+def run(calls, ranks=3, backend="gloo", device="cpu"):
+    return run_ranks(workers.on_ranks, ranks, backend, device, in_turn, calls, gpus=ranks * (device == "cuda"))
+
+
+def test_every_exact_schedule_gives_all_ranks_the_same_mean(tmp_path):
+    design("tree-packing", 4, network=hosts_in_a_plane(4), message_bytes="100MB").save(tmp_path / "trees.json")
+    run([(workers.gives_the_mean, s) for s in ("tree-packing", "one-peer-exponential", tmp_path / "trees.json")], 4)
+    run([(workers.gives_the_mean, s) for s in ("complete", "base-2")])
+
+
+@pytest.mark.parametrize(("name", "nodes"), [("one-peer-exponential", 16), ("hyper-cuboid", 12)])
+def test_trees_use_the_links_of_the_rounds_and_load_all_nodes_alike(name, nodes):
+    rounds = design(name, nodes).rounds
+    edges = [edge for tree in trees_of_rounds(rounds) for edge in enumerate(tree.parents) if edge[1] >= 0]
+    assert set(edges) <= {edge for W in rounds for edge in zip(W.source, W.target, strict=True)}
+    assert set(Counter(node for edge in edges for node in edge).values()) == {2 * (nodes - 1)}
+
+
+def test_error_feedback_loses_nothing():
+    cases = [{"compressor": compressor} for compressor in COMPRESSORS]
+    cases += [{"dtype": torch.bfloat16}, {"dtype": torch.float16}, {"schedule": "base-2"}]
+    cases += [{"static_graph": True}, {"gradient_as_bucket_view": True}]
+    run([(workers.loses_nothing, case) for case in cases])
+
+
+def test_an_overflow_on_one_rank_skips_the_step_on_all_and_leaves_no_trace():
+    run([(workers.skips_an_overflow, compressor) for compressor in [*COMPRESSORS, "fp16", "bf16"]])
+
+
+@pytest.mark.parametrize("check", EVERYWHERE + ON_CPU)
+def test_the_hook(check):
+    run([(check,)])
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("backend", ["nccl", "gloo"])
+def test_the_hook_on_gpus(backend):
+    calls = [(workers.gives_the_mean, "tree-packing"), (workers.gives_the_mean, "base-2")]
+    calls += [(check,) for check in (*EVERYWHERE, workers.skips_an_overflow)]
+    run(calls, backend=backend, device="cuda")
+
+
+@pytest.mark.gpu
+@needs_emulator
+def test_with_nccl_the_host_never_waits_for_the_device():
+    run([(workers.never_waits_for_the_device,)], 2, "nccl", "cuda")
+
+
+def test_all_ranks_refuse_together_and_name_the_way_out():
+    expected = [
+        "trainer.model_wrapped",
+        'pass "tree-packing", or gossip on this schedule with GossipMixer',
+        "has 5 nodes, but DDP has 3 ranks",
+        "rank 0 has the compressor 'int:8', and rank 1 has the compressor 'int:4'",
+        "pass the same arguments",
+        "missing.json",
+        "int4",
+    ]
+    for (messages,) in run([(workers.refusals,)]):
+        for words, message in zip(expected, messages, strict=True):
+            assert words in message
+
+
+def test_a_rank_that_dies_in_the_backward_pass_gives_the_others_an_error():
+    with mortal_ranks(workers.loses_a_rank, 3) as ranks:
+        for message in ranks.results(0, 1):
+            assert "is lost" in message

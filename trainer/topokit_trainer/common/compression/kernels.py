@@ -1,0 +1,174 @@
+"""Compiled CPU kernels of the quantizers, for float32. They give the same bytes and values as PyTorch's operations.
+
+PyTorch makes a dozen passes over the values, one bit plane at a time. These kernels read and write each value once. In
+between, a value is a code of one byte: its level, and above that its sign.
+
+This module imports numba, so it is loaded only on first use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any
+
+import numba
+import numpy as np
+from llvmlite import ir
+from numba.extending import intrinsic
+from numpy.typing import NDArray
+
+from topokit_trainer.common.mixing.cpu_kernels import compile_kernel
+
+Floats = NDArray[np.float32]
+Octets = NDArray[np.uint8]
+
+CODES = 4096  # the number of values quantized at a time, small enough to stay in the L1 cache
+HALVES = np.full(CODES, 0.5, dtype=np.float32)
+MAGNITUDE = np.uint32(0x7FFFFFFF)
+# Indices are unsigned, because the handling of negative indices keeps LLVM from using vector instructions.
+ZERO, ONE, EIGHT = np.uint64(0), np.uint64(1), np.uint64(8)
+WORD = np.uint64(64)  # the number of codes whose bits of one plane fill a word
+WORDS = CODES // int(WORD)
+VECTOR = ir.VectorType(ir.IntType(8), int(WORD))
+
+
+def _vector_at(context: Any, builder: Any, signature: Any, arguments: Any) -> tuple[Any, Any]:
+    """Return a pointer to `WORD` codes, and a vector of their mask, from the first three arguments of an intrinsic."""
+    codes, start, mask = arguments[:3]
+    data = context.make_array(signature.args[0])(context, builder, codes).data
+    pointer = builder.bitcast(builder.gep(data, [start]), VECTOR.as_pointer())
+    first = builder.insert_element(VECTOR(None), mask, ir.IntType(32)(0))
+    return pointer, builder.shuffle_vector(first, first, ir.VectorType(ir.IntType(32), int(WORD))(None))
+
+
+# Processors convert between bytes and bits with a few vector instructions, which LLVM does not find in a loop.
+
+
+@intrinsic  # type: ignore[untyped-decorator]
+def _get_bits(typing: Any, codes: Any, start: Any, mask: Any) -> Any:
+    """Return a word whose bit k tells whether ``codes[start + k]`` has the bit `mask`."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        pointer, masks = _vector_at(context, builder, signature, arguments)
+        is_set = builder.icmp_unsigned("==", builder.and_(builder.load(pointer, align=1), masks), masks)
+        return builder.bitcast(is_set, ir.IntType(int(WORD)))
+
+    return numba.uint64(codes, numba.uint64, numba.uint8), generate
+
+
+@intrinsic  # type: ignore[untyped-decorator]
+def _set_bits(typing: Any, codes: Any, start: Any, mask: Any, word: Any) -> Any:
+    """Set the bit `mask` of ``codes[start + k]`` if `word` has bit k."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> None:
+        pointer, masks = _vector_at(context, builder, signature, arguments)
+        is_set = builder.bitcast(arguments[3], ir.VectorType(ir.IntType(1), int(WORD)))
+        bits = builder.select(is_set, masks, VECTOR(None))
+        builder.store(builder.or_(builder.load(pointer, align=1), bits), pointer, align=1)
+
+    return numba.void(codes, numba.uint64, numba.uint8, numba.uint64), generate
+
+
+@numba.njit(forceinline=True)
+def _add_run(target: Any, at: Any, codes: Any, first: Any, count: Any, top: Any, unit: Any) -> None:
+    for q in range(count):
+        code = codes[first + q]
+        level = np.float32(np.int32(code & top))
+        target[at + q] += (-level if code > top else level) * unit
+
+
+def _add_codes(target: Any, planes: Any, units: Any, bucket: Any) -> None:
+    codes = np.empty(CODES, np.uint8)
+    words = np.empty(WORDS, np.uint64)
+    octets = words.view(np.uint8)
+    top = np.uint8((1 << (len(planes) - 1)) - 1)
+    for start in range(ZERO, np.uint64(target.size), np.uint64(CODES)):
+        count = min(np.uint64(CODES), np.uint64(target.size) - start)
+        codes[:] = 0
+        for plane in range(len(planes)):
+            for k in range((count + EIGHT - ONE) // EIGHT):
+                octets[k] = planes[plane, start // EIGHT + k]
+            for k in range(words.size):
+                _set_bits(codes, np.uint64(k) * WORD, np.uint8(1 << plane), words[k])
+        first = ZERO
+        for number in range(start // bucket, (start + count - ONE) // bucket + ONE):
+            length = min(count, (number + ONE) * bucket - start) - first
+            _add_run(target, start + first, codes, first, length, top, units[number])
+            first += length
+
+
+@numba.njit(forceinline=True, error_model="numpy")
+def _code_run(x: Any, uniform: Any, codes: Any, first: Any, count: Any, norm: Any, most: Any, sign: Any) -> None:
+    for q in range(count):
+        value = x[first + q]
+        level = min(abs(value) / norm * most + uniform[first + q], most)
+        codes[first + q] = np.int32(level) | (sign if value < 0 else np.int32(0))
+
+
+def _pack_codes(x: Any, uniform: Any, norms: Any, levels: Any, planes: Any, bucket: Any) -> None:
+    codes = np.empty(CODES, np.uint8)
+    words = np.empty(WORDS, np.uint64)
+    octets = words.view(np.uint8)
+    most = np.float32(levels)
+    sign = np.int32(1 << (len(planes) - 1))
+    for start in range(ZERO, np.uint64(x.size), np.uint64(CODES)):
+        count = min(np.uint64(CODES), np.uint64(x.size) - start)
+        values = x[start:]
+        offsets = uniform[start:] if uniform.size == x.size else uniform  # `HALVES` serves every block
+        codes[count:] = 0
+        first = ZERO
+        for number in range(start // bucket, (start + count - ONE) // bucket + ONE):
+            length = min(count, (number + ONE) * bucket - start) - first
+            norm = norms[number] if norms[number] != 0 else np.float32(1)
+            _code_run(values, offsets, codes, first, length, norm, most, sign)
+            first += length
+        for plane in range(len(planes)):
+            for k in range(words.size):
+                words[k] = _get_bits(codes, np.uint64(k) * WORD, np.uint8(1 << plane))
+            for k in range((count + EIGHT - ONE) // EIGHT):
+                planes[plane, start // EIGHT + k] = octets[k]
+
+
+def _largest(bits: Any, bucket: Any, found: Any) -> None:
+    # Compare floats as integers without the sign bit, which vectorizes. The order is by magnitude, with NaN on top.
+    count = np.uint64(bits.size)
+    for number in range(np.uint64(found.size)):
+        most = np.uint32(0)
+        for q in range(number * bucket, min(count, (number + ONE) * bucket)):
+            most = max(most, np.uint32(bits[q] & MAGNITUDE))
+        found[number] = most
+
+
+@lru_cache
+def _compiled() -> tuple[Callable[..., None], ...]:
+    real = "float32[::1]"
+    octets = "uint8[:, ::1]"
+    return (
+        compile_kernel(_add_codes, f"void({real}, {octets}, {real}, uint64)", "add_levels"),
+        compile_kernel(_pack_codes, f"void({real}, {real}, {real}, int64, {octets}, uint64)", "pack_levels"),
+        compile_kernel(_largest, "void(uint32[::1], uint64, uint32[::1])", "largest_values"),
+    )
+
+
+def add_levels(target: Floats, planes: Octets, units: Floats, bucket: int) -> None:
+    """Decode quantized values, and add them to `target`: each level times its bucket's step size in `units`.
+
+    `planes` holds the bit planes of the levels, followed by the sign bits.
+    """
+    _compiled()[0](target, planes, units, bucket)
+
+
+def pack_levels(x: Floats, uniform: Floats | None, norms: Floats, levels: int, planes: Octets, bucket: int) -> None:
+    """Quantize `x` relative to each bucket's norm, and write the bit planes of levels and signs into `planes`.
+
+    `uniform` holds the random offsets for stochastic rounding. With None, values are rounded to the nearest level.
+    """
+    _compiled()[1](x, HALVES if uniform is None else uniform, norms, levels, planes, bucket)
+
+
+def largest_values(x: Floats, bucket: int) -> Floats:
+    """Return the largest absolute value of each bucket."""
+    found = np.empty(-(-x.size // bucket), dtype=np.float32)
+    _compiled()[2](x.view(np.uint32), bucket, found.view(np.uint32))
+    return found

@@ -1,0 +1,150 @@
+"""Run exchanges between fixed ranks while the backward pass continues.
+
+All ranks must submit the same exchanges in the same order. How they then overlap depends on the backend:
+
+- With gloo, a wait blocks its thread. Worker threads take the exchanges in turns, and each has a message tag of its
+  own, so that one exchange can keep the link busy while another waits. Collectives have no tags, and must not be used.
+- With NCCL, a wait blocks only a CUDA stream, and all ranks must launch their operations in one order. The caller's
+  thread therefore launches each exchange at once, on a separate stream.
+"""
+
+from __future__ import annotations
+
+import itertools
+import weakref
+from collections.abc import Callable
+from concurrent.futures import Future, as_completed
+from functools import partial
+from queue import SimpleQueue
+from threading import Thread
+from typing import Any, Protocol, TypeAlias
+
+import torch
+from torch import Tensor
+
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.distributed import RankTransport
+
+Job: TypeAlias = Callable[[RankTransport], None]  # a blocking exchange, which sends only through the given transport
+Tasks: TypeAlias = SimpleQueue[tuple[Callable[[], None], Future[None]] | None]
+
+WORKERS = 8  # the most exchanges in flight, which bounds the memory of their messages
+_first_tags = itertools.count(0x750000, WORKERS)  # far from the tags that a script would choose
+
+
+class Background(Protocol):
+    """Runs exchanges without blocking the computation. Their tensors must stay alive and untouched until they end."""
+
+    def submit(self, job: Job) -> None:
+        """Start an exchange, after the computation that has been launched so far."""
+        ...
+
+    def future(self, result: Tensor) -> torch.futures.Future[Tensor]:
+        """Return a future that gets `result` when the exchanges since the last call have ended."""
+        ...
+
+    def wait(self) -> None:
+        """Let the computation wait for all exchanges, and raise the first error among them."""
+        ...
+
+
+def background_of(world: World, count: Callable[[int], None]) -> Background:
+    """Return the `Background` for the backend. All ranks call this together. `count` is told the bytes sent."""
+    return _OnStream(world, count) if world.backend == "nccl" else _OnThreads(world, count)
+
+
+class _OnStream:
+    def __init__(self, world: World, count: Callable[[int], None]) -> None:
+        self._device = world.device
+        self._stream = torch.cuda.Stream(world.device)
+        self._transport = RankTransport(world, count)
+
+    def submit(self, job: Job) -> None:
+        self._stream.wait_stream(torch.cuda.current_stream(self._device))
+        with torch.cuda.stream(self._stream):
+            job(self._transport)
+
+    def future(self, result: Tensor) -> torch.futures.Future[Tensor]:
+        future: torch.futures.Future[Tensor] = torch.futures.Future(devices=[self._device])
+        with torch.cuda.stream(self._stream):  # whoever waits for the future then waits for this stream
+            future.set_result(result)
+        return future
+
+    def wait(self) -> None:
+        torch.cuda.current_stream(self._device).wait_stream(self._stream)
+
+
+class _OnThreads:
+    def __init__(self, world: World, count: Callable[[int], None]) -> None:
+        first_tag = world.first(next(_first_tags))
+        self._workers = [_Worker(RankTransport(world, count, first_tag + k), world.device) for k in range(WORKERS)]
+        self._pending: list[Future[None]] = []
+        self._recent: list[Future[None]] = []  # since the last `future`
+
+    def submit(self, job: Job) -> None:
+        outcome = self._workers[len(self._pending) % WORKERS].submit(job)
+        self._pending.append(outcome)
+        self._recent.append(outcome)
+
+    def future(self, result: Tensor) -> torch.futures.Future[Tensor]:
+        outcomes, self._recent = self._recent, []
+        ends: list[Any] = [torch.futures.Future() for _ in outcomes]
+        for outcome, end in zip(outcomes, ends, strict=True):
+            outcome.add_done_callback(lambda _, end=end: end.set_result(None))  # type: ignore[misc]
+
+        def checked(_: object) -> Tensor:  # C++ sees the error of a callback, but not that of `set_exception`
+            for outcome in outcomes:
+                outcome.result()
+            return result
+
+        return torch.futures.collect_all(ends).then(checked)
+
+    def wait(self) -> None:
+        for outcome in as_completed(self._pending):
+            outcome.result()
+        self._pending = []
+        self._recent = []
+
+
+class _Worker:
+    """A thread with its transport. A `ThreadPoolExecutor` would block the exit while it waits for a peer."""
+
+    def __init__(self, transport: RankTransport, device: torch.device) -> None:
+        self._transport = transport
+        self._device = device
+        self._stream = torch.cuda.Stream(device) if device.type == "cuda" else None
+        self._tasks: Tasks = SimpleQueue()
+        Thread(target=_work, args=(self._tasks,), name="topokit-exchange", daemon=True).start()
+        weakref.finalize(self, self._tasks.put, None).atexit = False
+
+    def submit(self, job: Job) -> Future[None]:
+        task = partial(job, self._transport)
+        if self._stream is not None:
+            computed = torch.cuda.current_stream(self._device).record_event()
+            task = partial(self._run_on_stream, task, computed)
+        outcome: Future[None] = Future()
+        self._tasks.put((task, outcome))
+        return outcome
+
+    def _run_on_stream(self, task: Callable[[], None], computed: torch.cuda.Event) -> None:
+        assert self._stream is not None
+        torch.cuda.set_device(self._device)  # each thread has a current device of its own
+        self._stream.wait_event(computed)
+        with torch.cuda.stream(self._stream):
+            task()
+        self._stream.synchronize()
+
+
+def _work(tasks: Tasks) -> None:
+    while (entry := tasks.get()) is not None:
+        _run(*entry)
+        del entry  # it would keep the worker and the tensors alive while this thread waits
+
+
+def _run(task: Callable[[], None], outcome: Future[None]) -> None:
+    try:
+        task()
+    except Exception as error:
+        outcome.set_exception(error)
+    else:
+        outcome.set_result(None)

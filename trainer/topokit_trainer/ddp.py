@@ -1,0 +1,218 @@
+"""A communication hook for DistributedDataParallel: the mean of the gradients along a schedule, with compression."""
+
+# DDP compares the annotations of a hook with classes, so this module must not postpone their evaluation.
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from topokit.errors import InputError
+from topokit.kinds.trees import Trees, even_trees
+from topokit.names import ScheduleLike, as_schedule
+from topokit.schedule import Schedule
+from topokit.topologies.tree_packing import TREE_PACKING
+from topokit_trainer.common.averaging.all_reduce import AllReduce
+from topokit_trainer.common.averaging.buckets import BucketMean
+from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.averaging.interface import Averaging
+from topokit_trainer.common.averaging.tree_routes import trees_of_rounds
+from topokit_trainer.common.averaging.trees import TreeMean
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.specs import parse_dense_compressor
+from topokit_trainer.common.transport.background import background_of
+from topokit_trainer.common.transport.broadcast import pairs_of
+from topokit_trainer.common.transport.exchange import Exchange
+from topokit_trainer.gossip.ranks import on_working_links, world_of
+
+__all__ = ["HookState", "register_hook"]
+
+STATE_VERSION = 1
+
+
+class HookState:
+    """The state of the hook on one rank. `register_hook` creates it."""
+
+    def __init__(self, ddp: DistributedDataParallel, world: World, schedule: Schedule, compressor: str | None) -> None:
+        self._world = world
+        self._exchange = Exchange(world)
+        averaging = _averaging(RoundEngine(schedule, self._exchange), schedule, compressor)
+        background = background_of(world, self._exchange.count)
+        self._mean = BucketMean(averaging, background, ddp.module, has_unused=ddp.find_unused_parameters)
+        trained = {name: parameter for name, parameter in ddp.module.named_parameters() if parameter.requires_grad}
+        self._compressed = trained if averaging.feedback else {}
+
+    def __reduce__(self) -> tuple[type, tuple[()]]:
+        # DDP copies and pickles the states of its hooks, but the copy does not use them. Threads cannot be pickled.
+        return dict, ()
+
+    @property
+    def bytes_sent(self) -> int:
+        """The bytes of dense gradients that this rank has sent."""
+        return self._exchange.bytes_sent
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of this rank's compression errors, on the CPU. This call does not communicate."""
+        self._mean.end_step()
+        errors = {name: self._mean.error_of(x).to("cpu", copy=True) for name, x in self._compressed.items()}
+        place = {"rank": self._world.rank, "ranks": self._world.size}
+        return {"version": STATE_VERSION, **place, "turn": self._mean.turn, "errors": errors}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the result of `state_dict`. All ranks call this together, each with its own state.
+
+        With the state of another rank, this rank warns, and its errors start from zero.
+
+        Raises
+        ------
+        InputError
+            If the state is not one of this hook, or belongs to other parameters.
+        """
+        world = self._world
+        self._mean.end_step()
+        errors = {name: self._mean.error_of(parameter) for name, parameter in self._compressed.items()}
+        with world.agreed():
+            _require_fitting(state, errors)
+        self._mean.turn = world.first(state["turn"])  # random compressors need the same seeds on all ranks
+        is_own = (state["rank"], state["ranks"]) == (world.rank, world.size)
+        if errors and not is_own:
+            warn(
+                f"rank {world.rank} of {world.size} got the hook's state of rank {state['rank']} of {state['ranks']}, "
+                "so its compression errors start from zero; to keep them, save and load one state per rank"
+            )
+        for name, error in errors.items():
+            error.copy_(state["errors"][name] if is_own else torch.zeros_like(error))
+
+    def _average(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+        gradients = bucket.buffer()
+        if gradients.is_sparse:  # as in DDP; such a bucket has one embedding, and is small already
+            work = dist.all_reduce(gradients.div_(self._world.size), group=self._world.group, async_op=True)
+            future: torch.futures.Future[Tensor] = work.get_future().then(lambda summed: summed.value()[0])
+        else:
+            future = self._mean.start(gradients, bucket.parameters())
+        if bucket.is_last():  # DDP would wait next, but for each bucket in turn, and would then be late to see an error
+            self._mean.end_step()
+        return future
+
+
+def register_hook(
+    model: nn.Module, schedule: ScheduleLike = TREE_PACKING, *, compressor: str | None = None
+) -> HookState:
+    """Let DistributedDataParallel average its gradients along a schedule, during the backward pass.
+
+    All ranks call this together, before the first backward pass. They all get the same bits. Without a compressor, the
+    gradients are DDP's up to rounding.
+
+    Parameters
+    ----------
+    model : DistributedDataParallel
+        The wrapped model, which may be compiled.
+    schedule : str, Path or Schedule
+        A schedule that gives the exact mean. ``"tree-packing"`` suits equal links. For unequal links, pass the file
+        that ``topokit design tree-packing --links`` writes.
+    compressor : str, optional
+        For example ``"int:4"``. What it leaves out is added to the next step's gradients (error feedback).
+
+    Returns
+    -------
+    HookState
+        The compression errors, for checkpoints. The hook also works if you discard this object.
+
+    Raises
+    ------
+    InputError
+        If the model is not wrapped, if the schedule is not exact, or if the ranks pass different arguments.
+
+    Examples
+    --------
+    >>> dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    >>> model = DistributedDataParallel(nn.Linear(2, 1))
+    >>> state = register_hook(model, "tree-packing", compressor="int:4")
+    >>> model(torch.ones(2)).backward()
+    >>> model.module.weight.grad
+    tensor([[1., 1.]])
+    >>> dist.destroy_process_group()
+    """
+    ddp = _wrapper_in(model)
+    world = world_of(ddp.process_group, ddp.device)
+    with world.agreed():
+        _require_one_device(ddp)
+        if compressor is not None:
+            parse_dense_compressor(compressor, "compressor")
+        trees = _as_trees(schedule, world)
+    _require_same(world, f"the compressor {compressor!r}")
+    _require_same(world, f"trees with the hash {trees.content_hash}")
+    state = HookState(ddp, world, trees, compressor if world.size > 1 else None)
+    if world.size > 1:
+        ddp.register_comm_hook(state, HookState._average)
+    return state
+
+
+def _wrapper_in(model: nn.Module) -> DistributedDataParallel:
+    modules = model.modules() if isinstance(model, nn.Module) else ()
+    wrappers = [module for module in modules if isinstance(module, DistributedDataParallel)]
+    if len(wrappers) != 1:
+        raise InputError(
+            f"register_hook() needs one DistributedDataParallel, and got a {type(model).__name__}; call it after the "
+            "model is wrapped, with trainer.model_wrapped in the Hugging Face Trainer, or trainer.strategy.model in "
+            "Lightning"
+        )
+    return wrappers[0]
+
+
+def _require_one_device(ddp: DistributedDataParallel) -> None:
+    if ddp.is_multi_device_module or ddp.device.type not in ("cpu", "cuda"):
+        devices = ", ".join(sorted({str(parameter.device) for parameter in ddp.parameters()}))
+        raise InputError(f"the hook needs each rank's model on the CPU or on one CUDA device, and it is on {devices}")
+
+
+def _require_same(world: World, own: str) -> None:
+    first, *others = world.gather(own)
+    for rank, other in enumerate(others, start=1):
+        if other != first:
+            raise InputError(f"rank 0 has {first}, and rank {rank} has {other}; pass the same arguments on all ranks")
+
+
+def _as_trees(source: ScheduleLike, world: World) -> Schedule:
+    """Return the trees along which a schedule gives the exact mean, or raise `InputError`."""
+    if world.size == 1:
+        return as_schedule([[1.0]])
+    schedule = as_schedule(source, world.size)
+    if schedule.nodes != world.size:
+        raise InputError(
+            f"{schedule.name} has {schedule.nodes} nodes, but DDP has {world.size} ranks; design a schedule for "
+            f'{world.size} nodes, or pass "{TREE_PACKING}"'
+        )
+    if schedule.trees is None:
+        if schedule.kind != "cyclic" or schedule.copies > 1 or not schedule.claims.exact_averaging:
+            raise InputError(
+                f"the hook needs the exact mean from one copy of the gradients, which {schedule.name} does not give; "
+                f'pass "{TREE_PACKING}", or gossip on this schedule with GossipMixer in place of DDP'
+            )
+        schedule = Schedule.of(Trees(trees_of_rounds(schedule.rounds)))
+    is_blocked = not all(world.linked(*pair) for pair in pairs_of(schedule) or ())
+    return on_working_links(world, schedule) if is_blocked else schedule
+
+
+def _averaging(engine: RoundEngine, schedule: Schedule, compressor: str | None) -> Averaging:
+    world = engine.world
+    trees = schedule.trees
+    if trees is None or (world.backend == "nccl" and compressor is None and trees == even_trees(world.size)):
+        return AllReduce(engine, exact=True)  # NCCL sends the same bytes with one kernel
+    return TreeMean(engine, trees, compressor)
+
+
+def _require_fitting(state: Mapping[str, Any], errors: Mapping[str, Tensor]) -> None:
+    if not isinstance(state, Mapping) or state.get("version") != STATE_VERSION or "turn" not in state:
+        raise InputError(f"this is not a state of the hook in version {STATE_VERSION}; pass the result of state_dict()")
+    saved = state["errors"]
+    for name in sorted(saved.keys() | errors.keys()):
+        if name not in saved or name not in errors or saved[name].shape != errors[name].shape:
+            raise InputError(
+                f"the hook's state does not fit the parameter {name}; resume with the same model and compressor, or "
+                "without the hook's state"
+            )
