@@ -9,8 +9,10 @@ from typing import Any
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import Counts, RoundUnderWay
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.released_schedules import as_released
 from topokit_trainer.compat import formats
 from topokit_trainer.gossip.split import RankLockstep, RankShare
 from topokit_trainer.mixer.group import Group
@@ -140,6 +142,10 @@ class FixedGroup(Group):
         else:
             fits = saved is not None and self._schedule.has_hash(saved)
             own = f"{self._schedule.name} ({self._schedule.content_hash})"
+            # The estimates of compressed gossip belong to the saved matchings.
+            if not fits and state["compressed"] is None and as_released(self._schedule).has_hash(saved):
+                warn(f"the state was saved with other matchings of the same graph; the run resumes with {own}")
+                return
         if not fits:
             raise InputError(
                 f"the state was saved with the schedule {state['name']} ({saved}), but this mixer has {own}; use "

@@ -38,7 +38,7 @@ from topokit_trainer.runner.ranks.process_group import open_world
 from topokit_trainer.runner.ranks.recovery import Recovery, require_recoverable
 from topokit_trainer.runner.ranks.signals import stop_request
 from topokit_trainer.runner.record import telemetry
-from topokit_trainer.runner.record.checkpoint import Checkpoints, RunProgress, notes_on_more_steps
+from topokit_trainer.runner.record.checkpoint import Checkpoints, RunProgress, notes_on_more_steps, schedule_to_resume
 from topokit_trainer.runner.record.code_hashes import partition_hash, require_same_code
 from topokit_trainer.runner.record.evaluation import EvaluationFunction
 from topokit_trainer.runner.record.telemetry import Metrics, Observer, Reporter, RunFolder, RunResult
@@ -145,6 +145,7 @@ class Trainer:
                 "search_active needs several runs: use topokit_trainer.runner.search.search_active, or topokit train"
             )
         config = with_algorithm(config, schedule)
+        schedule = schedule_to_resume(schedule, config)
         self.schedule, self.config, self.world = schedule, config, world or World()
         self._passed = schedule  # it identifies the run, even if --for-data replaces `self.schedule`
         self._say: Reporter = report or (lambda line: None)

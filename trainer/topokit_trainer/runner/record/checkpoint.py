@@ -28,6 +28,7 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import Counts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.released_schedules import as_released
 from topokit_trainer.runner.config import TrainConfig, stored_settings
 from topokit_trainer.runner.nodes import Losses, Nodes
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
@@ -181,6 +182,16 @@ def read_state(file: Path, advice: str) -> dict[str, Any]:
         reason = (str(error) or type(error).__name__).splitlines()[0]
         raise InputError(f"{file} cannot be read ({reason}); {advice}") from error
     return content
+
+
+def schedule_to_resume(schedule: Schedule, config: TrainConfig) -> Schedule:
+    """Return `schedule`, or its released form if the run in ``--out`` was started with that."""
+    if config.out is None or config.overwrite or not (config.out / "schedule.json").exists():
+        return schedule
+    released = as_released(schedule)
+    if released is schedule or Schedule.load(config.out / "schedule.json").content_hash != released.content_hash:
+        return schedule
+    return released
 
 
 def require_same_settings(out: Path, then: dict[str, Any], now: dict[str, Any]) -> int:

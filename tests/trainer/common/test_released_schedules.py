@@ -1,0 +1,36 @@
+"""Runs that topokit 0.4 started with the name ``matcha`` resume with that name."""
+
+from dataclasses import replace
+
+import pytest
+from torch import nn
+
+from topokit import design
+from topokit.errors import InputError
+from topokit_trainer import Trainer
+from topokit_trainer.common.released_schedules import as_released
+from topokit_trainer.gossip import GossipMixer
+
+from support.cases.problems import blobs, linear, settings
+
+RELEASED = "sha256:1c0a38b725c11f4932495bedb90c8b379bbeb29e3131a22e52bf2bc7f7a986f6"  # of matcha on 6 nodes
+
+
+def test_a_run_folder_keeps_its_matchings(tmp_path):
+    schedule = design("matcha", 6)
+    config = settings(steps=2, checkpoint_every=2, out=tmp_path)
+    Trainer(as_released(schedule), config, model=linear, data=blobs()).run()
+    resumed = Trainer(schedule, replace(config, steps=4), model=linear, data=blobs())
+    assert resumed.progress.step == 2
+    assert resumed.schedule.content_hash == RELEASED != schedule.content_hash
+
+
+def test_a_mixer_resumes_on_the_new_matchings():
+    mixer = GossipMixer(nn.Linear(2, 2), "ring")
+    state = mixer.state_dict() | {"schedule": RELEASED}
+    mixer._group._schedule = design("matcha", 6)  # instead of starting six ranks
+    with pytest.warns(RuntimeWarning, match="other matchings of the same graph"):
+        mixer.load_state_dict(state)
+    mixer._group._schedule = design("matcha", 6, budget=0.3)
+    with pytest.raises(InputError, match="saved with the schedule"):
+        mixer.load_state_dict(state)
