@@ -21,9 +21,10 @@ nav:
       - Built-in topologies: topologies.md
       - Your own topology: own-topology.md
       - Analysis and plots: analysis.md
-      - Optimal weights: weights.md
+      - Mixing weights: weights.md
       - Learned topologies: learned.md
   - Train in your own code:
+      - A hook for DDP: ddp.md
       - Your own training loop: gossip.md
       - Hugging Face and Lightning: callbacks.md
       - Launch on several machines: launch.md
@@ -54,6 +55,7 @@ nav:
           - topokit.trees: api/topokit.trees.md
           - topokit.weights.optimal: api/topokit.weights.optimal.md
           - topokit_trainer: api/topokit_trainer.md
+          - topokit_trainer.ddp: api/topokit_trainer.ddp.md
           - topokit_trainer.gossip: api/topokit_trainer.gossip.md
           - topokit_trainer.elastic: api/topokit_trainer.elastic.md
           - topokit_trainer.callbacks: api/topokit_trainer.callbacks.md

@@ -87,7 +87,7 @@ class HookState:
         for name, error in errors.items():
             error.copy_(state["errors"][name] if is_own else torch.zeros_like(error))
 
-    def _average(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    def _average(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
         gradients = bucket.buffer()
         if gradients.is_sparse:  # as in DDP; such a bucket has one embedding, and is small already
             work = dist.all_reduce(gradients.div_(self._world.size), group=self._world.group, async_op=True)
@@ -113,7 +113,7 @@ def register_hook(
         The wrapped model, which may be compiled.
     schedule : str, Path or Schedule
         A schedule that gives the exact mean. ``"tree-packing"`` suits equal links. For unequal links, pass the file
-        that ``topokit design tree-packing --links`` writes.
+        that ``topokit design tree-packing --links FILE --model-size SIZE`` writes.
     compressor : str, optional
         For example ``"int:4"``. What it leaves out is added to the next step's gradients (error feedback).
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate, pairwise
-from math import nan
+from math import isfinite, nan
 from typing import NamedTuple
 
 import torch
@@ -111,8 +111,7 @@ class BucketMean:
         values = gradients.to(part.block.dtypes[0])
         block = replace(part.block, turn=turn, values=[values])
         if part.errors:
-            with torch.autocast(values.device.type, enabled=False):  # some scripts call backward() under autocast
-                self._average_compressed_(block, part.errors, transport)
+            self._average_compressed_(block, part.errors, transport)
         else:
             Pipeline(self._averaging, transport, [block]).advance(1.0)
         gradients.copy_(values)
@@ -130,8 +129,8 @@ class BucketMean:
             gradients = values[0].split(sizes)
             used = torch.stack([gradient.abs().sum() != 0 for gradient in gradients]).float()
             Pipeline(self._with_header, transport, [header_block(used.view(1, -1)), block]).advance(1.0)
-            _keep_unused_(gradients, errors.split(sizes), used == 0)
-        copy_each_(stored, errors.split(sizes))
+            _keep_unused_(gradients, errors.split_with_sizes(sizes), used == 0)
+        copy_each_(stored, errors.split_with_sizes(sizes))
         self._sums.append(values.sum())
 
 
@@ -144,7 +143,8 @@ def _keep_unused_(means: Sequence[Tensor], errors: Sequence[Tensor], is_unused: 
 
 
 def _fill_unless_finite_(tensors: Sequence[Tensor], number: Tensor, value: float) -> None:
+    if number.is_cpu and isfinite(number.item()):  # on a GPU, reading the number would wait for the device
+        return
     overflow = ~number.isfinite()
-    if not overflow.is_cpu or overflow:  # reading the flag would wait for a GPU
-        for tensor in tensors:
-            tensor.masked_fill_(overflow, value)
+    for tensor in tensors:
+        tensor.masked_fill_(overflow, value)

@@ -28,7 +28,7 @@ from topokit.network.tree_cost import coupled_lag, piece_count
 from topokit_trainer.common.averaging.interface import LEAST_LAG, Averaging, ExchangeBlock, Membership, Results
 from topokit_trainer.common.averaging.tree_routes import Ascent, TreeRoute, route_of
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.compression import Codec, make_compressor
+from topokit_trainer.common.compression import Codec, Compressor, make_compressor
 from topokit_trainer.common.compression.codec import Key, Piece
 from topokit_trainer.common.parameters.layout import Fragment
 from topokit_trainer.common.transport.interface import Receive, Send, Transport
@@ -152,10 +152,11 @@ class TreeMean(Averaging):
     def _shares(self, block: ExchangeBlock, piece: int) -> list[Share]:
         keys = (block.turn, 0), (block.turn, self._downward_draw)
         shares = []
+        kind = VectorShare if len(block.values) == 1 == len(block.values[0]) and self.unit == "numbers" else Share
         for route, columns, codec in self._cuts(block, piece):
             values = [x[:, part] for x, part in zip(block.values, columns, strict=True)]
             errors = [error[:, part] for error, part in zip(block.errors, columns, strict=False)]
-            shares.append(Share(route, values, errors, codec, keys, self.members.living))
+            shares.append(kind(route, values, errors, codec, keys, self.members.living))
         return shares
 
     def _cuts(self, block: ExchangeBlock, piece: int) -> list[Cut]:
@@ -314,3 +315,45 @@ class Share:
         if self._route.root is not None:
             for error, mean in zip(self._errors, means, strict=False):
                 error[self._route.root].sub_(mean[0], alpha=self._nodes)
+
+
+class VectorShare(Share):
+    """A `Share` of one node's values of one dtype. It gives the same results with fewer calls and passes over memory.
+
+    Gradients are averaged in many small blocks in every step, so the cost of each call matters.
+    """
+
+    @property
+    def _compressor(self) -> Compressor:
+        return self.codec.segments[0].compressor
+
+    def _draws(self, key: Key) -> list[int]:
+        return self.codec.draws([key])[0]
+
+    def _send_up(self, ascent: Ascent) -> list[Send]:
+        if not ascent.count:
+            return []
+        (parent,) = ascent.sends
+        draws = self._draws(self._up_key)
+        if self._errors:
+            return [(parent, self._compressor.encode_with_error(self._values[0], draws, self._errors[0]))]
+        return [(parent, self._compressor.encode(self._values[0], draws))]
+
+    def _add_message(self, parents: list[int], packed: Tensor) -> None:
+        self._compressor.add_(self._values[0], None, packed, self._draws(self._up_key))
+
+    def _root_message(self, root: int) -> Tensor:
+        for error in self._errors:
+            error.copy_(self._values[0])
+        return self._compressor.encode(self._values[0].div_(self._nodes), self._draws(self._down_key))
+
+    def take_mean(self, message: Tensor | None) -> None:
+        """Replace the values by the decoded message."""
+        self.message = message
+        (mean,) = self._values
+        if message is None:
+            mean.zero_()
+        else:
+            self._compressor.decode_into(mean, message.view(1, -1), self._draws(self._down_key))
+        if self._errors and self._route.root is not None:
+            self._errors[0].sub_(mean, alpha=self._nodes)

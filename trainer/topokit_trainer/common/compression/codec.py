@@ -106,13 +106,13 @@ class Codec:
             unstack_(stack, ranges, target)
 
     def _batches(self, stacks: Sequence[Tensor], keys: Sequence[Key]) -> Iterator[Batch]:
-        draws = self._draws(keys)
+        draws = self.draws(keys)
         for group in self._alike:
             first = self.segments[group[0]]
             for numbers in batches_of(group, first.compressor.columns, stacks[first.stack]):
                 yield Batch([self.segments[k] for k in numbers], [draw for k in numbers for draw in draws[k]])
 
-    def _draws(self, keys: Sequence[Key]) -> list[list[int]]:
+    def draws(self, keys: Sequence[Key]) -> list[list[int]]:
         """Return a seed for each segment of each row."""
         if not any(segment.compressor.random for segment in self.segments):
             return [[0] * len(keys)] * len(self.segments)

@@ -60,6 +60,17 @@ class Compressor(ABC):
         else:
             target[rows] += values
 
+    def decode_into(self, target: Tensor, packed: Tensor, draws: Sequence[int]) -> None:
+        """Replace the rows of `target` by the decompressed rows."""
+        self.add_(target.zero_(), None, packed, draws)
+
+    def encode_with_error(self, x: Tensor, draws: Sequence[int], error: Tensor) -> Tensor:
+        """Compress rows like `encode`, and write x - C(x) into `error`."""
+        packed = self.encode(x, draws)
+        self.decode_into(error, packed, draws)
+        torch.sub(x, error, out=error)
+        return packed
+
 
 def on_cpu(x: Tensor) -> bool:
     """Return whether a tensor is on the CPU, where NumPy can read it."""

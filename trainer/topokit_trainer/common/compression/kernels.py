@@ -78,7 +78,16 @@ def _add_run(target: Any, at: Any, codes: Any, first: Any, count: Any, top: Any,
         target[at + q] += (-level if code > top else level) * unit
 
 
-def _add_codes(target: Any, planes: Any, units: Any, bucket: Any) -> None:
+@numba.njit(forceinline=True)
+def _add_block(target: Any, start: Any, count: Any, codes: Any, top: Any, norms: Any, step: Any, bucket: Any) -> None:
+    first = ZERO
+    for number in range(start // bucket, (start + count - ONE) // bucket + ONE):
+        length = min(count, (number + ONE) * bucket - start) - first
+        _add_run(target, start + first, codes, first, length, top, norms[number] * step)
+        first += length
+
+
+def _add_codes(target: Any, planes: Any, norms: Any, step: Any, bucket: Any, overwrite: Any) -> None:
     codes = np.empty(CODES, np.uint8)
     words = np.empty(WORDS, np.uint64)
     octets = words.view(np.uint8)
@@ -91,11 +100,10 @@ def _add_codes(target: Any, planes: Any, units: Any, bucket: Any) -> None:
                 octets[k] = planes[plane, start // EIGHT + k]
             for k in range(words.size):
                 _set_bits(codes, np.uint64(k) * WORD, np.uint8(1 << plane), words[k])
-        first = ZERO
-        for number in range(start // bucket, (start + count - ONE) // bucket + ONE):
-            length = min(count, (number + ONE) * bucket - start) - first
-            _add_run(target, start + first, codes, first, length, top, units[number])
-            first += length
+        if overwrite:
+            for q in range(count):
+                target[start + q] = 0
+        _add_block(target, start, count, codes, top, norms, step, bucket)
 
 
 @numba.njit(forceinline=True, error_model="numpy")
@@ -106,7 +114,7 @@ def _code_run(x: Any, uniform: Any, codes: Any, first: Any, count: Any, norm: An
         codes[first + q] = np.int32(level) | (sign if value < 0 else np.int32(0))
 
 
-def _pack_codes(x: Any, uniform: Any, norms: Any, levels: Any, planes: Any, bucket: Any) -> None:
+def _pack_codes(x: Any, uniform: Any, norms: Any, levels: Any, planes: Any, bucket: Any, error: Any, step: Any) -> None:
     codes = np.empty(CODES, np.uint8)
     words = np.empty(WORDS, np.uint64)
     octets = words.view(np.uint8)
@@ -128,6 +136,10 @@ def _pack_codes(x: Any, uniform: Any, norms: Any, levels: Any, planes: Any, buck
                 words[k] = _get_bits(codes, np.uint64(k) * WORD, np.uint8(1 << plane))
             for k in range((count + EIGHT - ONE) // EIGHT):
                 planes[plane, start // EIGHT + k] = octets[k]
+        if error.size:
+            for q in range(count):
+                error[start + q] = values[q]
+            _add_block(error, start, count, codes, np.uint8(sign - 1), norms, -step, bucket)
 
 
 def _largest(bits: Any, bucket: Any, found: Any) -> None:
@@ -145,26 +157,40 @@ def _compiled() -> tuple[Callable[..., None], ...]:
     real = "float32[::1]"
     octets = "uint8[:, ::1]"
     return (
-        compile_kernel(_add_codes, f"void({real}, {octets}, {real}, uint64)", "add_levels"),
-        compile_kernel(_pack_codes, f"void({real}, {real}, {real}, int64, {octets}, uint64)", "pack_levels"),
+        compile_kernel(_add_codes, f"void({real}, {octets}, {real}, float32, uint64, boolean)", "add_levels"),
+        compile_kernel(
+            _pack_codes, f"void({real}, {real}, {real}, int64, {octets}, uint64, {real}, float32)", "pack_levels"
+        ),
         compile_kernel(_largest, "void(uint32[::1], uint64, uint32[::1])", "largest_values"),
     )
 
 
-def add_levels(target: Floats, planes: Octets, units: Floats, bucket: int) -> None:
-    """Decode quantized values, and add them to `target`: each level times its bucket's step size in `units`.
+def add_levels(target: Floats, planes: Octets, norms: Floats, step: float, bucket: int, *, overwrite: bool) -> None:
+    """Decode quantized values, and add them to `target` or overwrite it. A level is worth `step` of its bucket's norm.
 
     `planes` holds the bit planes of the levels, followed by the sign bits.
     """
-    _compiled()[0](target, planes, units, bucket)
+    _compiled()[0](target, planes, norms, np.float32(step), np.uint64(bucket), overwrite)
 
 
-def pack_levels(x: Floats, uniform: Floats | None, norms: Floats, levels: int, planes: Octets, bucket: int) -> None:
+def pack_levels(
+    x: Floats,
+    uniform: Floats | None,
+    norms: Floats,
+    levels: int,
+    planes: Octets,
+    bucket: int,
+    error: Floats | None,
+    step: float,
+) -> None:
     """Quantize `x` relative to each bucket's norm, and write the bit planes of levels and signs into `planes`.
 
     `uniform` holds the random offsets for stochastic rounding. With None, values are rounded to the nearest level.
+    `error` gets the difference between `x` and what `add_levels` decodes with `step`.
     """
-    _compiled()[1](x, HALVES if uniform is None else uniform, norms, levels, planes, bucket)
+    uniform = HALVES if uniform is None else uniform
+    error = x[:0] if error is None else error
+    _compiled()[1](x, uniform, norms, levels, planes, np.uint64(bucket), error, np.float32(step))
 
 
 def largest_values(x: Floats, bucket: int) -> Floats:

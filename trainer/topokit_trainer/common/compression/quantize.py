@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from importlib import import_module
+from collections.abc import Iterable, Sequence
 from math import sqrt
 from types import ModuleType
 from typing import TypeAlias
@@ -36,11 +35,6 @@ INCREMENT = 0x9E3779B97F4A7C15 - (1 << 64)
 MIXING = ((30, 0xBF58476D1CE4E5B9 - (1 << 64)), (27, 0x94D049BB133111EB - (1 << 64)))
 
 Floats: TypeAlias = NDArray[np.float32]
-
-
-def _kernels() -> ModuleType | None:
-    """Return the module of compiled kernels, or None if numba is missing."""
-    return cpu_kernels() and import_module("topokit_trainer.common.compression.kernels")
 
 
 def uniform_numbers(draw: int, count: int) -> Tensor:
@@ -102,16 +96,31 @@ class Quantize(Compressor):
         """Return, for each row, the norms of its buckets, followed by the quantization levels and the signs."""
         if not draws:
             return x.new_empty((0, self.size), dtype=torch.uint8)
-        if self._fits(x) and (kernels := _kernels()):
-            packed = x.new_empty((len(x), self.size), dtype=torch.uint8)
-            for numbers, data, draw in zip(x.numpy(), packed.numpy(), draws, strict=True):
-                uniform, largest = self._rounding_of(numbers, draw, kernels)
-                data[: self._head] = largest.view(np.uint8)
-                kernels.pack_levels(numbers, uniform, largest, self.levels, self._planes(data), self.bucket)
-            return packed
+        if kernels := self._kernels_for(x):
+            return self._pack(kernels, x, draws, [None] * len(draws))
         norms, codes = self._codes(x, self._offsets(draws, x.device))
         planes = pack_integers(codes.flatten(1)[:, : 8 * self._plane], self._bits + 1)
         return torch.cat([norms.flatten().view(torch.uint8).view(len(x), -1), planes.flatten(1)], dim=1)
+
+    def encode_with_error(self, x: Tensor, draws: Sequence[int], error: Tensor) -> Tensor:
+        """Compress rows and write their errors, in one pass if the compiled CPU kernel supports the tensors."""
+        if error.stride(1) == 1 and (kernels := self._kernels_for(x)):
+            return self._pack(kernels, x, draws, error.numpy())
+        return super().encode_with_error(x, draws, error)
+
+    def _pack(self, kernels: ModuleType, x: Tensor, draws: Sequence[int], errors: Iterable[Floats | None]) -> Tensor:
+        packed = np.empty((len(draws), self.size), dtype=np.uint8)
+        for numbers, data, draw, error in zip(x.numpy(), packed, draws, errors, strict=True):
+            uniform, norms = self._rounding_of(numbers, draw, kernels)
+            data[: self._head] = norms.view(np.uint8)
+            planes = self._planes(data)
+            kernels.pack_levels(numbers, uniform, norms, self.levels, planes, self.bucket, error, self._step)
+        return torch.from_numpy(packed)
+
+    @property
+    def _step(self) -> float:
+        """The decoded value of one level, as a fraction of its bucket's norm."""
+        return 1 / (self.levels * self.tau)
 
     def _codes(self, x: Tensor, offsets: Tensor | float) -> tuple[Tensor, Tensor]:
         """Return the norm of each bucket, and the level of each value with its sign as the highest bit, in buckets."""
@@ -150,31 +159,45 @@ class Quantize(Compressor):
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
         """Multiply each level by the step size of its bucket."""
         norms = numbers_of(packed[:, : self._head], self._wide)
-        units = norms.unsqueeze(2).expand(-1, -1, self.bucket) * (1 / (self.levels * self.tau))
+        units = norms.unsqueeze(2).expand(-1, -1, self.bucket) * self._step
         bits = unpack_bits(packed[:, self._head :].unflatten(1, (self._bits + 1, self._plane)), self.columns)
         values = units.flatten(1)[:, : self.columns].mul_(integers_of_(bits[:, : self._bits]))
         return values.mul_(signs_of(bits[:, self._bits])).to(self.dtype)
 
     def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
         """Decompress and add to `target`, using the compiled CPU kernel if it supports the tensor."""
-        kernels = _kernels() if self._fits(target) else None
-        if kernels is None:
+        if kernels := self._kernels_for(target):
+            self._unpack(kernels, target, rows, packed, overwrite=False)
+        else:
             super().add_(target, rows, packed, draws)
-            return
+
+    def decode_into(self, target: Tensor, packed: Tensor, draws: Sequence[int]) -> None:
+        """Decompress into `target`, in one pass if the compiled CPU kernel supports the tensor."""
+        if kernels := self._kernels_for(target):
+            self._unpack(kernels, target, None, packed, overwrite=True)
+        else:
+            super().decode_into(target, packed, draws)
+
+    def _unpack(
+        self, kernels: ModuleType, target: Tensor, rows: Tensor | None, packed: Tensor, overwrite: bool
+    ) -> None:
         targets = target.numpy()
         messages = packed.numpy()
-        # Copying aligns the bytes for float32.
-        units = messages[:, : self._head].copy().view(np.float32) * np.float32(1 / (self.levels * self.tau))
-        for number, row in enumerate(range(len(messages)) if rows is None else rows.tolist()):
-            kernels.add_levels(targets[row], self._planes(messages[number]), units[number], self.bucket)
+        for row, data in zip(range(len(messages)) if rows is None else rows.tolist(), messages, strict=True):
+            norms = data[: self._head].copy().view(np.float32)  # copying aligns the bytes
+            kernels.add_levels(targets[row], self._planes(data), norms, self._step, self.bucket, overwrite=overwrite)
 
-    def _fits(self, x: Tensor) -> bool:
-        """Return whether the compiled CPU kernels support `x`, and its rows are long enough to benefit from them.
+    def _kernels_for(self, x: Tensor) -> ModuleType | None:
+        """Return the compiled CPU kernels if they support `x`, and its rows are long enough to benefit from them.
 
         The kernels store a level and its sign in one byte, so levels can have at most 7 bits.
         """
-        long = on_cpu(x) and self.columns > LONG
-        return long and self.dtype == torch.float32 and x.stride(1) == 1 and self._bits <= 7
+        is_long = on_cpu(x) and self.columns > LONG
+        if not (is_long and self.dtype == torch.float32 and x.stride(1) == 1 and self._bits <= 7 and cpu_kernels()):
+            return None
+        import topokit_trainer.common.compression.kernels as kernels
+
+        return kernels
 
 
 class Integers(Quantize):

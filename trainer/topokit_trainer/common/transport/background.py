@@ -61,7 +61,8 @@ class _OnStream:
 
     def submit(self, job: Job) -> None:
         self._stream.wait_stream(torch.cuda.current_stream(self._device))
-        with torch.cuda.stream(self._stream):
+        # Some scripts call backward() under autocast.
+        with torch.cuda.stream(self._stream), torch.autocast("cuda", enabled=False):
             job(self._transport)
 
     def future(self, result: Tensor) -> torch.futures.Future[Tensor]:

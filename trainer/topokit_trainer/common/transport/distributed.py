@@ -117,6 +117,8 @@ class Inboxes:
 
     def messages(self) -> list[Tensor]:
         """Return the received bytes of each receive, in order."""
+        if len(self.tensors) == len(self.receives):  # no messages share a buffer
+            return [inbox.to(self._device, non_blocking=True) for _, inbox in self.tensors]
         arrived: dict[int, Tensor] = {}
         for (_, group), (_, inbox) in zip(self._bundles, self.tensors, strict=True):
             parts = inbox.to(self._device, non_blocking=True).split_with_sizes([self.receives[k][1] for k in group])
