@@ -119,7 +119,8 @@ def analyze(
         save_page(html, list(map(PageEntry, schedules, reports)))
         out.note(f"wrote {html}")
     _check(reports, require, min_gap, max_contraction)
-    if out.terminal and not (json or plot or html or "-" in sources) and all(each.eigenvalues for each in reports):
+    can_plot = (each.mixing == "doubly-stochastic" and each.eigenvalues for each in reports)
+    if out.terminal and not (json or plot or html or "-" in sources) and all(can_plot):
         out.advise("Plot the spectrum", f"{out.command} --plot spectrum.png")
 
 

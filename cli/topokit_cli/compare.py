@@ -158,8 +158,6 @@ def compare(
         zeta=zeta,
         progress=Ticker() if swept or is_terminal(sys.stderr) else None,
     )
-    read = dict.fromkeys(f"{row.name}: {note}" for row in table.compared if row.schedule for note in row.schedule.notes)
-    table = replace(table, left_out=(*read, *table.left_out))  # how the input was read is noted in every format
     if json:
         out.json(table.rows if swept or columns else [row.to_dict() for row in table.compared], indent=2)
     elif csv:

@@ -32,7 +32,7 @@ def follow(command, words):
         "design ring -n 32 -o 'my ring.json'",
         "design ring -n 100",
         "design learned:degree=3 -n 6",
-        "design star -n 6 --weights push-sum",
+        "design exponential -n 6 --weights push-sum",
         "design teleportation -n 6 --active auto -T 4",
         pytest.param("design -n 4 --model-size 1GB --bandwidth 1Gbit/s", marks=pytest.mark.slow),
         "analyze ring -n 8",

@@ -81,7 +81,6 @@ def test_a_schedule_is_taken_by_itself_by_name_and_from_a_file(name, tmp_path):
     ("what", "words"),
     [
         (nx.to_numpy_array(nx.cycle_graph(4)), "row 0 sums to 2.0, expected 1; this is an adjacency matrix"),
-        (design("random-matching", 6, seed=0), "has random rounds"),
         (design("tree-push-pull", 7), "for push-pull methods"),
         ("ring", "specify the number of nodes"),
         ("rnig", "did you mean 'ring'"),
@@ -91,6 +90,11 @@ def test_a_schedule_is_taken_by_itself_by_name_and_from_a_file(name, tmp_path):
 def test_what_has_no_spectral_gap_is_refused(what, words):
     with pytest.raises(InputError, match=words):
         spectral_gap(what)
+
+
+def test_random_rounds_have_a_spectral_gap():
+    # A random perfect matching leaves (n - 2) / (2n - 2) of the squared error.
+    assert spectral_gap(design("random-matching", 6, seed=0)) == pytest.approx(1 - 0.4**0.5)
 
 
 def test_a_matrix_is_one_for_numpy():

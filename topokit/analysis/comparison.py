@@ -169,7 +169,8 @@ def compare(
         left_out += _notes_on_gaps([row.report for row in rows if row.report is not None and row.report.period])
     if network is not None and size is not None:
         rows += _competitors(schedules, network, size, sigma, zeta, left_out)
-    return Comparison(tuple(rows), _shown_columns(rows, schedules, chosen, swept), tuple(left_out), bool(chosen))
+    notes = (*_notes_on_input(rows), *left_out)
+    return Comparison(tuple(rows), _shown_columns(rows, schedules, chosen, swept), notes, bool(chosen))
 
 
 def _listed(given: Any, kind: type) -> list[Any]:
@@ -263,6 +264,11 @@ def _with_transient(row: Compared, sigma: float, zeta: float, *, shown: bool) ->
     unit = row.report.transient
     scaled = transient_iterations(unit.nodes, unit.h, noise=sigma, heterogeneity=zeta)
     return replace(row, report=row.report.having(transient=scaled), shows_transient=shown)
+
+
+def _notes_on_input(rows: Sequence[Compared]) -> list[str]:
+    """Return the notes on how each schedule's input was read, for example that its edge weights were ignored."""
+    return list(dict.fromkeys(f"{row.name}: {note}" for row in rows if row.schedule for note in row.schedule.notes))
 
 
 def _notes_on_gaps(reports: Sequence[Report]) -> list[str]:

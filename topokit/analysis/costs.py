@@ -16,6 +16,7 @@ from topokit.convergence.neighbours import EffectiveNeighbours, effective_neighb
 from topokit.convergence.transient import MixingTime, Transient, effective_mixing_time, transient_iterations
 from topokit.errors import InputError
 from topokit.graphs.adjacency import adjacency_of_edges
+from topokit.kinds import Cyclic, Kind
 from topokit.network import Prediction
 from topokit.skew import DataDisagreement
 from topokit.spectral import DENSE_LIMIT, fiedler_value, is_symmetric
@@ -81,7 +82,7 @@ class Costs(Rates):
         if not self._plain:
             return None
         try:
-            return self._attempt("the effective number of neighbours", effective_neighbours, self._rule)
+            return self._attempt("the effective number of neighbours", effective_neighbours, self._plain_rule)
         except InputError:
             return None  # negative weights leave no stationary variance, or the linear system is too large
 
@@ -95,7 +96,12 @@ class Costs(Rates):
         if not self._plain or self.contraction is None:
             return None
         what = "the effective mixing time"
-        return self._attempt(what, effective_mixing_time, self._rule, contraction=self.contraction)
+        return self._attempt(what, effective_mixing_time, self._plain_rule, contraction=self.contraction)
+
+    @cached_property
+    def _plain_rule(self) -> Kind:
+        """The rule as plain averaging. Push-sum is plain averaging if its weights happen to be doubly stochastic."""
+        return self._rule if self._rule.mixing == "doubly-stochastic" else Cyclic(self._cycle)
 
     @cached_property
     def simulated_rounds(self) -> int | None:

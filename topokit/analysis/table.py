@@ -66,7 +66,8 @@ class Comparison:
     ----------
     left_out : tuple of str
         Notes on what was omitted from the table and why: schedules that do not exist, all-reduces that need a missing
-        link, and bounds that are not comparable. A note also says if the gap and the rounds rank differently.
+        link, and bounds that are not comparable. Notes also say if edge weights were ignored, or if the gap and
+        the rounds rank differently.
     selected : bool
         Whether the columns were selected. If not, `to_latex` shows only the main columns.
     """

@@ -12,6 +12,7 @@ from itertools import count, cycle, islice
 import numpy as np
 from numpy.typing import ArrayLike
 
+from topokit.convergence.lower_bounds import stays_above
 from topokit.convergence.proofs.numerical import product_norm
 from topokit.errors import InputError
 from topokit.kinds import Cyclic, Kind, Teleport
@@ -276,6 +277,8 @@ def _by_applying(rounds: Rounds, limit: float) -> int | None:
     """
 
     def small(t: int) -> bool:
+        if stays_above(rounds, t, limit):  # cheap, and Lanczos may not converge on the norms of early rounds
+            return False
         return iterative_norm(*centred(list(islice(cycle(rounds), t))), rounds[0].nodes)[0] <= limit
 
     return first_true(small, MAX_APPLIED)

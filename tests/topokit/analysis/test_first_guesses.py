@@ -86,3 +86,15 @@ def test_every_schedule_of_a_plot_gets_its_own_label():
 def test_a_wrong_guess_says_what_would_be_right(call, advice):
     with pytest.raises(InputError, match=advice):
         call()
+
+
+def test_push_sum_on_a_regular_graph_is_plain_averaging():
+    pushed, plain = (topokit.analyze("exponential", 6, weights=rule) for rule in ("push-sum", "uniform"))
+    assert pushed.spectral_gap == pytest.approx(plain.spectral_gap)
+    assert pushed.mixing_time.value == pytest.approx(plain.mixing_time.value)
+    assert pushed.effective_neighbours.value == pytest.approx(plain.effective_neighbours.value)
+
+
+def test_a_comparison_notes_the_edge_weights_that_it_ignores():
+    (note,) = topokit.compare(nx.karate_club_graph(), weights=["laplacian"], columns=["gap_per_round"]).left_out
+    assert "the values on the graph's edges were ignored" in note

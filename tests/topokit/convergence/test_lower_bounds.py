@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from topokit import design
+from topokit import design, worst_case_rounds
 from topokit.convergence.lower_bounds import least_mean_degree, stays_above
 
 
@@ -23,3 +23,14 @@ def test_random_rounds_have_at_least_the_least_degree(name, peers):
     schedule = design(name, 31, peers=peers)
     mean = np.mean([np.count_nonzero(schedule.round(t).to_dense()) / 31 - 1 for t in range(100)])
     assert 0.9 * mean < least_mean_degree(31, schedule.claims.expected_contraction) <= mean + 1e-9
+
+
+@pytest.mark.slow
+def test_the_rounds_of_a_large_schedule_whose_early_norms_defeat_lanczos():
+    schedule = design("euclid", 10007)
+    values = np.random.default_rng(1).standard_normal(schedule.nodes)
+    rounds = worst_case_rounds(schedule)
+    for step in range(rounds):
+        assert values.std() > 1e-3
+        values = schedule.round(step) @ values
+    assert values.std() < 1e-3

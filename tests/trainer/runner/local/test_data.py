@@ -150,7 +150,7 @@ def test_random_augmentation_is_the_same_on_whatever_rank():
     ("samples", "message"),
     [
         (3, "3 samples are too few for 4 nodes"),
-        (40, r"each of 4 nodes has 10 of 40 samples, fewer than --batch-size 16; use at most 10 \(or fewer nodes\)"),
+        (40, r"each of 4 nodes has 10 of 40 samples, fewer than --batch-size 16; pass --batch-size 10, or use fewer"),
     ],
 )
 def test_too_few_samples(samples, message):

@@ -345,7 +345,7 @@ def _require_batches(samples: int, nodes: int, batch_size: int) -> None:
     if share < batch_size:
         raise InputError(
             f"each of {nodes} nodes has {share} of {samples} samples, fewer than --batch-size {batch_size}; "
-            f"use at most {share} (or fewer nodes)"
+            f"pass --batch-size {share}, or use fewer nodes"
         )
 
 
