@@ -41,6 +41,13 @@ def settled(run: Run) -> TrainConfig:
     return with_algorithm(run.config, run.schedule)
 
 
+def _schedule_hash(run: Run) -> str:
+    """Return the hash of the schedule with which the run would continue in its folder."""
+    from topokit_trainer.runner.record.checkpoint import schedule_to_resume
+
+    return schedule_to_resume(run.schedule, run.config).content_hash
+
+
 def _check_folder(run: Run) -> None:
     """Raise an error if the run's folder already holds a run with different settings."""
     from topokit_trainer.runner.record.checkpoint import require_same_settings
@@ -54,7 +61,7 @@ def _check_folder(run: Run) -> None:
         require_same_code(folder, run.config)
         before = read_record(folder)
         then = before.config.trajectory() | {"schedule": before.topology}
-        require_same_settings(folder, then, settled(run).trajectory() | {"schedule": run.schedule.content_hash})
+        require_same_settings(folder, then, settled(run).trajectory() | {"schedule": _schedule_hash(run)})
 
 
 def train_missing(runs: Sequence[Run], train: Callable[[Run], Evaluations]) -> dict[Run, Evaluations]:
@@ -96,7 +103,7 @@ def _finished(run: Run) -> Evaluations | None:
     if folder is None or run.config.overwrite or not (folder / "summary.json").exists():
         return None
     then = read_record(folder)
-    same = then.topology == run.schedule.content_hash and then.config.trajectory() == settled(run).trajectory()
+    same = then.topology == _schedule_hash(run) and then.config.trajectory() == settled(run).trajectory()
     if same:
         out.note(f"skipped: {folder} already holds its results")
     return then.rows if same else None

@@ -7,8 +7,10 @@ from torch import nn
 
 from topokit import design
 from topokit.errors import InputError
+from topokit_cli.main import main
 from topokit_trainer import Trainer
 from topokit_trainer.common.released_schedules import as_released
+from topokit_trainer.elastic.routing.schedules import schedule_of
 from topokit_trainer.gossip import GossipMixer
 
 from support.cases.problems import blobs, linear, settings
@@ -23,6 +25,19 @@ def test_a_run_folder_keeps_its_matchings(tmp_path):
     resumed = Trainer(schedule, replace(config, steps=4), model=linear, data=blobs())
     assert resumed.progress.step == 2
     assert resumed.schedule.content_hash == RELEASED != schedule.content_hash
+
+
+def test_a_sweep_recognizes_its_finished_runs(tmp_path, capsys):
+    file = tmp_path / "matcha.json"
+    as_released(design("matcha", 6)).save(file)
+    options = ["-n", "6", "--steps", "1", "--seed", "0,1", "--gradients", "loop", "--out", str(tmp_path / "runs")]
+    assert main(["train", str(file), *options]) == 0
+    assert main(["train", "matcha", *options]) == 0
+    assert capsys.readouterr().err.count("skipped:") == 2
+
+
+def test_sites_keep_their_matchings():
+    assert schedule_of("matcha", 6).content_hash == RELEASED
 
 
 def test_a_mixer_resumes_on_the_new_matchings():

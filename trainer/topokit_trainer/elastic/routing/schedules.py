@@ -20,6 +20,7 @@ from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit.trees import Tree, gather_seconds, pack_trees, tree_seconds
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
+from topokit_trainer.common.released_schedules import as_released
 from topokit_trainer.elastic.quorum.reports import KEEPS_TOPOLOGY, PROTOCOL, Routes
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.links import Pair, host_name, relayed_pairs, site_of_host, usable_links, with_links
@@ -63,7 +64,8 @@ def obstacle(topology: str, sites: int, protocol: int = PROTOCOL) -> str:
 @cache
 def _if_it_exists(topology: str, sites: int) -> Schedule | None:
     try:
-        return as_schedule(topology, sites)
+        # Sites exchange only the name, so its rounds are part of the protocol, and of every stored log.
+        return as_released(as_schedule(topology, sites))
     except GraphError:
         return None
 
