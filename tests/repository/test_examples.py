@@ -62,7 +62,7 @@ def test_squarm_learns_and_skips_some_messages(tmp_path):
 @pytest.mark.dist
 def test_acid_learns_and_all_ranks_evaluate_the_same_model(tmp_path):
     script = PLAIN.with_name("acid.py")
-    shorten(script, tmp_path, {"range(20)": "range(4)"})
+    shorten(script, tmp_path, {"steps(900)": "steps(200)"})
     said = "".join(said for _, said, _ in run_ranks(said_by, 2, run_script, script.name, str(tmp_path)))
     first, second = accuracies(said)
     assert first == second > 0.8
@@ -94,7 +94,7 @@ def test_a_gpt_learns_a_sentence_by_outer_steps_and_by_ddp(tmp_path, size, optio
 def test_readme_shows_the_difference_which_is_six_lines():
     before, after = (path.read_text().splitlines() for path in (PLAIN, GOSSIP))
     whole = list(difflib.unified_diff(before, after, n=len(after), lineterm=""))[3:]
-    (block,) = re.findall(r"^```diff\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
+    _hook, block = re.findall(r"^```diff\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
     shown = [line for line in block.splitlines() if line.strip()]
     rest = iter(whole)
     assert all(line in rest for line in shown), "README shows other lines, or another order"

@@ -35,10 +35,11 @@ from support.processes.ranks import run_ranks, start_server
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "topokit" / "schedule" / "draws.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-ON_TERMINAL = ["learned.md"]  # pages that show what a terminal gets; the others show piped output
+# These pages show what a terminal of 80 columns gets; the others show piped output.
+ON_TERMINAL = ["README.md", "design.md", "learned.md"]
 ON_RANKS = {"gossip.md": 4}
 # Other tests run the Python of these pages: test_fixed_ranks, where the libraries are loaded, and test_tutorials.
-ELSEWHERE = ["callbacks.md", "cluster.md"]
+ELSEWHERE = ["callbacks.md", "cluster.md", "ddp.md"]
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 
 
@@ -103,6 +104,8 @@ def terminal(monkeypatch):
 def test_snippets(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TTY_COMPATIBLE", str(int(page.name in ON_TERMINAL)))
+    if page.name in ON_TERMINAL:
+        monkeypatch.setenv("COLUMNS", "80")
     start_server()
     monkeypatch.setattr(compressed, "ROUNDS", ROUNDS)
     build_once(monkeypatch)
@@ -142,6 +145,11 @@ def test_links_lead_somewhere(page):
             there = page.parent / target if target else page
             assert there.exists(), f"{page.name} links to {target}"
             assert not anchor or anchor in anchors(there), f"{page.name} links to {target}#{anchor}"
+
+
+def test_the_index_lists_the_commands_that_readme_runs():
+    listed = re.findall(r"\| `(topokit .*)` \|", (ROOT / "docs" / "index.md").read_text())
+    assert listed == re.findall(r"^\$ (.*)", (ROOT / "README.md").read_text(), re.MULTILINE)
 
 
 def anchors(page):
