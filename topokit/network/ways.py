@@ -33,6 +33,8 @@ FORESIGHT = (
 )
 INEXACT_GAIN = 1.08  # the speed-up over the exact ways for which a run gives up the exact result
 LEAVING_GAIN = 1.01  # the speed-up for which machines are left out of the exchanges
+BACKWARD = 0.6  # the fraction of a pass during which its gradients can travel
+HIDEABLE = 0.8  # the fraction of the gradients that can travel by then; those of the first layers come too late
 
 
 class ExchangeSeconds(NamedTuple):
@@ -132,6 +134,22 @@ def choose_way(
 def step_seconds(paces: Sequence[Pace], counts: Sequence[int]) -> float:
     """Return the seconds in which the last machine computes its share of a step. One without samples steps too."""
     return max(pace.seconds(count) or pace.per_step for pace, count in zip(paces, counts, strict=True))
+
+
+def overlap_seconds(paces: Sequence[Pace]) -> float:
+    """Estimate how long gradients can travel during a step's last backward pass, on the machine with the shortest one.
+
+    Examples
+    --------
+    >>> overlap_seconds([Pace(speed=6, batch=12)] * 2)
+    0.6
+    """
+    seconds = []
+    for pace, count in zip(paces, divide(paces[0].batch, 1, paces), strict=True):
+        if count:
+            passes = ceil(count / pace.size) if pace.size else 1
+            seconds.append((pace.seconds(count) - pace.per_step) / passes)
+    return BACKWARD * min(seconds)
 
 
 def _together(

@@ -27,3 +27,16 @@ def test_one_bad_round_changes_nothing_for_good_but_two_do(trouble):
     twice = after_round(once, **trouble)
     assert (recovered.is_exact, recovered.counts) == settled
     assert (twice.is_exact, twice.counts) != settled
+
+
+@pytest.mark.parametrize(
+    ("overlaps", "visible", "way"), [(True, 0.5, "exact"), (True, 10.0, "compressed"), (False, 10.0, "compressed")]
+)
+def test_a_run_stays_exact_if_the_backward_pass_hides_a_long_transfer(overlaps, visible, way):
+    pace = Pace(speed=0.3, batch=12)  # a step of two machines takes 20 s
+    plan = Plan()
+    while plan.first < 50:
+        exchange = (1.4 if plan.compressor else visible) if plan.steps >= 3 else None
+        own = Status(plan.first + plan.steps, 10_000, pace, link=Link(0.0, 10.0, 0.0), exchange=exchange)
+        plan = next_plan(plan, {"a": own, "b": own}, RULES._replace(overlaps=overlaps))
+    assert (plan.way, plan.is_exact, plan.transfer) == (way, way == "exact", 10.0)

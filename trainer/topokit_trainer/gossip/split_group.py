@@ -10,9 +10,11 @@ from __future__ import annotations
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
+from torch import nn
 
 from topokit.errors import InputError
 from topokit.kinds.trees import even_trees
@@ -24,10 +26,13 @@ from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.averaging.trees import TreeMean
 from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.background import Background, background_of
 from topokit_trainer.gossip.broadcast import copy_from, find_differing
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.split import RankLockstep, RankShare, name_of
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.split.gradients import GradientMean
+from topokit_trainer.mixer.split.overlap import OverlappedMean
 from topokit_trainer.mixer.split.plan import next_plan
 from topokit_trainer.mixer.split.status import Plan, Status
 
@@ -91,7 +96,7 @@ class SplitGroup(GossipGroup):
             return TreeMean(Subset(engine, list(map(self._names.index, names))), even_trees(len(names)), compressor)
         trees = self._schedule.trees
         is_open = self.world.firewalled is None
-        if compressor is None and is_open and (trees is None or self.world.backend == "nccl"):
+        if compressor is None and is_open and self.world.backend == "nccl":  # gloo's cannot run in the background
             return AllReduce(engine, exact=True)
         return TreeMean(
             engine, trees or shallowest_trees(engine.living, None if is_open else engine.linked), compressor
@@ -112,8 +117,11 @@ class SplitGroup(GossipGroup):
                 self._rounds = outer.rounds = outer.rounds + 1
             while True:
                 with lockstep.meeting():
-                    statuses = dict(zip(self._names, self.world.gather(self.share.status()), strict=True))
+                    everyone = self.world.gather((self.share.status(), lockstep.overlaps))
+                    statuses = {name: status for name, (status, _) in zip(self._names, everyone, strict=True)}
+                    lockstep.overlaps = all(overlaps for _, overlaps in everyone)
                     lockstep.plan_round(statuses, tells=self.world.rank == 0)
+                lockstep.prepare_background()
                 if not lockstep.plan.probes:
                     break
                 if lockstep.name in lockstep.plan.linked:
@@ -164,6 +172,10 @@ class _Lockstep(RankLockstep):
     def __init__(self, group: SplitGroup, replica: Replica) -> None:
         super().__init__(group.share, replica)
         self._group = group
+        self._background: Background | None = None
+        # NCCL needs one order of all operations, and SyncBatchNorm has collectives within the backward pass.
+        modules = () if replica.tensors.model is None else replica.tensors.model.modules()
+        self.overlaps = group.world.backend != "nccl" or not any(isinstance(x, nn.SyncBatchNorm) for x in modules)
         self._rules = self._rules._replace(skips_steps=False, may_leave=group.world.firewalled is None)
         self.saved_plan = Plan() if replica.settings.adapts else None
 
@@ -179,8 +191,33 @@ class _Lockstep(RankLockstep):
     def plan_round(self, statuses: dict[str, Status], *, tells: bool) -> None:
         """Plan among the ranks that still take part, in the order of the ranks."""
         present = {name: status for name, status in statuses.items() if name in (self.plan.counts or statuses)}
-        self.saved_plan = next_plan(self.plan, present, self._rules)
+        self.saved_plan = next_plan(self.plan, present, self._rules._replace(overlaps=self.overlaps))
         self.begin_round(present, tells=tells)
+
+    def prepare_background(self) -> None:
+        """Keep a `Background` only while the plan has exact exchanges. All ranks call this together."""
+        plan = self.plan
+        is_needed = self.is_on and plan.steps > 0 and plan.compressor is None and len(plan.counts) > 1
+        if is_needed != (self._background is not None):
+            self._mean = None
+            self._background = background_of(self._group.world, self._group.exchange.count) if is_needed else None
+
+    def _new_mean(self, parameters: Sequence[nn.Parameter]) -> GradientMean:
+        if self._background is None:
+            return super()._new_mean(parameters)
+        if isinstance(self._mean, OverlappedMean):  # the script has unfrozen a layer
+            self._mean.discard(self._round_averaging())
+        return OverlappedMean(parameters, self._replica.tensors.model, self._group.world, self._background)
+
+    def expect_gradients(self, factor: float) -> None:
+        if self.is_on and self.overlaps and isinstance(self._mean, OverlappedMean):
+            scale = None if self.loss_scale is None else self.loss_scale()
+            announce_step = partial(self._group.coordinator.begin, self.step + 1)
+            self._mean.watch(self._round_averaging(), factor / (scale or 1.0), announce_step)
+
+    def expect_no_gradients(self) -> None:
+        if isinstance(self._mean, OverlappedMean):
+            self._mean.stop_watching()
 
     def _averaging_among(self, names: Sequence[str], compressor: str | None) -> Averaging:
         return self._group.gradient_averaging(names, compressor)
@@ -189,4 +226,7 @@ class _Lockstep(RankLockstep):
         coordinator = self._group.coordinator
         coordinator.begin(self.step + 1)  # so that a rank that has left its loop notices
         with coordinator.waiting(self._group.rounds + 1):
-            return super().average(factor, weight, values)
+            totals = super().average(factor, weight, values)
+        if isinstance(self._mean, OverlappedMean) and self._mean.has_repeated:
+            self.overlaps = False
+        return totals

@@ -17,7 +17,7 @@ class MessageLostError(TopokitError):
 
 
 class Subset:
-    """The `Membership` and `Transport` of some nodes of `members`, which must have one node per rank.
+    """The `Membership` of some nodes of `members`, which must have one node per rank.
 
     A node that loses a message raises `MessageLostError`, and so sends nothing that lacks that message. Each node
     therefore gets either the whole mean or an error.
@@ -32,8 +32,17 @@ class Subset:
 
     def transport(self, state: Sequence[Tensor]) -> Transport:
         """Return the transport of one exchange."""
-        self._transport = self._members.transport(state)
-        return self
+        return self.through(self._members.transport(state))
+
+    def through(self, transport: Transport) -> Transport:
+        """Return a transport within the subset, given one between all members."""
+        return _SubsetTransport(transport, self._nodes)
+
+
+class _SubsetTransport:
+    def __init__(self, transport: Transport, nodes: Sequence[int]) -> None:
+        self._transport = transport
+        self._nodes = nodes
 
     def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Arrivals:
         """Start the sends and receives, whose ranks are indices into the subset."""

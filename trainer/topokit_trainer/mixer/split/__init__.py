@@ -6,6 +6,7 @@
 `backward`                   notices the end of a backward pass in a loop that does not report it
 `share`, `speed`             `Share`: what a rank knows of the run, and its timer; the fixed cost and the speed
 `lockstep`, `gradients`      `Lockstep`: a machine's part in averaging gradients in every step; the mean itself
+`overlap`                    the exact mean on fixed ranks, which begins during the backward pass
 `plan`, `status`, `telling`  the plan of a round; the numbers from which it is made; the line that explains it
 `link`                       the measurement of an exchange before the first step
 ===========================  ===========================================================================================

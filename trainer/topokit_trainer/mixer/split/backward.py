@@ -63,8 +63,9 @@ def _wrapped(backward: Callable[..., None]) -> Any:
             backward(*arguments, **keywords)
         finally:
             _thread.in_backward = False
-        for _, after in callbacks:
-            torch.compiler.disable(after)()
+        for before, after in callbacks:
+            if (before, after) in _thread.callbacks:  # an earlier callback may have ended its block
+                torch.compiler.disable(after)()
 
     vars(with_callbacks)["calls_topokit"] = True
     return with_callbacks

@@ -21,7 +21,7 @@ from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.common.averaging.pipeline import Pipeline
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.consensus import sum_type
-from topokit_trainer.common.parameters.layout import Layout, Roles
+from topokit_trainer.common.parameters.layout import Layout, ParameterEntry, Roles
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.torch_private import copy_each_, scale_each_
 
@@ -85,14 +85,12 @@ class GradientMean:
     def average_(self, averaging: Averaging, step: int, own: Contribution) -> Result:
         """Replace the gradients by the mean. They stay unchanged if one is sparse, or if the exchange fails."""
         is_sparse = any(p.grad is not None and p.grad.layout != torch.strided for p in self.parameters)
-        has_gradient = self._gather(0.0 if is_sparse else own.factor / (own.loss_scale or 1.0))
+        own_factor = 0.0 if is_sparse else own.factor / (own.loss_scale or 1.0)
+        has_gradient = [entry.parameter.grad is not None and own_factor != 0 for entry in self._layout.entries]
         values = [*own.values, *[0.0] * (VALUES - len(own.values))]
         numbers = [0.0, 1.0, step, own.weight, own.loss_scale is not None, is_sparse, *values, *has_gradient]
         header = to_device(torch.tensor([numbers], dtype=torch.float64, device="cpu"), self._device)
-        for stack in self._stacks:  # a compressor may hide NaN and Inf, which gradient scalers must see
-            header[0, 0] += 0 * stack.sum()
-        self._exchange(averaging, step, header)
-        zero_or_nan, ones, steps, weight, scalers, sparse, *rest = header[0].tolist()
+        zero_or_nan, ones, steps, weight, scalers, sparse, *rest = self._exchange(averaging, step, own_factor, header)
         if abs(steps / ones - step) > SAME_STEP:
             raise InputError(
                 f"the gradients of step {step + 1} have met those of another step. With split_batch=True, all machines "
@@ -111,36 +109,31 @@ class GradientMean:
         self._scatter(is_used, factor)
         return Result([value / weight for value in rest[:VALUES]], has_gradients=True)
 
-    def _gather(self, factor: float) -> list[bool]:
-        """Copy `factor` times the gradients into the stacks, and return which of the layout's entries have one."""
-        entries = self._layout.entries
-        gradients = [entry.parameter.grad for entry in entries]
-        has_gradient = [x is not None and factor != 0 for x in gradients]
-        if not all(has_gradient):
-            for stack in self._stacks:
-                stack.zero_()
-        places = [entry.local for entry in compress(entries, has_gradient)]
-        copy_each_(places, [real_values(x) for x in compress(gradients, has_gradient)])
-        scale_each_(self._stacks, factor)
-        return has_gradient
-
     def _scatter(self, is_used: Sequence[bool], factor: float) -> None:
-        scale_each_(self._stacks, factor)
         for entry, used in zip(self._layout.entries, is_used, strict=True):
             if not used:
                 entry.parameter.grad = None
             elif entry.parameter.grad is None:
                 entry.parameter.grad = torch.empty_like(entry.parameter)
         entries = list(compress(self._layout.entries, is_used))
-        copy_each_([real_values(entry.parameter.grad) for entry in entries], [entry.local for entry in entries])
+        gradients = [real_values(entry.parameter.grad) for entry in entries]
+        means = [entry.local for entry in entries]
+        if not _multiply_on_cpu_(gradients, means, factor):
+            scale_each_(self._stacks, factor)
+            copy_each_(gradients, means)
 
-    def _exchange(self, averaging: Averaging, step: int, header: Tensor) -> None:
+    def _exchange(self, averaging: Averaging, step: int, factor: float, header: Tensor) -> list[float]:
+        """Put the mean of `factor` times the gradients into the stacks, and return the mean of the header."""
+        gather_(self._layout.entries, factor)
+        for stack in self._stacks:  # a compressor may hide NaN and Inf, which gradient scalers must see
+            header[0, 0] += 0 * stack.sum()
         if averaging.feedback and not self._errors:
             self._errors = [torch.zeros_like(stack) for stack in self._stacks]
         if self._averaging is None or self._averaging.of_values is not averaging:
             self._averaging = WithHeader(averaging)
         blocks = [header_block(header), *self._blocks(averaging, step)]
         Pipeline(self._averaging, averaging.members.transport(self._stacks), blocks).advance(1.0)
+        return header[0].tolist()
 
     def _blocks(self, averaging: Averaging, step: int) -> Iterator[ExchangeBlock]:
         by_tensor = averaging.unit == "tensors"
@@ -151,6 +144,38 @@ class GradientMean:
             yield ExchangeBlock(
                 step, number, shape, dtypes, averaging.pieces(shape, whole), shape.of(self._stacks), errors
             )
+
+
+def dense_gradient(entry: ParameterEntry) -> Tensor | None:
+    """Return the gradient of an entry's parameter, or None if it is missing or sparse."""
+    gradient: Tensor | None = entry.parameter.grad
+    return gradient if gradient is not None and gradient.layout == torch.strided else None
+
+
+def gather_(entries: Sequence[ParameterEntry], factor: float) -> None:
+    """Write `factor` times the entries' dense gradients into the stacks, and zeros for the others."""
+    places = []
+    gradients = []
+    for entry in entries:
+        gradient = dense_gradient(entry)
+        if gradient is None or factor == 0:
+            entry.local.zero_()
+        else:
+            places.append(entry.local)
+            gradients.append(real_values(gradient))
+    if not _multiply_on_cpu_(places, gradients, factor):
+        copy_each_(places, gradients)
+        scale_each_(places, factor)
+
+
+def _multiply_on_cpu_(targets: Sequence[Tensor], sources: Sequence[Tensor], factor: float) -> bool:
+    """Copy and scale in one pass over memory, if each pair has one dtype and is on the CPU. Otherwise return False."""
+    pairs = list(zip(targets, sources, strict=True))
+    if not all(target.is_cpu and source.is_cpu and target.dtype == source.dtype for target, source in pairs):
+        return False
+    for target, source in pairs:
+        torch.mul(source, factor, out=target)
+    return True
 
 
 def scale_gradients_(parameters: Sequence[nn.Parameter], factor: float) -> None:

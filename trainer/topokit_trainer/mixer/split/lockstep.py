@@ -25,7 +25,7 @@ from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.split.gradients import Contribution, GradientMean, scale_gradients_
 from topokit_trainer.mixer.split.link import measure_link
 from topokit_trainer.mixer.split.order import hash_of
-from topokit_trainer.mixer.split.plan import Rules
+from topokit_trainer.mixer.split.plan import FEWEST_EXCHANGES, Rules
 from topokit_trainer.mixer.split.status import Link, Plan, Status
 
 T = TypeVar("T")
@@ -36,7 +36,6 @@ SUMS = 4
 DRIFT_OF_CHANGE = 0.1  # weights have drifted if they differ by this fraction of the round's change,
 DRIFT_OF_WEIGHTS = 1e-5  # plus this fraction of their norm, which rounding can reach in a long run
 SUM_DIGITS = 9  # their rounding is far below `DRIFT_OF_WEIGHTS`
-FEWEST_EXCHANGES = 3  # a round's first exchange may wait for a machine that is still loading its state
 NO_GRADIENTS = "the loop computes no dense gradients with backward()"
 FIXED_SETTINGS = "the script's settings ask for them"
 
@@ -133,6 +132,12 @@ class Lockstep(ABC):
         self._last_batches = batches
         self._has_averaged = False
 
+    def expect_gradients(self, factor: float) -> None:  # noqa: B027
+        """Note that `average` will follow the next backward pass, with this `factor`. Fixed ranks then send early."""
+
+    def expect_no_gradients(self) -> None:  # noqa: B027
+        """Undo `expect_gradients`, because the step or the loop has ended."""
+
     def average(self, factor: float, weight: float, values: Sequence[float]) -> list[float] | None:
         """Replace the gradients by those of the whole batch; see `Contribution`.
 
@@ -155,17 +160,24 @@ class Lockstep(ABC):
         replica = self._replica
         parameters = replica.mixed_parameters(replica.trained_since_start())
         if self._mean is None or not _are_same(self._mean.parameters, parameters):
-            self._mean = GradientMean(parameters, replica.tensors.model, replica.device)
-        if self._averaging is None:
-            self._averaging = self._averaging_among(list(self.plan.counts), self.plan.compressor)
-        result = self._mean.average_(self._averaging, self.step, own)
+            self._mean = self._new_mean(parameters)
+        result = self._mean.average_(self._round_averaging(), self.step, own)
         self._has_seen_gradients |= result.has_gradients
         if result.has_sparse or not self._has_seen_gradients:
             self._needs_local = NO_GRADIENTS
         return result.values
 
+    def _new_mean(self, parameters: Sequence[nn.Parameter]) -> GradientMean:
+        return GradientMean(parameters, self._replica.tensors.model, self._replica.device)
+
+    def _round_averaging(self) -> Averaging:
+        if self._averaging is None:
+            self._averaging = self._averaging_among(list(self.plan.counts), self.plan.compressor)
+        return self._averaging
+
     def end_step(self) -> None:
         """Take part in the step's exchange if the loop has had no backward pass, because the others may wait for it."""
+        self.expect_no_gradients()
         if self.has_peers and not self._has_averaged:
             parameters = self._replica.tensors.parameters
             own = [parameter.grad for parameter in parameters]

@@ -14,11 +14,13 @@ from topokit.network.ways import (
     COMPRESSED,
     EXACT,
     FORESIGHT,
+    HIDEABLE,
     LOCAL,
     WORTHWHILE,
     ExchangeSeconds,
     Way,
     choose_way,
+    overlap_seconds,
     step_seconds,
 )
 from topokit_trainer.mixer.split import telling
@@ -26,6 +28,7 @@ from topokit_trainer.mixer.split.status import Link, Plan, Status
 
 ROUND_STEPS = 15  # the usual length of a round
 LONGEST_ROUND = 30.0  # seconds; a site that joins, or that has no samples, waits for the end of the round
+FEWEST_EXCHANGES = 3  # to measure them; a round's first may wait for a machine that is still loading its state
 MEETING_SHARE = 0.002  # rounds get longer if the meetings between them would take more of the time
 RETRY_SHARE = 0.005  # the fraction of the time that is spent on trying machines without samples again
 STEADY = 1.03  # the shares change only if that makes a step this many times as fast
@@ -37,7 +40,7 @@ LOST = "their messages keep getting lost"
 
 
 class Rules(NamedTuple):
-    """What does not change during a run.
+    """What the machines of a run can do.
 
     Attributes
     ----------
@@ -47,12 +50,15 @@ class Rules(NamedTuple):
         Whether a machine's loop can skip steps, as that of a site does.
     may_leave : bool
         Whether some machines can exchange without the others.
+    overlaps : bool
+        Whether exact gradients travel during the backward pass.
     """
 
     compressor: str
     ratio: float
     skips_steps: bool = True
     may_leave: bool = True
+    overlaps: bool = False
 
 
 def next_plan(
@@ -82,6 +88,8 @@ class _Planner:
         self._left = self._total - self._step
         self._paces = {name: status.pace for name, status in statuses.items() if status.pace is not None}
         self._needs_samples = any(status.needs_samples for status in statuses.values())
+        # The other machines have also waited for the last one to arrive.
+        self._measured = min((own.exchange for own in statuses.values() if own.exchange is not None), default=None)
 
     def plan(self, *, waits: bool, closing: bool) -> Plan:
         plan = self._with_link(self._after_round())
@@ -117,14 +125,25 @@ class _Planner:
                 return replace(plan, linked=[])
             link = Link(*map(max, zip(*links, strict=True)))
             return replace(plan, latency=link.latency, transfer=link.transfer, codec=link.codec)
-        # The other machines have also waited for the last one to arrive.
-        measured = min((status.exchange for status in statuses if status.exchange is not None), default=None)
+        measured = self._measured
         if measured is None:
             return plan
         latency = min(last.latency, measured)
         if last.compressor is None:
-            return replace(plan, latency=latency, transfer=measured - latency)
+            visible = measured - latency  # the backward pass may have hidden the rest of the transfer
+            return replace(plan, latency=latency, transfer=min(max(last.transfer, visible), visible + self._overlap()))
         return replace(plan, latency=latency, codec=max(measured - latency - last.transfer * self._rules.ratio, 0.0))
+
+    def _overlap(self) -> float:
+        """Return the seconds of a transfer that the backward pass can hide."""
+        paces = [pace for pace in self._paces.values() if pace.speed]
+        return overlap_seconds(paces) if self._rules.overlaps and paces else 0.0
+
+    def _exact_seconds(self, plan: Plan) -> float:
+        """Return the seconds that an exact exchange adds to a step."""
+        if self._rules.overlaps and self._measured is not None and self._last.compressor is None:
+            return self._measured
+        return plan.latency + plan.transfer - min(self._overlap(), HIDEABLE * plan.transfer)
 
     # The next round
 
@@ -142,7 +161,7 @@ class _Planner:
             return self._lone(plan, names[0])
         unsure = [name for name, status in self._statuses.items() if not status.is_sure]
         if unsure:
-            is_slow = plan.latency + plan.transfer > WORTHWHILE
+            is_slow = self._exact_seconds(plan) > WORTHWHILE
             return self._trial(plan, unsure, compresses=is_slow)
         if overdue := self._overdue(plan):
             return self._trial(plan, overdue, compresses=plan.way == COMPRESSED)
@@ -220,7 +239,7 @@ class _Planner:
     def _exchanges(self, plan: Plan) -> ExchangeSeconds:
         compressed = plan.latency + plan.transfer * self._rules.ratio + plan.codec
         local = compressed + plan.latency + OUTER_STEP * plan.codec  # with a meeting and an outer step
-        return ExchangeSeconds(plan.latency + plan.transfer, compressed, local)
+        return ExchangeSeconds(self._exact_seconds(plan), compressed, local)
 
     def _way(self, plan: Plan, exchanges: ExchangeSeconds) -> tuple[Way, bool]:
         """Return the way for the next round, and whether the run will keep it if the measurements stay the same."""
@@ -260,7 +279,8 @@ class _Planner:
         steps = max(ROUND_STEPS, 2 * refresh / seconds)
         if self._total / ROUND_STEPS * meeting > WORTHWHILE:  # the rounds of a short run do not depend on timing
             steps = max(steps, meeting / (MEETING_SHARE * seconds))
-        return int(min(longest, ceil(min(steps, LONGEST_ROUND / seconds))))
+        fewest = FEWEST_EXCHANGES if self._rules.overlaps else 1  # only a measurement shows how much is hidden
+        return int(min(longest, max(ceil(min(steps, LONGEST_ROUND / seconds)), fewest)))
 
     def _started(self, plan: Plan, counts: dict[str, int], steps: int, compressor: str | None) -> Plan:
         last_work = {

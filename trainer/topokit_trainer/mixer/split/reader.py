@@ -60,6 +60,8 @@ class Reader:
     def close(self) -> None:
         """Forget a step that has begun, and stop the workers."""
         self.share.timer.cancel()
+        if self.share.lockstep is not None:
+            self.share.lockstep.expect_no_gradients()
         self._loader = None
         self._loaded = iter(())
 

@@ -70,6 +70,8 @@ class StepTimer:
         """Return the time. This waits for the device, whose work would otherwise not be measured."""
         if self._device.type == "mps":  # its function takes no device
             torch.mps.synchronize()
+        elif self._device.type == "cuda":  # another stream may be waiting for the gradients of a slower rank
+            torch.cuda.current_stream(self._device).synchronize()
         elif self._device.type != "cpu":
             torch.get_device_module(self._device).synchronize(self._device)
         return perf_counter()

@@ -107,9 +107,13 @@ class Step:
     def resume_pass(self) -> None:
         """Prepare the gradients for a further backward pass on the same batch, after `finish`."""
         factor = self._part.passes[self._begun - 1].factor
-        if self._is_current and factor != self._factor:
+        if not self._is_current:
+            return
+        if factor != self._factor:
             scale_gradients_(self._share.tensors.parameters, self._factor / factor)
             self._factor = factor
+        if self.is_last_pass and self._share.lockstep is not None:
+            self._share.lockstep.expect_gradients(factor)
 
     def record(self, values: Sequence[Tensor | float]) -> None:
         """Record up to `VALUES` numbers of the current pass, such as its loss, for `totals`."""
