@@ -3,17 +3,16 @@
 from dataclasses import replace
 
 import pytest
-from torch import nn
 
 from topokit import design
-from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import Trainer
 from topokit_trainer.common.released_schedules import as_released
 from topokit_trainer.elastic.routing.schedules import schedule_of
-from topokit_trainer.gossip import GossipMixer
 
 from support.cases.problems import blobs, linear, settings
+from support.gossip.released_workers import resume_by_name
+from support.processes.ranks import run_ranks
 
 RELEASED = "sha256:1c0a38b725c11f4932495bedb90c8b379bbeb29e3131a22e52bf2bc7f7a986f6"  # of matcha on 6 nodes
 
@@ -40,12 +39,6 @@ def test_sites_keep_their_matchings():
     assert schedule_of("matcha", 6).content_hash == RELEASED
 
 
-def test_a_mixer_resumes_on_the_new_matchings():
-    mixer = GossipMixer(nn.Linear(2, 2), "ring")
-    state = mixer.state_dict() | {"schedule": RELEASED}
-    mixer._group._schedule = design("matcha", 6)  # instead of starting six ranks
-    with pytest.warns(RuntimeWarning, match="other matchings of the same graph"):
-        mixer.load_state_dict(state)
-    mixer._group._schedule = design("matcha", 6, budget=0.3)
-    with pytest.raises(InputError, match="saved with the schedule"):
-        mixer.load_state_dict(state)
+@pytest.mark.dist
+def test_a_mixer_keeps_its_matchings():
+    assert run_ranks(resume_by_name, 6) == [{RELEASED}] * 6

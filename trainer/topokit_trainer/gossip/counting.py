@@ -9,7 +9,6 @@ from typing import Any
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import Counts, RoundUnderWay
-from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.released_schedules import as_released
@@ -46,6 +45,11 @@ class FixedGroup(Group):
         self.share = RankShare(world, replica, weakref.proxy(self)) if self._settings.split_batch else None
         if self.share is not None:
             self.share.lockstep = RankLockstep(self.share, replica)
+
+    @property
+    def schedule(self) -> Schedule | None:
+        """The schedule in use."""
+        return self._schedule
 
     @property
     def steps(self) -> int:
@@ -142,15 +146,18 @@ class FixedGroup(Group):
         else:
             fits = saved is not None and self._schedule.has_hash(saved)
             own = f"{self._schedule.name} ({self._schedule.content_hash})"
-            # The estimates of compressed gossip belong to the saved matchings.
-            if not fits and state["compressed"] is None and as_released(self._schedule).has_hash(saved):
-                warn(f"the state was saved with other matchings of the same graph; the run resumes with {own}")
+            if not fits and (released := as_released(self._schedule)).has_hash(saved):
+                self._continue_with(released)
                 return
         if not fits:
             raise InputError(
                 f"the state was saved with the schedule {state['name']} ({saved}), but this mixer has {own}; use "
                 "the schedule that the run was started with, or begin with a new mixer"
             )
+
+    def _continue_with(self, schedule: Schedule) -> None:
+        """Replace the schedule by one on the same graph, before the tensors of a state are loaded."""
+        self._schedule = schedule
 
     def skip_to(self, steps: int) -> None:
         """Set the step and round counters as if `steps` steps had been taken."""

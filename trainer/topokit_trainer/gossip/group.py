@@ -408,6 +408,11 @@ class GossipGroup(FixedGroup):
         own = {"weights": initial_sync.fingerprint_of(self._replica), "updates": self._guard.state_dict()}
         return super().state_dict() | own | {"followed": self._followed.state_dict()} | self._memory.state_dict()
 
+    def _continue_with(self, schedule: Schedule) -> None:
+        super()._continue_with(schedule)
+        self._engine.take_over(schedule, self.exchange, schedule.copies)
+        self._memory.change_schedule(schedule)
+
     def _load_tensors(self, state: dict[str, Any]) -> None:
         if self._overwritten is not None:
             self._overwritten.require_not_lost(self._replica, state)

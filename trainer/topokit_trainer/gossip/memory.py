@@ -98,6 +98,14 @@ class Memory:
             self.compressed.follow(stacks, in_sync=True)
         self._start_outer_steps(stacks, in_sync=True)
 
+    def change_schedule(self, schedule: Schedule) -> None:
+        """Build the state anew for another schedule, so that a state saved with that schedule can be loaded."""
+        self._replica.wait_for_messages()
+        self._schedule = schedule
+        if self.compressed is not None:
+            self.compressed.change_schedule(schedule)
+        self._restart(self._replica.rows.gather())
+
     def change_settings(self, settings: Settings) -> None:
         """Begin the outer steps anew with other settings. All ranks must have the same weights, and an exact mean."""
         assert settings.outer is not None

@@ -409,6 +409,7 @@ class GossipMixer(Mixer[FixedGroup]):
             compressor.
         """
         super().load_state_dict(state)
+        self.schedule = self._group.schedule  # a released state may bring its own rounds
         share = self._group.share
         are_equal = share is not None and share.averages_gradients and not share.left_out
         if state.get("rank", self.rank) != self.rank and not are_equal:

@@ -89,6 +89,10 @@ class CompressedRounds:
             consensus_step = tuned_step(schedule, self._replicas.codec, self._make, 0)
         self.gamma = float(engine.world.first(consensus_step))
 
+    def change_schedule(self, schedule: Schedule) -> None:
+        """Use another schedule from the next `restart` on."""
+        self._plans = ChannelPlans(schedule, self._engine.world)
+
     def restart(self, rows: ParameterRows) -> None:
         """Start new public estimates at the values of `rows`. The ranks exchange them before the next round."""
         start = [stack[0].to(sum_type(stack.dtype)) if self._wide else stack[0] for stack in rows.gather()]
