@@ -195,12 +195,12 @@ def test_a_model_on_two_devices_takes_its_outer_step(moved):
 def test_a_split_batch_waits_for_the_device_of_the_model():
     model = nn.Linear(4, 4).to("cuda:1")
     with (
-        mock.patch.object(torch.cuda, "synchronize") as synchronize,
+        mock.patch.object(type(torch.cuda.current_stream()), "synchronize", autospec=True) as synchronize,
         ElasticMixer(model, "tree-packing", state=[], every=2, split_batch=True) as mixer,
     ):
         for _ in mixer.loader(DataLoader(range(8), batch_size=4), steps=2):
             mixer.mix()
-    assert synchronize.call_args_list == [mock.call(torch.device("cuda:1"))] * 2
+    assert [call.args[0].device for call in synchronize.call_args_list] == [torch.device("cuda:1")] * 2
 
 
 def test_master_weights_write_each_dtype_in_a_call_of_its_own():
