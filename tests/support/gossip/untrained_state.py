@@ -89,7 +89,7 @@ def costs():
     model = Stateful()
     mixer = mixer_of(model)
     with (
-        mock.patch.object(untrained, "fingerprints", wraps=untrained.fingerprints) as hashed,
+        mock.patch.object(untrained, "ordered_fingerprints", wraps=untrained.ordered_fingerprints) as hashed,
         mock.patch.object(dist, "batch_isend_irecv", wraps=dist.batch_isend_irecv) as posted,
     ):
         for _ in range(64):
@@ -109,7 +109,7 @@ def with_batch_norm():
     mixer = mixer_of(model)
     mixer.mix()  # the first round also sets up shared memory
     sent = set()
-    with mock.patch.object(untrained, "fingerprints", wraps=untrained.fingerprints) as hashed:
+    with mock.patch.object(untrained, "ordered_fingerprints", wraps=untrained.ordered_fingerprints) as hashed:
         for _ in range(4):
             model(torch.randn(3, 4))
             model.bias.data += rank()

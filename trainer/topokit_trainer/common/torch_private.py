@@ -5,7 +5,7 @@ Each name is looked up only when it is needed. If a PyTorch version renames one,
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -73,6 +73,12 @@ def compile_error() -> type[Exception]:
     from torch._dynamo.exc import TorchDynamoException
 
     return TorchDynamoException
+
+
+def never_compiled(hook: Callable[..., None]) -> Callable[..., None]:
+    """Like ``torch.compiler.disable``, but import the compiler, which takes seconds, only in the first call."""
+    # PyTorch sets an attribute of the function, which a bound method does not allow.
+    return torch._disable_dynamo(lambda *arguments: hook(*arguments))
 
 
 def version_of(tensor: Tensor) -> int:

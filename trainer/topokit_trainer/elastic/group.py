@@ -28,7 +28,7 @@ from topokit_trainer.elastic.protocol.site_means import AveragedModel
 from topokit_trainer.elastic.quorum.lighthouse import PATIENCE, Lighthouse
 from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.replay import Replay
-from topokit_trainer.elastic.quorum.reports import LOCKSTEP, PROTOCOL, VOTING, SiteReport
+from topokit_trainer.elastic.quorum.reports import LOCKSTEP, OBSERVING, PROTOCOL, VOTING, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.access import Access
 from topokit_trainer.elastic.site.description import (
@@ -102,6 +102,8 @@ class SiteGroup(Group):
         averagings = self._averagings(tensors, settings)
         alone = QuorumMembers(Quorum([identity]), self.site, self.ranks, mixing_device(tensors.device), None)
         self._replica = SiteReplica(tensors, master_weights, settings, averagings.of(alone, 1, settings.compressor))
+        if self._replay and self._replay.protocol < OBSERVING:
+            self._replica.use_old_rules()
         self.state = RunState(self._replica, objects)
         self._plateau = PlateauWatch(objects)
         self.queue = BatchQueue(self.state, self.site, self.ranks)
@@ -184,6 +186,8 @@ class SiteGroup(Group):
         self._replica.watch_loads()
         self._exchanged_before = self.exchanged  # each connection counts its bytes from 0
         self.has_joined = True
+        if self._address:
+            self._replica.training.begin()
 
     def _begin_split(self) -> None:
         """Prepare the state of a split batch, in case that this site begins the run."""
@@ -202,6 +206,7 @@ class SiteGroup(Group):
         """Leave the run at the next quorum. Peers receive this site's last steps, or the `error`."""
         self.has_joined = False
         with self._open:
+            self._replica.training.end()
             if error is None:
                 self.share_last_steps()
                 self.participant.leave()

@@ -107,6 +107,8 @@ class GossipGroup(FixedGroup):
             with self.coordinator.waiting(number):
                 if begins and self.share is not None:
                     outer.averaging.weights = self.share.end_round()
+                if begins:
+                    self._hold_resting_layers(outer)
                 outer.after(self._steps, stacks)
         elif self._memory.compressed is not None:
             with self.coordinator.waiting(number):
@@ -295,6 +297,18 @@ class GossipGroup(FixedGroup):
         initial_sync.verify_across_ranks(self.world, self._schedule, self._replica, {})
         if self._settings.needs_state:
             self._memory.extend(left_out=has_exploded)
+
+    def _hold_resting_layers(self, outer: OuterSteps) -> None:
+        """Keep the outer step from moving the layers that are no longer trained."""
+        if outer.step.is_plain_mean and outer.pace == 1:  # there is no momentum, and no time for the store
+            return
+        is_shared = outer.averaging.exact
+        resting = set(self._replica.resting(trains=not (is_shared and self._is_shadowing)))
+        if is_shared:  # all ranks must take the same step, but only those with such layers need to wait
+            self.coordinator.share(sorted(resting))
+            if resting:
+                resting.intersection_update(*self.coordinator.shared_by_others(TIMEOUTS["cpu"]))
+        self._replica.hold_still(resting)
 
     def _follow_loaded(self) -> None:
         if not self._settings.needs_state:

@@ -6,18 +6,21 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.torch_private import calls_step_hooks
+from topokit_trainer.common.torch_private import calls_step_hooks, never_compiled
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.mixer.model_tensors import innermost_optimizer
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
+from topokit_trainer.mixer.training import held_by
 
 
 @contextmanager
@@ -36,7 +39,8 @@ def gossip(
     ----------
     model : Module
     optimizer : Optimizer
-        If there are several optimizers, pass the one that steps last.
+        If there are several optimizers, pass the one that steps last. The rounds also follow its inner optimizer, as
+        with SAM, and a new optimizer of the same parameters.
     schedule, **options
         As for `GossipMixer`.
     overlap : bool
@@ -80,18 +84,79 @@ def gossip(
         if module.training and torch.is_grad_enabled() and not mixer.under_way:
             mixer.start()
 
-    def around_step(*_: Any) -> None:
-        if _is_step(optimizer) and (mixer.finish if overlap else mixer.mix)().replaced:
-            optimizer.state.clear()  # the NaN, Inf or explosion has probably reached the optimizer's momentum too
+    def around_step(stepping: Optimizer) -> None:
+        if _is_step(stepping) and (mixer.finish if overlap else mixer.mix)().replaced:
+            stepping.state.clear()  # the NaN, Inf or explosion has probably reached the optimizer's momentum too
 
     with ExitStack() as hooks:
+        hooks.callback(mixer._replica.training.end)
         if overlap:
-            hooks.enter_context(model.register_forward_pre_hook(before_forward))
-            hooks.enter_context(optimizer.register_step_pre_hook(around_step))
-        else:
-            hooks.enter_context(optimizer.register_step_post_hook(around_step))
-        _on_skipped_steps(optimizer, scaler, around_step, hooks)
+            hooks.enter_context(model.register_forward_pre_hook(never_compiled(before_forward)))
+        steps = _TrainingSteps(optimizer, around_step, hooks, acts_before=overlap)
+        _report_skipped_steps(steps, scaler, hooks)
         yield mixer
+
+
+class _TrainingSteps:
+    """Calls `act` in each step of the `given` optimizer, or of one that steps in its place, until `hooks` is closed."""
+
+    def __init__(
+        self, given: Optimizer, act: Callable[[Optimizer], None], hooks: ExitStack, *, acts_before: bool
+    ) -> None:
+        self.taken = 0  # the steps of all optimizers
+        self._given = given
+        self._act = act
+        self._acts_before = acts_before
+        self._leader = given
+        self._has_led = False
+        self._is_stepping = False
+        self._seen: WeakSet[Optimizer] = WeakSet()
+        self._hooks_of_leader = hooks.enter_context(ExitStack())
+        self._follow(given)
+        hooks.enter_context(register_optimizer_step_pre_hook(never_compiled(self._choose_leader)))
+
+    def _follow(self, optimizer: Optimizer) -> None:
+        self._leader = optimizer
+        self._hooks_of_leader.close()
+        if self._acts_before:
+            self._hooks_of_leader.enter_context(optimizer.register_step_pre_hook(never_compiled(self._before)))
+        self._hooks_of_leader.enter_context(optimizer.register_step_post_hook(never_compiled(self._after)))
+
+    def _choose_leader(self, optimizer: Optimizer, *_: Any) -> None:
+        self.taken += 1
+        if self._is_stepping:  # the leader's step calls an inner optimizer
+            return
+        if optimizer is not self._leader:
+            if self._takes_over(optimizer):
+                self._follow(optimizer)
+            self._seen.add(optimizer)
+        self._is_stepping = optimizer is self._leader
+
+    def _takes_over(self, optimizer: Optimizer) -> bool:
+        if any(optimizer is x for x in (self._given, *vars(self._given).values())):  # SAM steps its base optimizer
+            return True
+        # An optimizer that takes turns with the leader from the start does not replace it.
+        is_successor = optimizer not in self._seen if self._has_led else optimizer in self._seen
+        return is_successor and not set(held_by(optimizer)).isdisjoint(held_by(self._leader))
+
+    def _before(self, *_: Any) -> None:
+        self._act(self._leader)
+
+    def _after(self, *_: Any) -> None:
+        # The hook runs twice if a subclass calls the step of its base class.
+        is_due = self._is_stepping and not self._acts_before
+        self._is_stepping = False
+        self._has_led = True
+        if is_due:
+            self._act(self._leader)
+
+    def skip(self, optimizer: Optimizer) -> None:
+        """Treat a step that was skipped like one that was taken."""
+        self._choose_leader(optimizer)
+        if optimizer is self._leader:
+            if self._acts_before:
+                self._before()
+            self._after()
 
 
 def _with_step_hooks(wrapper: Optimizer) -> Optimizer:
@@ -117,20 +182,17 @@ def _is_step(optimizer: Optimizer) -> bool:
     return not gradients or any(bool(gradient.any()) for gradient in gradients)
 
 
-def _on_skipped_steps(
-    optimizer: Optimizer, scaler: GradScaler | None, act: Callable[[], None], hooks: ExitStack
-) -> None:
-    """Call `act` whenever a `GradScaler` skips a step, since no step hooks run then. Closing `hooks` undoes this."""
-    taken: list[bool] = []
-    hooks.enter_context(optimizer.register_step_pre_hook(lambda *_: taken.append(True)))
+def _report_skipped_steps(steps: _TrainingSteps, scaler: GradScaler | None, hooks: ExitStack) -> None:
+    """Tell `steps` whenever a `GradScaler` skips a step, since no step hooks run then. Closing `hooks` undoes this."""
     owner: Any = GradScaler if scaler is None else scaler
     original = owner.step
 
     def step(*arguments: Any, **more: Any) -> Any:
-        taken.clear()
+        taken = steps.taken
         result = original(*arguments, **more)
-        if not taken and any(argument is optimizer for argument in (*arguments, *more.values())):
-            act()
+        for argument in (*arguments, *more.values()):
+            if steps.taken == taken and calls_step_hooks(argument):
+                steps.skip(argument)
         return result
 
     if "step" in vars(owner):

@@ -15,7 +15,7 @@ from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import sum_type
 from topokit_trainer.common.mixing.finite import finite_rows
-from topokit_trainer.common.ranks.world import name_ranks
+from topokit_trainer.common.ranks.waits import name_ranks
 from topokit_trainer.compat import formats
 from topokit_trainer.mixer.fingerprints import digests
 from topokit_trainer.mixer.replica import Replica

@@ -181,10 +181,11 @@ class GossipMixer(Mixer[FixedGroup]):
             self.schedule = on_working_links(world, combination.schedule)
         self.is_asynchronous = combination.kind == "pairwise"
         self._combination = combination
-        self._paused = False
         replica = Replica(tensors, master_weights, combination.settings)
         group = self._group_for(world, replica, optimizers, broadcast=broadcast, consensus_step=consensus_step)
         super().__init__(replica, group)
+        if self.size > 1:
+            replica.training.begin(optimizers if isinstance(group, TeleportGroup | TriggeredGroup) else ())
 
     def _group_for(self, world: World, replica: Replica, optimizers: list[Optimizer], **options: Any) -> FixedGroup:
         """Create the group of the method that the schedule and the settings select."""
@@ -321,7 +322,7 @@ class GossipMixer(Mixer[FixedGroup]):
             If the optimizer has stepped since the last call, and `finish` was not called.
         """
         self._combination.require_overlap()
-        if not self._paused:
+        if not self._replica.training.paused:
             self._require_ready()
             self._group.start()
 
@@ -336,7 +337,7 @@ class GossipMixer(Mixer[FixedGroup]):
 
     def _step(self, count_step: Callable[[], bool], run_round: Callable[[], None], measure: bool) -> Round:
         rounds = self.rounds
-        if self._paused:
+        if self._replica.training.paused:
             return Round(rounds)
         done = self._take_step(count_step, run_round)
         if measure and self.size > 1 and done.number != rounds:
@@ -346,12 +347,12 @@ class GossipMixer(Mixer[FixedGroup]):
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Inside the block, `mix`, `start` and `finish` do nothing, and steps do not count."""
-        before = self._paused
-        self._paused = True
+        before = self._replica.training.paused
+        self._replica.training.paused = True
         try:
             yield
         finally:
-            self._paused = before
+            self._replica.training.paused = before
 
     @property
     def under_way(self) -> bool:
@@ -388,6 +389,29 @@ class GossipMixer(Mixer[FixedGroup]):
         """
         yield
         self._group.shadow_others()
+
+    def steps(self, total: int) -> Iterator[int]:
+        """Yield the number of steps that all ranks have taken together, until it reaches `total`.
+
+        In asynchronous gossip, faster ranks take more of these steps, and all ranks stop together. They wait for each
+        other only at the start, so they may exceed `total` slightly, and each sees only some of the numbers.
+        So compute a scheduled learning rate from the number, and evaluate between two loops with growing totals.
+
+        Parameters
+        ----------
+        total : int
+            The calls of `mix` on all ranks, counted from the start of the run. Call `mix` once in each iteration.
+
+        Examples
+        --------
+        >>> list(GossipMixer(nn.Linear(4, 2), "pairwise").steps(3))
+        [0, 1, 2]
+        """
+        total = positive("total", total, "steps")
+        if isinstance(self._group, AsynchronousGroup):
+            yield from self._group.share_steps(total)
+        else:
+            yield from range(self._group.steps * self.size, total, self.size)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the mixer's state, which is needed to resume along with the model and optimizer.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
@@ -62,6 +63,7 @@ class Mixer(Generic[G]):
         self._reported_bytes = group.exchanged
         self._source: tuple[object, SplitSource] | None = None
         self._loaded_until = 0
+        weakref.finalize(self, replica.training.missed.end)
 
     @property
     def every(self) -> int:
@@ -127,6 +129,7 @@ class Mixer(Generic[G]):
     def _take_step(self, count_step: Callable[[], bool], run_round: Callable[[], None]) -> Round:
         """Count an optimizer step, and run a round if `count_step` finds that one is due."""
         self._require_ready()
+        self._replica.training.count_call()
         if self._group.share is not None:
             self._group.share.end_step()
         self._replica.untrained.after_step()
@@ -147,6 +150,7 @@ class Mixer(Generic[G]):
         run_round()
         if self.rounds != rounds:
             self._undone.after_round()
+            self._replica.training.count_round()
 
     def _require_ready(self) -> None:
         if self._holds_average:
@@ -220,6 +224,7 @@ class Mixer(Generic[G]):
                 "model.state_dict() inside `with mixer.averaged():`, and copy or save the result there"
             )
         self._require_ready()
+        self._replica.training.missed.end()
         self._group.share_last_steps()
         with self._averaged(exact=exact, final=True):
             return full_state_dict(model, without=() if frozen else self._replica.frozen_names())

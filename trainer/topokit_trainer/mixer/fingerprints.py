@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.nn.parameter import is_lazy
 
 from topokit_trainer.common.parameters.rows import writable
-from topokit_trainer.common.ranks.raw_bytes import as_bytes
+from topokit_trainer.common.ranks.raw_bytes import as_bytes, memory_of
 
 PIECE = 1 << 24  # the number of bytes that are copied from a GPU at a time
 LENGTH = 16  # the length of a fingerprint, in bytes
@@ -30,7 +30,7 @@ def digest(tensor: Tensor) -> bytes:
     found = sha256()
     if tensor.numel():
         for piece in as_bytes(tensor.detach().contiguous()).split(PIECE):
-            found.update(piece.cpu().numpy().data)
+            found.update(memory_of(piece.cpu()))
     return found.digest()[:LENGTH]
 
 

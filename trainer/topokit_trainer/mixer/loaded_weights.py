@@ -19,6 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from topokit_trainer.common.parameters.rows import ParameterRows, Slot, real_values
+from topokit_trainer.common.torch_private import never_compiled
 from topokit_trainer.mixer.fingerprints import digest
 
 
@@ -48,15 +49,15 @@ class LoadedWeights:
         self._histories: dict[nn.Parameter, list[bytes]] = {}
         self._loading: dict[nn.Module, list[Slot]] = {}
         self._slots_of = {} if model is None else _slots_by_module(model, rows)
-        before = _WeakHook(self._before_load)
-        after = _WeakHook(self._after_load, stand_in=partial(operator.setitem, {}))  # a post-hook must return None
+        before = WeakHook(self._before_load)
+        after = WeakHook(self._after_load, stand_in=partial(operator.setitem, {}))  # a post-hook must return None
         for module in self._slots_of:
             module.register_load_state_dict_pre_hook(before)
             module.register_load_state_dict_post_hook(after)
 
         self._at_start: list[bytes] | None = self._digests()  # None after the first step
         self._saw_gradient = False
-        hook = _WeakHook(self._on_gradient)
+        hook = WeakHook(self._on_gradient)
         trained = [slot.parameter for slot in rows.slots if slot.parameter.requires_grad]
         self._gradient_hooks = [parameter.register_post_accumulate_grad_hook(hook) for parameter in trained]
         _FirstOptimizerStep.add(self)
@@ -160,7 +161,7 @@ def _slots_by_module(model: nn.Module, rows: ParameterRows) -> dict[nn.Module, d
     return found
 
 
-class _WeakHook:
+class WeakHook:
     """Wraps a method as a hook that does not keep its object alive, and is not included in copies or pickles.
 
     Parameters
@@ -176,6 +177,7 @@ class _WeakHook:
         self._method = WeakMethod(method)
         self._stand_in = stand_in
 
+    @never_compiled
     def __call__(self, *arguments: Any) -> None:
         method = self._method()
         if method is not None:
@@ -198,7 +200,7 @@ class _FirstOptimizerStep:
     def add(cls, loaded: LoadedWeights) -> None:
         cls.waiting.add(loaded)
         if cls.hook is None:
-            cls.hook = register_optimizer_step_pre_hook(cls._notify)
+            cls.hook = register_optimizer_step_pre_hook(never_compiled(cls._notify))
 
     @classmethod
     def discard(cls, loaded: LoadedWeights) -> None:

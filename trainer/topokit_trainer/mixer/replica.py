@@ -12,10 +12,12 @@ from topokit_trainer.common.mixing.rounding import Rounding, roundings_of
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.layout import Layout
 from topokit_trainer.common.parameters.rows import ParameterRows, mixing_device, real_values
+from topokit_trainer.common.ranks.raw_bytes import DIGITS
 from topokit_trainer.mixer.loaded_weights import LoadedWeights
 from topokit_trainer.mixer.master_weights import MasterWeights, masters_of
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.settings import Settings
+from topokit_trainer.mixer.training import Training
 from topokit_trainer.mixer.untrained import UntrainedState, warn_of_unfrozen_average
 
 
@@ -32,6 +34,8 @@ class Replica:
         The slow weights and the outer optimizer's state, after `start_outer_steps`.
     loaded : LoadedWeights or None
         The weights that were loaded since the last step, after `watch_loads`.
+    training : Training
+        The optimizers that step, and what they train.
     untrained : UntrainedState
         The buffers and the frozen parameters, and which of them change.
     """
@@ -45,6 +49,8 @@ class Replica:
         self.outer: OuterSteps | None = None
         self.loaded: LoadedWeights | None = None
         self._masters = masters_of(master_weights, tensors.given)
+        self.training = Training(tensors, self._masters)
+        self._stepped = self.training.stepped
         self.untrained = UntrainedState(tensors, self.still_frozen, settings.steps_per_round)
 
     # Rows
@@ -88,9 +94,30 @@ class Replica:
     # Frozen layers
 
     def trained_since_start(self) -> list[int]:
-        """Return `unfrozen`, and the indices of the frozen parameters that have begun to require gradients since."""
+        """Return `unfrozen`, and the indices of the frozen parameters that require gradients or were stepped."""
         mixed = set(self.unfrozen)
-        return [k for k, parameter in self.frozen.items() if parameter.requires_grad or k in mixed]
+        return [k for k, p in self.frozen.items() if p.requires_grad or k in mixed or p in self._stepped]
+
+    def use_old_rules(self) -> None:
+        """Overlook the optimizers' steps and permuted values, as the run of an old log did."""
+        self._stepped = set()
+        self.untrained.digits = DIGITS
+
+    def resting(self, *, trains: bool = True) -> list[int]:
+        """Return the indices of the mixed parameters that are no longer trained, and equal their slow weights."""
+        assert self.outer is not None
+        mixed = self.mixed_parameters()
+        idle = self.training.idle(mixed) if trains else set(mixed)
+        if not idle:
+            return []
+        unchanged = self.outer.unchanged(idle, self.rows.gather())
+        return [k for k, parameter in enumerate(self.tensors.parameters) if parameter in unchanged]
+
+    def hold_still(self, indices: Iterable[int]) -> None:
+        """Keep the next outer step from moving the parameters at `indices`; see `OuterSteps.hold_still`."""
+        assert self.outer is not None
+        wanted = set(indices)
+        self.outer.hold_still({p for k, p in enumerate(self.tensors.parameters) if k in wanted})
 
     def unfreeze(self, indices: Iterable[int]) -> bool:
         """Set `unfrozen`, and return whether it has changed. If so, call `start_outer_steps` again."""
@@ -145,6 +172,7 @@ class Replica:
 
     def ignore_loads(self, ignore: bool) -> None:
         """Set whether weights that are loaded into the model are temporary, and must not reset the outer steps."""
+        self.training.suspended = ignore
         if self.loaded is not None:
             self.loaded.suspended = ignore
 

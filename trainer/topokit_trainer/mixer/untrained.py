@@ -18,7 +18,7 @@ from topokit.errors import listed
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.parameters.rows import local_part
 from topokit_trainer.common.parameters.untrained import NAMED, STATISTICS, Kind, kinds_of, warn_of_misfit
-from topokit_trainer.common.ranks.raw_bytes import fingerprints
+from topokit_trainer.common.ranks.raw_bytes import DIGITS, ordered_fingerprints
 from topokit_trainer.common.torch_private import names_of_unset_buffers
 from topokit_trainer.mixer.fingerprints import plain_tensors
 from topokit_trainer.mixer.model_tensors import ModelTensors
@@ -40,6 +40,7 @@ class UntrainedState:
     """
 
     def __init__(self, tensors: ModelTensors, frozen: Callable[[], list[nn.Parameter]], steps_per_round: int) -> None:
+        self.digits = 2 * DIGITS  # of a fingerprint; the replay of an old log uses the first half
         self._tensors = tensors
         self._frozen = frozen
         self._longest_pause = max(LONGEST_PAUSE // steps_per_round, 2)
@@ -125,7 +126,8 @@ class UntrainedState:
     def fingerprints(self, names: Iterable[str]) -> dict[str, str]:
         """Return the present fingerprints of `values`."""
         values = self.values(names)
-        return {name: found.hex()[:16] for name, found in zip(values, fingerprints(values.values()), strict=True)}
+        hashes = ordered_fingerprints(values.values())
+        return {name: found[: self.digits] for name, found in zip(values, hashes, strict=True)}
 
     # Changes
 
@@ -169,6 +171,8 @@ class UntrainedState:
         """Return the fingerprints of those of the tensors that have changed since they were last recorded."""
         # A buffer without a fingerprint is new, whereas such a parameter has only not been hashed yet.
         now = self.fingerprints(name for name in names if name in self._seen or self.is_buffer(name))
+        # An older state has only the first half of each fingerprint.
+        self._seen |= {name: found for name, found in now.items() if found[:DIGITS] == self._seen.get(name)}
         changes = {name: found for name, found in now.items() if found != self._seen.get(name)}
         frozen = [name for name in changes if not self.is_buffer(name) and self._kinds[name] is Kind.FOLLOWED]
         if self._is_base_model(frozen):
@@ -186,8 +190,17 @@ class UntrainedState:
 
     def record(self, changes: Mapping[str, str], round_number: int) -> None:
         """Record the fingerprints that some tensors have got in a round."""
+        if new := changes.keys() - self._changed_in.keys():
+            self._warn_if_trained(new)
         self._seen |= changes
         self._changed_in |= dict.fromkeys(changes, round_number)
+
+    def _warn_if_trained(self, changed: Collection[str]) -> None:
+        if names := [self._names[p] for p in self.parameters(changed) if p.grad is not None]:
+            warn(
+                f"the frozen {listed(names, NAMED)} got gradients and changed, but not in an optimizer's step, so "
+                "rounds do not average them. If they are trained, set requires_grad before you create the mixer"
+            )
 
     def known_to_change(self) -> set[str]:
         """Return the names of the tensors of which a change has been recorded."""

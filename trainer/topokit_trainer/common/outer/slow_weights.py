@@ -9,7 +9,7 @@ When an overlapped exchange ends, the progress of the local steps during the ove
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -94,6 +94,7 @@ class OuterSteps:
         self._choose_optimizer(averaging.members.living, averaging.effective_nodes, turn=0)
         self._devices = [stack.device for stack in stacks]
         self._under_way: UnderWay | None = None
+        self._still: list[list[int]] = []  # the stack, the first column and the end of each parameter that is held
         by_tensor = step.is_isotropic or averaging.unit == "tensors"
         self.fragments = layout.fragments([stack.shape[1] for stack in stacks], step.fragments, by_tensor)
         self._blocks = [fragment.blocks(by_tensor, averaging.shares) for fragment in self.fragments]
@@ -138,6 +139,35 @@ class OuterSteps:
             for entry in self.layout.entries if own else ():
                 if (old := earlier.get(entry.parameter)) is not None:
                     own[entry.stack][:, entry.columns] = theirs[old.stack][:, old.columns]
+
+    # Layers that are no longer trained
+
+    def unchanged(self, parameters: Collection[Tensor], stacks: Sequence[Tensor]) -> set[Tensor]:
+        """Return those of some mixed parameters that equal their slow weights. This waits for a GPU only once."""
+        entries = [entry for entry in self.layout.entries if entry.parameter in parameters]
+        pairs = ((stacks[e.stack][:, e.columns], self.slow[e.stack][:, e.columns]) for e in entries)
+        are_equal = torch.stack([(fast == slow.to(fast)).all() for fast, slow in pairs]).tolist()
+        return {entry.parameter for entry, is_equal in zip(entries, are_equal, strict=True) if is_equal}
+
+    def hold_still(self, parameters: Collection[Tensor]) -> None:
+        """Drop the momentum and the compression errors of `unchanged` parameters. Call this before each exchange.
+
+        Gossip still averages these parameters. With an exact mean, all nodes must pass the same ones.
+        """
+        entries = [entry for entry in self.layout.entries if entry.parameter in parameters]
+        self._still = [[entry.stack, entry.columns.start, entry.columns.stop] for entry in entries]
+        if entries:
+            self.wait_for_device()
+        for stack, start, stop in self._still:
+            self._optimizer.reset_(self.slow[stack][:, start:stop], self.kept[stack][:, start:stop])
+            if self.errors:
+                self.errors[stack][:, start:stop] = 0
+
+    def _clear_still(self, block: Selection, gradients: Sequence[Tensor]) -> None:
+        """Zero the mean outer gradient of the parameters that are held, as compressors such as sign keep no zeros."""
+        for stack, start, stop in self._still:
+            first = block.fragment.columns[stack].start + block.shape.columns[stack].start
+            gradients[stack][:, max(start - first, 0) : max(stop - first, 0)] = 0
 
     # Exchanges
 
@@ -320,6 +350,7 @@ class OuterSteps:
         """Update slow weights, state and parameters with the averaged values, and free those."""
         slow, kept = self._state_of(block)
         if self.averaging.exact:
+            self._clear_still(block, message.values)
             if self.step.makes_mean_isotropic(self._nodes):
                 self._make_isotropic(block, message)
             steps = map(self._optimizer.descend, slow, message.values, kept)
@@ -352,6 +383,7 @@ class OuterSteps:
             return None
         fragment = self.fragments[self._under_way.fragment]
         saved: dict[str, Any] = {"steps": self._under_way.steps, "fragment": self._under_way.fragment}
+        saved["still"] = self._still
         saved["nodes"] = self._nodes
         saved["effective nodes"] = self._effective_nodes
         for name, used in vars(self._under_way.messages[0]).items():
@@ -380,6 +412,7 @@ class OuterSteps:
 
     def _load_exchange(self, saved: dict[str, Any]) -> None:
         turn, _ = self._turn_and_fragment(saved["steps"])
+        self._still = saved.get("still", [])
         nodes = saved.get("nodes", self._nodes)
         self._choose_optimizer(nodes, saved.get("effective nodes", nodes), max(turn, 0))  # `every` may have grown since
         messages = []

@@ -8,8 +8,11 @@ from itertools import pairwise
 
 import torch
 from torch import Tensor
+from torch.utils.dlpack import from_dlpack, to_dlpack
 
 BLOCK = 8192  # the fingerprint hashes one sum per block of this many bytes
+COLUMNS = 1021  # a prime, so that the columns of `ordered_fingerprints` line up neither with blocks nor with rows
+DIGITS = 16  # the length of each half of an ordered fingerprint
 
 
 def as_bytes(tensor: Tensor) -> Tensor:
@@ -18,8 +21,15 @@ def as_bytes(tensor: Tensor) -> Tensor:
     return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
+def memory_of(data: Tensor) -> memoryview:
+    """Return the memory of a tensor of bytes on the CPU. After ``data.numpy()``, it could never be resized again."""
+    return from_dlpack(to_dlpack(data)).numpy().data
+
+
 def fingerprint(tensor: Tensor) -> bytes:
     """Return a fast hash that distinguishes a tensor from others of the same shape and dtype.
+
+    It can miss values that only change places; see `ordered_fingerprints`. States and logs store this hash.
 
     Examples
     --------
@@ -33,6 +43,33 @@ def fingerprint(tensor: Tensor) -> bytes:
 def fingerprints(tensors: Iterable[Tensor]) -> list[bytes]:
     """Return the `fingerprint` of each tensor. This waits for a GPU only once."""
     return _hashes([summary for tensor in tensors for summary in _summaries(tensor, [0, tensor.numel()])])
+
+
+def ordered_fingerprints(tensors: Iterable[Tensor]) -> list[str]:
+    """Return `DIGITS` digits of each `fingerprint`, followed by as many that depend on the order within its blocks.
+
+    Examples
+    --------
+    >>> x = torch.arange(1024)
+    >>> len(set(fingerprints([x, x.flip(0)]))), len(set(ordered_fingerprints([x, x.flip(0)])))
+    (1, 2)
+    """
+    summaries = [[*_summaries(x, [0, x.numel()]), *_column_summaries(x)] for x in tensors]
+    hashes = iter(_hashes([summary for own in summaries for summary in own]))
+    return ["".join(next(hashes).hex()[:DIGITS] for _ in own) for own in summaries]
+
+
+def _column_summaries(tensor: Tensor) -> list[list[Tensor]]:
+    """Return the sums of `COLUMNS` columns and the remaining bytes, unless `_summaries` already has every byte."""
+    if tensor.nbytes < BLOCK:
+        return []
+    data = as_bytes(tensor.contiguous())
+    whole = len(data) - len(data) % (8 * COLUMNS)
+    return [[as_bytes(_as_words(data[:whole]).view(-1, COLUMNS).sum(0)), data[whole:]]]
+
+
+def _as_words(data: Tensor) -> Tensor:
+    return (data.clone() if data.storage_offset() % 8 else data).view(torch.int64)
 
 
 def range_fingerprints(tensor: Tensor, cuts: Sequence[int]) -> list[bytes]:
@@ -65,9 +102,7 @@ def _summaries(tensor: Tensor, cuts: Sequence[int]) -> list[list[Tensor]]:
     whole = len(data) // BLOCK * BLOCK
     if not whole:
         return [[data[start:stop]] for start, stop in ranges]
-    if data.storage_offset() % 8:
-        data = data.clone()
-    sums = data[:whole].view(torch.int64).view(-1, BLOCK // 8).sum(1)
+    sums = _as_words(data[:whole]).view(-1, BLOCK // 8).sum(1)
     summaries = []
     for start, stop in ranges:
         first = min(start + -start % BLOCK, stop)

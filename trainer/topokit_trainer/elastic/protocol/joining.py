@@ -213,7 +213,7 @@ class Joining:
         self._meter = members.meter(self.donor)
         self._unfrozen = members.quorum.unfrozen
         self._head = members.quorum.digest  # the digest of the last quorum that this site attended
-        self._results: list[dict[str, Any]] = []
+        self._results: list[tuple[dict[str, Any], list[int]]] = []  # each with the resting parameters of its round
         self._frozen_like = state.replica.frozen_tensors()  # the thread that downloads must not use the device
         self._own_frozen = state.replica.frozen_fingerprints()
         self._templates = Templates(state, self._unfrozen)
@@ -267,7 +267,7 @@ class Joining:
         self._head = members.quorum.digest
         if members.quorum.steps and self._state.outer.averaging.exact:
             result = members.fetch("result", self.donor, self._templates.result(members.living))
-            self._results.append(result)
+            self._results.append((result, members.quorum.resting))
             return result is not None
         return True
 
@@ -297,7 +297,8 @@ class Joining:
         self._load_snapshot(snapshot)
         if late:
             compressor = self._state.replica.settings.compressor
-            self._state.catch_up((_recorded(result, members, compressor) for result in self._results), update)
+            missed = ((_recorded(result, members, compressor), resting) for result, resting in self._results)
+            self._state.catch_up(missed, update)
         if not self._ranks.rank:
             _tell_of_lost_rounds(members.site, own_history, snapshot["history"])
         return True

@@ -240,6 +240,7 @@ class Participant:
             "stale": self._is_stale(),
             "followed": self._followed.inspect(state.position.rounds + 1) if state.position.local_steps else "",
             "unfrozen": state.replica.trained_since_start(),
+            "resting": self._resting(),
             "download": None if self._joining is None else self._joining.progress(),
             "closing": closing,
             "resumes": resumes,
@@ -249,6 +250,12 @@ class Participant:
         if self._share is not None:
             changing |= self._share.for_report()
         return self.identity.model_copy(update=changing | self.activity.take())
+
+    def _resting(self) -> list[int]:
+        """Return the indices of the parameters that no rank of this site trains any longer."""
+        if self.lockstep is not None or not self._state.position.local_steps:
+            return []
+        return sorted(set.intersection(*map(set, self._ranks.gather(self._state.replica.resting()))))
 
     def _repairs(self) -> bool:
         """Return whether the sites take outer steps with an exact mean, for which their slow weights must be equal."""
@@ -427,7 +434,7 @@ class Participant:
             averaging.results = {}
             self._recorded_mean = averaging
         averaging.legacy_isotropy = self.members.quorum.leader.protocol < BATCHED
-        self._state.begin_exchange(averaging)
+        self._state.begin_exchange(averaging, self.members.quorum.resting)
         self._after_advance()
 
     def advance_exchange(self) -> None:

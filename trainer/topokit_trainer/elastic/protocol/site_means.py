@@ -15,7 +15,7 @@ from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.mixing.consensus import sum_type
 from topokit_trainer.common.outer.differences import ROUNDS, DifferenceCodec, compressor_for_mean
 from topokit_trainer.common.parameters.untrained import NAMED, Kind
-from topokit_trainer.common.ranks.raw_bytes import fingerprints
+from topokit_trainer.common.ranks.raw_bytes import fingerprints, ordered_fingerprints
 from topokit_trainer.elastic.protocol.followed import template_of
 from topokit_trainer.elastic.protocol.members import QuorumMembers
 from topokit_trainer.elastic.quorum.reports import FOLLOWING
@@ -89,7 +89,8 @@ class PublishedModel:
 
     def _hash(self, state: Mapping[str, Tensor]) -> str:
         ranks = self._members.ranks
-        return short_hash(repr(ranks.gather(short_hash(b"".join(fingerprints(state.values()))))[: ranks.shards]))
+        own = short_hash("".join(ordered_fingerprints(state.values())))
+        return short_hash(repr(ranks.gather(own)[: ranks.shards]))
 
     def _compress(self, replica: SiteReplica, *, is_slow: bool) -> None:
         outer = replica.outer

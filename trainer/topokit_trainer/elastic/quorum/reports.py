@@ -12,13 +12,14 @@ from topokit_trainer.mixer.explosions import Update
 from topokit_trainer.mixer.split.status import Status
 
 FINISHED = "finished"
-PROTOCOL = 5  # sites with different protocol versions cannot exchange messages
+PROTOCOL = 6  # sites with different protocol versions cannot exchange messages
 VOTING = 4  # the first protocol in which the majority decides how a run begins
 BY_SAMPLES = 4  # the first protocol in which sites are weighted by their samples, and not by their steps
 KEEPS_TOPOLOGY = 5  # the first protocol in which sites use a topology such as petersen wherever it exists
 FOLLOWING = 5  # the first protocol in which state without a mean is copied from one site, and not averaged
 BATCHED = 5  # the first protocol whose isotropic steps take batches of matrices, and float64 where they need it
 LOCKSTEP = 5  # the first protocol in which a split batch averages gradients, and uses the script's sampler
+OBSERVING = 6  # the first protocol in which the steps of optimizers show what is trained, and permutations are found
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # the pattern of a site's name, which is also its log's file name
 DATA = "data (samples, batch size)"  # a key of `SiteReport.settings`
 
@@ -97,6 +98,7 @@ class SiteReport(BaseModel):
     stale: bool = False  # whether those tensors may differ from other sites' by more than rounding
     followed: str = ""  # a hash of the state without a mean that has changed, such as a codebook; see `followed`
     unfrozen: list[int] = []  # the parameters that were frozen at the start and are trained now
+    resting: list[int] = []  # the averaged parameters that are no longer trained
     download: Download | None = None
     closing: bool = False  # whether the site requests an early round, in order to save the model or to leave
     resumes: bool = False  # whether the site has just loaded its own checkpoint, and can continue its local steps

@@ -90,6 +90,8 @@ class Quorum:
         self.current = {site: r for site, r in self.accepted.items() if r.head == self.leader.head}
         self.steps = max((r.steps for r in self.current.values()), default=0)
         self.unfrozen = sorted({index for r in self.current.values() for index in r.unfrozen})
+        resting = [set(r.resting) for r in self.current.values() if r.steps]
+        self.resting = sorted(set.intersection(*resting)) if resting else []
         self.closing = any(r.closing for r in self.current.values())
         self.resuming = {site for site, r in self.current.items() if r.resumes}
         self.starting = not any(r.live for r in self.accepted.values())

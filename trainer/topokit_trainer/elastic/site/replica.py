@@ -152,19 +152,20 @@ class SiteReplica(Replica):
     def saved_frozen(self, *, whole: bool) -> list[Tensor | str]:
         """Return the checkpoint's entry for each of `frozen_tensors`.
 
-        The entry is the tensor itself if `whole` is set, or if it has changed or now requires gradients, and otherwise
+        The entry is the tensor itself if `whole` is set, or if it has changed or is now trained, and otherwise
         its fingerprint. It is an empty string for a tensor that is already saved with the averaged parameters.
         A quantized tensor has no fingerprint here, because the description has one that allows for rounding.
         """
         quantized = quantized_parameters(self.tensors)
         saved: list[Tensor | str] = []
+        trained = set(self.trained_since_start())
         changed = set(self.untrained.parameters(self.untrained.changed()))
         for k, parameter in self.frozen.items():
             for tensor in plain_tensors([parameter]):
                 if k in self.unfrozen or (parameter in quantized and not whole):
                     saved.append("")
                 else:
-                    is_needed = whole or parameter.requires_grad or parameter in changed
+                    is_needed = whole or k in trained or parameter in changed
                     saved.append(tensor if is_needed else digest(tensor).hex())
         return saved
 

@@ -158,10 +158,11 @@ class RunState:
             self.plan = None if saved.get("plan") is None else Plan(**deepcopy(saved["plan"]))
         self.replica.change_settings(self._given if self.plan is None else self.plan.settings(self._given))
 
-    def begin_exchange(self, averaging: Averaging) -> None:
+    def begin_exchange(self, averaging: Averaging, resting: list[int]) -> None:
         """Begin the next outer step. Without an overlap, it is complete when this method returns."""
         self.position.rounds += 1
         self.outer.averaging = averaging
+        self.replica.hold_still(resting)
         self.outer.after(self.position.rounds * self.outer.pace, self.replica.stacks())
 
     def record(self, quorum: Quorum, earlier_events: list[tuple[str, str]]) -> Entry:
@@ -234,13 +235,13 @@ class RunState:
         self.advance_schedulers(0)
 
     @torch.no_grad()
-    def catch_up(self, missed: Iterable[Averaging], update: dict[str, Any]) -> None:
+    def catch_up(self, missed: Iterable[tuple[Averaging, list[int]]], update: dict[str, Any]) -> None:
         """Repeat the rounds that were `missed` during a download, and load the donor's `update` of the rest."""
         outer = self.outer
         stacks = self.replica.stacks()
         outer.finish(stacks)
-        for averaging in missed:
-            self.begin_exchange(averaging)
+        for averaging, resting in missed:
+            self.begin_exchange(averaging, resting)
             outer.finish(stacks)
         for error in outer.errors:
             error.zero_()

@@ -1,0 +1,233 @@
+"""Observe what a script trains, through PyTorch's hook for the steps of all optimizers.
+
+``requires_grad`` does not tell: a script may switch it within a step, replace its optimizer, or train other tensors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import cache
+from threading import Lock
+from typing import Any, ClassVar
+from weakref import WeakKeyDictionary, WeakValueDictionary, ref
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.rows import Masters, sample_of
+from topokit_trainer.common.torch_private import never_compiled
+from topokit_trainer.mixer.fingerprints import digest
+from topokit_trainer.mixer.loaded_weights import WeakHook
+from topokit_trainer.mixer.missed_rounds import PATIENCE, MissedRounds
+from topokit_trainer.mixer.model_tensors import ModelTensors
+from topokit_trainer.mixer.unmixed import report_unmixed
+
+LONGEST_PAUSE = 64  # the most calls of the mixer between two inspections of an optimizer's tensors
+
+
+@dataclass
+class Seen:
+    """An optimizer that has stepped. `key` identifies the model's parameters in it, and is None if it has none."""
+
+    key: Hashable = None
+    last_call: int = 0
+    next_inspection: int = 0
+    pause: int = 1
+
+
+class Training:
+    """The optimizers of a replica, and what they train. It warns only between `begin` and `end`.
+
+    Attributes
+    ----------
+    stepped : set of nn.Parameter
+        The parameters that were frozen at the start, and that an optimizer has updated since.
+    unmixed : list of Tensor
+        The tensors that optimizers keep updating, and that were given to no mixer.
+    paused, suspended : bool
+        Whether the script trains without rounds on purpose, and whether the model holds temporary weights.
+    """
+
+    _all: ClassVar[list[ref[Training]]] = []  # replaced and never changed, because other threads may be reading it
+    _lock = Lock()
+
+    def __init__(self, tensors: ModelTensors, masters: Masters | None) -> None:
+        self.stepped: set[nn.Parameter] = set()
+        self.unmixed: list[Tensor] = []
+        self.missed = MissedRounds()
+        self.paused = False
+        self.suspended = False
+        self._tensors = tensors
+        self._masters = masters
+        self._given: set[Tensor] = set(tensors.given)
+        self._mixed: set[Tensor] = set(tensors.parameters)
+        self._frozen = tensors.frozen
+        self._seen: WeakKeyDictionary[Optimizer, Seen] = WeakKeyDictionary()
+        self._suspects: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
+        self._outside: dict[int, Tensor] = {}  # what the inspections since the last call have found
+        self._declared: Sequence[Optimizer] = ()
+        self._calls = 0
+        self._last_round = 0
+        self._warns = False
+        self._is_superseded = False
+        self._gradient_hook: RemovableHandle | None = None
+        self._passes = 0
+        self._samples: set[bytes] = set()
+        with self._lock:
+            _install_hook()
+            others = self._living()
+            Training._all = [ref(each) for each in (*others, self)]
+        for other in others:  # a script may keep its old mixer, and go on with a new one
+            other._is_superseded |= not other._given.isdisjoint(self._given)
+
+    @classmethod
+    def _living(cls) -> list[Training]:
+        return [each for reference in cls._all if (each := reference()) is not None]
+
+    # The mixer's side
+
+    def begin(self, declared: Sequence[Optimizer] = ()) -> None:
+        """Turn the warnings on. `declared` has the optimizers whose state or learning rate the rounds use."""
+        self._warns = True
+        self._declared = declared
+        trained = [parameter for parameter in self._tensors.parameters if parameter.requires_grad]
+        if trained:
+            self._gradient_hook = trained[-1].register_post_accumulate_grad_hook(WeakHook(self._after_backward))
+
+    def end(self) -> None:
+        """Warn of any last steps without rounds, and turn the warnings off."""
+        self._warns = False
+        self.missed.end()
+
+    def count_call(self) -> None:
+        """Count a step that the mixer was told of."""
+        self._calls += 1
+        self._is_superseded = False
+        self.missed.count_call()
+        if self._gradient_hook is not None:
+            self._gradient_hook.remove()
+            self._gradient_hook = None
+        if self._outside:
+            self._report_outside()
+        if self._declared and self._calls % PATIENCE == 0:
+            self._check_declared()
+
+    def count_round(self) -> None:
+        """Count a round."""
+        self._last_round = self._calls
+        self.missed.count_round()
+
+    def optimizers(self, *, foreign: bool = False, since: int = 0) -> list[Optimizer]:
+        """Return the optimizers that have stepped `since` a call. Those of other tensors count only with `foreign`."""
+        return [each for each, seen in self._seen.items() if seen.last_call >= since and (foreign or seen.key)]
+
+    def idle(self, parameters: Iterable[nn.Parameter]) -> set[nn.Parameter]:
+        """Return the parameters that are frozen, have a learning rate of 0, or are in no optimizer of this round."""
+        groups = [group for each in self.optimizers(since=self._last_round) for group in each.param_groups]
+        held = {x for group in groups if _has_learning_rate(group) for x in group["params"]}
+        return {p for p in parameters if not p.requires_grad or (held and held.isdisjoint((p, self._master(p))))}
+
+    # The optimizers' side
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        if self.suspended or self._is_superseded:
+            return
+        if self._frozen:
+            self._find_stepped(optimizer)
+        if self.paused:
+            return
+        seen = self._seen.get(optimizer) or self._seen.setdefault(optimizer, Seen())
+        seen.last_call = self._calls
+        if self._calls >= seen.next_inspection:
+            self._inspect(optimizer, seen)
+        if seen.key and self._warns:
+            self.missed.count_step(seen.key)
+
+    def _master(self, parameter: nn.Parameter) -> Tensor:
+        master = None if self._masters is None else self._masters(parameter)
+        return parameter if master is None else master
+
+    def _with_masters(self, parameters: set[Any]) -> set[Tensor]:
+        return parameters if self._masters is None else parameters | set(map(self._master, parameters))
+
+    def _find_stepped(self, optimizer: Optimizer) -> None:
+        gradients = {p: p.grad for p in self._frozen if p.grad is not None or p.requires_grad}
+        if not gradients:
+            return
+        held = set(held_by(optimizer))
+        for parameter, gradient in gradients.items():
+            # zero_grad(set_to_none=False) leaves zeros in a layer that was trained before the mixer was created.
+            if not held.isdisjoint((parameter, self._master(parameter))) and (
+                parameter.requires_grad or (gradient is not None and gradient.any())
+            ):
+                self.stepped.add(parameter)
+        self._frozen = [parameter for parameter in self._frozen if parameter not in self.stepped]
+
+    def _inspect(self, optimizer: Optimizer, seen: Seen) -> None:
+        held = held_by(optimizer)
+        mixed = self._with_masters(self._mixed)
+        own = [id(x) for x in held if x in mixed]
+        seen.key = (own[0], own[-1]) if own else None  # a new optimizer of the same parameters counts on
+        if len(own) < len(held) and self._warns:
+            outside = [x for x in held if x.grad is not None]
+            for each in self._living():
+                known = each._with_masters(each._given)
+                outside = [x for x in outside if x not in known]
+            self._outside |= {id(x): x for x in outside}
+        seen.next_inspection = self._calls + seen.pause
+        seen.pause = min(2 * seen.pause, LONGEST_PAUSE)
+
+    def _report_outside(self) -> None:
+        """Report the tensors that are found for the second time. Others, such as adversarial inputs, are temporary."""
+        reported = set(self.unmixed)
+        new = [x for key, x in self._outside.items() if key in self._suspects and x not in reported]
+        self._suspects.update(self._outside)
+        self._outside = {}
+        self.unmixed += new
+        if new and len(reported) < PATIENCE:  # a script may have a tensor for each sample
+            report_unmixed(new, self._tensors.parameters)
+
+    def _check_declared(self) -> None:
+        recent = self.optimizers(since=self._calls - PATIENCE)
+        declared = {id(x) for each in self._declared for x in (each, *vars(each).values())}
+        if recent and declared.isdisjoint(map(id, recent)):
+            self._declared = ()
+            warn(
+                f"another optimizer ({type(recent[-1]).__name__}) now trains the model, but the rounds still use the "
+                "state or the learning rate of the one that the mixer was given; create a new mixer with it"
+            )
+
+    def _after_backward(self, _: Tensor) -> None:
+        """Until the mixer is first called, look for weights that change without any optimizer's ``step``."""
+        if not self._warns or self.paused or self.suspended or self._is_superseded or self.optimizers():
+            return
+        if self._passes % (PATIENCE // 2) == 0:
+            self._samples.add(digest(sample_of([p for p in self._tensors.parameters if p.requires_grad])))
+        self._passes += 1
+        if len(self._samples) > 2:  # one change may be a load, or the first half of a step of SAM
+            self.missed.warn(f"the weights have changed during {self._passes} backward passes without a mixer's call")
+
+
+def held_by(optimizer: Optimizer) -> list[Tensor]:
+    """Return the tensors in all parameter groups of an optimizer."""
+    return [x for group in optimizer.param_groups for x in group["params"]]
+
+
+def _has_learning_rate(group: dict[str, Any]) -> bool:
+    return isinstance(group.get("lr"), Tensor) or group.get("lr") != 0  # reading a tensor would wait for the GPU
+
+
+@cache
+def _install_hook() -> None:
+    """Install the hook for good. PyTorch raises an error if a hook is removed while any thread runs the hooks."""
+
+    def before_step(optimizer: Optimizer, *_: Any) -> None:
+        for reference in Training._all:
+            if (training := reference()) is not None:
+                training._before_step(optimizer)
+
+    register_optimizer_step_pre_hook(never_compiled(before_step))

@@ -1,0 +1,40 @@
+"""Name the tensors that an optimizer trains, and that no mixer averages."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Sequence
+
+from torch import Tensor, nn
+
+from topokit.errors import listed
+from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.parameters.untrained import NAMED
+
+
+def report_unmixed(unmixed: Sequence[Tensor], mixed: Sequence[Tensor]) -> None:
+    """Warn of the `unmixed` tensors. If the script seems to leave them out on purpose, only log an event."""
+    names: dict[Tensor, str] = {}
+    is_part = False
+    for found in sorted(_parameters_of_modules(), key=len):  # the outermost module gives the name
+        names |= found
+        is_part = is_part or found.keys() >= {*unmixed, *mixed}
+    described = [f"{names.get(x, 'a tensor')} of shape {tuple(x.shape)}" for x in unmixed]
+    problem = f"an optimizer trains {listed(described, NAMED)}, which the mixer does not average"
+    # A copy is a baseline, a personal model, or master weights, for which `UndoneRounds` has better advice.
+    is_copy = [x.shape for x in unmixed] == [x.shape for x in mixed if x.requires_grad]
+    if is_part or is_copy:
+        logger.info(problem)
+    else:
+        warn(
+            f"{problem}, so each rank learns its own values. Give the mixer one module that holds everything that is "
+            "trained, such as nn.ModuleList([model, loss]). List the parameters that should stay local in that "
+            "module's _ddp_params_and_buffers_to_ignore"
+        )
+
+
+def _parameters_of_modules() -> list[dict[Tensor, str]]:
+    """Return the names of the parameters of each module in this process, since a tensor does not know its module."""
+    # isinstance would evaluate lazy proxies. A module without `training` has not been initialized.
+    modules = [x for x in gc.get_objects() if issubclass(type(x), nn.Module) and "training" in vars(x)]
+    return [{p: f"{type(x).__name__}.{name}" for name, p in nn.Module.named_parameters(x)} for x in modules]
