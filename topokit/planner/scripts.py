@@ -89,7 +89,9 @@ def all_reduce_lines(*, has_group: bool, bucket_bytes: float | None = None) -> l
     """Return the lines for DDP. They create the process group, unless earlier lines have done so."""
     group = [] if has_group else [GROUP_IMPORT, "init_process_group()"]
     cap = "" if bucket_bytes is None else f", {_bucket_cap(bucket_bytes)}"
-    return [DDP_IMPORT, *group, f"model = DistributedDataParallel(model{cap})"]
+    is_small = bucket_bytes is not None and bucket_bytes < 2**20
+    limit = ["# With torch.compile, bucket_cap_mb must be at least 1."] if is_small else []
+    return [DDP_IMPORT, *group, *limit, f"model = DistributedDataParallel(model{cap})"]
 
 
 def _bucket_cap(size: float) -> str:

@@ -20,10 +20,10 @@ from topokit_trainer.common.averaging.buckets import BucketMean
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.tree_routes import trees_of_rounds
-from topokit_trainer.common.averaging.trees import TreeMean
+from topokit_trainer.common.averaging.trees import SAMPLE, TreeMean
+from topokit_trainer.common.compression import make_compressor
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.specs import parse_dense_compressor
+from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World
 from topokit_trainer.common.transport.background import background_of
 from topokit_trainer.common.transport.broadcast import pairs_of
 from topokit_trainer.common.transport.exchange import Exchange
@@ -88,6 +88,8 @@ class HookState:
             error.copy_(state["errors"][name] if is_own else torch.zeros_like(error))
 
     def _average(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
+        if isinstance(bucket, tuple):
+            raise InputError('the hook needs the buckets of DDP; remove the setting optimize_ddp="python_reducer"')
         gradients = bucket.buffer()
         if gradients.is_sparse:  # as in DDP; such a bucket has one embedding, and is small already
             work = dist.all_reduce(gradients.div_(self._world.size), group=self._world.group, async_op=True)
@@ -95,8 +97,18 @@ class HookState:
         else:
             future = self._mean.start(gradients, bucket.parameters())
         if bucket.is_last():  # DDP would wait next, but for each bucket in turn, and would then be late to see an error
-            self._mean.end_step()
+            self._end_step()
         return future
+
+    def _end_step(self) -> None:
+        try:
+            self._mean.end_step()
+        except PeerLostError as error:
+            peer = "another rank" if error.peer is None else f"rank {error.peer}"
+            raise BrokenOffError(
+                f"averaging the gradients failed, because the connection to {peer} is lost or has timed out "
+                f"({error.reason}); look for the first error in the output of all ranks"
+            ) from error
 
 
 def register_hook(
@@ -142,7 +154,7 @@ def register_hook(
     with world.agreed():
         _require_one_device(ddp)
         if compressor is not None:
-            parse_dense_compressor(compressor, "compressor")
+            _try_compressor(compressor, world.device)
         trees = _as_trees(schedule, world)
     _require_same(world, f"the compressor {compressor!r}")
     _require_same(world, f"trees with the hash {trees.content_hash}")
@@ -170,6 +182,13 @@ def _require_one_device(ddp: DistributedDataParallel) -> None:
         raise InputError(f"the hook needs each rank's model on the CPU or on one CUDA device, and it is on {devices}")
 
 
+def _try_compressor(text: str, device: torch.device) -> None:
+    """Use a compressor once, so that worker threads and their streams find its kernels and constants ready."""
+    compressor = make_compressor(text, "compressor")((SAMPLE,), torch.float32)
+    sample = torch.ones((1, SAMPLE), dtype=torch.float32, device=device)
+    compressor.encode_with_error(sample, [0], torch.empty_like(sample))
+
+
 def _require_same(world: World, own: str) -> None:
     first, *others = world.gather(own)
     for rank, other in enumerate(others, start=1):
@@ -194,8 +213,11 @@ def _as_trees(source: ScheduleLike, world: World) -> Schedule:
                 f'pass "{TREE_PACKING}", or gossip on this schedule with GossipMixer in place of DDP'
             )
         schedule = Schedule.of(Trees(trees_of_rounds(schedule.rounds)))
-    is_blocked = not all(world.linked(*pair) for pair in pairs_of(schedule) or ())
-    return on_working_links(world, schedule) if is_blocked else schedule
+    if all(world.linked(*pair) for pair in pairs_of(schedule) or ()):
+        return schedule
+    if schedule.trees != even_trees(world.size) and world.rank == 0:
+        warn("the schedule needs a connection that a firewall or NAT blocks, so the hook uses other trees instead")
+    return on_working_links(world, schedule)
 
 
 def _averaging(engine: RoundEngine, schedule: Schedule, compressor: str | None) -> Averaging:

@@ -20,7 +20,9 @@ from topokit import design
 from topokit.errors import InputError
 from topokit_trainer.common.parameters import layout
 from topokit_trainer.ddp import register_hook
+from topokit_trainer.gossip import init_process_group
 
+from support.processes.blocked_pairs import pretended_firewall
 from support.processes.ranks import error_of
 
 SHAPES = [(70, 130), (130,), (3, 5, 7), (1,), (40, 60)]
@@ -176,6 +178,21 @@ def skips_an_overflow(compressor="int:4"):
         return weights[3]
 
     assert torch.equal(train(17, float("inf")), train(11_000, float("nan")))
+
+
+def forgets_a_spike():
+    model, _ = hooked()
+    step_of(model, drawn(0))
+    step_of(model, 1e4 * drawn(1))
+    assert torch.cosine_similarity(step_of(model, drawn(2)), drawn(2).mean(0), dim=0) > 0.95
+
+
+def behind_a_firewall():
+    with pretended_firewall([(0, 2)]):
+        init_process_group()
+    with mock.patch.object(layout, "BLOCK", 1024):  # all worker threads then receive at the same time
+        gives_the_mean("tree-packing")
+    dist.barrier()
 
 
 def resumes():

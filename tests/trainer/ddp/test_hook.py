@@ -17,7 +17,13 @@ pytestmark = pytest.mark.dist
 
 COMPRESSORS = ["int:4", "qsgd:3", "sign", "top-k:0.1", "rand-k:0.1", "low-rank:2", "top-k:0.1+int:4"]
 EVERYWHERE = [workers.follows_the_equations, workers.accumulates, workers.keeps_errors_of_unused, workers.resumes]
-ON_CPU = [workers.trains_like_ddp, workers.joins_uneven_ranks, workers.serves_two_models, workers.overlaps]
+ON_CPU = [
+    workers.forgets_a_spike,
+    workers.trains_like_ddp,
+    workers.joins_uneven_ranks,
+    workers.serves_two_models,
+    workers.overlaps,
+]
 
 
 def run(calls, ranks=3, backend="gloo", device="cpu"):
@@ -66,6 +72,10 @@ def test_the_hook_on_gpus(backend):
 @needs_emulator
 def test_with_nccl_the_host_never_waits_for_the_device():
     run([(workers.never_waits_for_the_device,)], 2, "nccl", "cuda")
+
+
+def test_the_hook_avoids_a_blocked_link():
+    run_ranks(workers.behind_a_firewall, 3)
 
 
 def test_all_ranks_refuse_together_and_name_the_way_out():

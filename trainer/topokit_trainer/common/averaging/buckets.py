@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate, pairwise
-from math import isfinite, nan
+from math import inf, isfinite, nan
 from typing import NamedTuple
 
 import torch
@@ -25,6 +25,8 @@ from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.torch_private import copy_each_
 from topokit_trainer.common.transport.background import Background
 from topokit_trainer.common.transport.interface import Transport
+
+SPIKE = 100  # times the last step's norm; from here on, even the error of 4 bits is ten times a usual gradient
 
 
 class BucketPart(NamedTuple):
@@ -54,7 +56,8 @@ class BucketMean:
         self._errors: dict[Tensor, Tensor] = {}
         self._parts: dict[tuple[int, ...], list[BucketPart]] = {}  # by the ids of a bucket's parameters
         self._seen: set[int] = set()  # the ids of the parameters in this step's buckets
-        self._sums: list[Tensor] = []  # of each mean in this step; they show an overflow
+        self._squares: list[Tensor] = []  # the squared norm of each block's mean in this step
+        self._last_norm: Tensor | float = inf
 
     def error_of(self, parameter: Tensor) -> Tensor:
         """Return what compression has left out of a parameter's gradients so far, as a vector."""
@@ -78,15 +81,19 @@ class BucketMean:
         return self._background.future(bucket)
 
     def end_step(self) -> None:
-        """Wait for the buckets. If any mean is not finite, clear all errors.
+        """Wait for the buckets. If the mean is not finite, or is a spike, clear all errors.
 
-        A gradient scaler then skips the step and lowers its scale. The errors from before that step would be too large
-        for the new scale, so they are not restored.
+        After an overflow, a gradient scaler skips the step and lowers its scale. The errors from before that step would
+        be too large for the new scale, so they are not restored. A script can clip a spike, but not its errors, which
+        would dominate the next gradients.
         """
         self._background.wait()
-        if self._sums:
-            _fill_unless_finite_(list(self._errors.values()), torch.stack(self._sums).sum(), 0.0)
-        self._sums = []
+        if self._squares:
+            norm = torch.stack(self._squares).sum().sqrt()
+            is_spike = norm > SPIKE * self._last_norm
+            _fill_unless_finite_(list(self._errors.values()), norm.masked_fill(is_spike, nan), 0.0)
+            self._last_norm = norm
+        self._squares = []
         self._seen = set()
 
     def _split(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[BucketPart]:
@@ -131,7 +138,7 @@ class BucketMean:
             Pipeline(self._with_header, transport, [header_block(used.view(1, -1)), block]).advance(1.0)
             _keep_unused_(gradients, errors.split_with_sizes(sizes), used == 0)
         copy_each_(stored, errors.split_with_sizes(sizes))
-        self._sums.append(values.sum())
+        self._squares.append(values[0].dot(values[0]))
 
 
 def _keep_unused_(means: Sequence[Tensor], errors: Sequence[Tensor], is_unused: Tensor) -> None:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
+from threading import Lock
 from typing import Any, NoReturn
 
 import numpy as np
@@ -127,6 +128,7 @@ class RoutedGroup(dist.ProcessGroup):
         # The connected ranks, each with its handshake send, which must be kept alive (or None).
         self._hellos: dict[int, dist.Work | None] = {self._rank: None}
         self._receives: list[dist.Work] = []
+        self._receives_lock = Lock()  # exchanges in the background receive on several threads
         self._has_ring = bool(np.roll(self.reachability.linked, -1, axis=1).diagonal().all())
         self._connect_inside_host()
 
@@ -170,9 +172,11 @@ class RoutedGroup(dist.ProcessGroup):
         self.connect(peer)
         # Keep pending receives alive, because an exception may make the caller drop them. If data arrived for a dropped
         # receive, closing a lazily connected gloo backend would hang.
-        self._receives = [work for work in self._receives if not work.is_completed()]
-        self._receives.append(self._gloo.recv(tensors, peer, tag))
-        return self._receives[-1]
+        work = self._gloo.recv(tensors, peer, tag)
+        with self._receives_lock:
+            self._receives = [earlier for earlier in self._receives if not earlier.is_completed()]
+            self._receives.append(work)
+        return work
 
     @torch.no_grad()
     def allreduce(self, tensors: list[Tensor], options: Any = None) -> Any:  # type: ignore[override]

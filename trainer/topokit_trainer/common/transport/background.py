@@ -10,10 +10,11 @@ All ranks must submit the same exchanges in the same order. How they then overla
 
 from __future__ import annotations
 
+import atexit
 import itertools
 import weakref
 from collections.abc import Callable
-from concurrent.futures import Future, as_completed
+from concurrent.futures import Future, as_completed, wait
 from functools import partial
 from queue import SimpleQueue
 from threading import Thread
@@ -29,6 +30,8 @@ Job: TypeAlias = Callable[[RankTransport], None]  # a blocking exchange, which s
 Tasks: TypeAlias = SimpleQueue[tuple[Callable[[], None], Future[None]] | None]
 
 WORKERS = 8  # the most exchanges in flight, which bounds the memory of their messages
+LAST_WAIT = 3.0  # seconds for which a process that exits waits for exchanges in flight
+_outcomes: weakref.WeakSet[Future[None]] = weakref.WeakSet()
 _first_tags = itertools.count(0x750000, WORKERS)  # far from the tags that a script would choose
 
 
@@ -124,6 +127,7 @@ class _Worker:
             computed = torch.cuda.current_stream(self._device).record_event()
             task = partial(self._run_on_stream, task, computed)
         outcome: Future[None] = Future()
+        _outcomes.add(outcome)
         self._tasks.put((task, outcome))
         return outcome
 
@@ -149,3 +153,9 @@ def _run(task: Callable[[], None], outcome: Future[None]) -> None:
         outcome.set_exception(error)
     else:
         outcome.set_result(None)
+
+
+@atexit.register
+def _end_exchanges() -> None:
+    """Let the exchanges of a failed backward pass end. A thread that leaves gloo during the exit aborts the process."""
+    wait(list(_outcomes), LAST_WAIT)
