@@ -16,13 +16,13 @@ model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 mixer = GossipMixer(model, "pairwise:graph=ring,rate=1", acid=True)
 
-for epoch in range(20):
-    sampler = data.DistributedSampler(train, mixer.size, mixer.rank, seed=epoch)
-    for x, y in data.DataLoader(train, batch_size=32, sampler=sampler):
-        optimizer.zero_grad()
-        nn.functional.cross_entropy(model(x), y).backward()
-        optimizer.step()
-        mixer.mix()
+own = torch.tensor(train.indices[mixer.rank :: mixer.size])
+for _ in mixer.steps(900):  # of all ranks together: faster ranks take more, and all stop at the same time
+    batch = own[torch.randint(len(own), (32,))]
+    optimizer.zero_grad()
+    nn.functional.cross_entropy(model(images[batch]), labels[batch]).backward()
+    optimizer.step()
+    mixer.mix()
 
 model.eval()
 correct = 0

@@ -200,6 +200,46 @@ def with_weights_loaded_at_the_end():
     return mean_model(mixer)
 
 
+def with_a_budget():
+    """Rank 3 is blocked in its first step, if it gets one. Then all resume, with 20 more steps in the budget."""
+    mixer = GossipMixer(zeros(), RING, acid=True)
+    store = dist.distributed_c10d._get_default_store()
+    for _ in mixer.steps(100):
+        if mixer.rank == 3:
+            store.wait([f"spent {rank}" for rank in range(3)])
+            eventually(lambda: len(mixer._group._meetings.waiting_ranks()) == 3)
+        take(mixer, [mixer.rounds])
+    store.set(f"spent {mixer.rank}", "")
+    mean = mean_model(mixer)
+    total = sum(mixer._group.world.gather(mixer.rounds))
+    again = GossipMixer(zeros(), RING, acid=True)
+    again.load_state_dict(mixer.state_dict())
+    later = list(again.steps(total + 20))
+    return mixer.rounds, mean, later, list(GossipMixer(zeros(), "ring").steps(10))
+
+
+def alone_after_resuming():
+    """Only rank 3 has steps left. The others go straight to the end of join()."""
+    mixer = GossipMixer(zeros(), RING, acid=True)
+    mixer.load_state_dict(mixer.state_dict())
+    with mixer.join():
+        if mixer.rank == 3:
+            eventually(lambda: len(mixer._group._meetings.waiting_ranks()) == 3)
+            take(mixer, range(60))
+            eventually(lambda: mixer.mix() and mixer.averagings > 5)
+    return mixer.averagings
+
+
+def rolled_back(meets):
+    mixer = GossipMixer(zeros(), RING, acid=True)
+    take(mixer, range(5))
+    if meets:
+        mixer.consensus_distance()
+    mixer.model.load_state_dict(zeros().state_dict())
+    take(mixer, range(3))
+    return mean_model(mixer)
+
+
 def with_buffers():
     torch.manual_seed(0)
     model = nn.Sequential(nn.BatchNorm1d(2), nn.Linear(2, 1))
@@ -270,3 +310,18 @@ def with_ranks_that_end():
 
     eventually(both_have_averaged)
     return [line for line in said if "has ended" in line], error_of(mean_model, mixer), values(mixer.model)
+
+
+def joining_after_a_death():
+    """Rank 0 is killed. Rank 1 finishes at once, and must keep averaging with rank 2."""
+    mixer = GossipMixer(zeros(), RING)
+    store = open_store(60)
+    store.set(f"created {mixer.rank}", "")
+    if mixer.rank == 0:
+        store.wait(["created 1", "created 2"])
+        os.kill(os.getpid(), signal.SIGKILL)
+    with mixer.join():
+        if mixer.rank == 2:
+            eventually(lambda: mixer._group._peers.probe(0) or mixer._group._peers.ended())
+            eventually(lambda: mixer.mix() and mixer.averagings > 5)
+    return mixer.averagings, error_of(mean_model, mixer)

@@ -451,3 +451,22 @@ def beyond_the_time_out():
         time.sleep(8)
         return ""
     return error_of(lambda: [mixer.mix() for _ in range(60)])
+
+
+def with_a_scheduler_in_join():
+    """Rank 3 runs out of data. Return each step's learning rate over the scheduled one, for a float and a tensor."""
+    ratios = []
+    for lr in (1.0, torch.tensor(1.0)):
+        model = nn.Linear(2, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=0.9)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        mixer = GossipMixer(model, PAIR, optimizer=optimizer)
+        with mixer.join():
+            for step in range(8 if mixer.rank == 3 else 20):
+                if mixer.active:
+                    ratios.append(float(optimizer.param_groups[0]["lr"]) / 0.5**step)
+                    model(torch.full((2,), float(mixer.rank))).backward()
+                    optimizer.step()
+                mixer.mix()
+                scheduler.step()
+    return ratios

@@ -4,6 +4,7 @@ import gc
 import io
 from contextlib import nullcontext
 from functools import cache
+from unittest import mock
 
 import numpy as np
 import torch
@@ -181,6 +182,15 @@ def silent(steps):
     rounds = []
     told = said(lambda: rounds.extend(drift.step() for _ in range(steps)))
     return told, said(drift.mean), [each.bytes_sent for each in rounds]
+
+
+def rarely_sending():
+    """Return the warnings of 30 rounds, of which every 15th sends its messages."""
+    drift = Drift("constant:1e9")
+    trigger = mock.Mock(wraps=drift.mixer._group._trigger)
+    trigger.limit = lambda step, lr: 1e9 if step % 15 else 0.0
+    drift.mixer._group._trigger = trigger
+    return said(lambda: [drift.step() for _ in range(30)])
 
 
 def uneven():

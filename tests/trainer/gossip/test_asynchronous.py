@@ -61,6 +61,10 @@ def found(simulated):
         ("resumed", False): (ranks.resumed, False),
         ("resumed", True): (ranks.resumed, True),
         "loaded": (ranks.with_weights_loaded_at_the_end,),
+        "budget": (ranks.with_a_budget,),
+        "alone": (caught, ranks.alone_after_resuming),
+        ("rolled back", False): (caught, ranks.rolled_back, False),
+        ("rolled back", True): (caught, ranks.rolled_back, True),
         "buffers": (caught, ranks.with_buffers),
         "mistakes": (ranks.mistakes,),
         "silent": (ranks.with_silent_neighbours,),
@@ -133,6 +137,43 @@ def test_a_resumed_run_has_both_copies_and_nothing_of_the_new_models(found, mixe
 @pytest.mark.dist
 def test_weights_that_all_ranks_load_at_the_end_are_the_averaged_model(found):
     np.testing.assert_array_equal(found["loaded"], np.full((4, SIZE), 7.0))
+
+
+@pytest.mark.dist
+def test_ranks_share_one_budget_of_steps_that_counts_from_the_start_of_the_run(found):
+    steps, means, later, in_rounds = zip(*found["budget"], strict=True)
+    assert steps[3] <= 1
+    assert sum(steps) >= 100
+    np.testing.assert_allclose(means, [mean_of_changes(steps)] * 4, atol=1e-12)
+    numbers = [number for own in later for number in own]
+    assert len(numbers) >= 20
+    assert sum(steps) == min(numbers) < max(numbers) < sum(steps) + 20
+    assert in_rounds == ([0, 4, 8],) * 4
+
+
+@pytest.mark.dist
+def test_ranks_that_resume_without_steps_average_and_the_last_rank_is_warned(found):
+    averagings, warned = zip(*found["alone"], strict=True)
+    assert averagings[0] + averagings[2] >= averagings[3] > 5
+    assert list(map(len, warned)) == [0, 0, 0, 1]
+    assert "since ranks 0, 1, 2 stopped training" in warned[3][0]
+
+
+@pytest.mark.dist
+def test_a_rollback_is_exact_after_a_meeting_and_otherwise_gets_that_advice(found):
+    for mean, warned in found["rolled back", True]:
+        np.testing.assert_allclose(mean, mean_of_changes([3] * 4), atol=1e-12)
+        assert warned == []
+    for _, (warning,) in found["rolled back", False]:
+        assert "call mixer.consensus_distance() on all ranks right before loading" in warning
+
+
+@pytest.mark.dist
+def test_after_a_death_join_averages_until_the_living_ranks_have_finished():
+    with mortal_ranks(ranks.joining_after_a_death, 3) as group:
+        for averagings, error in group.results(1, 2):
+            assert averagings > 5
+            assert "After a failure, save this rank's own model" in error
 
 
 @pytest.mark.dist

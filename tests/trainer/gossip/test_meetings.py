@@ -35,7 +35,7 @@ def test_only_steps_since_the_last_meeting_count_as_progress():
 
 
 def test_living_ranks_stop_waiting_when_the_launcher_has_exited():
-    peers = mock.Mock(rank=0, size=2, status_of=lambda _: {})
+    peers = mock.Mock(rank=0, size=2, status_of=lambda _: {}, living=lambda: {1}, ended=set)
     coordinator = mock.Mock()
     coordinator.collect_or_raise.side_effect = DistNetworkError("Broken pipe")
     with pytest.raises(PeerLostError, match="a meeting of all ranks"):

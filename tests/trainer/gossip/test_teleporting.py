@@ -76,6 +76,7 @@ def like_the_runner(name):
 @pytest.fixture(scope="module")
 def four():
     calls = {name: like_the_runner(name) for name in loops.RUNNER_CASES}
+    calls["scheduler in join"] = (caught, loops.with_a_scheduler_in_join)
     return run_all(RANKS, calls | {name: (loops.on_rank, LOOPS[name]) for name in FAST})
 
 
@@ -171,6 +172,12 @@ def test_inactive_ranks_send_nothing_and_constants_stay_where_they_are(four):
     for rank, found in enumerate(four["inactive ranks train too"]):
         for step, done in enumerate(found["rounds"]):
             assert done.bytes_sent < (20_000 if rank in holders(PAIR, step) else 1)  # the constant has 400 kB
+
+
+@pytest.mark.dist
+def test_a_rank_without_data_hands_over_no_old_learning_rate(four):
+    for ratios, warned in four["scheduler in join"]:
+        assert (set(ratios), warned) == ({1.0}, [])
 
 
 @pytest.mark.dist

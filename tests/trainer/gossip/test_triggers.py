@@ -36,6 +36,7 @@ def found():
         "first round": (triggers.first_round, "constant:4"),
         "long silence": (triggers.silent, 32),
         "short silence": (triggers.silent, 3),
+        "rare messages": (triggers.rarely_sending,),
         "uneven": (triggers.uneven,),
         "NaN": (triggers.with_nan,),
     }
@@ -142,6 +143,12 @@ def test_a_long_silence_is_reported_once_with_the_threshold_that_would_end_it(fo
         assert warning.startswith(f"rank {rank} has sent no message for 30 rounds")
         assert f"is {(30 * (rank + 1)) ** 2:.3g}, and trigger='constant:1000000000' needs more than 1e+09" in warning
         assert (at_mean, sizes) == ([], [2] * 32)
+
+
+@pytest.mark.dist
+def test_rare_messages_do_not_hide_the_silence(found):
+    for (warning,) in found["rare messages"]:
+        assert "no message for 28 rounds of the last 30" in warning
 
 
 @pytest.mark.dist

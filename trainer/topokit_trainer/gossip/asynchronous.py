@@ -33,7 +33,8 @@ from topokit_trainer.common.mixing.consensus import consensus_distance, sampled_
 from topokit_trainer.common.mixing.finite import FiniteOnly, finite_rows
 from topokit_trainer.common.parameters.untrained import NAMED, Kind
 from topokit_trainer.common.ranks.peers import Peers
-from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.ranks.waits import name_ranks, note_progress
+from topokit_trainer.common.ranks.world import PeerLostError, World
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip import initial_sync
@@ -41,12 +42,19 @@ from topokit_trainer.gossip.averaged import averaged
 from topokit_trainer.gossip.coordinator import Coordinator
 from topokit_trainer.gossip.counting import FixedGroup
 from topokit_trainer.gossip.equal_steps import EqualSteps
-from topokit_trainer.gossip.meetings import Meetings, Purpose, Request
+from topokit_trainer.gossip.meetings import Meetings, MissingRankError, Purpose, Request
 from topokit_trainer.gossip.ranks import TIMEOUTS, require_whole
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
 
 JUDGED = 100  # a rank compares its averagings with the schedule's rate once it should have had this many
+ALONE = 20  # a rank warns if it takes this many steps, or up to twice as many, while half of the ranks wait
+USE_BUDGET = "With `for step in mixer.steps(total):`, all ranks stop together"
+UNDONE_LOAD = (
+    "weights were loaded during asynchronous gossip, so neighbours that have not loaded yet partly undo the load. To "
+    "return to a checkpoint, call mixer.consensus_distance() on all ranks right before loading: it waits for all "
+    "ranks, and pauses the averaging until the next step"
+)
 
 
 class AsynchronousGroup(FixedGroup):
@@ -86,6 +94,9 @@ class AsynchronousGroup(FixedGroup):
         collect = coordinator.collect if world.rank == 0 else None
         self._equal_steps = EqualSteps(replica.mixed_parameters(), coordinator.publish, collect)
         self._own_steps = 0  # since the mixer was created
+        self._steps_when_met = 0  # the value of `_own_steps` at the last meeting
+        self._last_load = 0  # and at the last step that followed a load
+        self._alone_before: int | None = None  # the meeting at which half of the ranks waited at the last check
         self._holds_mean = False
         self._told: set[object] = set()
 
@@ -104,6 +115,10 @@ class AsynchronousGroup(FixedGroup):
 
     # Steps
 
+    def share_steps(self, total: int) -> Iterator[int]:
+        """Yield the number of steps that all ranks have taken together, until it reaches `total`."""
+        return self._meetings.share_steps(self._steps, total)
+
     def count_step(self) -> bool:
         """Count an optimizer step. A round follows every step."""
         if self._replica.trained_since_start():
@@ -120,6 +135,8 @@ class AsynchronousGroup(FixedGroup):
         """Hand the step to the background threads, and give the model the result of their averagings so far."""
         self._rounds += 1
         loaded = self._loaded.take()
+        if loaded is not None:
+            self._warn_of_undone_load()
         if self._gossip.is_paused:  # otherwise a load counts as a step, because a script may take its steps that way
             self._restart_from(loaded)
         self._add_step()
@@ -129,6 +146,8 @@ class AsynchronousGroup(FixedGroup):
         self.exchanged = self._bytes_of_averagings()
         self._tell_of_missing_neighbours()
         self._tell_of_missing_averagings()
+        if self._own_steps % ALONE == 0:
+            self._warn_of_training_alone()
         if self._own_steps == 1:
             self._warn_of_followed_state()
 
@@ -189,10 +208,25 @@ class AsynchronousGroup(FixedGroup):
                 )
         for ended in self._peers.ended() & self._gossip.rates.keys():
             if self._is_news(ended):
-                logger.info(
-                    f"rank {ended} has ended, and rank {rank} trains on without it. With `with mixer.join():` around "
-                    "the loop, ranks that have finished keep averaging"
-                )
+                advice = f". {USE_BUDGET}" if ("left", ended) in self._peers.events else ""
+                logger.info(f"rank {ended} has ended, and rank {rank} trains on without it{advice}")
+
+    def _warn_of_training_alone(self) -> None:
+        idle = self._meetings.waiting_ranks()
+        if 2 * len(idle) < self.world.size:
+            return
+        if self._alone_before == self._meetings.count and self._is_news("alone"):
+            warn(
+                f"rank {self.world.rank} has taken over {ALONE} steps since {name_ranks(idle)} stopped training. All "
+                f"models follow these steps, which costs accuracy if the ranks' data differs. {USE_BUDGET}"
+            )
+        self._alone_before = self._meetings.count
+
+    def _warn_of_undone_load(self) -> None:
+        # A load is safe right after a meeting, and a script that loads in every step takes its steps that way.
+        if self._own_steps - 1 not in (self._steps_when_met, self._last_load) and self._is_news("load"):
+            warn(UNDONE_LOAD)
+        self._last_load = self._own_steps
 
     def _tell_of_missing_averagings(self) -> None:
         rank = self.world.rank
@@ -231,12 +265,28 @@ class AsynchronousGroup(FixedGroup):
 
     def shadow_others(self) -> None:
         """Keep averaging with the other ranks, and take part in their collective calls, until all their loops end."""
-        if not self._holds_mean:  # otherwise all ranks have already met
+        if self._holds_mean:  # all ranks have already met
+            return
+        self._meetings.reach("join")
+        try:
             self._meet(Request(Purpose.JOIN))
+        except (MissingRankError, PeerLostError):
+            for steps in self._meetings.wait_for_living("join"):
+                note_progress()
+                self._average_for(steps)
+            self._gossip.pause()
+            self._show_state()
+            self._steps_when_met = self._own_steps
+            if self._is_news("incomplete"):
+                logger.info(f"rank {self.world.rank} leaves join() without the ranks that have ended or are silent")
 
     def _meet(self, own: Request) -> None:
         """Wait until it is the turn of this rank's request. Until then, take part in those of the other ranks."""
         loaded = self._loaded.take()
+        joins = own.purpose == Purpose.JOIN
+        # Loaded weights must not be mixed with those that other ranks will replace. But if the ranks start from the
+        # load, then the others are paused until they have loaded too.
+        starts_from_load = self._own_steps == self._steps_when_met and (joins or self._resumed is not None)
         if loaded is not None:
             self._gossip.pause()
         self._restart_from(loaded)
@@ -244,11 +294,14 @@ class AsynchronousGroup(FixedGroup):
         self._show_state()
         while True:
             for steps in self._meetings.wait_for_all():
-                if loaded is None:  # loaded weights must not be mixed with those that other ranks will replace
+                if joins:
+                    note_progress()
+                if loaded is None or starts_from_load:
                     self._average_for(steps)
             self._gossip.pause()
             first = self._meetings.first_of(own)  # after this collective call, no averaging is in progress
             self._show_state()
+            self._steps_when_met = self._own_steps
             if first.purpose == own.purpose:
                 return
             if first.purpose == Purpose.MEASURE:

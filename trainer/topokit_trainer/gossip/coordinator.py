@@ -25,7 +25,8 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.ranks.world import PeerLostError, World, collective, name_ranks
+from topokit_trainer.common.ranks.waits import name_ranks, note_progress, waiting
+from topokit_trainer.common.ranks.world import PeerLostError, World, collective
 from topokit_trainer.common.timing import Span
 
 STALL = 1.0  # seconds that a GPU waits for a message before the watchdog checks whether the peer has ended
@@ -106,7 +107,8 @@ class Coordinator:
                 raise self._lost
             self._waits.append((round_number, Span(self.world.device)))
             try:
-                yield
+                with waiting():
+                    yield
             finally:
                 self._waits[-1][1].end()
                 if self._lost is not None:  # the abort has ended this wait, or has caused its error
@@ -130,15 +132,23 @@ class Coordinator:
         return seconds
 
     def _watch(self) -> None:
-        """Poll whether another rank has left its training loop, and whether the GPU is waiting for an exited rank."""
         while not self._closed.wait(STALL / 2):
-            with suppress(dist.DistError, RuntimeError):  # the process that hosted the store has exited
-                if not self._shadowed and self._store.check([f"left {self._joins + 1}"]):
-                    self._shadowed = True
-                    self._publish()
-                waits = [(number, span) for number, span in tuple(self._waits) if not span.over]
-                if waits and self._is_stalled(waits[0][1]) and self._lost is None:
-                    self._abort_if_ended(waits[0][0])
+            if (stalled := self._check_on_peers()) is not None:
+                with waiting(call="a round of gossip on the GPU"):  # the program itself may be blocked anywhere
+                    while not self._closed.wait(STALL / 2) and self._check_on_peers() is stalled:
+                        pass
+
+    def _check_on_peers(self) -> Span | None:
+        """Check whether a rank has left its loop, or has exited while the GPU waits. Return the GPU's stalled wait."""
+        with suppress(dist.DistError, RuntimeError):  # the process that hosted the store has exited
+            if not self._shadowed and self._store.check([f"left {self._joins + 1}"]):
+                self._shadowed = True
+                self._publish()
+            waits = [(number, span) for number, span in tuple(self._waits) if not span.over]
+            if waits and self._is_stalled(waits[0][1]) and self._lost is None:
+                self._abort_if_ended(waits[0][0])
+                return waits[0][1]
+        return None
 
     def _is_stalled(self, wait: Span) -> bool:
         # With NCCL, the program is still inside the wait if it reads a message, such as the flag of an event trigger.
@@ -203,7 +213,8 @@ class Coordinator:
             raise
         self._shadowed = True
         self._store.set(f"left {self._joins}", "")
-        arrivals = self._shadow(name, what, rounds, take_step, measure)
+        with waiting():
+            arrivals = self._shadow(name, what, rounds, take_step, measure)
         self._shadowed = False
         _check_arrivals(arrivals)
         return any(each.what == AVERAGE for each in arrivals)
@@ -302,8 +313,8 @@ class Coordinator:
         deadline = time.monotonic() + timeout
         pause = BACKOFF[0]
         ended = None
-        while True:
-            with collective("a comparison of updates"):
+        with collective("a comparison of updates"):
+            while True:
                 found = [[value for k, value in shared if k >= number] for shared in self._read("shared")]
                 if all(found):
                     return [values[0] for rank, values in enumerate(found) if rank != self.world.rank]
@@ -312,11 +323,12 @@ class Coordinator:
                     raise PeerLostError("a comparison of updates", RuntimeError("it has not reached the round"), late)
                 # Read once more after an exit, because the rank may have shared its value just before.
                 ended = late if self._store.check([f"ended {late}"]) else None
-            time.sleep(pause)
-            pause = min(2 * pause, BACKOFF[1])
+                time.sleep(pause)
+                pause = min(2 * pause, BACKOFF[1])
 
     def _note(self, own: Counters) -> None:
         self.require_same_step()
+        note_progress()
         self._own = own
         if self._shadowed:
             self._publish()

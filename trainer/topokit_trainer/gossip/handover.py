@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Sequence
+from copy import deepcopy
 from math import isclose
 from typing import Any, NamedTuple
 
@@ -24,12 +25,17 @@ from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
 from topokit_trainer.mixer.untrained import has_nan
 
+SCHEDULED = ("lr", "momentum", "weight_decay")  # the numbers of a parameter group that training loops change
+
 
 class Label(NamedTuple):
-    """The first message of a hand-over: the sender's optimizers, their scheduled learning rates, and the header."""
+    """The first message of a hand-over: the sender's optimizers, their scheduled learning rates, and the header.
+
+    The rates are None if the sender has left its training loop, and thus no longer follows their schedule.
+    """
 
     optimizers: str
-    rates: list[float]
+    rates: list[float] | None
     header: Header
 
 
@@ -126,12 +132,12 @@ class Handover:
 
     # Leaving
 
-    def pack(self, round_number: int) -> tuple[bytes, list[Tensor]]:
+    def pack(self, round_number: int, *, in_loop: bool) -> tuple[bytes, list[Tensor]]:
         """Return the pickled `Label`, and the tensors to send after it."""
         parameters = self._parameters()
         self._warn_of_hidden_masters()
         packed = Packed(self._state(parameters) | {"untrained": self._untrained(round_number)}, parameters)
-        label = Label(self._describe(parameters), self._rates(parameters), packed.header)
+        label = Label(self._describe(parameters), self._rates(parameters) if in_loop else None, packed.header)
         return pickle.dumps(label), packed.messages()
 
     def _untrained(self, round_number: int) -> dict[str, Tensor]:
@@ -165,8 +171,8 @@ class Handover:
 
     # Arriving
 
-    def install(self, arrival: Arrival, round_number: int) -> None:
-        """Replace this rank's state by the one that has arrived."""
+    def install(self, arrival: Arrival, round_number: int, *, in_loop: bool) -> None:
+        """Replace this rank's state by the one that has arrived. `SCHEDULED` moves only between ranks `in_loop`."""
         sender, label, messages = arrival
         parameters = self._parameters()
         if label.optimizers != self._describe(parameters):
@@ -174,15 +180,22 @@ class Handover:
                 f"rank {sender} has the optimizer {label.optimizers}, and this rank has {self._describe(parameters)}; "
                 "all ranks need the same optimizer, and must add parameter groups in the same step, active or not"
             )
-        self._compare_rates(label.rates, self._rates(parameters), sender)
+        groups = self._groups(parameters)
+        kept = []
+        if in_loop and label.rates is not None:
+            self._compare_rates(label.rates, self._rates(parameters), sender)
+        else:
+            kept = [(group, key, deepcopy(group[key])) for group in groups for key in SCHEDULED if key in group]
         # Captured CUDA graphs and master_weights= refer to the tensors of this rank's state.
         reused = Packed(self._state(parameters), parameters).tensors
         state = unpack(label.header, messages, parameters, reused)
         self.clear()
         for optimizer, entries in zip(self._optimizers, state["states"], strict=True):
             optimizer.state.update(entries)
-        for group, numbers in zip(self._groups(parameters), state["groups"], strict=True):
+        for group, numbers in zip(groups, state["groups"], strict=True):
             group.update(numbers)
+        for group, key, own in kept:
+            group[key] = group[key].copy_(own) if isinstance(group[key], Tensor) else own
         self._install_untrained(state["untrained"], sender, round_number)
 
     def _compare_rates(self, theirs: list[float], own: list[float], sender: int) -> None:

@@ -1,21 +1,29 @@
 """Bring together the ranks of asynchronous gossip, which take different numbers of steps, for a collective call.
 
 A rank waits for the others in the launcher's store, and not in the process group, whose time-out a slow rank may
-exceed. Heartbeats tell it how far the others have trained meanwhile, and whether one has ended.
+exceed. Heartbeats tell it how far the others have trained meanwhile, and whether one has ended. What must work
+after a rank has ended, which may have hosted the store, uses only heartbeats: the budget of steps, and leaving a loop.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from enum import IntEnum
 from typing import NamedTuple
 
-from topokit.errors import InputError, TopokitError
+from topokit.errors import InputError
 from topokit_trainer.common.ranks.peers import Peers
-from topokit_trainer.common.ranks.world import collective, name_ranks
+from topokit_trainer.common.ranks.waits import name_ranks, waiting
+from topokit_trainer.common.ranks.world import PeerLostError, collective
 from topokit_trainer.gossip.coordinator import BACKOFF, Coordinator
 from topokit_trainer.gossip.ranks import TIMEOUTS
+
+UNANNOUNCED = 0.01  # the fraction of a budget that all ranks together may take before they tell each other
+
+
+class MissingRankError(InputError):
+    """Not all ranks can meet, because one has ended or is silent."""
 
 
 class Purpose(IntEnum):
@@ -42,6 +50,7 @@ class Meetings:
         self._peers = peers
         self._others = frozenset(range(peers.size)) - {peers.rank}
         self._steps_when_met = [0] * peers.size
+        self._all_heard_at = 0.0
 
     def publish_steps(self, steps: int) -> None:
         """Tell the ranks that wait how many steps this rank has taken."""
@@ -51,48 +60,96 @@ class Meetings:
         """Wait until all ranks have come. Whenever others have trained on, yield the most steps that one has taken."""
         self.count += 1
         name = f"meeting {self.count}"
-        self._coordinator.publish(name, str(self._peers.status_of(self._peers.rank).get("steps", 0)))
+        self._coordinator.publish(name, str(self._heard(self._peers.rank, "steps")))
+        self._peers.publish(meetings=self.count)
+        self._all_heard_at = time.monotonic()
+        try:
+            with collective("a meeting of all ranks"):  # without the store, living ranks would wait forever
+                yield from self._wait_until(lambda: self._have_all_come(name))
+        except PeerLostError:
+            self._require_alive(self._others)
+            raise
+
+    def _have_all_come(self, name: str) -> bool:
+        silent = self._others - self._peers.living()
+        if silent:
+            self._require_alive(silent)
+        else:
+            self._all_heard_at = time.monotonic()
+        arrived = self._coordinator.collect_or_raise(name)
+        if arrived is not None:
+            self._steps_when_met = list(map(int, arrived))
+        return arrived is not None
+
+    def _wait_until(self, is_over: Callable[[], bool]) -> Iterator[int]:
         known = self._steps_of_others()
         pause = BACKOFF[0]
-        all_heard_at = time.monotonic()
-        while (arrived := self._arrivals(name)) is None:
-            silent = sorted(self._others - self._peers.living())
-            if silent:
-                self._require_alive(silent, time.monotonic() - all_heard_at)
-            else:
-                all_heard_at = time.monotonic()
+        while not is_over():
             time.sleep(pause)
             pause = min(2 * pause, BACKOFF[1])
             steps = self._steps_of_others()
             if progress := max(steps[rank] - known[rank] for rank in self._others):
                 yield progress
             known = steps
-        self._steps_when_met = list(map(int, arrived))
 
     def first_of(self, own: Request) -> Request:
         """Return the request that all ranks serve now. All ranks call this after `wait_for_all`."""
+        if own.purpose == Purpose.JOIN:  # a rank may have ended after it came
+            self._require_alive(self._others)
         requests: list[Request] = self._coordinator.world.gather(own)
         return min(requests, key=lambda request: request.purpose)
 
-    def _arrivals(self, name: str) -> list[str] | None:
-        # Without the store, living ranks would wait for each other forever.
-        with collective("a meeting of all ranks"):
-            return self._coordinator.collect_or_raise(name)
+    def waiting_ranks(self) -> list[int]:
+        """Return the ranks that have already come to the next meeting."""
+        return sorted(rank for rank in self._others if self._heard(rank, "meetings") > self.count)
+
+    def reach(self, place: str) -> None:
+        """Tell the other ranks that this one has reached a place in the script once more."""
+        self._peers.publish(**{place: self._heard(self._peers.rank, place) + 1})
+        self._peers.beat_now()
+
+    def wait_for_living(self, place: str) -> Iterator[int]:
+        """Like `wait_for_all`, but wait until the living ranks have reached `place` as often as this rank."""
+        own = self._heard(self._peers.rank, place)
+        with waiting():
+            yield from self._wait_until(lambda: all(self._heard(rank, place) >= own for rank in self._peers.living()))
+
+    def share_steps(self, taken: int, total: int) -> Iterator[int]:
+        """Yield the steps of all ranks so far, until there are `total`. This rank has already `taken` some."""
+        peers = self._peers
+        peers.publish(taken=taken)
+        self.reach("budget")
+        for _ in self.wait_for_living("budget"):  # until then, a rank may still load its count from a checkpoint
+            pass
+        interval = max(int(UNANNOUNCED * total / peers.size), 1)
+        while True:
+            statuses = [peers.status_of(rank) for rank in range(peers.size)]
+            step = sum(status.get("taken", 0) for status in statuses)
+            if step >= total or any(status.get("budget", 0) > statuses[peers.rank]["budget"] for status in statuses):
+                return
+            taken += 1
+            peers.publish(taken=taken)
+            if taken % interval == 0:
+                peers.beat_now()
+            yield step
+
+    def _heard(self, rank: int, counter: str) -> int:
+        return int(self._peers.status_of(rank).get(counter, 0))
 
     def _steps_of_others(self) -> dict[int, int]:
         # A heartbeat that arrives after a meeting must not make the steps before that meeting look new.
-        heard = {rank: self._peers.status_of(rank).get("steps", 0) for rank in self._others}
-        return {rank: max(steps, self._steps_when_met[rank]) for rank, steps in heard.items()}
+        return {rank: max(self._heard(rank, "steps"), self._steps_when_met[rank]) for rank in self._others}
 
-    def _require_alive(self, silent: list[int], seconds: float) -> None:
+    def _require_alive(self, suspects: frozenset[int]) -> None:
         own = self._peers.rank
-        for rank in silent:
+        for rank in suspects:
             self._peers.probe(rank)
         if ended := sorted(self._peers.ended()):
-            raise InputError(
-                f"rank {own} waits for {name_ranks(ended)}, which failed or ended. All ranks must call averaged(), "
-                "average_state_dict(), save_average() and consensus_distance() equally often, except inside "
-                "`with mixer.join():`"
-            )
-        if seconds > TIMEOUTS["cpu"]:
-            raise TopokitError(f"rank {own} has heard nothing from {name_ranks(silent)} for {seconds:.0f} seconds")
+            raise MissingRankError(
+                f"rank {own} waits for {name_ranks(ended)}, which failed or ended. After a failure, save this rank's "
+                "own model. Otherwise, all ranks must call averaged(), average_state_dict(), save_average() and "
+                "consensus_distance() equally often, except inside `with mixer.join():`"
+            ) from None
+        if (seconds := time.monotonic() - self._all_heard_at) > TIMEOUTS["cpu"]:
+            silent = name_ranks(sorted(suspects))
+            raise MissingRankError(f"rank {own} has heard nothing from {silent} for {seconds:.0f} seconds")

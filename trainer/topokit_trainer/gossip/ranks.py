@@ -20,6 +20,7 @@ from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, make_group
 from topokit_trainer.common.ranks.error_file import record_errors
 from topokit_trainer.common.ranks.routed_group import reachability_of
+from topokit_trainer.common.ranks.waits import report_long_waits
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.broadcast import pairs_of
 
@@ -67,6 +68,7 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
         torch.cuda.set_device(device)
     record_errors()
+    report_long_waits()
     make_group(device, backend, timeout or TIMEOUTS[device.type])
 
 
@@ -77,6 +79,8 @@ def ranks_of(mesh: DeviceMesh | None, place: torch.device) -> World:
     a single rank.
     """
     device = mixing_device(place)
+    if count_ranks() > 1:
+        report_long_waits()
     if mesh is None and not dist.is_initialized():
         if count_ranks() == 1:
             return World(device=device)

@@ -111,7 +111,7 @@ class TeleportGroup(GossipGroup):
             received = self.exchange.start([(plan.mixed, rows)], mark=True).wait()
             arrival = self._hand_over(plan.moved)
         if arrival is not None:
-            self._handover.install(arrival, self._rounds + 1)
+            self._handover.install(arrival, self._rounds + 1, in_loop=not self._is_shadowing)
         if not plan.tokens.size:
             return
         self._mix_into(stacks, plan, [plan.operands(*pair) for pair in zip(rows, received, strict=True)])
@@ -143,7 +143,8 @@ class TeleportGroup(GossipGroup):
 
         An optimizer creates its state in its first steps, so a label tells the receiver which tensors follow.
         """
-        text, tensors = self._handover.pack(self._rounds + 1) if route.sends else (b"", [])
+        in_loop = not self._is_shadowing
+        text, tensors = self._handover.pack(self._rounds + 1, in_loop=in_loop) if route.sends else (b"", [])
         lengths = self._swap(route, [torch.tensor([len(text)], device="cpu")], [torch.int64.itemsize])
         data = torch.from_numpy(np.frombuffer(bytearray(text), dtype=np.uint8))
         texts = self._swap(route, [data], [int(x.view(torch.int64)) for x in lengths])

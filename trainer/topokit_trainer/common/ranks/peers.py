@@ -188,6 +188,10 @@ class Peers:
                 self._news = True
                 self._changed.notify_all()
 
+    def beat_now(self) -> None:
+        """Send an extra heartbeat at once."""
+        self._send()
+
     def close(self) -> None:
         """Tell the other ranks that this one is leaving, and stop the heartbeats."""
         with self._changed:

@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError
+from topokit_trainer.common.ranks.waits import waiting
 
 FAILED = "failed"  # the store key that holds the reason for the first failure of a rank
 POLL = 0.002  # seconds
@@ -71,7 +72,8 @@ def launcher_store(timeout: float) -> TCPStore:
             why = str(error).splitlines()[0].rpartition("message: ")[2]
             raise TopokitError(f"rank 0 cannot listen at {place}: {why}") from error
     try:
-        return TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeout))
+        with waiting([0]):
+            return TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeout))
     except dist.DistError as error:
         raise TopokitError(f"nothing answers at {place}, where rank 0 or its launcher should be") from error
 
@@ -92,20 +94,29 @@ def agree_on_run(store: Store, timeout: float) -> str:
     if rank:
         store.set(f"topokit rank {rank}", own)
         try:
-            run = store.get(f"topokit answer {own}").decode()
+            with waiting([0]):
+                run = store.get(f"topokit answer {own}").decode()
         except (dist.DistError, RuntimeError) as error:
             raise TopokitError(f"rank 0 did not join the rendezvous: {str(error).splitlines()[0]}") from error
         store.set(f"{run} {rank}", "")
         return run
-    run, until = f"topokit {own}", time.monotonic() + timeout
-    missing, answered = list(range(1, int(os.environ["WORLD_SIZE"]))), set()
+    run = f"topokit {own}"
+    missing = list(range(1, int(os.environ["WORLD_SIZE"])))
+    with waiting(missing):
+        _answer_ranks(store, run, missing, timeout)
+    return run
+
+
+def _answer_ranks(store: Store, run: str, missing: list[int], timeout: float) -> None:
+    """Tell the `missing` ranks the name of the run, and remove each from that list when it has confirmed."""
+    until = time.monotonic() + timeout
+    answered = set()
     while missing:
         for other in missing:
             if store.check([f"topokit rank {other}"]) and (found := store.get(f"topokit rank {other}")) not in answered:
                 store.set(f"topokit answer {found.decode()}", run)
                 answered.add(found)
-        missing = [other for other in missing if not store.check([f"{run} {other}"])]
+        missing[:] = [other for other in missing if not store.check([f"{run} {other}"])]
         if missing and time.monotonic() > until:
             raise TopokitError(f"rank {missing[0]} did not start within {timeout:g} seconds")
         time.sleep(POLL)
-    return run

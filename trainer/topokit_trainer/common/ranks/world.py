@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pickle
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -23,8 +23,8 @@ from topokit_trainer.common.ranks.firewalls import Reachability
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.routed_group import RoutedGroup
 from topokit_trainer.common.ranks.run_store import FAILED
+from topokit_trainer.common.ranks.waits import waiting
 
-SHOWN = 8  # the maximum number of ranks that an error message lists
 AGAIN = "start the same command again; it resumes from the last checkpoint, if --out has one"
 # Waits in the store are split into slices of this many seconds, so that signals are handled in between.
 WAIT_SLICE = 5.0
@@ -68,13 +68,6 @@ def reason_of(error: BaseException) -> str:
         return " ".join(cause.split())
     first = (text or type(error).__name__).splitlines()[0]
     return re.sub(r"^\[[^\]]*\.(cc|cpp|h):\d+\] ", "", first).partition(". This is typically")[0]
-
-
-def name_ranks(ranks: Sequence[int]) -> str:
-    """Format ranks for a message. A long list is cut off."""
-    if len(ranks) == 1:
-        return f"rank {ranks[0]}"
-    return f"ranks {', '.join(map(str, ranks[:SHOWN]))}{' ...' if len(ranks) > SHOWN else ''}"
 
 
 @dataclass
@@ -266,9 +259,10 @@ class World:
 
 @contextmanager
 def collective(what: str, peer: int | None = None) -> Iterator[None]:
-    """Wrap a collective operation, so that a lost rank raises `PeerLostError`. `what` names the operation."""
+    """Wrap a collective operation, named `what`: a lost rank raises `PeerLostError`, and a long wait is reported."""
     try:
-        yield
+        with waiting():
+            yield
     except RuntimeError as error:
         if not is_lost_contact(error):
             raise

@@ -14,7 +14,8 @@ from typing import NamedTuple
 
 from topokit.errors import TopokitError
 from topokit_trainer.common.ranks.peers import Peers
-from topokit_trainer.common.ranks.world import AGAIN, name_ranks
+from topokit_trainer.common.ranks.waits import name_ranks
+from topokit_trainer.common.ranks.world import AGAIN
 
 POLL = 0.05  # seconds between two liveness probes
 

@@ -15,7 +15,8 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from topokit_trainer.common.ranks.interfaces import is_loopback, listen, own_host
 from topokit_trainer.common.ranks.peers import POLL, has_ended
 from topokit_trainer.common.ranks.run_store import FAILED
-from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World, name_ranks, reason_of
+from topokit_trainer.common.ranks.waits import name_ranks
+from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World, reason_of
 
 ROLL_CALL = 3.0  # seconds to wait for a lost rank's process to exit, and for the other ranks to check in
 
