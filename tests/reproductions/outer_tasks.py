@@ -1,4 +1,4 @@
-"""The five tasks on which outer steps are compared, and one run of a task on virtual nodes.
+"""The tasks on which outer steps, gossip and the hook are compared, and one run of a task on virtual nodes.
 
 The pretrained models load by name from the Hugging Face Hub. Dropout is off, so that runs differ only by their method.
 """
@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import date
-from functools import cache
+from functools import cache, partial
 from math import cos, pi
 from pathlib import Path
 
@@ -18,14 +18,16 @@ import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import TensorDataset
-from training_runs import Result, Run, load, rounded
+from training_runs import Result, Run, load, rounded, small_gpt
 
 from topokit.designer import design
 from topokit_trainer import Data, TrainConfig, train
+from topokit_trainer.runner.local.data import fashion_mnist
 from topokit_trainer.runner.local.gpt import GPT
 
 LENGTH = 32  # tokens in a sample
 HELD_OUT = 128  # samples on which pretrained models are evaluated
+ADAMW = {"betas": (0.9, 0.95), "weight_decay": 0.01}
 COLUMNS = ("step", "loss", "accuracy", "bytes_sent_per_node")
 
 
@@ -87,12 +89,8 @@ class Logits(nn.Module):
         return self.model(inputs).logits
 
 
-def distilgpt2_with_lora(data: Data) -> nn.Module:
-    """Return distilgpt2 with LoRA of rank 8 on all linear layers.
-
-    The vocabulary is cut to the tokens that occur in the text, which halves the time of a step.
-    """
-    from peft import LoraConfig, inject_adapter_in_model
+def distilgpt2(data: Data) -> Logits:
+    """Return distilgpt2. Its vocabulary is cut to the tokens of the text, which halves the time of a step."""
     from transformers import AutoModelForCausalLM
 
     no_dropout = {"attn_pdrop": 0.0, "embd_pdrop": 0.0, "resid_pdrop": 0.0}
@@ -100,8 +98,15 @@ def distilgpt2_with_lora(data: Data) -> nn.Module:
     rows = model.get_input_embeddings().weight.detach()[data.train.vocabulary]
     model.resize_token_embeddings(len(rows))
     model.get_input_embeddings().weight.data.copy_(rows)
+    return Logits(model)
+
+
+def distilgpt2_with_lora(data: Data) -> nn.Module:
+    """Return distilgpt2 with LoRA of rank 8 on all linear layers."""
+    from peft import LoraConfig, inject_adapter_in_model
+
     config = LoraConfig(r=8, lora_alpha=16, target_modules=["c_attn", "c_proj", "c_fc"], fan_in_fan_out=True)
-    return Logits(inject_adapter_in_model(config, model))
+    return Logits(inject_adapter_in_model(config, distilgpt2(data).model))
 
 
 def images(folder: Path) -> Data:
@@ -170,6 +175,9 @@ TASKS = {
     "cnn": Task(images, cnn),
     "encoder": Task(passages, encoder),
     "vision": Task(large_images, vision_transformer),
+    "small-gpt": Task(characters, partial(small_gpt, width=32)),
+    "fashion": Task(cache(lambda folder: fashion_mnist()), cnn),
+    "distilgpt2": Task(words, distilgpt2),
 }
 
 
@@ -178,7 +186,12 @@ def warm_up_and_cosine(steps: int) -> Callable[[int], float]:
     return lambda step: min(10 * (step + 1) / steps, 0.55 + 0.45 * cos(pi * step / steps))
 
 
-def perform(run: Run, folder: Path | None) -> Result:
+def adamw(model: nn.Module, lr: float) -> torch.optim.Optimizer:
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    return torch.optim.AdamW(trained, lr=lr, fused=True, **ADAMW)
+
+
+def perform(run: Run, folder: Path | None, optimizer: Callable[..., torch.optim.Optimizer] = adamw) -> Result:
     """Train with AdamW and clipped gradients; `run.data` names the task."""
     torch.set_num_threads(1)
     task = TASKS[run.data]
@@ -192,21 +205,15 @@ def perform(run: Run, folder: Path | None) -> Result:
         clip=1.0,
         average_only=True,
         checkpoint_every=0,
-        gradients="loop",
-        **run.options,
+        **({"gradients": "loop"} | run.options),
     )
-
-    def adamw(model: nn.Module) -> torch.optim.Optimizer:
-        trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        return torch.optim.AdamW(trained, lr=run.lr, betas=(0.9, 0.95), weight_decay=0.01, fused=True)
-
     started = time.process_time()
     rows = train(
         design(run.topology, run.nodes),
         config,
         data=data,
         model=lambda: task.model(data),
-        optimizer=adamw,
+        optimizer=partial(optimizer, lr=run.lr),
         scheduler=lambda optimizer: LambdaLR(optimizer, warm_up_and_cosine(run.steps)),
     ).metrics
     return Result(

@@ -1,0 +1,237 @@
+"""What gossip, 8-bit messages and the 4-bit hook cost in held-out loss, and the loss against wall time on a slow link.
+
+    rate      gossip's learning rate with AdamW and with Decent-DP's AccumAdamW, on virtual nodes
+    messages  int8 messages against float32 messages, on non-i.i.d. data and in a full fine-tuning
+    hook      the 4-bit hook against DDP, on real ranks
+    tuning    the learning rates of the timed runs; the loss does not depend on the link, so these runs have none
+    time      the timed runs on two hosts; they need root and an idle machine
+
+To tune a learning rate, it is doubled or halved until neither helps. The script trains the runs that the results file
+lacks, and writes the tables and the picture of the manual.
+"""
+
+import argparse
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import outer_tasks
+import rank_runs
+from matplotlib.figure import Figure
+from results_page import FOLDERS, command, documented, folder_of
+from torch import nn, optim
+from training_runs import FIGURES, RESULTS_FOLDER, Result, Results, Run, Spread, Table
+
+from topokit.errors import InputError
+from topokit.pictures.style import line_styles, new_figure, save_figure, styled
+
+from support.gossip.ways import LABELS, TOPOLOGY, peers_folder, use_peers
+
+RESULTS = RESULTS_FOLDER / "ways.jsonl"
+FIGURE = FIGURES / "loss-against-time.png"
+MBIT = 200
+TIMED_SEEDS = 2
+# The timed ways, with their bucket sizes in MiB.
+TIMED = {"ddp": 0.5, "powersgd": None, "hook-int4": 1.0, "overlap-int8": None, "outer": None}
+
+
+@dataclass(frozen=True)
+class Setup:
+    """A task of `outer_tasks`. `batch` counts the samples of all nodes together, and tuning starts at `lr`."""
+
+    label: str
+    task: str
+    steps: int
+    batch: int
+    lr: float
+
+    def on_ranks(self, way: str, nodes: int, **options) -> Run:
+        sizes = {"nodes": nodes, "steps": self.steps, "every": self.steps, "batch_size": self.batch // nodes}
+        unused = {"algorithm": "", "topology": "", "partition": "", "hidden": 0}
+        return Run(
+            experiment="ranks", method=way, data=self.task, lr=self.lr, seed=0, options=options, **sizes, **unused
+        )
+
+    def virtual(self, optimizer: str, nodes: int, algorithm: str = "dsgd", **options) -> Run:
+        run = self.on_ranks(optimizer, nodes, gradients="vmap" if nodes > 2 else "loop", **options)
+        return replace(run, experiment="virtual", algorithm=algorithm, topology=TOPOLOGY)
+
+
+SMALL_GPT = Setup("small GPT", "small-gpt", 800, 32, 0.016)
+GPT = Setup("GPT", "gpt", 600, 32, 0.004)
+CNN = Setup("CNN", "fashion", 600, 64, 0.008)
+DISTILGPT2 = Setup("distilgpt2", "distilgpt2", 60, 4, 1e-4)
+
+
+def accum_adamw(model: nn.Module, lr: float) -> optim.Optimizer:
+    """Return Decent-DP's optimizer, which updates its moments with the mean gradient of four steps."""
+    use_peers(peers_folder())
+    from decent_dp.optim import AccumAdamW
+
+    # Its moments decay once in four steps. With AdamW's own betas they lag, and two nodes end 14 % above DDP.
+    betas = tuple(beta**4 for beta in outer_tasks.ADAMW["betas"])
+    return AccumAdamW(model.parameters(), lr, accum_iter=4, **outer_tasks.ADAMW | {"betas": betas})
+
+
+OPTIMIZERS = {"AdamW": outer_tasks.adamw, "AccumAdamW": accum_adamw}
+
+
+def perform(run: Run, text: str) -> Result:
+    folder = folder_of(text, "reproduce NAME=ways", "TEXT")
+    if run.experiment == "ranks":
+        result = rank_runs.perform(run, folder)
+    else:
+        result = outer_tasks.perform(run, folder, OPTIMIZERS[run.method])
+    what = f"{run.data}, {run.method}, {run.nodes} nodes, lr {run.lr:g}, seed {run.seed}"
+    print(f"{what}: loss {result.last('loss'):.4f}, {result.seconds:.0f} s", flush=True)
+    return result
+
+
+@dataclass(frozen=True)
+class Runs:
+    """Stored results. A missing run is trained with `perform`."""
+
+    results: Results
+    perform: Callable[[Run], Result]
+
+    def of(self, run: Run, seeds: int) -> list[Result]:
+        runs = [replace(run, seed=seed) for seed in range(seeds)]
+        for one in runs:
+            if one.key not in self.results.found:
+                self.results.add(self.perform(one))
+        return self.results.of(runs)
+
+    def loss(self, run: Run, seeds: int, column: str = "loss") -> Spread:
+        return Spread.of(self.of(run, seeds), column)
+
+    def tuned(self, run: Run, seeds: int = 1) -> Run:
+        """Return the run at a learning rate that is better than both twice and half that rate."""
+        for factor in (2, 0.5):
+            while self.loss(run, seeds).mean > self.loss(scaled(run, factor), seeds).mean:
+                run = scaled(run, factor)
+        return run
+
+
+def scaled(run: Run, factor: float) -> Run:
+    return replace(run, lr=factor * run.lr)
+
+
+def above(loss: Spread, reference: Spread) -> str:
+    return f"{100 * (loss.mean / reference.mean - 1):+.1f} %"
+
+
+def rate_table(runs: Runs, seeds: int = 2) -> Table:
+    # The batch of all nodes together is fixed, so DDP's loss does not depend on their number.
+    ddp = runs.tuned(SMALL_GPT.virtual("AdamW", 2, "allreduce"), seeds)
+
+    def price(run: Run) -> str:
+        return above(runs.loss(run, seeds), runs.loss(ddp, seeds))
+
+    rows = []
+    for nodes, order in ((2, "awc"), (8, "awc"), (8, "atc"), (32, "awc")):
+        gossip = replace(SMALL_GPT.virtual("AdamW", nodes, order=order), lr=ddp.lr)
+        prices = [price(scaled(gossip, factor)) for factor in (0.5, 1, 1.5, 2)]
+        if order == "awc":  # as in Decent-DP
+            accumulated = runs.tuned(replace(gossip, method="AccumAdamW", lr=ddp.lr / 2), seeds)
+            rows.append([f"{nodes}, overlapped", *prices, price(accumulated)])
+        else:
+            rows.append([f"{nodes}, blocking", *prices, ""])
+    return Table(["nodes", "half", "DDP's rate", "1.5 times", "twice", "AccumAdamW, tuned"], rows)
+
+
+def compared(label: str, nodes: int, reference: Spread, loss: Spread) -> list[str]:
+    return [label, str(nodes), reference.text(3), loss.text(3), above(loss, reference)]
+
+
+def messages_table(runs: Runs) -> Table:
+    skewed = runs.tuned(CNN.virtual("AdamW", 8, order="awc", partition="dirichlet", alpha=0.1))
+    quantized = replace(skewed, options=skewed.options | {"message_dtype": "int8"})
+    rows = [compared("CNN, Dirichlet split", skewed.nodes, runs.loss(skewed, 3), runs.loss(quantized, 3))]
+    # At a fine-tuning rate, an update is far smaller than a quantization step of the pretrained weights.
+    lr = runs.tuned(DISTILGPT2.on_ranks("ddp", 2)).lr
+    pair = [replace(DISTILGPT2.on_ranks(way, 2, own_loss=True), lr=lr) for way in ("overlap", "overlap-int8")]
+    for label, column in (("distilgpt2", "loss"), ("distilgpt2, nodes' own models", "own_loss")):
+        rows.append(compared(label, 2, *(runs.loss(run, 1, column) for run in pair)))
+    return Table(["task", "nodes", "float32", "int8", "difference"], rows)
+
+
+def hook_table(runs: Runs) -> Table:
+    rows = []
+    for setup, nodes in ((SMALL_GPT, 4), (CNN, 4), (DISTILGPT2, 2)):
+        ddp = runs.tuned(setup.on_ranks("ddp", nodes))
+        rows.append(compared(setup.label, nodes, runs.loss(ddp, 3), runs.loss(replace(ddp, method="hook-int4"), 3)))
+    return Table(["task", "ranks", "DDP", "4-bit hook", "difference"], rows)
+
+
+def tuning_table(runs: Runs) -> Table:
+    rows = []
+    for way in TIMED:
+        best = runs.tuned(GPT.on_ranks(way, 2))
+        rows.append([LABELS[way], f"{best.lr:g}", *(runs.loss(scaled(best, by), 1).text(3) for by in (0.5, 1, 2))])
+    return Table(["way", "best rate", "loss at half of it", "at the best rate", "at twice that"], rows)
+
+
+def curves(runs: Runs) -> dict[str, np.ndarray]:
+    """Return the seconds and the losses of each timed way's evaluations, as means over the seeds."""
+    found = {}
+    for way, bucket in TIMED.items():
+        best = runs.tuned(GPT.on_ranks(way, 2))
+        timed = replace(best, every=best.steps // 10, options={"mbit": MBIT, "bucket": bucket})
+        columns = [(result.columns["seconds"], result.columns["loss"]) for result in runs.of(timed, TIMED_SEEDS)]
+        found[way] = np.mean(columns, axis=0)
+    return found
+
+
+def time_table(runs: Runs) -> Table:
+    rows = [[LABELS[way], f"{seconds[-1]:.0f}", f"{loss[-1]:.3f}"] for way, (seconds, loss) in curves(runs).items()]
+    return Table(["way", "seconds", "held-out loss"], rows)
+
+
+def time_figure(runs: Runs) -> Figure:
+    figure = new_figure(7, 3.8)
+    axes = figure.subplots()
+    for (way, (seconds, loss)), style in zip(curves(runs).items(), line_styles(len(TIMED)), strict=True):
+        label = f"{LABELS[way]}: {loss[-1]:.3f} after {seconds[-1]:.0f} s"
+        axes.plot(seconds, loss, label=label, linestyle="--" if way in ("ddp", "powersgd") else "-", **style)
+    title = f"{GPT.steps} steps of a GPT on two hosts, with one CPU core and {MBIT} Mbit/s each"
+    axes.set(title=title, xlabel="training time, s", ylabel="held-out loss", xlim=(0, None))
+    axes.legend()
+    return figure
+
+
+PARTS = {"rate": rate_table, "messages": messages_table, "hook": hook_table, "tuning": tuning_table, "time": time_table}
+
+
+def write_into_manual(part: str, runs: Runs) -> None:
+    for path, text in documented({f"ways-{part}": PARTS[part](runs)}).items():
+        path.write_text(text)
+    if part == "time":
+        with styled():
+            save_figure(time_figure(runs), FIGURE)
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--text", default="", help=FOLDERS["TEXT"])
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="default: all")
+    parser.add_argument(
+        "--results", type=Path, default=RESULTS, help="file for the runs; with another file, the manual is not changed"
+    )
+    options = parser.parse_args(arguments)
+    runs = Runs(Results(options.results), partial(perform, text=options.text))
+    try:
+        for part in options.parts:
+            print(f"\n{part}\n\n{PARTS[part](runs).markdown}\n", flush=True)
+            if options.results.resolve() == RESULTS.resolve():
+                write_into_manual(part, runs)
+    except InputError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    command(main)
