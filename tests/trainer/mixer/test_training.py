@@ -1,6 +1,6 @@
 """While the model trains, rounds happen, and what trains is what is mixed. Otherwise the mixer says so."""
 
-from functools import cache
+from functools import cache, partial
 
 import numpy as np
 import pytest
@@ -10,14 +10,18 @@ from topokit_trainer.gossip import OuterStep
 
 from support.elastic.threads import assert_replays, run_sites
 from support.gossip.untrained_state import noting_warnings
-from support.gossip.workers import run_all
+from support.gossip.workers import run_all, said
 from support.mixer import checked_loops as loops
+from support.mixer import other_loops as others
 
 pytestmark = pytest.mark.dist
 
 FRONTS = ("mix", "gossip")
 RIGHT = (loops.NestedStep, loops.Sam, loops.NewOptimizer, loops.SharedLayer, loops.Critic, loops.AdversarialInputs)
+RIGHT += (others.Distillation, others.TargetNetwork, others.Lbfgs, others.OptimizerInBackward)
+REFUSED = {others.Pruning: "pruning", others.GrowingVocabulary: "(6, 4) to (8, 4)", others.NewEmbedding: "a new layer"}
 TOLD = {
+    "got 2.bias_mask after the mixer was created": (others.pruning_in_the_same_order,),
     "Linear.weight of shape (3, 2), which the mixer does not average": (loops.train, loops.LossParameters, "gossip"),
     "each rank learns its own values": (loops.train, loops.LossParameters, "mix"),
     "changed during 21 backward passes": (loops.train, loops.ByHand, "gossip"),
@@ -38,6 +42,8 @@ FREEZING = {
 def launch():
     calls = {(kind, front): (loops.train, kind, front) for kind in RIGHT for front in FRONTS} | TOLD
     calls |= {name: (loops.freezing, *arguments) for name, arguments in FREEZING.items()}
+    calls |= {(kind, front): (said, partial(loops.train, kind, front)) for kind in REFUSED for front in FRONTS}
+    calls |= {kind: (others.with_new_mixers, kind) for kind in REFUSED}
     calls["fragments"] = loops.freezing, {"outer": OuterStep("diloco", fragments=2, overlap=1)}
     calls["one rank freezes"] = loops.freezing, {"outer": "diloco"}, "requires_grad", [1]
     calls["quantized"] = loops.train, loops.QuantizationAware, "mix"
@@ -57,6 +63,15 @@ def test_a_loop_has_one_round_per_step_and_equals_its_oracle(kind, front):
     for (rounds, weights), expected in zip(quiet((kind, front)), loops.oracle(kind), strict=True):
         assert rounds == kind.steps
         assert_allclose(weights, expected, atol=1e-4)
+
+
+@pytest.mark.parametrize("kind", REFUSED)
+def test_a_change_of_the_model_is_refused_and_the_advice_works(kind):
+    for front in FRONTS:
+        for (message,) in quiet((kind, front)):
+            assert REFUSED[kind] in message
+            assert "create a new mixer" in message
+    assert_allclose(quiet(kind), loops.oracle(kind), atol=1e-4)
 
 
 @pytest.mark.parametrize("text", TOLD)

@@ -17,8 +17,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from topokit.errors import listed
 from topokit.schedule import Schedule
-from topokit_trainer.common.parameters.untrained import Kind
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.rows import NEW_MIXER
+from topokit_trainer.common.parameters.untrained import NAMED, Kind
 from topokit_trainer.common.transport.broadcast import BroadcastTrees, pairs_of, receive_tensors_, send_tensors
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.exchange import Exchange
@@ -67,6 +70,14 @@ class FollowedState:
     def is_due(self, round_number: int) -> bool:
         """Return whether all ranks must call `follow` in a round."""
         return self.is_needed and self._state.is_due_since(round_number, self._last_change)
+
+    def warn_of_new_state(self) -> None:
+        """Warn of state that was added to a model that had none, since rounds have no messages for it."""
+        if not self.is_needed and (names := self._state.names(Kind.FOLLOWED)):
+            warn(
+                f"the model got {listed(names, NAMED)} after the mixer was created, so each rank keeps its own "
+                f"values; {NEW_MIXER}"
+            )
 
     def follow(self, round_number: int, *, can_lead: bool) -> None:
         """Take the leader's changes, and pass them on. No other messages may be in flight."""

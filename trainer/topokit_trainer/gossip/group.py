@@ -370,6 +370,7 @@ class GossipGroup(FixedGroup):
             weight = 0.0
         if self.world.rank == self._followed.leader and not self._rounds_agree():
             self._replica.untrained.warn_of_misfit(f"rank {self.world.rank}")
+        self._followed.warn_of_new_state()
         exact = exact or not self._steps  # before the first step, weights may have been set in place
         leader = self._followed.leader if self._followed.is_needed else None
         try:

@@ -261,4 +261,7 @@ class Mixer(Generic[G]):
 
     def changed_frozen_parameters(self) -> list[nn.Parameter]:
         """Return the frozen parameters that have changed since the first step, such as a moving average."""
-        return self._replica.untrained.parameters(self._replica.untrained.changed())
+        replica = self._replica
+        # A critic may require gradients only during its own step.
+        trained = [replica.frozen[k] for k in replica.trained_since_start() if not replica.frozen[k].requires_grad]
+        return replica.untrained.parameters(replica.untrained.changed()) + trained

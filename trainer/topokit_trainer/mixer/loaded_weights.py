@@ -179,6 +179,7 @@ class WeakHook:
 
     @never_compiled
     def __call__(self, *arguments: Any) -> None:
+        """Call the method, if its object still exists."""
         method = self._method()
         if method is not None:
             method(*arguments)

@@ -115,6 +115,8 @@ class UndoneRounds:
         if self._before is None or self._after is None:
             return
         values = sample_of(self._parameters)
+        if values.shape != self._before.shape:  # the next round refuses the resized parameter
+            return
         change = float(torch.dist(self._after, self._before))
         left = float(torch.dist(values, self._before))
         self._after = None

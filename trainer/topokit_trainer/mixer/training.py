@@ -12,6 +12,7 @@ from threading import Lock
 from typing import Any, ClassVar
 from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -209,7 +210,7 @@ class Training:
             self._samples.add(digest(sample_of([p for p in self._tensors.parameters if p.requires_grad])))
         self._passes += 1
         if len(self._samples) > 2:  # one change may be a load, or the first half of a step of SAM
-            self.missed.warn(f"the weights have changed during {self._passes} backward passes without a mixer's call")
+            self.missed.warn(f"the weights changed during {self._passes} backward passes without a call of the mixer")
 
 
 def held_by(optimizer: Optimizer) -> list[Tensor]:
@@ -225,9 +226,15 @@ def _has_learning_rate(group: dict[str, Any]) -> bool:
 def _install_hook() -> None:
     """Install the hook for good. PyTorch raises an error if a hook is removed while any thread runs the hooks."""
 
-    def before_step(optimizer: Optimizer, *_: Any) -> None:
+    def notify(optimizer: Optimizer) -> None:
         for reference in Training._all:
             if (training := reference()) is not None:
                 training._before_step(optimizer)
 
-    register_optimizer_step_pre_hook(never_compiled(before_step))
+    uncompiled = never_compiled(notify)
+
+    def before_step(optimizer: Optimizer, *_: Any) -> None:
+        # Turning the compiler off takes longer than the checks do.
+        (uncompiled if torch.compiler.is_compiling() else notify)(optimizer)
+
+    register_optimizer_step_pre_hook(before_step)

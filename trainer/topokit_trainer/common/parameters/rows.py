@@ -25,6 +25,10 @@ from topokit_trainer.common.torch_private import copy_each_
 ALIGNMENT = 64  # bytes; parameters are aligned for vector instructions
 SAMPLED_TENSORS = 16
 SAMPLED_VALUES = 128  # the approximate number of values that `sample_of` takes from each sampled tensor
+NEW_MIXER = (
+    "create the mixer after any such change. During a run, load mixer.average_state_dict() into the model, change the "
+    "model on all ranks, and create a new mixer"
+)
 
 # Returns the optimizer's master copy of a parameter, or None.
 Masters: TypeAlias = Callable[[nn.Parameter], Tensor | None]
@@ -116,7 +120,14 @@ class ParameterRows:
     def gather(self) -> list[Tensor]:
         """Copy in any parameters that are stored outside the rows, and return the stacks."""
         apart = self._apart()
-        copy_each_([slot.place for slot in apart], [self._source(slot.parameter) for slot in apart])
+        sources = [self._source(slot.parameter) for slot in apart]
+        for slot, source in zip(apart, sources, strict=True):
+            if source.shape != slot.place.shape:
+                raise InputError(
+                    f"a parameter was resized from {tuple(slot.place.shape)} to {tuple(source.shape)} after the mixer "
+                    f"was created; {NEW_MIXER}"
+                )
+        copy_each_([slot.place for slot in apart], sources)
         return self.stacks
 
     @torch.no_grad()
