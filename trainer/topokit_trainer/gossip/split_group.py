@@ -212,6 +212,9 @@ class _Lockstep(RankLockstep):
     def expect_gradients(self, factor: float) -> None:
         if self.is_on and self.overlaps and isinstance(self._mean, OverlappedMean):
             scale = None if self.loss_scale is None else self.loss_scale()
+            load = self._group.share.load
+            # A plain loop runs none of the script's code between the backward pass and the mean.
+            self._mean.checks_values = load is None or load.is_flexible
             announce_step = partial(self._group.coordinator.begin, self.step + 1)
             self._mean.watch(self._round_averaging(), factor / (scale or 1.0), announce_step)
 

@@ -52,6 +52,8 @@ class OverlappedMean(GradientMean):
     ----------
     has_repeated : bool
         Whether a gradient has changed after it was sent, on any rank.
+    checks_values : bool
+        Whether to look for changes through ``.data``, which reads each gradient twice.
     """
 
     def __init__(
@@ -59,6 +61,7 @@ class OverlappedMean(GradientMean):
     ) -> None:
         super().__init__(parameters, model, world.device)
         self.has_repeated = False
+        self.checks_values = True
         self._has_one_order = world.backend == "nccl"
         self._background = background
         self._in_reverse = list(_buckets(self._layout.entries))
@@ -142,7 +145,8 @@ class OverlappedMean(GradientMean):
     def _snapshot(self, bucket: Sequence[ParameterEntry], factor: float) -> _Snapshot:
         gradients = [dense_gradient(entry) for entry in bucket]
         versions = [None if x is None else (id(x), version_of(x)) for x in gradients]
-        return _Snapshot(factor, versions, [_sum_and_sample(x).to(self._device) for x in gradients if x is not None])
+        values = [_sum_and_sample(x).to(self._device) for x in gradients if x is not None and self.checks_values]
+        return _Snapshot(factor, versions, values)
 
     def _has_changed(self, factor: float) -> Tensor:
         """Return whether any bucket is out of date, as a tensor, because reading it would wait for a GPU."""
@@ -150,7 +154,7 @@ class OverlappedMean(GradientMean):
         current: list[Tensor] = []
         for bucket, before in zip(self._buckets, self._snapshots, strict=False):
             now = self._snapshot(bucket, factor)
-            if (now.factor, now.versions) != (before.factor, before.versions):
+            if (now.factor, now.versions) != (before.factor, before.versions) or len(now.values) != len(before.values):
                 return torch.ones((), dtype=torch.bool, device=self._device)
             sent += before.values
             current += now.values
