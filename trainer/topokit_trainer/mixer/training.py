@@ -49,6 +49,8 @@ class Training:
         The parameters that were frozen at the start, and that an optimizer has updated since.
     unmixed : list of Tensor
         The tensors that optimizers keep updating, and that were given to no mixer.
+    plain_steps : int
+        The optimizer steps on the model that had no closure, and so used gradients that existed before.
     paused, suspended : bool
         Whether the script trains without rounds on purpose, and whether the model holds temporary weights.
     """
@@ -59,6 +61,7 @@ class Training:
     def __init__(self, tensors: ModelTensors, masters: Masters | None) -> None:
         self.stepped: set[nn.Parameter] = set()
         self.unmixed: list[Tensor] = []
+        self.plain_steps = 0
         self.missed = MissedRounds()
         self.paused = False
         self.suspended = False
@@ -134,7 +137,7 @@ class Training:
 
     # The optimizers' side
 
-    def _before_step(self, optimizer: Optimizer) -> None:
+    def _before_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
         if self.suspended or self._is_superseded:
             return
         if self._frozen:
@@ -145,6 +148,8 @@ class Training:
         seen.last_call = self._calls
         if self._calls >= seen.next_inspection:
             self._inspect(optimizer, seen)
+        if seen.key and not has_closure:
+            self.plain_steps += 1
         if seen.key and self._warns:
             self.missed.count_step(seen.key)
 
@@ -226,15 +231,16 @@ def _has_learning_rate(group: dict[str, Any]) -> bool:
 def _install_hook() -> None:
     """Install the hook for good. PyTorch raises an error if a hook is removed while any thread runs the hooks."""
 
-    def notify(optimizer: Optimizer) -> None:
+    def notify(optimizer: Optimizer, has_closure: bool) -> None:
         for reference in Training._all:
             if (training := reference()) is not None:
-                training._before_step(optimizer)
+                training._before_step(optimizer, has_closure=has_closure)
 
     uncompiled = never_compiled(notify)
 
-    def before_step(optimizer: Optimizer, *_: Any) -> None:
+    def before_step(optimizer: Optimizer, arguments: Sequence[Any], keywords: dict[str, Any]) -> None:
+        has_closure = callable(arguments[1] if len(arguments) > 1 else keywords.get("closure"))
         # Turning the compiler off takes longer than the checks do.
-        (uncompiled if torch.compiler.is_compiling() else notify)(optimizer)
+        (uncompiled if torch.compiler.is_compiling() else notify)(optimizer, has_closure)
 
     register_optimizer_step_pre_hook(before_step)

@@ -27,8 +27,8 @@ def report_unmixed(unmixed: Sequence[Tensor], mixed: Sequence[Tensor]) -> None:
         logger.info(problem)
     else:
         warn(
-            f"{problem}, so each rank learns its own values. Give the mixer one module that holds everything that is "
-            "trained, such as nn.ModuleList([model, loss]). List the parameters that should stay local in that "
+            f"{problem}, so each rank learns its own values. Leave no trained parameter outside the mixer's model: "
+            "pass, for example, nn.ModuleList([model, loss]). List the parameters that should stay local in that "
             "module's _ddp_params_and_buffers_to_ignore"
         )
 
