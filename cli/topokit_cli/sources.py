@@ -82,7 +82,7 @@ def is_graph_file(source: str) -> bool:
     """Return whether a source is a file of edges, as opposed to a schedule or a mixing matrix."""
     from topokit.graphs.files import holds_edges
 
-    return Path(source).is_file() and holds_edges(source)
+    return holds_edges(source)
 
 
 def takes_weights(source: str) -> bool:

@@ -1,5 +1,7 @@
 """The names and arguments that a newcomer tries first work, or lead to the right ones."""
 
+import os
+
 import networkx as nx
 import pytest
 
@@ -57,3 +59,14 @@ def test_arguments_that_cannot_apply_are_refused():
 def test_edges_are_told_from_matrices_and_links(tmp_path, text, is_graph):
     (tmp_path / "file.csv").write_text(text)
     assert holds_edges(tmp_path / "file.csv") is is_graph
+
+
+def test_a_small_matrix_with_a_header_keeps_its_weights(tmp_path):
+    (tmp_path / "w.csv").write_text("a,b\n.75,.25\n.25,.75\n")
+    assert as_schedule(tmp_path / "w.csv").round(0).to_dense().tolist() == [[0.75, 0.25], [0.25, 0.75]]
+
+
+@pytest.mark.timeout(10)
+def test_a_named_pipe_is_left_for_its_reader(tmp_path):
+    os.mkfifo(tmp_path / "w.csv")
+    assert not holds_edges(tmp_path / "w.csv")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import io
+import os
 import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
@@ -98,19 +99,24 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
 def holds_edges(path: str | Path) -> bool:
     """Return whether a file can only be meant as a graph, and not as a schedule or as mixing matrices."""
     suffix = matrix_files.suffix_of(path)
+    if not os.path.isfile(path):  # a pipe can be read only once
+        return False
     if suffix not in matrix_files.TEXT:
         return suffix in READERS and suffix not in (".json", *matrix_files.BINARY)
     with suppress(InputError):  # the reader of matrices reports it
         text = as_text(matrix_files.unpacked(read_bytes(path)))
-        rows = matrix_files.table_of("\n".join(text.split("\n", 20)[:20])).rows  # a matrix may be huge
-        names = {cell.lower() for _, cells in rows[:5] for cell in cells}
-        if names & SOURCE_NAMES and names & TARGET_NAMES:
-            return not text.lstrip().startswith("{") and not names & MEASURED  # not JSON, and no links file
-        # With only two different cells, the rows may be 2 x 2 matrices.
-        return (
-            min(len(names), len(rows)) > 2 and max(len(row) for _, row in rows) == 2 and not _begins_with_weights(rows)
-        )
+        return not text.lstrip().startswith("{") and _lists_edges(text)
     return False
+
+
+def _lists_edges(text: str) -> bool:
+    rows = matrix_files.table_of("\n".join(text.split("\n", 20)[:20])).rows  # a matrix may be huge
+    names = {cell.lower() for _, cells in rows[:5] for cell in cells}
+    if names & SOURCE_NAMES and names & TARGET_NAMES:
+        return not names & MEASURED  # not a links file
+    # With only two different cells, or with a weight, the rows may be 2 x 2 matrices.
+    has_weight = any(0 < (read_number(cell) or 0) < 1 for _, cells in rows for cell in cells)
+    return min(len(names), len(rows)) > 2 and max(len(cells) for _, cells in rows) == 2 and not has_weight
 
 
 def relabel(graph: Graph) -> Graph:
