@@ -2,6 +2,7 @@
 
 import sys
 from math import cos, pi
+from unittest.mock import Mock
 
 import networkx as nx
 import pytest
@@ -58,3 +59,10 @@ def test_refusals_come_before_cvxpy_and_their_advice_works(monkeypatch, topology
     with pytest.raises(InputError, match=f"{message}.*fdla"):
         design(topology, nodes, weights="sdp", weight_options=options)
     assert design(topology, nodes, weights="fdla", weight_options=options).nodes == nodes
+
+
+def test_clarabel_takes_over_wherever_a_laptop_has_the_memory(monkeypatch):
+    monkeypatch.setattr(sdp, "SCS_RUNS", 0)
+    monkeypatch.setattr(sdp._Program, "clarabel", Mock(side_effect=RuntimeError("reached Clarabel")))
+    with pytest.raises(RuntimeError, match="reached Clarabel"):
+        design("path", 150, weights="sdp")

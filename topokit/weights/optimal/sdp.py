@@ -23,7 +23,7 @@ from topokit.weights.optimal.certificate import Certificate, Iterate, compact
 from topokit.weights.optimal.problem import WeightProblem
 
 FEW_NODES = 50  # up to this size, Clarabel is about as fast as SCS
-CLARABEL_NODES = 128  # up to this size, at which it needs gigabytes, Clarabel takes over if SCS does not converge
+CLARABEL_NODES = 160  # up to this size, at which it needs about 9 GB, Clarabel takes over if SCS does not converge
 SCS_RUNS, SCS_ITERATIONS = 20, 250  # the certificate is computed after each run of this many iterations
 SCS_INTERRUPTED = -5  # SCS catches Ctrl-C, and returns this status
 PATIENCE, HOPELESS = 6, 0.5  # SCS is given up if its certificate is still this wide after this many runs
@@ -87,8 +87,11 @@ class _Program:
 
     def clarabel(self, seconds: float | None) -> Iterate:
         """Solve the program with Clarabel."""
+        options = {"tol_gap_abs": 1e-10, "tol_gap_rel": 1e-10, "tol_feas": 1e-10}
+        interface = import_module("cvxpy.reductions.solvers.conic_solvers.clarabel_conif")
         # When Clarabel stalls, it often has six or more correct digits. Accept the result; the certificate rates it.
-        options = {"accept_unknown": True, "tol_gap_abs": 1e-10, "tol_gap_rel": 1e-10, "tol_feas": 1e-10}
+        if hasattr(interface.CLARABEL, "ACCEPT_UNKNOWN"):  # cvxpy 1.6 lacks it
+            options["accept_unknown"] = True
         with warnings.catch_warnings(action="ignore"):
             self.program.solve(solver="CLARABEL", time_limit=seconds or np.inf, **options)
         if self.weights.value is None or not np.isfinite(self.weights.value).all():
