@@ -105,12 +105,13 @@ def _gap_words(gap: float, period: int | None) -> str:
 
 def show_schedule(schedule: Schedule, details: dict[str, str]) -> None:
     """Print how well a new schedule mixes, what it consists of, and `details` on how it was found."""
-    from topokit.recommender import most_peers
+    from topokit.recommender import DRAWN, most_peers
 
     out.status("computing the spectral gap")
     out.answer(f"{_schedule_sentence(schedule)}.\n")
+    when = f"in each of the first {DRAWN} rounds" if schedule.period is None else "and round"
     facts = {
-        "peers": None if schedule.kind == "teleport" else f"at most {most_peers(schedule)} per node and round",
+        "peers": None if schedule.kind == "teleport" else f"at most {most_peers(schedule)} per node {when}",
         "period": "none, the rounds are random" if schedule.period is None else count(schedule.period, "round"),
         "weights": schedule.provenance.get("weights"),
         "mixing": None if schedule.mixing == "doubly-stochastic" else schedule.mixing,
@@ -194,8 +195,12 @@ def _comparison_sentence(table: Comparison) -> str | None:
     sizes = {row.schedule.nodes for row in table.compared if row.schedule is not None}
     rows: list[dict[str, Any]] = [row for row in table.rows if row.get("nodes") in (None, max(sizes))]
     where = f"With {max(sizes)} nodes, " if len(rows) < len(table.rows) else ""
+    # The time of TELEPORTATION is not comparable, because only its active nodes reach consensus.
+    partial = {row.name for row in table.compared if row.schedule is not None and row.schedule.kind == "teleport"}
+    rows = [row for row in rows if row["name"] not in partial]
     if seconds := _means_by_name(rows, "seconds_to_shrink"):
-        return where + _winner(seconds, "time to a 1000-fold smaller error", "lowest") + " s."
+        aside = " (TELEPORTATION averages only its active nodes)" if partial else ""
+        return where + _winner(seconds, "time to a 1000-fold smaller error", "lowest") + f" s{aside}."
     if gaps := _means_by_name(rows, "gap_per_round"):
         return where + _winner(gaps, "spectral gap", "largest") + "."
     return None

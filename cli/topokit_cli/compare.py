@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import topokit
-from topokit.files import read_bytes
 from topokit.sizes import SWEEP
 from topokit.tables import distinct, is_terminal
 from topokit_cli.answers import show_comparison
@@ -38,7 +37,6 @@ from topokit_cli.sources import (
     is_graph_file,
     name_or_file,
     read_own_graph,
-    read_schedule,
     weight_options,
     weight_rules,
     weightings,
@@ -180,12 +178,7 @@ def _items(names: list[str], graph: str | None, sizes: list[int]) -> tuple[list[
     """Return the items to compare, and the node counts. Without --nodes, the size of the first graph is used."""
     import networkx as nx
 
-    from topokit.graphs.matrix_files import holds_matrices
-
     items: list[Any] = [read_own_graph(name) if is_graph_file(name) else name_or_file(name) for name in names]
-    for item in items:
-        if isinstance(item, Path) and holds_matrices(item, read_bytes(item)):
-            read_schedule(str(item))  # prints how the weights are read
     if graph is not None:
         items.append(read_own_graph(graph))
     sizes = sizes or [item.number_of_nodes() for item in items if isinstance(item, nx.Graph)][:1]
@@ -208,7 +201,7 @@ def _network_size(items: list[Any], sizes: list[int], network: NetworkOptions) -
         return sizes[0]
     if not network.given:
         return None
-    first: Schedule = read_schedule(str(items[0])) if isinstance(items[0], Path) else items[0]
+    first: Schedule = topokit.as_schedule(items[0]) if isinstance(items[0], Path) else items[0]
     return first.nodes
 
 

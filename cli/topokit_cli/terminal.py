@@ -78,12 +78,15 @@ def fitted_table(headings: Sequence[str], rows: Sequence[Sequence[object]], stre
     least = list(map(_least_width, headings, cells))
     tables = []
     for block in _blocks(least, keys):
-        table = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False, show_header=any(headings))
+        table = Table(box=None, padding=0, show_header=any(headings))
         for i, size in _widths(block, least, most).items():
+            if table.columns:
+                table.add_column(width=GAP)  # versions of rich differ in how they count padding at the edges
             numeric = all(row[i] is None or is_number(row[i]) for row in rows)
             table.add_column(Text(headings[i]), width=size, justify="right" if numeric else "left", overflow="fold")
         for texts in zip(*(cells[i] for i in block), strict=True):
-            table.add_row(*map(Text, texts))  # rich would read brackets in a plain string as markup
+            spaced = [cell for text in texts for cell in ("", text)][1:]
+            table.add_row(*map(Text, spaced))  # rich would read brackets in a plain string as markup
         tables.append(_rendered(table, stream))
     return "\n\n".join(tables)
 

@@ -126,3 +126,18 @@ def test_a_ranking_says_which_topology_it_measures(screen, monkeypatch):
     monkeypatch.setattr("topokit_cli.output.Output.status", lambda self, text: said.append(text))
     screen("design", "-n", 12)
     assert any("torus" in text for text in said)
+
+
+def test_sampled_peers_are_not_stated_as_a_limit(screen):
+    assert "per node in each of the first 20 rounds" in screen("design", "matcha:budget=0.2", "-n", 6).stdout
+
+
+def test_consensus_among_a_few_active_nodes_does_not_win_a_comparison(screen):
+    outcome = screen(*f"compare ring teleportation:active=2 -n 16 {NETWORK} --latency 50ms".split())
+    assert outcome.stdout.startswith("all-reduce")
+
+
+@pytest.mark.parametrize("options", ["", NETWORK])
+def test_a_comparison_says_once_how_a_file_was_read(run, tmp_path, options):
+    (tmp_path / "w.csv").write_text("1 0\n0 1\n\n.5 .5\n.5 .5\n")
+    assert run("compare", "w.csv", *options.split()).stderr.count("read as a period of 2 rounds") == 1

@@ -11,6 +11,7 @@ from functools import cache
 import numpy as np
 
 from topokit.convergence.consensus import DIVERGED, SLACK, first_true
+from topokit.convergence.lower_bounds import POWER_STEPS
 from topokit.convergence.proofs.numerical import run_contraction
 from topokit.errors import ConvergenceError
 from topokit.spectral.periods import ROUNDING, Rounds, centred
@@ -18,7 +19,6 @@ from topokit.spectral.periods import ROUNDING, Rounds, centred
 MAX_WORK = 3e7  # limit on the multiplications of one pass through the periods
 PASSES = 200  # limit on the passes for one norm, which usually takes half as many
 OVERHEAD = 5000  # fixed cost of a round, in multiplications
-POWER_STEPS = 4
 
 
 def sustained_contraction(rounds: Rounds, factor: float) -> tuple[float, bool]:
