@@ -31,6 +31,7 @@ from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression import Codec, Compressor, make_compressor
 from topokit_trainer.common.compression.codec import Key, Piece
 from topokit_trainer.common.parameters.layout import Fragment
+from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.interface import Receive, Send, Transport
 
 Post: TypeAlias = tuple[list[Send], list[Receive]]
@@ -127,7 +128,8 @@ class TreeMean(Averaging):
                 x.mul_(factor)
             if error is not None:
                 x.add_(error)
-        shares = self._shares(block, piece)
+        # Fixed ranks wait for their sends in each stage. Sites keep their messages, which must therefore be copies.
+        shares = self._shares(block, piece, sends_views=not self.feedback and isinstance(transport, RankTransport))
         self.members.count_bytes(2 * (self.members.living - 1) * sum(share.codec.size for share in shares))
         running = [share.stages() for share in shares]
         posts = [next(stages, None) for stages in running]
@@ -149,10 +151,12 @@ class TreeMean(Averaging):
             columns = _piece_of(x.shape[1], piece, block.pieces)
             yield x[:, columns], None if error is None else error[:, columns]
 
-    def _shares(self, block: ExchangeBlock, piece: int) -> list[Share]:
+    def _shares(self, block: ExchangeBlock, piece: int, *, sends_views: bool = False) -> list[Share]:
         keys = (block.turn, 0), (block.turn, self._downward_draw)
         shares = []
-        kind = VectorShare if len(block.values) == 1 == len(block.values[0]) and self.unit == "numbers" else Share
+        kind = Share
+        if len(block.values) == 1 == len(block.values[0]) and self.unit == "numbers":
+            kind = UncompressedShare if sends_views else VectorShare
         for route, columns, codec in self._cuts(block, piece):
             values = [x[:, part] for x, part in zip(block.values, columns, strict=True)]
             errors = [error[:, part] for error, part in zip(block.errors, columns, strict=False)]
@@ -330,14 +334,17 @@ class VectorShare(Share):
     def _draws(self, key: Key) -> list[int]:
         return self.codec.draws([key])[0]
 
+    def _encode(self, x: Tensor, key: Key) -> Tensor:
+        return self._compressor.encode(x, self._draws(key))
+
     def _send_up(self, ascent: Ascent) -> list[Send]:
         if not ascent.count:
             return []
         (parent,) = ascent.sends
-        draws = self._draws(self._up_key)
         if self._errors:
+            draws = self._draws(self._up_key)
             return [(parent, self._compressor.encode_with_error(self._values[0], draws, self._errors[0]))]
-        return [(parent, self._compressor.encode(self._values[0], draws))]
+        return [(parent, self._encode(self._values[0], self._up_key))]
 
     def _add_message(self, parents: list[int], packed: Tensor) -> None:
         self._compressor.add_(self._values[0], None, packed, self._draws(self._up_key))
@@ -345,7 +352,7 @@ class VectorShare(Share):
     def _root_message(self, root: int) -> Tensor:
         for error in self._errors:
             error.copy_(self._values[0])
-        return self._compressor.encode(self._values[0].div_(self._nodes), self._draws(self._down_key))
+        return self._encode(self._values[0].div_(self._nodes), self._down_key)
 
     def take_mean(self, message: Tensor | None) -> None:
         """Replace the values by the decoded message."""
@@ -357,3 +364,10 @@ class VectorShare(Share):
             self._compressor.decode_into(mean, message.view(1, -1), self._draws(self._down_key))
         if self._errors and self._route.root is not None:
             self._errors[0].sub_(mean, alpha=self._nodes)
+
+
+class UncompressedShare(VectorShare):
+    """A `VectorShare` that sends its values without copying them."""
+
+    def _encode(self, x: Tensor, key: Key) -> Tensor:
+        return x.view(torch.uint8)

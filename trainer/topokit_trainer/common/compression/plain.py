@@ -31,12 +31,23 @@ class Cast(Compressor):
         return numbers_of(packed, self.kind).to(self.dtype)
 
     def add_(self, target: Tensor, rows: Tensor | None, packed: Tensor, draws: Sequence[int]) -> None:
-        """Add the values to `target`, without a copy if their bytes are aligned."""
-        is_aligned = not any(n % self.kind.itemsize for n in (packed.data_ptr(), packed.storage_offset()))
-        if rows is None and is_aligned and packed.stride() == (self.size, 1):
-            target.add_(packed.view(self.kind).to(self.dtype))
+        """Add the values to `target`."""
+        if rows is None:
+            target.add_(self._read(packed))
         else:
             super().add_(target, rows, packed, draws)
+
+    def decode_into(self, target: Tensor, packed: Tensor, draws: Sequence[int]) -> None:
+        """Write the values into `target`, whose own bytes `packed` may be."""
+        # As in a sum that starts from zero, -0.0 becomes 0.0. PyTorch accepts aliases only if their strides are equal.
+        torch.add(self._read(packed).squeeze(0), 0.0, out=target.squeeze(0))
+
+    def _read(self, packed: Tensor) -> Tensor:
+        """Return the values, without a copy if their bytes are aligned."""
+        is_aligned = not any(n % self.kind.itemsize for n in (packed.data_ptr(), packed.storage_offset()))
+        if is_aligned and packed.stride() == (self.size, 1):
+            return packed.view(self.kind).to(self.dtype)
+        return self.decode(packed, ())
 
 
 class ScaledHalf(Compressor):
