@@ -7,7 +7,6 @@ The local steps and the momentum are those of the user's optimizer.
 from __future__ import annotations
 
 import weakref
-from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
@@ -29,8 +28,8 @@ from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.ranks import shard_groups, sum_over_shards
 from topokit_trainer.mixer.replica import Replica
 
-JUDGED = 30  # the number of recent rounds by which a rank judges its trigger
-NEARLY_ALL = 0.9  # it warns once if it has skipped all its messages in this fraction of them
+LONG_SILENCE = 30  # a rank warns once if it has skipped all its messages in this many consecutive rounds,
+NEARLY_ALL = 0.9  # or in this fraction of all rounds. Recent rounds would not do: a run that converges skips as many
 
 
 class LearningRate:
@@ -86,7 +85,9 @@ class TriggeredGroup(GossipGroup):
         self._parameters = replica.mixed_parameters()
         _require_equal_sharding(self._parameters)
         self.counts = self._engine.counts
-        self._silent: deque[bool] = deque(maxlen=JUDGED)  # for each round, whether it has skipped all messages
+        self._sending_rounds = 0
+        self._silent_rounds = 0  # the rounds in which this rank has skipped all its messages
+        self._silent_in_a_row = 0
         self._has_warned = False
         self._distance = 0.0  # the last round's largest squared distance from a public estimate
         self._shortfall = ""  # why the last of the silent rounds was silent
@@ -97,15 +98,19 @@ class TriggeredGroup(GossipGroup):
         lr = self._lr.of_last_step()
         fine = compressed.mix(stacks, self._rounds, self._trigger.limit(step, lr), self._measure)
         if self.counts.messages > sent:
-            self._silent.append(False)
+            self._sending_rounds += 1
+            self._silent_in_a_row = 0
         elif self.counts.silent > skipped and lr**2 > 0 and not self._is_shadowing:
-            self._silent.append(True)
+            self._silent_rounds += 1
+            self._silent_in_a_row += 1
             self._shortfall = (
                 f"its squared change over the squared learning rate is {self._distance / lr**2:.3g}, and "
                 f"trigger='{self._trigger}' needs more than {self._trigger.threshold(step):.3g}"
             )
-        if len(self._silent) == JUDGED:
-            self._warn_of_silence()
+        if self._silent_in_a_row == LONG_SILENCE:
+            self._warn_of_silence(LONG_SILENCE, LONG_SILENCE)
+        if (rounds := self._silent_rounds + self._sending_rounds) >= LONG_SILENCE:
+            self._warn_of_silence(self._silent_rounds, rounds)
         return fine
 
     def _measure(self, differences: Sequence[Tensor]) -> Tensor:
@@ -118,20 +123,18 @@ class TriggeredGroup(GossipGroup):
     @contextmanager
     def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
         """Provide the mean of all models. Judge the trigger now, if the run has been too short for that."""
-        if 0 < self._rounds < JUDGED:
-            self._warn_of_silence()
+        if 0 < self._rounds < LONG_SILENCE:
+            self._warn_of_silence(self._silent_rounds, self._rounds)
         with super().mean(exact=exact, final=final):
             yield
 
-    def _warn_of_silence(self) -> None:
-        silent = sum(self._silent)
-        if self._has_warned or silent < NEARLY_ALL * min(self._rounds, JUDGED):
+    def _warn_of_silence(self, silent: int, rounds: int) -> None:
+        if self._has_warned or silent < NEARLY_ALL * rounds:
             return
         self._has_warned = True
         warn(
-            f"rank {self.world.rank} has sent no message for {silent} rounds of the last {len(self._silent)}, so its "
-            f"peers get its steps late or never: {self._shortfall}. Lower the threshold, unless the training has "
-            "converged"
+            f"rank {self.world.rank} has sent no message for {silent} rounds of the last {rounds}, so its peers get "
+            f"its steps late or never: {self._shortfall}. Lower the threshold, unless the training has converged"
         )
 
 
