@@ -4,6 +4,9 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 
+from topokit_trainer.callbacks.fixed_ranks import ranks_beside
+from topokit_trainer.gossip import init_process_group
+
 from support.callbacks.sites import QUIET
 from support.mixer.split import CLOCK, LR, Centre
 
@@ -101,3 +104,8 @@ def train_and_resume(library, folder):
         results.append((model.batches, model.weight.detach().numpy()))
         dist.barrier()
     return results
+
+
+def has_one_group_for_all_runs():
+    init_process_group()
+    return ranks_beside(None) is ranks_beside(None)

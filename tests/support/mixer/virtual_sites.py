@@ -131,11 +131,12 @@ class Site:
         work = self._run.work
         self.share.load = Load(work.batch, work.size, 1, is_flexible=True, data=[])
         self.share.has_rehearsed = True
-        seconds = [self.compute(1)]
+        least = min(self.share.least_timed, work.size)
+        seconds = [self.compute(least)]
         if seconds[0] <= LONG_PASS:
-            seconds.append(self.compute(1))
-            large = min(work.size, max(work.batch // 2, 2))
-            if large > 1 and seconds[1] * large <= 2 * LONG_PASS:
+            seconds.append(self.compute(least))
+            large = min(work.size, max(work.batch // 2, 2 * least))
+            if large > least and seconds[1] * large / least <= 2 * LONG_PASS:
                 seconds.append(self.compute(large))
         return sum(seconds)
 

@@ -4,6 +4,7 @@ from threading import Thread
 
 import torch
 
+from topokit_trainer.mixer.split import backward
 from topokit_trainer.mixer.split.backward import after_backward
 
 
@@ -21,3 +22,15 @@ def test_a_new_thread_does_not_get_the_callbacks_of_one_that_has_ended():
         in_a_thread(lambda: torch.ones(1, requires_grad=True).sum().backward())
     left_open.__exit__(None, None, None)
     assert not called
+
+
+def test_the_function_of_pytorch_returns_when_the_last_block_ends(monkeypatch):
+    monkeypatch.setattr(backward, "_open_blocks", [])  # other tests may have abandoned a loop
+    losses = []
+    loss = torch.ones((), requires_grad=True)
+    with after_backward(before=losses.append):
+        with after_backward():
+            pass
+        loss.backward()
+    assert losses == [loss]
+    assert torch.autograd.backward.__code__.co_name == "backward"

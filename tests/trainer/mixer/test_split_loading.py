@@ -134,6 +134,7 @@ def test_a_mixer_loads_the_batches_of_a_custom_batch_sampler():
     assert sizes == [4, 4, 4, 2, 4]
 
 
+@pytest.mark.filterwarnings("ignore:.*length has changed")  # one machine would begin with the first batch again
 def test_a_dataset_may_grow_between_two_loops():
     mixer = single_mixer()
     data = list(range(4))

@@ -15,6 +15,7 @@ from torch import Tensor
 from topokit_trainer.callbacks.fixed_ranks import RankState, from_all_ranks
 from topokit_trainer.common.ranks.default_group import backends_of
 from topokit_trainer.common.ranks.routed_group import reachability_of
+from topokit_trainer.common.ranks.waits import waiting
 from topokit_trainer.common.torch_private import default_store
 
 KEY = "gossip_ranks"  # the checkpoint key that holds a dict from each rank to its state
@@ -142,4 +143,5 @@ def _message_device() -> torch.device:
 def _communicate(operation: Callable[..., Any], tensor: Tensor, peer: int) -> None:
     """Send or receive one message, as a batch: otherwise NCCL creates a communicator for each pair of ranks."""
     for work in dist.batch_isend_irecv([dist.P2POp(operation, tensor, peer)]):
-        work.wait()
+        with waiting():
+            work.wait()

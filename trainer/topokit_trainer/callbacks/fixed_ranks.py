@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping
 from pathlib import Path
 from typing import Any, TypeAlias
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -23,7 +24,8 @@ from topokit_trainer.callbacks.driver import Driver, warn_on_first_rank
 from topokit_trainer.callbacks.options import fixed_rank_options
 from topokit_trainer.common.parameters.rows import writable
 from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
-from topokit_trainer.common.ranks.raw_bytes import fingerprint
+from topokit_trainer.common.ranks.raw_bytes import fingerprint, ordered_fingerprints
+from topokit_trainer.common.ranks.waits import report_long_waits, waiting
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.gossip.split import name_of
 from topokit_trainer.mixer.combinations import ONLY_IN_A_LOOP
@@ -32,6 +34,9 @@ from topokit_trainer.mixer.schedule_free import refuse_schedule_free
 SAMPLE = 1024  # the number of parameter values that are sampled to estimate the logged consensus distance
 
 RankState: TypeAlias = dict[str, Any]
+
+# The results of `ranks_beside`, by default group. They cannot be destroyed, because a DDP wrapper outlives its run.
+_subgroups: WeakKeyDictionary[Any, dict[str, dist.ProcessGroup]] = WeakKeyDictionary()
 
 
 class FixedRanks(Driver[GossipMixer]):
@@ -71,7 +76,7 @@ class FixedRanks(Driver[GossipMixer]):
         self.shows_average = False
         self._own_values: dict[str, Tensor] = {}  # a CPU copy of this rank's weights, while the model holds the average
         self._average_fingerprints: dict[str, str] = {}
-        self._initial_buffers = {} if _is_alone() else _fingerprints(self._saved_buffers())
+        self._initial_buffers = {} if _is_alone() else _ordered_fingerprints(self._saved_buffers())
         self._trained_names: set[str] = set()
         self._changed_names: set[str] = set()  # of frozen parameters, such as a moving average
         self._note_trained()
@@ -136,7 +141,8 @@ class FixedRanks(Driver[GossipMixer]):
 
     def _note_trained(self) -> None:
         """Remember which parameters are trained: a layer that is frozen later still differs between ranks."""
-        self._trained_names.update(name for name, value in self.model.named_parameters() if value.requires_grad)
+        stepped = self.mixer._replica.training.stepped
+        self._trained_names.update(name for name, x in self.model.named_parameters() if x.requires_grad or x in stepped)
 
     def _note_changed(self) -> None:
         changed = set(self.mixer.changed_frozen_parameters())
@@ -175,8 +181,9 @@ class FixedRanks(Driver[GossipMixer]):
         """
         own = self._own_values if self.shows_average else _copies(self._changing_tensors())
         weights = {name: own[name] for name in self._changing_parameters()}
-        for name in self._saved_buffers().keys() & own.keys():
-            if fingerprint(own[name]).hex() != self._initial_buffers.get(name):
+        buffers = {name: own[name] for name in self._saved_buffers() if name in own}
+        for name, current in _ordered_fingerprints(buffers).items():
+            if current != self._initial_buffers.get(name):
                 weights[name] = own[name]
         return {
             "version": 1,
@@ -266,7 +273,7 @@ class FixedRanks(Driver[GossipMixer]):
 
 
 def ranks_beside(mesh: DeviceMesh | None) -> dist.ProcessGroup:
-    """Create the process group within which this rank's gradients are averaged. All ranks must call this.
+    """Return the process group within which this rank's gradients are averaged. All ranks must call this.
 
     The group consists of the ranks that have the same index along the gossip axis `mesh`. Without a mesh, it contains
     only this rank.
@@ -279,8 +286,12 @@ def ranks_beside(mesh: DeviceMesh | None) -> dist.ProcessGroup:
     else:
         axes = from_all_ranks(dist.get_process_group_ranks(mesh.get_group()))
         groups = [list(ranks) for ranks in zip(*sorted(set(map(tuple, axes))), strict=True)]
-    group: dist.ProcessGroup = dist.new_subgroups_by_enumeration(groups)[0]
-    return group
+    known = _subgroups.setdefault(dist.group.WORLD, {})
+    key = repr(groups)
+    if key not in known:
+        with waiting():
+            known[key] = dist.new_subgroups_by_enumeration(groups)[0]
+    return known[key]
 
 
 def from_all_ranks(value: Any) -> list[Any]:
@@ -288,7 +299,9 @@ def from_all_ranks(value: Any) -> list[Any]:
     if _is_alone():
         return [value]
     values = [None] * dist.get_world_size()
-    dist.all_gather_object(values, value)
+    report_long_waits()  # the mixer may not exist yet
+    with waiting():
+        dist.all_gather_object(values, value)
     return values
 
 
@@ -302,6 +315,10 @@ def _first_obstacle(own: str | None) -> str | None:
 
 def _copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {name: writable(tensor.detach()).to("cpu", copy=True) for name, tensor in tensors.items()}
+
+
+def _ordered_fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, str]:
+    return dict(zip(tensors, ordered_fingerprints(writable(x.detach()) for x in tensors.values()), strict=True))
 
 
 def _fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, str]:

@@ -26,6 +26,7 @@ from topokit_trainer.callbacks.options import check_options, joins_run
 from topokit_trainer.callbacks.private_names import TRANSFORMERS, replace_attribute
 from topokit_trainer.callbacks.trainer_data import TrainerData
 from topokit_trainer.callbacks.trainer_site import AsSite, read_state, write_state
+from topokit_trainer.common.ranks.waits import waiting
 from topokit_trainer.common.torch_private import set_ddp_group
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.gossip.mixer import GossipMixer
@@ -316,7 +317,8 @@ class _OnFixedRanks:
             return
         write_state(self._rank_file(folder), self.driver.checkpoint())
         # All ranks must have written their files before the Trainer completes this checkpoint and deletes older ones.
-        dist.barrier()
+        with waiting():
+            dist.barrier()
 
 
 class _DDPHandler:
@@ -351,7 +353,8 @@ def _has_unshared_disks(args: TrainingArguments) -> bool:
     if args.process_index == 0:
         marker.parent.mkdir(parents=True, exist_ok=True)
         marker.touch()
-    dist.barrier()
+    with waiting():
+        dist.barrier()
     seen = from_all_ranks(marker.exists())
     if args.process_index == 0:
         marker.unlink()

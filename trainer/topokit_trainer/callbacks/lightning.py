@@ -12,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
+from topokit_trainer.callbacks.lightning_data import refuse_epoch_without_steps
 from topokit_trainer.callbacks.lightning_fit import Fit, new_fit
 from topokit_trainer.callbacks.lightning_names import DefaultGroupBarrier
 from topokit_trainer.callbacks.options import check_options
@@ -76,6 +77,8 @@ class GossipCallback(Callback):
             DefaultGroupBarrier().use_in(trainer)
         self._fit.reset()
         if stage == "fit":
+            if self.options.get("split_batch"):
+                refuse_epoch_without_steps(trainer)
             self._fit = new_fit(self, trainer)
         self._fit.evaluate_as_one_machine(trainer, stage)
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.callbacks import EarlyStopping, StochasticWeightAveraging
 from lightning.pytorch.utilities.memory import recursive_detach
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torchmetrics import Metric
@@ -103,7 +104,8 @@ class SplitSteps:
         if trainer.accumulate_grad_batches != source.accumulation:
             raise InputError(
                 f"accumulate_grad_batches has changed from {source.accumulation} to {trainer.accumulate_grad_batches}, "
-                "but split_batch=True needs the same batch in all steps; remove GradientAccumulationScheduler"
+                "but split_batch=True needs the same batch in all steps; remove the callback that changes it, such as "
+                "GradientAccumulationScheduler or StochasticWeightAveraging"
             )
         source.length = int(trainer.num_training_batches)  # after limit_train_batches
         source.pads_old_runs = False
@@ -201,6 +203,20 @@ def options_for_optimizers(trainer: Trainer, options: Mapping[str, Any]) -> Mapp
     if is_lbfgs and options.get("split_batch") and options.get("outer") is None:
         return {**options, "outer": "auto"}
     return options
+
+
+def refuse_epoch_without_steps(trainer: Any) -> None:
+    """Raise `InputError` if a split batch is certain to reach the extra epoch of StochasticWeightAveraging."""
+    averages = any(isinstance(each, StochasticWeightAveraging) for each in trainer.callbacks)
+    may_stop_early = trainer.max_steps > 0 or any(isinstance(each, EarlyStopping) for each in trainer.callbacks)
+    if not averages or may_stop_early or trainer.max_epochs == -1:
+        return
+    if StochasticWeightAveraging.pl_module_contains_batch_norm(trainer.lightning_module):
+        raise InputError(
+            "with batch normalization, StochasticWeightAveraging adds an epoch without optimizer steps, which "
+            "split_batch=True cannot divide; remove one of the two, or use AveragedModel of torch.optim.swa_utils, "
+            "and call update_bn after fit()"
+        )
 
 
 def _pads(trainer: Trainer) -> bool:

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from lightning.pytorch.utilities.memory import recursive_detach
 
 from topokit_trainer.callbacks.private_names import Library, replace_attribute
+from topokit_trainer.common.ranks.waits import report_long_waits, waiting
 
 LIGHTNING = Library("lightning", "2.5", "2.6")
 # Methods for `wrap`, from the Trainer
@@ -182,7 +183,9 @@ class DefaultGroupBarrier:
 def _barrier_afterwards(_: Any) -> Iterator[None]:
     yield
     if dist.is_initialized():
-        dist.barrier()
+        report_long_waits()
+        with waiting(call="prepare_data()"):
+            dist.barrier()
 
 
 class LightningCounters:

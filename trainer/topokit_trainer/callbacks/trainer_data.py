@@ -12,6 +12,7 @@ import torch
 from accelerate.data_loader import SeedableRandomSampler
 from torch.utils.data import RandomSampler
 
+from topokit.errors import InputError
 from topokit_trainer.callbacks import private_names
 from topokit_trainer.callbacks.private_names import TRANSFORMERS, TrainingLength, replace_attribute
 from topokit_trainer.callbacks.shared_loader import SharedLoader, shares_data
@@ -84,6 +85,12 @@ class TrainerData:
 
     def _length(self, length: TrainingLength) -> TrainingLength:
         args = self._trainer.args
+        if self._epochs and args.auto_find_batch_size:  # this is the Trainer's second attempt
+            raise InputError(
+                "this machine lacks the memory for its batches, and auto_find_batch_size cannot change a batch size "
+                "that the whole run shares; lower per_device_train_batch_size, and raise gradient_accumulation_steps "
+                "by the same factor"
+            )
         self._epochs = length.epochs
         # A site may repeat steps, or return to an earlier step than that of its checkpoint. It stops at max_steps.
         epochs = sys.maxsize if self._as_site else length.epochs

@@ -106,8 +106,8 @@ class RankShare(Share):
     def compare_order(self, order: FixedOrder | ScriptOrder) -> None:
         """Warn if the ranks' next batches differ. All ranks call this together."""
         hashes = self._world.gather(hash_of(order.batches_of(self.step)))
-        if self.lockstep is not None and self._world.rank == 0:
-            self.lockstep.compare_orders(hashes)
+        if self.lockstep is not None:
+            self.lockstep.conditions.compare_orders(hashes)
 
     @property
     def step(self) -> int:

@@ -31,6 +31,8 @@ from topokit_trainer.gossip.broadcast import copy_from, find_differing
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.split import RankLockstep, RankShare, name_of
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.settings import EVERY
+from topokit_trainer.mixer.split.conditions import Findings
 from topokit_trainer.mixer.split.gradients import GradientMean
 from topokit_trainer.mixer.split.overlap import OverlappedMean
 from topokit_trainer.mixer.split.plan import next_plan
@@ -117,10 +119,12 @@ class SplitGroup(GossipGroup):
                 self._rounds = outer.rounds = outer.rounds + 1
             while True:
                 with lockstep.meeting():
-                    everyone = self.world.gather((self.share.status(), lockstep.overlaps))
-                    statuses = {name: status for name, (status, _) in zip(self._names, everyone, strict=True)}
-                    lockstep.overlaps = all(overlaps for _, overlaps in everyone)
-                    lockstep.plan_round(statuses, tells=self.world.rank == 0)
+                    everyone = self.world.gather((self.share.status(), lockstep.findings(), lockstep.overlaps))
+                    statuses, findings, overlaps = (
+                        dict(zip(self._names, column, strict=True)) for column in zip(*everyone, strict=True)
+                    )
+                    lockstep.overlaps = all(overlaps.values())
+                    lockstep.plan_round(statuses, findings, tells=self.world.rank == 0)
                 lockstep.prepare_background()
                 if not lockstep.plan.probes:
                     break
@@ -162,6 +166,15 @@ class SplitGroup(GossipGroup):
         with super()._mean_of_all(exact=exact):
             yield
 
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Resume. The script's own number of local steps replaces one that the run has chosen."""
+        plan = (state.get("split") or {}).get("plan")
+        if plan and plan["every"] and not self._given.adapts:
+            settings = state["settings"] | {EVERY: plan["every"]}
+            split = state["split"] | {"plan": plan | {"every": self._given.every}}
+            state = state | {"settings": settings, "split": split}
+        super().load_state_dict(state)
+
     def _load_tensors(self, state: dict[str, Any]) -> None:
         saved = (state.get("split") or {}).get("plan")
         self._follow_plan(None if saved is None else Plan(**saved))
@@ -188,11 +201,11 @@ class _Lockstep(RankLockstep):
     def meet(self) -> None:
         self._group.meet()
 
-    def plan_round(self, statuses: dict[str, Status], *, tells: bool) -> None:
+    def plan_round(self, statuses: dict[str, Status], findings: dict[str, Findings], *, tells: bool) -> None:
         """Plan among the ranks that still take part, in the order of the ranks."""
         present = {name: status for name, status in statuses.items() if name in (self.plan.counts or statuses)}
         self.saved_plan = next_plan(self.plan, present, self._rules._replace(overlaps=self.overlaps))
-        self.begin_round(present, tells=tells)
+        self.begin_round(present, findings, tells=tells)
 
     def prepare_background(self) -> None:
         """Keep a `Background` only while the plan has exact exchanges. All ranks call this together."""

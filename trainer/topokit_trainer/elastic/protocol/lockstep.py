@@ -27,7 +27,7 @@ from topokit_trainer.elastic.protocol.averagings import QuorumAveragings
 from topokit_trainer.elastic.protocol.members import QuorumMembers
 from topokit_trainer.elastic.protocol.templates import Templates
 from topokit_trainer.elastic.quorum.replay import Replay
-from topokit_trainer.elastic.quorum.reports import FINISHED
+from topokit_trainer.elastic.quorum.reports import FINISHED, OBSERVING
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.state import RunState
 from topokit_trainer.mixer.split.gradients import Contribution
@@ -59,6 +59,8 @@ class SiteLockstep(Lockstep):
         self._state = state
         self._averagings = averagings
         self._replay = replay
+        if replay is not None and replay.protocol < OBSERVING:  # timed passes draw random numbers
+            share.least_timed = share.least_per_batch
         self._may_wait = True
         self._before_void_step: dict[str, Any] | None = None
         if scalers := [one for one in state.objects if isinstance(one, GradScaler) and one.is_enabled()]:
@@ -171,9 +173,10 @@ class SiteLockstep(Lockstep):
         has_ended = self._has_ended(quorum, last)
         waits = _awaits_joiner(quorum) or has_ended
         all_need_state = quorum.closing or quorum.starting or has_ended
+        findings = {self.name: self.findings()}
         plan = state.plan = next_plan(last, statuses, self._rules, waits=waits, closing=all_need_state)
         self._members = members
-        self.begin_round(statuses, tells=tells)
+        self.begin_round(statuses, findings, tells=tells)
         # A broken exchange leaves arbitrary errors of compression. Checkpoints and joining sites have none.
         was_whole = all(site in statuses and statuses[site].step == last.first + last.steps for site in last.counts)
         continues = last.steps and was_whole and not quorum.starting and list(plan.counts) == list(last.counts)

@@ -13,6 +13,7 @@ from torch.amp.grad_scaler import GradScaler
 
 from topokit.network.ways import LOCAL
 from topokit_trainer.common.averaging.interface import Averaging
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.elastic.quorum.entries import Entry, first_number, run_of
 from topokit_trainer.elastic.quorum.roles import Quorum
@@ -157,6 +158,9 @@ class RunState:
         if saved is not None:
             self.plan = None if saved.get("plan") is None else Plan(**deepcopy(saved["plan"]))
         self.replica.change_settings(self._given if self.plan is None else self.plan.settings(self._given))
+        every = self.replica.settings.every
+        if not self._given.adapts and every != self._given.every:  # other sites cannot tell it from the default
+            warn(f"the run keeps the {every} local steps that it has chosen; every={self._given.every} has no effect")
 
     def begin_exchange(self, averaging: Averaging, resting: list[int]) -> None:
         """Begin the next outer step. Without an overlap, it is complete when this method returns."""

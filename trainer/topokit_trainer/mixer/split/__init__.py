@@ -8,6 +8,7 @@
 `lockstep`, `gradients`      `Lockstep`: a machine's part in averaging gradients in every step; the mean itself
 `overlap`                    the exact mean on fixed ranks, which begins during the backward pass
 `plan`, `status`, `telling`  the plan of a round; the numbers from which it is made; the line that explains it
+`conditions`                 checks whether the result is that of one machine, with `reductions` and `schedulers`
 `link`                       the measurement of an exchange before the first step
 ===========================  ===========================================================================================
 

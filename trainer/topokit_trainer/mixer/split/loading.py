@@ -15,6 +15,7 @@ from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.mixer.sampling import IndexedLoader, reads_in_order
 from topokit_trainer.mixer.settings import positive
 from topokit_trainer.mixer.split.backward import after_backward
+from topokit_trainer.mixer.split.conditions import NEW_LENGTH
 from topokit_trainer.mixer.split.order import FixedOrder, ScriptOrder, batch_sampler_of
 from topokit_trainer.mixer.split.passes import Cutter
 from topokit_trainer.mixer.split.reader import Reader
@@ -142,8 +143,26 @@ class SplitSource:
         if share.lockstep is not None and self.loss_scale is not None:
             share.lockstep.loss_scale = self.loss_scale
         share.compare_order(self.order(share))
+        self._check_length(share)
         cutter = Cutter(size, least, self.accumulation, is_flexible)
         return Reader(share, self.indexed, self.order(share), cutter, counts_tokens=lambda: self.counts_tokens)
+
+    def _check_length(self, share: Share) -> None:
+        """Check that data of a new length begins with an epoch. The order assumes that all epochs had that length."""
+        before = share.epoch_length
+        share.epoch_length = self.length
+        order = self.order(share)
+        begins_epoch = order.epoch_of(share.step) != order.epoch_of(share.step - 1)
+        if before in (0, self.length) or begins_epoch or isinstance(order, FixedOrder):
+            return
+        if self._ends_epochs and share.averages_gradients:
+            raise InputError(
+                f"an epoch had {before} batches and now has {self.length}, so split_batch=True would repeat some "
+                "samples and miss others; with reload_dataloaders_every_n_epochs, keep the number of batches, for "
+                f"example with limit_train_batches. {WITHOUT_SPLIT}"
+            )
+        if share.lockstep is not None:
+            share.lockstep.conditions.report(NEW_LENGTH)
 
     @staticmethod
     def _passes(reader: Reader) -> Generator[Any]:

@@ -7,7 +7,7 @@ the same `Plan`. Within a round, they exchange only gradients.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from statistics import median_low
 from typing import Any, TypeVar
@@ -22,6 +22,7 @@ from topokit_trainer.common.averaging.trees import bytes_per_number
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.parameters.rows import real_values, sample_of
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.split.conditions import Conditions, Findings
 from topokit_trainer.mixer.split.gradients import Contribution, GradientMean, scale_gradients_
 from topokit_trainer.mixer.split.link import measure_link
 from topokit_trainer.mixer.split.order import hash_of
@@ -30,8 +31,6 @@ from topokit_trainer.mixer.split.status import Link, Plan, Status
 
 T = TypeVar("T")
 
-BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
-BATCH_NORM = ", except that batch normalization sees only the samples of one pass"
 SUMS = 4
 DRIFT_OF_CHANGE = 0.1  # weights have drifted if they differ by this fraction of the round's change,
 DRIFT_OF_WEIGHTS = 1e-5  # plus this fraction of their norm, which rounding can reach in a long run
@@ -57,6 +56,7 @@ class Lockstep(ABC):
         self.name = name
         self.loss_scale: Callable[[], float] | None = None
         self.waited = 0.0
+        self.conditions = Conditions(replica)
         self._replica = replica
         self._clock = clock
         compressor = replica.settings.compressor or COMPRESSOR
@@ -129,6 +129,7 @@ class Lockstep(ABC):
 
     def begin_step(self, batches: Sequence[Sequence[Any]]) -> None:
         """Note the `batches` of the whole step, which must be the same on all machines."""
+        self.conditions.begin_step()
         self._last_batches = batches
         self._has_averaged = False
 
@@ -143,6 +144,8 @@ class Lockstep(ABC):
 
         Return the values of the whole batch, or None if this machine does not get them.
         """
+        if weight and not self._has_averaged:
+            self.conditions.before_mean(has_peers=self.has_peers)
         self._has_averaged = True
         if self.name not in self.plan.counts:
             return None
@@ -228,7 +231,7 @@ class Lockstep(ABC):
         tolerance = DRIFT_OF_CHANGE * change + max(DRIFT_OF_WEIGHTS, coarsest) * float(sample.norm())
         return tuple(((signs * sample).sum(1) / SUMS**0.5).tolist()), tolerance
 
-    def begin_round(self, statuses: Mapping[str, Status], *, tells: bool) -> None:
+    def begin_round(self, statuses: Mapping[str, Status], findings: Mapping[str, Findings], *, tells: bool) -> None:
         """Forget the measurements of the last round. If this process `tells`, report what the new plan has found."""
         had_steps = bool(self._exchanges)
         self._exchanges = []
@@ -239,31 +242,19 @@ class Lockstep(ABC):
         if not (self.is_on and self.has_peers):
             self._mean = None  # it is as large as the model
         if tells:
-            self._tell(statuses if had_steps else {})
+            self._tell(statuses if had_steps else {}, findings)
 
-    def _tell(self, statuses: Mapping[str, Status]) -> None:
-        plan = self.plan
-        if plan.news:
-            is_normalized = plan.is_exact and len(plan.counts) > 1 and has_batch_norm(self._replica.tensors.model)
-            logger.info(plan.news + (BATCH_NORM if is_normalized else ""))
-        if plan.drifted:
-            self.warn_once(
-                "drift",
-                f"the weights of {', '.join(plan.drifted)} differ from those of {plan.donor} at step {plan.first}, "
-                f"although they got the same gradients, so they are copied from {plan.donor}. Check that all machines "
-                "have the same optimizer, learning rates and gradient scaler, and load the same weights",
-            )
+    def _tell(self, statuses: Mapping[str, Status], findings: Mapping[str, Findings]) -> None:
+        if self.plan.news:
+            logger.info(self.plan.news)
         # A site that has lost a message is already in its next step.
-        self.compare_orders(own.order for own in statuses.values() if own.exchange is not None and not own.has_lost)
+        orders = (own.order for own in statuses.values() if own.exchange is not None and not own.has_lost)
+        self.conditions.compare_orders(orders)
+        self.conditions.tell(self.plan, findings)
 
-    def compare_orders(self, hashes: Iterable[str]) -> None:
-        """Warn if the machines' hashes of one step's batches differ."""
-        if len(set(hashes)) > 1:
-            self.warn_once(
-                "order",
-                "the machines' samplers draw different batches, so an epoch repeats some samples and misses others. "
-                "Give the DataLoader the same seed on all machines, and nothing that depends on the rank",
-            )
+    def findings(self) -> Findings:
+        """Return what the checks have found, up to the round of the current plan."""
+        return self.conditions.findings(has_peers=self.has_peers)
 
     def warn_once(self, subject: str, message: str) -> None:
         """Give a warning, unless there has been one about the same subject."""
@@ -286,11 +277,6 @@ class Lockstep(ABC):
 def _rounded(number: float, digits: int = 4) -> float:
     """Round to significant digits, because a site's log stores every status."""
     return float(f"{number:.{digits}g}")
-
-
-def has_batch_norm(model: nn.Module | None) -> bool:
-    """Return whether a model normalizes over the samples of a batch."""
-    return model is not None and any(isinstance(module, BATCH_NORMS) for module in model.modules())
 
 
 def _are_same(one: Sequence[nn.Parameter], other: Sequence[nn.Parameter]) -> bool:

@@ -62,6 +62,7 @@ class Reader:
         self.share.timer.cancel()
         if self.share.lockstep is not None:
             self.share.lockstep.expect_no_gradients()
+            self.share.lockstep.conditions.stop_inspecting()
         self._loader = None
         self._loaded = iter(())
 
@@ -85,9 +86,10 @@ class Reader:
     def _rehearse(self) -> Iterator[Any]:
         """Time the smallest pass and a large one. Even the first step then has shares that fit the machines."""
         share = self.share
+        least = min(share.least_timed, self._cutter.size)
         # Half a step is the share of one of two equal machines. More would only delay the start.
-        large = self._order.batches_of(share.step)[0][: max(self._batch // 2, 2 * self._cutter.least)]
-        smallest = (large * self._cutter.least)[: self._cutter.least]
+        large = self._order.batches_of(share.step)[0][: max(self._batch // 2, 2 * least)]
+        smallest = (large * least)[:least]
         sizes = [smallest, smallest, large] if len(large) > len(smallest) else [smallest, smallest]
         self._start_loading(sizes)
         with share.rehearsing():

@@ -15,7 +15,8 @@ from topokit.network.shares import Pace
 from topokit_trainer.common.parameters.rows import real_values, writable
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.sampling import RandomStates
-from topokit_trainer.mixer.split.lockstep import Lockstep, has_batch_norm
+from topokit_trainer.mixer.split.conditions import has_batch_norm
+from topokit_trainer.mixer.split.lockstep import Lockstep
 from topokit_trainer.mixer.split.order import FixedOrder, ScriptOrder
 from topokit_trainer.mixer.split.speed import SpeedEstimate, TimedStep
 from topokit_trainer.mixer.split.status import Status
@@ -140,6 +141,10 @@ class Share(ABC):
         None until `declare` is called.
     least_per_batch : int
         The fewest samples in one forward pass. Batch normalization needs two.
+    least_timed : int
+        The samples of the smallest pass that is only timed. Many scripts fail on one, for example in ``squeeze()``.
+    epoch_length : int
+        The batches per epoch of the most recent DataLoader, or 0.
     last_size : int
         This rank's samples in the most recent step.
     lockstep : Lockstep or None
@@ -155,6 +160,8 @@ class Share(ABC):
         self.tensors = tensors
         self.load: Load | None = None
         self.least_per_batch = 2 if has_batch_norm(tensors.model) else 1
+        self.least_timed = 2
+        self.epoch_length = 0
         self.timer = StepTimer(tensors.device)
         self.has_rehearsed = False
         self.last_size = 0
@@ -229,7 +236,10 @@ class Share(ABC):
     def end_step(self) -> None:
         """Stop the clock of the step."""
         self.timer.end()
-        if self.lockstep is not None and self.lockstep.is_on:
+        if self.lockstep is None:
+            return
+        self.lockstep.conditions.end_step(self.last_step)
+        if self.lockstep.is_on:
             self.lockstep.end_step()
 
     @property

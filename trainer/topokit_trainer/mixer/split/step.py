@@ -102,9 +102,12 @@ class Step:
         self._begun += 1
         self.fraction = current.fraction
         self.batch_size = len(current.samples) / current.fraction
+        lockstep = self._share.lockstep
+        if current.fraction < 1 and lockstep is not None and lockstep.is_on:
+            lockstep.conditions.begin_partial_pass()
         self.resume_pass()
 
-    def resume_pass(self) -> None:
+    def resume_pass(self, _losses: object = None) -> None:
         """Prepare the gradients for a further backward pass on the same batch, after `finish`."""
         factor = self._part.passes[self._begun - 1].factor
         if not self._is_current:

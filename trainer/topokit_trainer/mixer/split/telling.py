@@ -1,4 +1,4 @@
-"""The line that says how a run splits its batch, why, and whether the result is still exact."""
+"""The line that says how a run splits its batch, and why. Only `conditions` may call the result exact."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ def choice(plan: Plan, way: Way, exchanges: ExchangeSeconds, paces: Mapping[str,
     alone = paces[fastest].seconds(paces[fastest].batch)
     if way.name != ALONE and alone * INEXACT_GAIN < way.seconds:
         parts.append(f"{fastest} alone would need only {_rounded(alone)} per step")
-    parts.append("the result is that of one machine" if plan.is_exact else NOT_EXACT)
+    if not plan.is_exact:
+        parts.append(NOT_EXACT)
     return f"split batch: {'; '.join(parts)}"
 
 

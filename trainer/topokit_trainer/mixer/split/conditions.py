@@ -1,0 +1,201 @@
+"""Check the conditions under which a split batch gives the result of one machine, and claim no more than was checked.
+
+The checks only observe, so plans and replays do not depend on them. Fixed ranks pool their findings when they meet,
+and a site reports its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from typing import NamedTuple
+
+import torch.distributed as dist
+from torch import nn
+
+from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.split.backward import after_backward
+from topokit_trainer.mixer.split.reductions import other_reductions
+from topokit_trainer.mixer.split.schedulers import PreparedSchedulers
+from topokit_trainer.mixer.split.status import Plan
+from topokit_trainer.mixer.training import held_by
+
+CHECKED_STEPS = 2  # `Training.unmixed` is known only after these
+BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+COMPARED = ("lr", "weight_decay", "momentum", "eps")
+CLAIM = (
+    "the result is that of one machine, apart from random numbers, if the loss is a plain mean over the samples (or "
+    "over the tokens that Hugging Face's Trainer counts)"
+)
+NO_CLAIM = "the result can differ from one machine's, because"
+
+
+class Cause(NamedTuple):
+    """Why the result can differ. A cause with `advice` gets a warning, and any other only a line in the log."""
+
+    reason: str
+    advice: str = ""
+    explains_drift: bool = False
+
+
+BATCH_NORM = Cause("batch normalization sees only the samples of one pass")
+UNMIXED = Cause("an optimizer trains tensors that the mixer does not average")  # `Training` names them
+OUTSIDE = Cause(
+    "the model's optimizer also trains parameters that are not in the mixer's model",
+    "Give the mixer one module that holds them all",
+)
+EARLY_STEP = Cause(
+    "an optimizer steps before the gradients are averaged",
+    "Step all optimizers after the backward pass of a step's last batch; with by_step=True, after the loop over the "
+    "step's batches. To step between two backward passes of one batch, remove by_step=True",
+    explains_drift=True,
+)
+OTHER_ORDERS = Cause(
+    "the machines' samplers draw different batches, so an epoch repeats some samples and misses others",
+    "Give the DataLoader the same seed on all machines, and nothing that depends on the rank",
+)
+NEW_LENGTH = Cause(
+    "the DataLoader's length has changed, so its first epoch may repeat some samples and miss others",
+    "Keep the number of batches per epoch, or create a new mixer for the new DataLoader",
+)
+FAST_SCHEDULER = Cause(
+    "a scheduler that Accelerate has prepared steps once per process, while the run keeps the steps of one machine",
+    "Unless you have multiplied its lengths by the number of processes, leave the scheduler out of prepare(), and "
+    "step it once per optimizer step",
+)
+PLAIN_MEAN = "Make it a mean over the samples: pass reduction='none', and call mean() on the result"
+
+
+class Findings(NamedTuple):
+    """What a machine has found in so many `steps` with samples, and the `settings` of its optimizers."""
+
+    steps: int
+    causes: list[Cause]
+    settings: dict[str, str]
+
+
+class Conditions:
+    """One rank's checks."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._training = replica.training
+        self._tensors = replica.tensors
+        self._schedulers = PreparedSchedulers(replica.tensors.parameters)
+        self._causes: set[Cause] = set()
+        self._reductions: set[str] = set()
+        self._told: set[Cause] = set()
+        self._has_claimed = False
+        self._steps = 0
+        self._partial_passes = 0
+        self._optimizer_steps = 0
+        self._inspection = ExitStack()
+
+    # A step
+
+    def begin_step(self) -> None:
+        """Note that a step with averaged gradients begins."""
+        self._optimizer_steps = self._training.plain_steps
+
+    def begin_partial_pass(self) -> None:
+        """Inspect the losses of passes 1, 2, 4, 8, ... over a part of a batch. A whole batch may have any loss."""
+        self._partial_passes += 1
+        if self._partial_passes.bit_count() == 1:
+            found = self._reductions  # a reference to `self` would keep the model alive after an exception
+            self._inspection.enter_context(after_backward(before=lambda losses: found.update(other_reductions(losses))))
+
+    def stop_inspecting(self) -> None:
+        """Undo `begin_partial_pass`."""
+        self._inspection.close()
+
+    def before_mean(self, *, has_peers: bool) -> None:
+        """Check a step in which this rank had samples, before its gradients are first averaged."""
+        self._steps += 1
+        if has_peers and self._training.plain_steps != self._optimizer_steps:
+            self._causes.add(EARLY_STEP)
+
+    def end_step(self, last_step: int) -> None:
+        """Check the schedulers of a run that ends at `last_step`. That concerns local steps too."""
+        self.stop_inspecting()
+        if FAST_SCHEDULER not in self._told and self._schedulers.are_ahead(last_step):
+            self.report(FAST_SCHEDULER)
+
+    # A meeting
+
+    def findings(self, *, has_peers: bool) -> Findings:
+        """Return what this rank has found so far."""
+        ignored = set(self._tensors.given).difference(self._tensors.parameters)
+        if has_peers and (self._training.unmixed or any(x.requires_grad for x in ignored)):
+            # Another optimizer may train a model that has nothing to do with this run.
+            held = {x for optimizer in self._training.optimizers() for x in held_by(optimizer)}
+            self._causes.add(UNMIXED if held.isdisjoint(self._training.unmixed) else OUTSIDE)
+        if has_peers and has_batch_norm(self._tensors.model):
+            self._causes.add(BATCH_NORM)
+        of_losses = {Cause(f"the loss is {reduction}", PLAIN_MEAN) for reduction in self._reductions}
+        return Findings(self._steps, sorted(self._causes | of_losses), self._settings() if has_peers else {})
+
+    def _settings(self) -> dict[str, str]:
+        groups = [group for optimizer in self._training.optimizers() for group in optimizer.param_groups]
+        return {
+            f"{name} of parameter group {number}": f"{group[name]:.6g}"
+            for number, group in enumerate(groups)
+            for name in COMPARED
+            if isinstance(group.get(name), int | float)
+        }
+
+    def tell(self, plan: Plan, findings: Mapping[str, Findings]) -> None:
+        """Report the new causes. Without any, claim the result of one machine once enough steps are checked."""
+        for own in findings.values():
+            for cause in own.causes:
+                self.report(cause)
+        if not any(cause.explains_drift for cause in self._told) and (drift := _cause_of_drift(plan, findings)):
+            self.report(drift)
+        is_checked = any(own.steps >= CHECKED_STEPS for own in findings.values())
+        if is_checked and plan.is_exact and plan.told and not (self._told or self._has_claimed):
+            self._has_claimed = True
+            logger.info(f"split batch: {CLAIM}")
+
+    def compare_orders(self, hashes: Iterable[str]) -> None:
+        """Warn if the machines' hashes of one step's batches differ."""
+        if len(set(hashes)) > 1:
+            self.report(OTHER_ORDERS)
+
+    def report(self, cause: Cause) -> None:
+        """Report a cause once, on rank 0."""
+        is_new = cause not in self._told
+        self._told.add(cause)
+        if not is_new or (dist.is_initialized() and dist.get_rank()):
+            return
+        if cause.advice:
+            warn(f"split batch: {NO_CLAIM} {cause.reason}. {cause.advice}")
+        else:
+            logger.info(f"split batch: {NO_CLAIM} {cause.reason}")
+
+
+def _cause_of_drift(plan: Plan, findings: Mapping[str, Findings]) -> Cause | None:
+    """Compare the settings first, because a small difference stays below the tolerance for the weights."""
+    reason = _different_setting(findings)
+    if plan.drifted and not reason:
+        reason = (
+            f"the weights of {', '.join(plan.drifted)} differ from those of {plan.donor} at step {plan.first}, "
+            f"although they got the same gradients, so they are copied from {plan.donor}"
+        )
+    advice = (
+        "Check that all machines have the same optimizer, learning rates and gradient scaler, and load the same weights"
+    )
+    return Cause(reason, advice, explains_drift=True) if reason else None
+
+
+def _different_setting(findings: Mapping[str, Findings]) -> str:
+    first: dict[str, Sequence[str]] = {}
+    for machine, own in findings.items():
+        for setting, value in own.settings.items():
+            other, expected = first.setdefault(setting, (machine, value))
+            if value != expected:
+                return f"the {setting} is {expected} on {other}, and {value} on {machine}"
+    return ""
+
+
+def has_batch_norm(model: nn.Module | None) -> bool:
+    """Return whether a model normalizes over the samples of a batch."""
+    return model is not None and any(isinstance(module, BATCH_NORMS) for module in model.modules())

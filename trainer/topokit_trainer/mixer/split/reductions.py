@@ -1,0 +1,49 @@
+"""Recognize in the autograd graph those of PyTorch's losses that are not a mean over the samples.
+
+A compiled or a hand-written loss shows nothing here. The attributes ``_saved_*`` are described in PyTorch's notes on
+autograd mechanics.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Any
+
+from torch import Tensor
+
+NODES = 200  # a loss is near the root of the graph
+MEAN = 1
+SUM = 2
+
+
+def other_reductions(losses: Tensor | Sequence[Any]) -> Iterator[str]:
+    """Describe the reductions in `losses` whose parts cannot be weighted by their numbers of samples.
+
+    Examples
+    --------
+    >>> import torch
+    >>> list(other_reductions(torch.nn.MSELoss(reduction="sum")(torch.ones(2, requires_grad=True), torch.ones(2))))
+    ["a sum (reduction='sum')"]
+    """
+    tensors = losses if isinstance(losses, Sequence) else [losses]
+    roots = [x.grad_fn for x in tensors if isinstance(x, Tensor) and x.grad_fn is not None]
+    # Anywhere else, a sum may be divided by the number of samples afterwards.
+    if any(getattr(node, "_saved_reduction", None) == SUM for node in roots):
+        yield "a sum (reduction='sum')"
+    if any(map(_divides_by_class_weights, islice(_breadth_first(roots), NODES))):
+        yield "divided by the class weights of each machine's own samples"
+
+
+def _divides_by_class_weights(node: Any) -> bool:
+    if not node.name().startswith("NllLoss") or getattr(node, "_saved_reduction", None) != MEAN:
+        return False
+    weight = node._saved_weight
+    return weight is not None and bool(weight.min() != weight.max())
+
+
+def _breadth_first(roots: Sequence[Any]) -> Iterator[Any]:
+    nodes = list(roots)
+    for node in nodes:
+        yield node
+        nodes += [child for child, _ in node.next_functions if child is not None and child not in nodes]
