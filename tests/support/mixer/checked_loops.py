@@ -150,6 +150,17 @@ class AdversarialInputs(Loop):
         super().step(step)
 
 
+class UnrelatedModel(Loop):
+    def prepare(self):
+        self.probe = nn.Linear(4, 1)
+        self.for_probe = SGD(self.probe.parameters(), 0.01)
+
+    def step(self, step):
+        loss_of(self.probe, self.node, step).backward()
+        self.for_probe.step()
+        super().step(step)
+
+
 class LossParameters(Loop):
     def prepare(self):
         self.centres = nn.Linear(2, 3, bias=False)

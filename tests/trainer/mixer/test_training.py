@@ -18,7 +18,7 @@ pytestmark = pytest.mark.dist
 
 FRONTS = ("mix", "gossip")
 RIGHT = (loops.NestedStep, loops.Sam, loops.NewOptimizer, loops.SharedLayer, loops.Critic, loops.AdversarialInputs)
-RIGHT += (others.Distillation, others.TargetNetwork, others.Lbfgs, others.OptimizerInBackward)
+RIGHT += (loops.UnrelatedModel, others.Distillation, others.TargetNetwork, others.Lbfgs, others.OptimizerInBackward)
 REFUSED = {others.Pruning: "pruning", others.GrowingVocabulary: "(6, 4) to (8, 4)", others.NewEmbedding: "a new layer"}
 TOLD = {
     "got 2.bias_mask after the mixer was created": (others.pruning_in_the_same_order,),

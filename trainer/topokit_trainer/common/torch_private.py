@@ -78,7 +78,7 @@ def compile_error() -> type[Exception]:
 def never_compiled(hook: Callable[..., None]) -> Callable[..., None]:
     """Like ``torch.compiler.disable``, but import the compiler, which takes seconds, only in the first call."""
     # PyTorch sets an attribute of the function, which a bound method does not allow.
-    return torch._disable_dynamo(lambda *arguments: hook(*arguments))
+    return torch._disable_dynamo(lambda *arguments: hook(*arguments))  # type: ignore[attr-defined]
 
 
 def version_of(tensor: Tensor) -> int:

@@ -23,6 +23,7 @@ class MissedRounds:
 
     def __init__(self) -> None:
         self._steps: dict[Hashable, int] = {}  # of each optimizer, since the last call
+        self._has_surplus = False  # whether any of those numbers is above PER_CALL
         self._uncounted = 0  # since the last round
         self._usual = PER_CALL
         self._has_warned = False
@@ -30,13 +31,16 @@ class MissedRounds:
     def count_step(self, optimizer: Hashable) -> None:
         """Count a step of one of the model's optimizers."""
         steps = self._steps[optimizer] = self._steps.get(optimizer, 0) + 1
+        if steps > PER_CALL:
+            self._has_surplus = True
         if steps > PATIENCE:
             self.warn(f"an optimizer has taken {steps} steps without a call of the mixer")
 
     def count_call(self) -> None:
         """Count a call of the mixer."""
-        if self._steps and (most := max(self._steps.values())) > PER_CALL:
-            self._usual = max(self._usual, most)
+        if self._has_surplus and self._steps:
+            self._has_surplus = False
+            self._usual = max(self._usual, *self._steps.values())
             fewest = min(self._steps.values())  # a critic may take several steps for each step of its generator
             self._uncounted += max(fewest - PER_CALL, 0)
             if self._uncounted > PATIENCE:

@@ -195,7 +195,8 @@ class Training:
         self._outside = {}
         self.unmixed += new
         if new and len(reported) < PATIENCE:  # a script may have a tensor for each sample
-            report_unmixed(new, self._tensors.parameters)
+            held = {x for optimizer in self.optimizers() for x in held_by(optimizer)}
+            report_unmixed(new, self._tensors.parameters, shares_optimizer=not held.isdisjoint(new))
 
     def _check_declared(self) -> None:
         recent = self.optimizers(since=self._calls - PATIENCE)

@@ -12,7 +12,7 @@ from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.parameters.untrained import NAMED
 
 
-def report_unmixed(unmixed: Sequence[Tensor], mixed: Sequence[Tensor]) -> None:
+def report_unmixed(unmixed: Sequence[Tensor], mixed: Sequence[Tensor], *, shares_optimizer: bool) -> None:
     """Warn of the `unmixed` tensors. If the script seems to leave them out on purpose, only log an event."""
     names: dict[Tensor, str] = {}
     is_part = False
@@ -21,9 +21,8 @@ def report_unmixed(unmixed: Sequence[Tensor], mixed: Sequence[Tensor]) -> None:
         is_part = is_part or found.keys() >= {*unmixed, *mixed}
     described = [f"{names.get(x, 'a tensor')} of shape {tuple(x.shape)}" for x in unmixed]
     problem = f"an optimizer trains {listed(described, NAMED)}, which the mixer does not average"
-    # A copy is a baseline, a personal model, or master weights, for which `UndoneRounds` has better advice.
-    is_copy = [x.shape for x in unmixed] == [x.shape for x in mixed if x.requires_grad]
-    if is_part or is_copy:
+    # Tensors with an optimizer of their own may belong to an unrelated model, such as a baseline or a probe.
+    if is_part or not shares_optimizer:
         logger.info(problem)
     else:
         warn(

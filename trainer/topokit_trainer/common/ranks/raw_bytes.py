@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import torch
 from torch import Tensor
-from torch.utils.dlpack import from_dlpack, to_dlpack
+from torch.utils.dlpack import from_dlpack, to_dlpack  # type: ignore[attr-defined]
 
 BLOCK = 8192  # the fingerprint hashes one sum per block of this many bytes
 COLUMNS = 1021  # a prime, so that the columns of `ordered_fingerprints` line up neither with blocks nor with rows
