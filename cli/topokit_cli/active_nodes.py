@@ -204,7 +204,7 @@ def _searched(best: ActiveNodes) -> str:
 
 
 def _show_briefly(found: Sequence[ActiveNodes], *, is_guess: bool) -> None:
-    from topokit.topologies.active_nodes import best_of
+    from topokit.topologies.active_nodes import EQUAL, best_of
 
     best = best_of(found)
     basis = "Starting point" if is_guess else "By the convergence bound"
@@ -214,6 +214,11 @@ def _show_briefly(found: Sequence[ActiveNodes], *, is_guess: bool) -> None:
         ["inner", "active", "bound on the squared gradient"], [[one.inner, one.active, one.bound] for one in found]
     )
     out.text()
+    if best.active == best.nodes and any(one.bounds.min() < best.bound for one in found if one.inner != "complete"):
+        out.note(
+            f"All {best.nodes} nodes are preferred: their bound is at most {EQUAL} times that of fewer nodes, "
+            "which counts as equal because the bound omits constant factors."
+        )
     if any(one.inner == "complete" and one.bound < best.bound for one in found):
         out.note("The complete graph is not chosen, because an all-reduce is cheaper.")
 
@@ -223,6 +228,8 @@ def _show_all(found: Sequence[ActiveNodes], command: str, *, is_guess: bool, as_
     from topokit.topologies.active_nodes import EQUAL, conclusion
 
     columns = ["inner", "best", "bound", "best grows", "bound falls", "search", "best of these"]
+    if out.terminal:
+        columns[3:] = ["best grows with T like", "bound falls like", "search tries", "best of those tried"]
     rows = [[one.inner, one.active, one.bound, one.growth, one.rate, _searched(one), one.candidate] for one in found]
     out.table(columns, rows, as_note=as_note)
     out.note(

@@ -6,7 +6,7 @@ from enum import StrEnum
 
 import topokit
 from topokit.errors import CheckError, InputError
-from topokit_cli.answers import LARGE, show_report
+from topokit_cli.answers import LARGE, has_small_matrix, show_matrix, show_report
 from topokit_cli.for_data import read_label_counts
 from topokit_cli.network_options import NetworkOptions
 from topokit_cli.options import (
@@ -110,7 +110,7 @@ def analyze(
         if hosts is not None:
             report = report.having(prediction=predict(schedule, hosts, network.model_size or "", report=report))
         reports.append(report)
-    _print(reports, json, everything)
+    _print(reports, schedules, json, everything)
     if plot is not None:
         write_figure(topokit.plot_spectra(named), plot)
     if html is not None:
@@ -124,8 +124,8 @@ def analyze(
         out.advise("Plot the spectrum", f"{out.command} --plot spectrum.png")
 
 
-def _print(reports: list[topokit.Report], json: bool, everything: bool) -> None:
-    for report in reports:
+def _print(reports: list[topokit.Report], schedules: list[topokit.Schedule], json: bool, everything: bool) -> None:
+    for report, schedule in zip(reports, schedules, strict=True):
         if json:
             out.json(report.to_dict())
             continue
@@ -133,10 +133,13 @@ def _print(reports: list[topokit.Report], json: bool, everything: bool) -> None:
             out.text()
         if out.terminal:
             show_report(report, everything)
+            if everything and has_small_matrix(schedule):
+                show_matrix(schedule)
         else:
             out.text(str(report))
     if out.terminal and not (json or everything):
-        out.text("\nSee all metrics with --all.")
+        matrix = " and the mixing matrix" if any(map(has_small_matrix, schedules)) else ""
+        out.text(f"\nSee all metrics{matrix} with --all.")
 
 
 def _check(

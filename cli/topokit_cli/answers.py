@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import replace
 from math import isclose, isfinite
 from typing import TYPE_CHECKING, Any
@@ -11,6 +12,7 @@ import topokit
 from topokit.errors import count, listed
 from topokit.tables import is_number
 from topokit_cli.output import out
+from topokit_cli.sources import weightings
 
 if TYPE_CHECKING:
     from topokit import Report, Schedule
@@ -19,6 +21,8 @@ if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Runs
 
 LARGE = 20_000  # above this many nodes, an analysis can take minutes
+SMALL = 32  # up to this many nodes, --all shows the mixing matrix
+ROUNDING = 1e-6  # a solver can return a weight of 0 with this error
 LEADERS = 4  # rows of a ranking, not counting the baselines
 BASELINES = ("one-peer-exponential", "ring")
 GOAL = "reduce the consensus error 1000-fold"
@@ -100,7 +104,7 @@ def _pace(rounds: int, *, exact: bool, random: bool = False) -> str:
 
 
 def _gap_words(gap: float, period: int | None) -> str:
-    return f"{gap:.4g}{'' if period == 1 else ' per round'}"
+    return f"{gap:.4g}{'' if period == 1 or gap == 1 else ' per round'}"
 
 
 def show_schedule(schedule: Schedule, details: dict[str, str]) -> None:
@@ -118,9 +122,49 @@ def show_schedule(schedule: Schedule, details: dict[str, str]) -> None:
         "copies": f"{schedule.copies} per node" if schedule.copies > 1 else None,
     }
     facts |= details
-    if _has_searched_weights(schedule):
-        facts["learned"] = re.sub(rf"^{schedule.provenance['weights']} ", "SLEM ", details["learned"])
+    if "learned" in details:
+        facts["learned"] = _search_summary(schedule)
     out.facts((label, text) for label, text in facts.items() if text)
+    _note_negative_weights([(schedule.name, schedule)])
+
+
+def _search_summary(schedule: Schedule) -> str:
+    """Reword the stored summary of a search, which gives SLEMs, in terms of the spectral gap."""
+    search = schedule.provenance["search"]
+    text = re.sub(r"\(by (\d+)\)", r"with multiplier \1", search["summary"])
+    if search.get("objective", "") not in weightings():
+        return text
+    text = re.sub(r"^(\S+) \S+ by", rf"gap {1 - search['value']:.4g} with \1 weights, by", text)
+    return re.sub(r"a value below \S+", lambda _: f"a gap above {1 - search['bound']:.6g}", text)
+
+
+def _note_negative_weights(named: Iterable[tuple[str, Schedule | None]]) -> None:
+    """Name the schedules to which a weighting gave negative weights."""
+    names = [name for name, schedule in named if schedule is not None and _got_negative_weights(schedule)]
+    if names:
+        out.note(
+            f"\nSome weights of {listed(list(dict.fromkeys(names)), most=3)} are negative. "
+            "For the best nonnegative weights, pass `--weights fmmc`."
+        )
+
+
+def _got_negative_weights(schedule: Schedule) -> bool:
+    if schedule.kind != "cyclic" or schedule.provenance.get("weights", "") not in weightings():
+        return False
+    return any(W.weight.min() < -ROUNDING for W in schedule.rounds)
+
+
+def has_small_matrix(schedule: Schedule) -> bool:
+    """Return whether a schedule repeats one mixing matrix that is small enough to print."""
+    return schedule.kind == "cyclic" and schedule.period == schedule.copies == 1 and schedule.nodes <= SMALL
+
+
+def show_matrix(schedule: Schedule) -> None:
+    """Print the mixing matrix of a static schedule."""
+    names = [str(name) for name in schedule.labels or range(schedule.nodes)]
+    rows = (schedule.round(0).to_dense().round(4) + 0.0).tolist()  # the sum turns -0 into 0
+    out.text("\nMixing matrix (each row has the weights with which one node averages):")
+    out.table(["node", *names], [[name, *row] for name, row in zip(names, rows, strict=True)])
 
 
 def _schedule_sentence(schedule: Schedule) -> str:
@@ -156,9 +200,9 @@ def show_report(report: Report, everything: bool) -> None:
         return
     lines = [line for label in MAIN_LINES for line in report.lines() if line[0] == label]
     if report.gap_per_round is not None:
-        lines.insert(
-            0, ("spectral gap", f"{_gap_words(report.gap_per_round, report.period)} (0 never mixes, 1 is best)")
-        )
+        is_exact = report.gap_per_round == 1 and report.period
+        scale = "as for every schedule that averages exactly" if is_exact else "0 never mixes, 1 is best"
+        lines.insert(0, ("spectral gap", f"{_gap_words(report.gap_per_round, report.period)} ({scale})"))
     out.facts(lines)
 
 
@@ -184,7 +228,12 @@ def show_comparison(table: Comparison, everything: bool, swept: bool) -> None:
         out.answer(f"{sentence}\n")
     if everything or table.selected:
         out.table(*table.table(), keys=3 if swept else 1)
-        return
+    else:
+        _show_main_columns(table)
+    _note_negative_weights((row.name, row.schedule) for row in table.compared)
+
+
+def _show_main_columns(table: Comparison) -> None:
     main = [replace(c, heading=heading) for key, heading in MAIN_COLUMNS.items() for c in table.columns if c.key == key]
     out.table(*replace(table, columns=tuple(main)).table())
     out.text(f"\n{COSTS}\nSee {len(table.columns) - len(main)} more columns with --all.")

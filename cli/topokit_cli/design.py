@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import topokit
 from topokit.errors import InputError
 from topokit.tables import is_terminal
-from topokit_cli.answers import show_ranking, show_schedule
+from topokit_cli.answers import has_small_matrix, show_matrix, show_ranking, show_schedule
 from topokit_cli.design_options import DesignOptions
 from topokit_cli.for_data import placed_for_data, read_label_counts
 from topokit_cli.options import refuse
@@ -141,7 +141,11 @@ def _report_on_terminal(schedule: Schedule, options: DesignOptions, ranking: Rec
     else:
         metrics = dict(topokit.analyze(schedule).lines()) if options.everything else {}
         show_schedule(schedule, metrics | details)
+    if has_small_matrix(schedule) and options.everything:
+        show_matrix(schedule)
     out.note("")
+    if has_small_matrix(schedule) and not options.everything:
+        out.note("See the mixing matrix with --all.")
     if options.out is None:
         out.advise("Save it", f"{out.command} -o schedule.json")
         return

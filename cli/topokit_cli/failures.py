@@ -22,6 +22,10 @@ TASKS = {  # tasks that sound like commands
     "teleportation": "active-nodes",
     "help": "--help",
 }
+EXACT = {  # what each command offers instead of --exact
+    "design": "omit it: the ranking has a column 'exact', and --learn --period auto searches for an exact schedule",
+    "analyze": "did you mean '--require exact'?",
+}
 # Replacements that make pydantic's messages about option values read like ours.
 REWORDED = {
     "Value error, ": "",
@@ -74,6 +78,8 @@ def _with_suggestion(message: str, context: Any) -> str:
         # Without their dashes, which would make all short names look alike.
         names = [flag[2:] for each in context.command.params for flag in each.opts if flag.startswith("--")]
         message, hint = found[0], did_you_mean(found[1], names).replace("'", "'--", 1)
+        if found[1] in ("exact", "exact-averaging"):
+            hint = EXACT.get(context.command.name, hint)
     elif (found := re.match(r"No such command '(.*?)'", message)) and found[1] in TASKS:
         message, hint = found[0], f"did you mean {TASKS[found[1]]!r}?"
     return f"{message.removesuffix('.')}; {hint}" if hint else message

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Literal
 
 import topokit
@@ -61,7 +62,10 @@ def plot(
     chosen = parse_rounds(rounds)
     if what != "graph" and (chosen is not None or layout != "auto"):
         refuse("--layout" if chosen is None else "--rounds", f"it only applies to --what graph, not to --what {what}")
-    schedules = labelled(*resolve_all(sources, graph, nodes, weights, seed), labels)
+    found, origins = resolve_all(sources, graph, nodes, weights, seed)
+    if what != "graph" and not labels:
+        labels = list(map(_label, found, origins))
+    schedules = labelled(found, origins, labels)
     if what == "graph":
         figure = topokit.plot_graph(schedules, rounds=chosen, layout=layout, width=figure_width)
     elif what == "spectrum":
@@ -69,3 +73,10 @@ def plot(
     else:
         figure = topokit.plot_consensus(schedules, seed=seed, width=figure_width or 7.2)
     write_figure(figure, output)
+
+
+def _label(schedule: topokit.Schedule, origin: str) -> str:
+    """Return the name of a schedule, or the name of its file together with its weighting."""
+    if not Path(origin).is_file():
+        return schedule.name
+    return f"{Path(origin).name} ({schedule.provenance.get('weights') or schedule.name})"

@@ -26,9 +26,11 @@ def respelled(words: Sequence[str], takes_value: Mapping[str, bool], *, has_sour
     ['ring-lattice:degree=4', '-n', '8']
     """
     borrowed = dict.fromkeys((*SOURCE_FLAGS, *PARAMETER_FLAGS), True) if has_sources else {}
+    # Without --learn, --degree could also mean the parameter of a topology.
+    synonyms = SYNONYMS | ({"--degree": "--max-degree"} if "--learn" in words else {})
     result: list[str] = []
     source = None  # the position of the last name or file
-    for word, *values in _with_values(words, {**borrowed, **takes_value}):
+    for word, *values in _with_values(words, {**borrowed, **takes_value}, synonyms):
         if values and word in SOURCE_FLAGS and word not in takes_value:
             word = values.pop()
         if source is not None and word in PARAMETER_FLAGS and "=" in "".join(values):  # train's -p takes a number
@@ -40,14 +42,16 @@ def respelled(words: Sequence[str], takes_value: Mapping[str, bool], *, has_sour
     return result
 
 
-def _with_values(words: Sequence[str], takes_value: Mapping[str, bool]) -> Iterator[list[str]]:
+def _with_values(
+    words: Sequence[str], takes_value: Mapping[str, bool], synonyms: Mapping[str, str]
+) -> Iterator[list[str]]:
     """Yield each option together with its value, and each other word alone. Synonyms are replaced."""
     rest = list(words)
     while rest and rest[0] != "--":
         word = rest.pop(0)
         flag, equals, value = word.partition("=") if word.startswith("--") else (word, "", "")
-        if flag not in takes_value and SYNONYMS.get(flag) in takes_value:
-            flag = SYNONYMS[flag]
+        if flag not in takes_value and synonyms.get(flag) in takes_value:
+            flag = synonyms[flag]
         if takes_value.get(flag) and (equals or rest):
             yield [flag, value if equals else rest.pop(0)]
         else:

@@ -38,6 +38,7 @@ def test_all_commands_mean_the_same_schedule(run, forms):
     "line",
     [
         "design -t learned -n 6 --max-degree 3 --time-limit 0.05",
+        "design --learn -n 6 --degree 3",
         "design matcha --graph edges.csv",
         "active-nodes -n 16 --steps 100",
         "plot ring torus -n 16 --what spectra -o a.png",
@@ -82,6 +83,7 @@ def test_ignored_edge_weights_are_noted_once(run, tmp_path, command):
         ("design --learn -n 8 --objective fidler", "'fiedler'"),
         ("analyze ring -n 8 --require exakt", "'exact'"),
         ("compare ring -n 8 --columns perod", "'period'"),
+        ("analyze ring -n 8 --exact", "'--require exact'"),
         ("list topology", "'topologies'"),
         ("learn -n 8", "'design --learn'"),
     ],

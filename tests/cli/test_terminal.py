@@ -9,6 +9,7 @@ from math import cos, pi
 
 import pytest
 
+import topokit
 from topokit_cli.terminal import fitted_table, wrapped
 
 RING_GAP = f"{2 / 3 * (1 - cos(2 * pi / 12)):.4g}"
@@ -141,3 +142,52 @@ def test_consensus_among_a_few_active_nodes_does_not_win_a_comparison(screen):
 def test_a_comparison_says_once_how_a_file_was_read(run, tmp_path, options):
     (tmp_path / "w.csv").write_text("1 0\n0 1\n\n.5 .5\n.5 .5\n")
     assert run("compare", "w.csv", *options.split()).stderr.count("read as a period of 2 rounds") == 1
+
+
+def test_a_choice_that_does_not_have_the_lowest_bound_is_explained(screen):
+    line = "active-nodes -n 20 -T 50 --smoothness 2 --sigma 3 --zeta 1 --initial-gap 2.3"
+    assert "All 20 nodes are preferred" in screen(*line.split()).stderr
+    assert "preferred" not in screen(*line.split(), "ring").stderr
+
+
+@pytest.mark.parametrize("command", ["design", "compare"])
+def test_negative_weights_are_noted(run, screen, command):
+    words = [command, "star", "-n", 6, "--weights"]
+    assert "--weights fmmc" in screen(*words, "fdla").stderr
+    assert "negative" not in screen(*words, "fmmc").stderr + run(*words, "fdla").stderr
+
+
+@pytest.mark.parametrize("command", ["design", "analyze"])
+def test_the_matrix_is_announced_and_shown(screen, command):
+    short = screen(command, "ring", "-n", 4)
+    assert "mixing matrix with --all" in short.stdout + short.stderr
+    assert screen(command, "ring", "-n", 4, "--all").stdout.split()[-5:] == ["3", "0.3333", "0", "0.3333", "0.3333"]
+
+
+def test_a_printed_round_shows_its_weights():
+    assert str(topokit.design("complete", 2).round(0)) == "[[0.5 0.5]\n [0.5 0.5]]"
+    assert "0.333" in str(topokit.design("ring", 1001).round(0))
+
+
+def test_the_hint_for_exact_leads_to_an_exact_schedule(run, screen):
+    assert "--learn --period auto" in run("design", "-n", 4, "--exact").stderr
+    assert "averages exactly" in screen("design", "-n", 4, "--learn", "--period", "auto").stdout
+
+
+def test_the_bound_of_a_search_is_a_gap(screen):
+    text = " ".join(screen("design", "learned:degree=3", "-n", 14, "-o", "a.json").stdout.split())
+    bound = topokit.Schedule.load("a.json").provenance["search"]["bound"]
+    assert f"has a gap above {1 - bound:.6g}" in text
+    assert "(by " not in text
+
+
+def test_an_exact_period_has_no_gap_per_round(screen):
+    assert " 1 (as for every" in screen("analyze", "base-2", "-n", 6).stdout
+
+
+def test_a_plot_names_a_file_and_its_weights(run, monkeypatch):
+    figures = []
+    monkeypatch.setattr("topokit_cli.plot.write_figure", lambda figure, _: figures.append(figure))
+    topokit.design("star", 4, weights="laplacian").save("a.json")
+    run("plot", "a.json", "ring", "-n", 4, "--spectra", "-o", "a.png")
+    assert [label.get_text() for label in figures[0].axes[0].get_yticklabels()] == ["a.json (laplacian)", "ring-4"]

@@ -28,6 +28,7 @@ Graph: TypeAlias = "nx.Graph[Any]"  # directed graphs are a subclass
 INT64_MAX = np.iinfo(np.int64).max
 EPS = float(np.finfo(np.float64).eps)
 MAX_EXACT = 2**53  # float64 represents every integer up to this value exactly
+MAX_PRINTED = 1000  # larger matrices are printed as entries, to avoid a dense array
 MAX_PACKED = 2**31  # up to this many rows, a (row, column) pair fits into one 64-bit key
 
 
@@ -305,6 +306,12 @@ class MixingMatrix:
         if isinstance(other, MixingMatrix):
             return MixingMatrix.from_matrix(self._csr @ other._csr)
         return self._csr @ other
+
+    def __str__(self) -> str:
+        """Show the weights as NumPy does, or as SciPy does if the matrix is large."""
+        if self.nodes > MAX_PRINTED:
+            return str(self._csr)
+        return np.array2string(self.to_dense(), precision=4, suppress_small=True)
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
         """Return W as a new array, for ``np.asarray``."""
