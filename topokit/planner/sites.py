@@ -17,12 +17,14 @@ from topokit.network.ways import (
     COMPRESSED,
     EXACT,
     FORESIGHT,
+    HIDEABLE,
     LOCAL,
     LOCAL_STEPS,
     WORTHWHILE,
     ExchangeSeconds,
     Way,
     choose_way,
+    overlap_seconds,
 )
 from topokit.planner.candidates import MOST_COMPLETE, Cluster, GossipLimits, checked_speeds, checked_workload
 from topokit.planner.machines import Machines, by_host
@@ -161,7 +163,11 @@ def _as_the_run_chooses(cluster: Cluster, sites: Sequence[Machines], *, elastic:
         plans = list(_with_quorums(cluster, plans))
     equal_shares = max(pace.seconds(pace.batch // len(sites)) for pace in paces)
     for exact, compressed, local in zip(plans[::3], plans[1::3], plans[2::3], strict=True):
-        exchanges = ExchangeSeconds(exact.exchange_seconds, compressed.exchange_seconds, local.exchange_seconds)
+        # Fixed ranks send exact gradients during the backward pass.
+        hidden = 0.0 if elastic else min(overlap_seconds(paces), HIDEABLE * exact.exchange_seconds)
+        exchanges = ExchangeSeconds(
+            exact.exchange_seconds - hidden, compressed.exchange_seconds, local.exchange_seconds
+        )
         steps = cluster.task.iterations or inf
         if cluster.task.heterogeneity:  # machines with their own data always take local steps, so the plan names them
             way = choose_way(paces, ExchangeSeconds(inf, inf, exchanges.local), steps, may_leave=False)
