@@ -31,7 +31,7 @@ def test_unequal_machines_take_the_steps_of_one_at_their_summed_speed():
     ("megabits", "label", "exchange"),
     [
         (1000, "exact gradients", 0.08 / 5),  # the backward pass hides the rest
-        (100, "compressed gradients", 0.8 * 4.5 / 32),
+        (125, "compressed gradients", 0.64 * 4.5 / 32),
         (20, "5 local steps", 4 * 4.5 / 32 / 5),
         (1, "15 local steps", 80 * 4.5 / 32 / 15),  # which leave 20 rounds
     ],
