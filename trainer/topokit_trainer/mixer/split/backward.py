@@ -57,7 +57,7 @@ def after_backward(
             _open_blocks.remove(callback)
             current: Any = torch.autograd.backward
             # Another library may have wrapped the wrapper, and copied its attributes.
-            if not _open_blocks and getattr(current, "calls_topokit", None) is current:
+            if not _open_blocks and getattr(current, "calls_topokit", None) == id(current):
                 torch.autograd.backward = current.__wrapped__
 
 
@@ -81,5 +81,5 @@ def _wrapped(backward: Callable[..., None]) -> Any:
             if (before, after) in _thread.callbacks:  # an earlier callback may have ended its block
                 torch.compiler.disable(after)()
 
-    vars(with_callbacks)["calls_topokit"] = with_callbacks
+    vars(with_callbacks)["calls_topokit"] = id(with_callbacks)
     return with_callbacks
