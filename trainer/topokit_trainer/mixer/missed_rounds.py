@@ -9,9 +9,9 @@ from topokit_trainer.common.messages import warn
 PATIENCE = 20  # the optimizer steps that may pass without the mixer
 PER_CALL = 2  # a wrapper and its inner optimizer both report one step
 ADVICE = (
-    "so rounds are missing and the models drift apart. Call mix() after every optimizer step, and choose the steps "
-    "between rounds with every=. With gossip(), pass the optimizer whose step() ends each training step. To train "
-    "without rounds on purpose, use GossipMixer.paused()"
+    "so rounds are missing and the models drift apart. Call mix() after every optimizer step, or start() and finish() "
+    "before it, and choose the steps between rounds with every=. With gossip(), pass the optimizer whose step() ends "
+    "each training step. To train without rounds on purpose, use GossipMixer.paused()"
 )
 
 
