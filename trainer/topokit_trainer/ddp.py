@@ -84,8 +84,8 @@ class HookState:
                 f"rank {world.rank} of {world.size} got the hook's state of rank {state['rank']} of {state['ranks']}, "
                 "so its compression errors start from zero; to keep them, save and load one state per rank"
             )
-        for name, error in errors.items():
-            error.copy_(state["errors"][name] if is_own else torch.zeros_like(error))
+        saved = state["errors"] if is_own else {}
+        self._mean.replace_errors({self._compressed[name]: error for name, error in saved.items()})
 
     def _average(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
         if isinstance(bucket, tuple):

@@ -86,6 +86,8 @@ class Averaging(ABC):
         weights.
     feedback : bool
         Whether the method uses error feedback, and so needs `ExchangeBlock.errors`.
+    hides_overflow : bool
+        Whether compression can make the mean finite although a value is not.
     unit : str
         ``"numbers"`` if a block may end anywhere, ``"tensors"`` if it must end at a tensor boundary.
     stages : int
@@ -103,6 +105,7 @@ class Averaging(ABC):
 
     exact: bool = False
     feedback: bool = False
+    hides_overflow: bool = True
     unit: Literal["numbers", "tensors"] = "numbers"
     stages: int = 1
     shares: int = 1

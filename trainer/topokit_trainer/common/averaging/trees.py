@@ -30,6 +30,7 @@ from topokit_trainer.common.averaging.tree_routes import Ascent, TreeRoute, rout
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression import Codec, Compressor, make_compressor
 from topokit_trainer.common.compression.codec import Key, Piece
+from topokit_trainer.common.compression.quantize import Integers
 from topokit_trainer.common.parameters.layout import Fragment
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.interface import Receive, Send, Transport
@@ -77,6 +78,7 @@ class TreeMean(Averaging):
             self._connect()
         sample = self._make((SAMPLE,), torch.float32)
         self.unit = "tensors" if sample.needs_matrices else "numbers"
+        self.hides_overflow = not isinstance(sample, Integers)  # which sends the largest value of each bucket
         # If the positions are drawn, the broadcast uses those of the reduction. With new positions, each value would
         # need twice as many exchanges to arrive.
         self._downward_draw = 0 if sample.draws_places else 1
