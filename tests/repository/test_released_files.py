@@ -23,10 +23,14 @@ from support.elastic.sites import FOREVER
 from support.processes.ranks import in_turn, run_ranks
 from support.released import runs, trainers
 from support.released.resumed import resume_mixer
-from support.released.runs import ELASTIC, FIFTH, FOURTH, MIXERS, RELEASES, RUNS, SCHEDULES, THIRD, cases_of
+from support.released.runs import ELASTIC, FOURTH, MIXERS, RELEASES, RUNS, SCHEDULES, THIRD, cases_of
 
 # Leaves room for another order of sums. A lost momentum, error feedback or message changes results by 1e-3 or more.
 CLOSE = {"rel": 1e-4, "abs": 1e-5}
+
+
+def releases_from(first):
+    return RELEASES[RELEASES.index(first) :]
 
 
 def elastic_cases():
@@ -67,7 +71,7 @@ def test_links_files(stored, release):
     assert runs.contents_of(Network.load(folder / "links.csv")) == read(folder / "expected.json")["links.csv"]
 
 
-@pytest.mark.parametrize("release", [FOURTH, FIFTH])
+@pytest.mark.parametrize("release", releases_from(FOURTH))
 def test_an_invitation(stored, release):
     file = stored[release] / "files" / "invitation"
     for given in (file, file.read_text()):
@@ -163,7 +167,7 @@ def assert_same_end(result, expected):
 @pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.parametrize("library", trainers.MODULES)
-@pytest.mark.parametrize("release", [FOURTH, FIFTH])
+@pytest.mark.parametrize("release", releases_from(FOURTH))
 def test_a_trainers_checkpoint_resumes_on_fixed_ranks(stored, release, library, tmp_path):
     folder = stored[release] / "trainers" / library / "ranks"
     results = run_ranks(trainers.resume, 2, library, folder, tmp_path, loaded=[trainers.MODULES[library]])
@@ -174,7 +178,7 @@ def test_a_trainers_checkpoint_resumes_on_fixed_ranks(stored, release, library, 
 @pytest.mark.slow
 @pytest.mark.dist
 @pytest.mark.parametrize("library", trainers.MODULES)
-@pytest.mark.parametrize("release", [FOURTH, FIFTH])
+@pytest.mark.parametrize("release", releases_from(FOURTH))
 def test_a_trainers_checkpoint_resumes_an_elastic_run(stored, release, library, tmp_path):
     folder = stored[release] / "trainers" / library / "site"
     server = coordination().LighthouseServer("127.0.0.1:0", 1, **FOREVER)
@@ -233,7 +237,7 @@ def test_an_elastic_log_replays(stored, release, name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.dist
-@pytest.mark.parametrize("release", [THIRD, FOURTH, FIFTH])
+@pytest.mark.parametrize("release", releases_from(THIRD))
 def test_the_command_replays_an_elastic_log(stored, release, capsys):
     log = stored[release] / "elastic" / "exact"
     assert main(["replay", str(log), "--", runs.__file__, "exact"]) == 0

@@ -28,8 +28,8 @@ from topokit.network import Network
 from topokit_trainer import TrainConfig, train
 
 RELEASED = Path(__file__).resolve().parents[2] / "data" / "released"
-RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced", "beedcdc"]
-FIRST, SECOND, THIRD, FOURTH, FIFTH = RELEASES
+RELEASES = ["6c6a918", "a561b70", "7966dce", "9af4ced", "beedcdc", "805568e"]
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = RELEASES
 STEPS = 24
 
 
@@ -241,6 +241,10 @@ MIXERS = {
     "auto,int4,layers": (FIFTH, 3, "tree-packing", {"every": 4, "compressor": "int:4"}, {}),
     "sparse-isoloco,layers": (FIFTH, 3, "ring", {"every": 4, "compressor": SPARSE}, {}),
     "auto,split": (FIFTH, 3, "tree-packing", {"every": 8, "split_batch": True}, {}),
+    "lockstep,split": (SIXTH, 3, "tree-packing", {"split_batch": True}, None),
+    "teleportation": (SIXTH, 4, "teleportation:active=2", {}, None),
+    "squarm": (SIXTH, 3, "ring", {"every": 2, "compressor": "top-k:0.3", "trigger": "constant:4"}, None),
+    "acid": (SIXTH, 3, "pairwise:graph=ring", {"acid": True}, None),
 }
 
 
@@ -263,9 +267,16 @@ def batches_of(mixer, name, resume):
     # The stored speeds decide the shares until step 16. Later shares would depend on the clock.
     loader = torch.utils.data.DataLoader(range(60), 12, shuffle=True)
     for batch in mixer.loader(loader, steps=16 if resume else SAVED_AT):
-        if not resume:
+        if not resume or "lockstep" in name:  # with faster steps, the run would choose another mode
             time.sleep(0.02 * (1 + mixer.rank) * len(batch))
         yield batch
+
+
+def loss_of(name, model, batch, dtype):
+    x, y = samples()
+    if name == "acid":  # with a linear loss, the mean of the models does not depend on when the ranks average
+        return model[0](x[batch]).mean()
+    return nn.functional.cross_entropy(model(x[batch].to(dtype)), y[batch])
 
 
 def run_mixer(name, folder, dtype, resume):
@@ -277,18 +288,24 @@ def run_mixer(name, folder, dtype, resume):
     model = (layers() if "layers" in name else small_model()).to(dtype)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
     outer_step = None if outer is None else OuterStep(name.split(",")[0], **outer)
+    if name in ("teleportation", "squarm"):
+        arguments = arguments | {"optimizer": optimizer}
     mixer = GossipMixer(model, topology, outer=outer_step, **arguments)
     parts = {"model": model, "optimizer": optimizer, "mixer": mixer}
     file = folder / f"{name}.{mixer.rank}.pt"
     if resume:
         for key, state in torch.load(file, weights_only=True).items():
             parts[key].load_state_dict(state)
-    x, y = samples()
     for batch in batches_of(mixer, name, resume):
-        optimizer.zero_grad()
-        nn.functional.cross_entropy(model(x[batch].to(dtype)), y[batch]).backward()
-        optimizer.step()
+        if name != "teleportation" or mixer.active:
+            optimizer.zero_grad()
+            loss_of(name, model, batch, dtype).backward()
+            optimizer.step()
         mixer.mix()
+    if name == "acid" and resume:
+        model.load_state_dict(mixer.average_state_dict())
+    elif name == "acid":
+        mixer.consensus_distance()  # no averaging is under way while the ranks save
     if not resume:
         torch.save({key: part.state_dict() for key, part in parts.items()}, file)
     return {"weights": weights_of(model), "rounds": mixer.rounds}
@@ -321,6 +338,7 @@ ELASTIC = {
     "auto,int4,layers": (FIFTH, "ab", TREES | {"every": 4, "compressor": "int:4"}, {"method": "auto"}),
     "sparse-isoloco,layers": (FIFTH, "ab", TREES | {"every": 4, "compressor": SPARSE}, {"method": "sparse-isoloco"}),
     "average,split": (FIFTH, "abc", TREES | {"every": 4, "split_batch": True}, {"method": "average"}),
+    "lockstep,split": (SIXTH, "abc", TREES | {"split_batch": True}, None),
 }
 
 
@@ -363,14 +381,19 @@ def run_site(name, checkpoint=None, after_step=lambda mixer: None, seconds_per_s
     optimizer = torch.optim.SGD(trained, lr=0.5 if exact else 0.1, momentum=0 if exact else 0.6)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 1.0 if exact else 0.95)
     options = {"topology": "one-peer-exponential"} | arguments | options
-    mixer = ElasticMixer(model, state=[optimizer, scheduler], outer=OuterStep(**outer), **options)
+    outer_step = None if outer is None else OuterStep(**outer)
+    mixer = ElasticMixer(model, state=[optimizer, scheduler], outer=outer_step, **options)
     if checkpoint:
         mixer.load_state_dict(torch.load(checkpoint, weights_only=True))
     batches = []
     with mixer:
         for batch in mixer.batches(len(targets), 6 if "split" in name else 1, steps=STEPS):
-            set_gradients(model, trained, targets[batch])
             time.sleep(seconds_per_sample * len(batch))
+            if "lockstep" in name:
+                optimizer.zero_grad()
+                (model.weight - targets[batch]).square().mean().backward()
+            else:
+                set_gradients(model, trained, targets[batch])
             optimizer.step()
             scheduler.step()
             mixer.mix()
