@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import logging
 import time
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -47,7 +47,7 @@ class Work:
 
     def __init__(self, case: Case, loss: Loss, device: torch.device = CPU) -> None:
         self.case, self.loss, self.device = case, loss, device
-        warnings.filterwarnings("ignore", "an optimizer trains")  # each mixer also sees the other variants' optimizers
+        logging.getLogger("topokit").setLevel(logging.ERROR)  # each mixer also sees the other variants' optimizers
         torch.manual_seed(1 + dist.get_rank())
         inputs, targets = case.batch()
         self.batch_size = len(inputs)

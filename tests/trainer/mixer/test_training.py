@@ -4,9 +4,10 @@ from functools import cache, partial
 
 import numpy as np
 import pytest
+import torch
 from numpy.testing import assert_allclose, assert_array_equal
 
-from topokit_trainer.gossip import OuterStep
+from topokit_trainer.gossip import OuterStep, gossip
 
 from support.elastic.threads import assert_replays, run_sites
 from support.gossip.untrained_state import noting_warnings
@@ -78,6 +79,25 @@ def test_a_change_of_the_model_is_refused_and_the_advice_works(kind):
 def test_a_broken_assumption_is_reported_once(text):
     for _, told in launch()[text]:
         assert [text in message for message in told] == [True], told
+
+
+def meta_steps(inner_steps):
+    """Return the rounds of a loop in which a temporary optimizer takes some steps before each of the given one."""
+    model = torch.nn.Linear(2, 2)
+    given = torch.optim.SGD(model.parameters(), lr=0.1)
+    with gossip(model, given, "ring") as mixer:
+        for count in inner_steps:
+            inner = torch.optim.SGD(model.parameters(), lr=0.1)
+            for _ in range(count):
+                inner.step()
+            given.step()
+    return mixer.rounds
+
+
+def test_the_optimizers_of_an_inner_loop_get_no_rounds():
+    assert meta_steps([5] * 8) == 8
+    with pytest.warns(RuntimeWarning, match="the given one has stepped again"):
+        assert meta_steps([0, 5, 5, 5]) == 4 + 5
 
 
 def test_pauses_old_mixers_and_averaging_a_submodule_give_no_warning():

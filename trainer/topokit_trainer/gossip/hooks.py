@@ -16,8 +16,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.torch_private import calls_step_hooks, never_compiled
 from topokit_trainer.gossip.mixer import GossipMixer
+from topokit_trainer.mixer.missed_rounds import PATIENCE
 from topokit_trainer.mixer.model_tensors import innermost_optimizer
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
 from topokit_trainer.mixer.training import held_by
@@ -109,6 +111,8 @@ class _TrainingSteps:
         self._acts_before = acts_before
         self._leader = given
         self._has_led = False
+        self._has_rivals = False  # whether another optimizer has stepped the same parameters
+        self._takes_turns = False  # whether the given optimizer has stepped after that, and so was not replaced
         self._is_stepping = False
         self._seen: WeakSet[Optimizer] = WeakSet()
         self._hooks_of_leader = hooks.enter_context(ExitStack())
@@ -126,18 +130,35 @@ class _TrainingSteps:
         self.taken += 1
         if self._is_stepping:  # the leader's step calls an inner optimizer
             return
-        if optimizer is not self._leader:
-            if self._takes_over(optimizer):
-                self._follow(optimizer)
-            self._seen.add(optimizer)
+        if self._is_given(optimizer):
+            self._return_to(optimizer)
+        elif optimizer is not self._leader and self._is_successor(optimizer):
+            self._follow(optimizer)
         self._is_stepping = optimizer is self._leader
 
-    def _takes_over(self, optimizer: Optimizer) -> bool:
-        if any(optimizer is x for x in (self._given, *vars(self._given).values())):  # SAM steps its base optimizer
-            return True
-        # An optimizer that takes turns with the leader from the start does not replace it.
-        is_successor = optimizer not in self._seen if self._has_led else optimizer in self._seen
-        return is_successor and not set(held_by(optimizer)).isdisjoint(held_by(self._leader))
+    def _is_given(self, optimizer: Optimizer) -> bool:
+        """Return whether this is the given optimizer, or its inner one, which SAM steps."""
+        return optimizer is self._given or any(optimizer is x for x in vars(self._given).values())
+
+    def _return_to(self, given: Optimizer) -> None:
+        self._takes_turns = self._has_rivals
+        if given is self._leader:
+            return
+        if not self._is_given(self._leader):
+            warn(
+                "gossip() ran rounds in the steps of a new optimizer, but the given one has stepped again, so only its "
+                "steps count from now on; to choose the steps yourself, call GossipMixer.mix()"
+            )
+        self._follow(given)
+
+    def _is_successor(self, optimizer: Optimizer) -> bool:
+        if self._takes_turns or (self._has_led and optimizer in self._seen):
+            return False
+        self._seen.add(optimizer)
+        if set(held_by(optimizer)).isdisjoint(held_by(self._leader)):
+            return False
+        self._has_rivals = True
+        return self._has_led or self.taken >= PATIENCE  # an inner loop may precede the given optimizer's first step
 
     def _before(self, *_: Any) -> None:
         self._act(self._leader)

@@ -72,7 +72,7 @@ class Training:
         self._frozen = tensors.frozen
         self._seen: WeakKeyDictionary[Optimizer, Seen] = WeakKeyDictionary()
         self._suspects: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
-        self._outside: dict[int, Tensor] = {}  # what the inspections since the last call have found
+        self._outside: WeakValueDictionary[int, Tensor] = WeakValueDictionary()  # found since the last call
         self._declared: Sequence[Optimizer] = ()
         self._calls = 0
         self._last_round = 0
@@ -127,7 +127,9 @@ class Training:
 
     def optimizers(self, *, foreign: bool = False, since: int = 0) -> list[Optimizer]:
         """Return the optimizers that have stepped `since` a call. Those of other tensors count only with `foreign`."""
-        return [each for each, seen in self._seen.items() if seen.last_call >= since and (foreign or seen.key)]
+        # Iterate over a copy, because another thread's optimizer may step meanwhile.
+        living = [(each, self._seen[each]) for key in self._seen.keyrefs() if (each := key()) is not None]
+        return [each for each, seen in living if seen.last_call >= since and (foreign or seen.key)]
 
     def idle(self, parameters: Iterable[nn.Parameter]) -> set[nn.Parameter]:
         """Return the parameters that are frozen, have a learning rate of 0, or are in no optimizer of this round."""
@@ -192,7 +194,7 @@ class Training:
         reported = set(self.unmixed)
         new = [x for key, x in self._outside.items() if key in self._suspects and x not in reported]
         self._suspects.update(self._outside)
-        self._outside = {}
+        self._outside.clear()
         self.unmixed += new
         if new and len(reported) < PATIENCE:  # a script may have a tensor for each sample
             held = {x for optimizer in self.optimizers() for x in held_by(optimizer)}
