@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import subprocess
 import sys
 import time
@@ -96,6 +97,7 @@ class Timing:
 
 def _join() -> None:
     keep_to_one_core()
+    logging.getLogger("topokit").setLevel(logging.ERROR)  # each mixer would name the other ways' optimizers
     torch.set_flush_denormal(True)  # or the time of a step would depend on the weights
     dist.init_process_group("gloo")
 

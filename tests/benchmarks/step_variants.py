@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -47,7 +46,6 @@ class Work:
 
     def __init__(self, case: Case, loss: Loss, device: torch.device = CPU) -> None:
         self.case, self.loss, self.device = case, loss, device
-        logging.getLogger("topokit").setLevel(logging.ERROR)  # each mixer also sees the other variants' optimizers
         torch.manual_seed(1 + dist.get_rank())
         inputs, targets = case.batch()
         self.batch_size = len(inputs)
