@@ -126,7 +126,7 @@ def test_hosts_come_back_by_name_and_exchanges_as_one_edge(to, suffix, tmp_path)
     graph = read_graph(*export(schedule, to, tmp_path / f"round{suffix}"))
     assert not graph.is_directed()
     assert [graph.nodes[node]["label"] for node in range(4)] == ["ams", "ber", "cph", "dub"]
-    assert design_graph(graph) == schedule
+    assert design_graph(graph, weights="metropolis-hastings") == schedule
     assert read_graph(*export(design("one-peer-exponential", 6), to, tmp_path / f"r{suffix}", rounds=[0])).is_directed()
 
 

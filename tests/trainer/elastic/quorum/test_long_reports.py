@@ -110,7 +110,7 @@ def test_a_site_of_another_protocol_reads_a_part_as_a_report_and_does_not_hold_u
         return [part, old]
 
     assert ReportExchange(meet).exchange(report_of("a", 9000)) == [old, report_of("a", 9000)]
-    assert "protocol version is 5, and must be 4" in Quorum([old, read[0]]).refused["a"].reason
+    assert f"protocol version is {PROTOCOL}, and must be 4" in Quorum([old, read[0]]).refused["a"].reason
 
 
 def test_parts_that_are_no_report_are_skipped():
