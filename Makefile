@@ -4,7 +4,7 @@
 #   make test                 lint, types and the fast tests
 #   make test-all             also a second rounding, the oldest dependencies and the slow tests; network namespaces need root on Linux
 #   make lint                 ruff and the contracts on imports
-#   make docs                 the generated pages and pictures, and the site build/site/index.html
+#   make docs                 the generated pages, and the site build/site/index.html
 #   make bench NAME=x         tests/benchmarks/bench_x.py; NAME=list shows the names
 #   make reproduce NAME=x     tests/reproductions/reproduce_x.py; NAME=list shows the names
 #   make clean
@@ -39,7 +39,6 @@ lint: .venv/ready
 docs: .venv/ready
 	$(BIN)/python docs/generate_cli.py
 	$(BIN)/python docs/generate_algorithms.py
-	$(BIN)/python docs/draw_figures.py
 	$(BIN)/python docs/draw_vectors.py
 	$(BIN)/zensical build --clean --strict
 

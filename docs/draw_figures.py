@@ -1,4 +1,7 @@
-"""Draw the pictures of README and docs: ``make docs``."""
+"""Draw the pictures of README and docs. Run this script after you change a plot.
+
+``make docs`` does not run it, because the bytes of a picture depend on the processor and on matplotlib's version.
+"""
 
 from pathlib import Path
 

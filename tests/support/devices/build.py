@@ -1,4 +1,4 @@
-"""Compile emulated_cuda.cpp, once for each version of that file and of PyTorch, into the folder .cache."""
+"""Compile emulated_cuda.cpp, once for each version of that file and of PyTorch, into the folder build."""
 
 import fcntl
 import hashlib
@@ -13,7 +13,7 @@ import torch
 
 SOURCE = Path(__file__).with_name("emulated_cuda.cpp")
 PROJECT = Path(__file__).parents[3]
-CACHE = PROJECT / ".cache" / "emulated_cuda"
+CACHE = PROJECT / "build" / "emulated_cuda"  # not in .cache, which the build of the documentation empties
 
 
 class UnavailableError(Exception):
