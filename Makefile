@@ -1,7 +1,8 @@
 # Every target sets up .venv by itself. It needs Python 3.11 or newer.
 #
 #   make demo                 design, analyze and train; results and plots go to demo/
-#   make test                 lint, types and the fast tests
+#   make test                 lint, types, and the fast tests of the core, the command line and the trainer
+#   make test-integrations    the other fast tests, such as callbacks, sites and the emulated GPU; installs their libraries
 #   make test-all             also a second rounding, the oldest dependencies and the slow tests; network namespaces need root on Linux
 #   make lint                 ruff and the contracts on imports
 #   make docs                 the generated pages, and the site build/site/index.html
@@ -15,23 +16,26 @@ PYTHON ?= python3
 BIN := .venv/bin
 export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
-.PHONY: demo test test-all lint docs bench reproduce clean
+.PHONY: demo test test-integrations test-all lint docs bench reproduce clean
 
 demo: .venv/demo
 	$(BIN)/python -m topokit_cli.demo demo
 
-test: .venv/ready
+test: .venv/test
 	$(MAKE) -j 4 --keep-going lint types unit
+
+test-integrations: .venv/ready
+	$(MAKE) -j 2 --keep-going all-types integrations
 
 # Every part runs even if another fails. The last lines give each part's result and time.
 test-all: .venv/ready
-	@for part in test rounding floors slow timed; do \
+	@for part in test test-integrations rounding floors slow timed; do \
 		start=$$(date +%s); \
 		if $(MAKE) $$part; then result=passed; else result=FAILED; status=1; fi; \
 		summary="$$summary$$part: $$result in $$(($$(date +%s) - start)) s\n"; \
 	done; printf "\n$$summary"; exit $${status:-0}
 
-lint: .venv/ready
+lint: .venv/test
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports --no-cache
@@ -95,22 +99,28 @@ else
 	$(BIN)/pytest tests/reproductions
 endif
 
-# The parts of `make test` and `make test-all`
+# The parts of the test commands
 
-.PHONY: types unit rounding floors slow timed
+.PHONY: types all-types unit integrations rounding floors slow timed
 
-# mypy has a low priority, so that it uses the time in which tests wait.
-types: .venv/ready
+# mypy has a low priority, so that it uses the time in which tests wait. The callbacks need their libraries' types.
+types: .venv/test
+	nice $(BIN)/mypy --exclude /callbacks/ --no-warn-unused-configs
+
+all-types: .venv/ready
 	nice $(BIN)/mypy
 
 # Three workers suit two cores, because many tests wait for ranks or for time to pass. More threads only slow them down.
 # Bytecode is always written: without it, each worker needs five seconds to rewrite the assertions.
 WORKERS ?= 3
 IN_PARALLEL = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
-unit rounding floors slow timed: export OMP_NUM_THREADS = 1
-unit rounding floors slow timed: export PYTHONDONTWRITEBYTECODE =
-unit: .venv/ready
-	$(IN_PARALLEL) -m "not slow"
+unit integrations rounding floors slow timed: export OMP_NUM_THREADS = 1
+unit integrations rounding floors slow timed: export PYTHONDONTWRITEBYTECODE =
+unit: .venv/test
+	$(IN_PARALLEL) -m "not slow and not integration"
+
+integrations: .venv/ready
+	$(IN_PARALLEL) -m "not slow and integration"
 
 slow: .venv/ready
 	$(IN_PARALLEL) -m "slow and not timed"
@@ -136,16 +146,28 @@ floors:
 
 # Environments
 
-# The packages of the demo. constraints.txt pins torch, so that a CPU build of about 200 MB is enough.
+# Once torch is installed, its pin no longer applies, because the platform may have had only another version.
+INSTALL = $(BIN)/python -m pip install --quiet
+INSTALL_EXTRAS = $(INSTALL) --constraint .venv/constraints.txt --editable
+
+# The packages of the demo. On Linux, PyPI's torch is a CUDA build of several gigabytes; see docs/install.md for a CPU build.
 .venv/demo: pyproject.toml constraints.txt
-	$(PYTHON) -c 'import sys; sys.exit("topokit needs Python 3.11 or newer, this is " + sys.version.split()[0]) if sys.version_info < (3, 11) else None'
+	@$(PYTHON) -c 'import sys; sys.exit("topokit needs Python 3.11 or newer, this is " + sys.version.split()[0]) if sys.version_info < (3, 11) else None'
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable ".[train,plot,sdp]"
+	@echo "Installing PyTorch. On Linux, this can download several gigabytes; docs/install.md shows how to get a CPU build."
+	@$(INSTALL) --constraint constraints.txt torch \
+		|| echo "The PyTorch of constraints.txt could not be installed, so pip will choose another version."
+	grep -v '^torch==' constraints.txt > .venv/constraints.txt
+	$(INSTALL_EXTRAS) ".[train,plot,sdp]"
 	touch $@
 
-# The additional packages for tests, benchmarks and documentation.
-.venv/ready: .venv/demo
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable ".[dev]"
+.venv/test: .venv/demo
+	$(INSTALL_EXTRAS) ".[test]"
+	touch $@
+
+# The additional packages for the other tests, benchmarks and documentation.
+.venv/ready: .venv/test
+	$(INSTALL_EXTRAS) ".[dev]"
 	touch $@
 
 .venv-floors/ready: pyproject.toml

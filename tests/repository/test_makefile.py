@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import sys
 from os import environ
 from pathlib import Path
 
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.skipif(shutil.which("make") is None, reason="needs make
 
 def make(*arguments):
     # The environment stays out: it holds the flags and variables of the make that runs the tests.
-    command = ["make", "--old-file=.venv/ready", *arguments]
+    command = ["make", "--old-file=.venv/test", "--old-file=.venv/ready", *arguments]
     return subprocess.run(command, cwd=ROOT, env={"PATH": environ["PATH"]}, capture_output=True, text=True, timeout=30)
 
 
@@ -66,13 +67,34 @@ def test_variables_reach_the_command(arguments, expected):
     assert expected in commands(*arguments)
 
 
+def test_a_platform_without_the_pinned_pytorch_keeps_the_other_pins(tmp_path):
+    for name in ("Makefile", "constraints.txt", "pyproject.toml"):
+        shutil.copy(ROOT / name, tmp_path)
+    python = tmp_path / ".venv" / "bin" / "python"
+    python.parent.mkdir(parents=True)
+    # It stands for pip, whose sixth argument is the file of constraints.
+    python.write_text('#!/bin/sh\n! grep -q ^torch== "$6" && cp "$6" used.txt')
+    python.chmod(0o755)
+    done = make("-C", tmp_path, ".venv/demo", f"PYTHON={sys.executable}")
+    assert done.returncode == 0, done.stderr
+    assert "pip will choose another version" in done.stdout
+    assert "transformers==" in (tmp_path / "used.txt").read_text()
+
+
 def test_all_parts_run_and_are_reported_even_if_one_fails(tmp_path):
     parts = tmp_path / "parts.sh"
     parts.write_text('test "$1" != floors')
     done = make("test-all", f"MAKE=sh {parts}")
     assert done.returncode != 0
     results = [line.partition(" in ")[0] for line in done.stdout.strip().splitlines()]
-    assert results == ["test: passed", "rounding: passed", "floors: FAILED", "slow: passed", "timed: passed"]
+    assert results == [
+        "test: passed",
+        "test-integrations: passed",
+        "rounding: passed",
+        "floors: FAILED",
+        "slow: passed",
+        "timed: passed",
+    ]
 
 
 @pytest.mark.parametrize(("target", "folder"), [("bench", "benchmarks"), ("reproduce", "reproductions")])
