@@ -222,7 +222,7 @@ def _script_lines(plan: Plan, schedule: str | None) -> Iterator[str]:
 
 def _way_lines(plan: Plan) -> Iterator[str]:
     """Yield the way that a split batch is expected to choose."""
-    from topokit.network.ways import COMPRESSED, EXACT, LOCAL
+    from topokit.network.strategies import COMPRESSED, EXACT, LOCAL
 
     ways = {
         EXACT: "average exact gradients, which gives the result of one machine",

@@ -18,7 +18,7 @@ from tuned_steps import ALONE, EVERY, TASKS, Counts, steps_to, tested
 from topokit.planner import Plan
 from topokit_trainer import Trainer
 from topokit_trainer.gossip import GossipMixer
-from topokit_trainer.mixer.split import lockstep
+from topokit_trainer.mixer.split import sync
 from topokit_trainer.mixer.split.status import Link
 from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.ranks.process_group import open_world
@@ -44,7 +44,7 @@ def _count(counts: Counts, task: str, options: Mapping[str, Any], speeds: Sequen
     seeds = counts.trainers(task, ALONE, alone["lr"])
     # Messages take no time on this clock. A run compresses if it is told that exact gradients take half a step.
     link = Link(0.0, TASKS[task].batch_size / sum(speeds) / 2 if "compressor" in options else 0.0, 0.0)
-    with open_world(CPU) as world, CLOCK.installed(), mock.patch.object(lockstep, "measure_link", return_value=link):
+    with open_world(CPU) as world, CLOCK.installed(), mock.patch.object(sync, "measure_link", return_value=link):
         curves = [_curve(trainer, task, options, speeds[world.rank], round(1.5 * alone["steps"])) for trainer in seeds]
         points = ((each[0][0], mean(loss for _, loss in each)) for each in zip(*curves, strict=True))
         found = steps_to(points, alone["loss"])

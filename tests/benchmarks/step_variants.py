@@ -16,7 +16,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, TensorDataset
 
-from topokit.network.ways import ExchangeSeconds, choose_way
+from topokit.network.strategies import ExchangeSeconds, choose_strategy
 from topokit_trainer.gossip import GossipMixer
 from topokit_trainer.mixer.split import plan
 from topokit_trainer.runner.local.losses import cross_entropy
@@ -124,9 +124,9 @@ def _exact_split_batch(work: Work) -> Variant:
     """Split the batch that the ranks of the other variants have together."""
 
     def as_if_messages_were_free(paces, exchanges, steps, **options):
-        return choose_way(paces, ExchangeSeconds(0.0, 0.0, 0.0), steps, **options | {"may_leave": False})
+        return choose_strategy(paces, ExchangeSeconds(0.0, 0.0, 0.0), steps, **options | {"may_leave": False})
 
-    plan.choose_way = as_if_messages_were_free  # on a limited link, the run would soon change to another way
+    plan.choose_strategy = as_if_messages_were_free  # on a limited link, the run would soon change to another way
     model = work.model()
     mixer = GossipMixer(model, TREES, split_batch=True)
     loader = DataLoader(TensorDataset(*work.data), work.batch_size * mixer.size)

@@ -73,7 +73,7 @@ def test_the_planner_predicts_the_seconds_of_a_run_without_fixed_costs(links, sp
     rates = {"upload": [rate / 8 for rate in uploads[: len(speeds)]], "download": download / 8, "latency": latency}
     given = {"step_seconds": 3, "steps": 120, "batch_size": 24, "message_bytes": 4 * VALUES}
     run = VirtualRun(Work(4, 6, 0.0, 3 / 24), LINKS[links], speeds, steps=120)
-    from_first_step = run.seconds - sum(run.spent[what] for what in ("start", "rehearsal", "probe"))
+    from_first_step = run.seconds - sum(run.spent[what] for what in ("start", "profiling", "probe"))
     assert split_batch_seconds(speeds, every=None, **given, **rates) == pytest.approx(from_first_step, rel=0.05)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
-from topokit.network.ways import COMPRESSOR, LOCAL_STEPS
+from topokit.network.strategies import COMPRESSOR, LOCAL_STEPS
 
 Exchange = Literal["exact", "trees", "sparse", "round", "hidden", "tokens", "signs", "pairs", "ddp", "hook"]
 

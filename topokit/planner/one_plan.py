@@ -12,7 +12,7 @@ import numpy as np
 from topokit.compat import old_keywords, plan_keywords
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
-from topokit.network.ways import LOCAL, WayName
+from topokit.network.strategies import LOCAL, StrategyName
 from topokit.planner.methods import ALL_REDUCE, DDP_LABELS, UNCHECKED, WITHOUT_GOSSIP, PlanMethod
 from topokit.planner.scripts import (
     DDP_IMPORT,
@@ -103,7 +103,7 @@ class Plan:
     shares: tuple[float, ...] = ()
     elastic: bool = False
     start_seconds: float = 0.0
-    way: WayName | None = None
+    way: StrategyName | None = None
     bucket_bytes: float | None = None
 
     def __post_init__(self) -> None:

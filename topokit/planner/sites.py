@@ -13,7 +13,7 @@ from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit.network import Host, Link, Network, parse_rate, parse_seconds
 from topokit.network.shares import Pace
-from topokit.network.ways import (
+from topokit.network.strategies import (
     COMPRESSED,
     EXACT,
     FORESIGHT,
@@ -22,8 +22,8 @@ from topokit.network.ways import (
     LOCAL_STEPS,
     WORTHWHILE,
     ExchangeSeconds,
-    Way,
-    choose_way,
+    Strategy,
+    choose_strategy,
     overlap_seconds,
 )
 from topokit.planner.candidates import MOST_COMPLETE, Cluster, GossipLimits, checked_speeds, checked_workload
@@ -170,11 +170,11 @@ def _as_the_run_chooses(cluster: Cluster, sites: Sequence[Machines], *, elastic:
         )
         steps = cluster.task.iterations or inf
         if cluster.task.heterogeneity:  # machines with their own data always take local steps, so the plan names them
-            way = choose_way(paces, ExchangeSeconds(inf, inf, exchanges.local), steps, may_leave=False)
+            way = choose_strategy(paces, ExchangeSeconds(inf, inf, exchanges.local), steps, may_leave=False)
             if way.name == LOCAL:
                 yield replace(_in_way(local, way, cluster.work.jitter), way=None)
             continue
-        way = choose_way(paces, exchanges, steps, needs_samples=True, may_leave=elastic)
+        way = choose_strategy(paces, exchanges, steps, needs_samples=True, may_leave=elastic)
         plan = {COMPRESSED: compressed, LOCAL: local}.get(way.name, exact)
         start = plan.start_seconds + max(equal_shares - way.compute, 0.0)
         if way.name != EXACT:  # the run is exact until it has seen that another way pays
@@ -191,7 +191,7 @@ def _paces(cluster: Cluster, sites: Sequence[Machines]) -> list[Pace]:
     ]
 
 
-def _in_way(plan: Plan, way: Way, jitter: float) -> Plan:
+def _in_way(plan: Plan, way: Strategy, jitter: float) -> Plan:
     """Give a plan the shares, the local steps and the step time of a way."""
     sites = plan.schedule.nodes
     if way.name == LOCAL:

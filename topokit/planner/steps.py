@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from math import inf, sqrt
 from typing import NamedTuple
 
-from topokit.network.ways import LOCAL_STEPS
+from topokit.network.strategies import LOCAL_STEPS
 from topokit.planner.methods import GRADIENTS, ISOTROPIC, POWER_SGD_STEPS, TRAINED, PlanMethod
 
 MOST_STEPS = 4.0  # times the steps of an all-reduce; predictions beyond that are not trusted

@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import ceil, log, sqrt
 from statistics import NormalDist
 
-from topokit.network.ways import AFFORDABLE, FEWEST_ROUNDS
+from topokit.network.strategies import AFFORDABLE, FEWEST_ROUNDS
 from topokit.planner.methods import CODEC_SECONDS, ISOTROPY_PASSES, PASSES, POWER_SGD, PlanMethod
 
 BUCKET = 25 * 2**20  # bytes that DistributedDataParallel reduces at once; the last bucket follows the backward pass

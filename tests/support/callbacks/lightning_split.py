@@ -20,7 +20,7 @@ from topokit.errors import InputError
 from topokit_trainer.callbacks.lightning import GossipCallback
 from topokit_trainer.elastic.quorum.parts import parse_report
 from topokit_trainer.elastic.routing import schedules
-from topokit_trainer.mixer.split import lockstep
+from topokit_trainer.mixer.split import sync
 from topokit_trainer.mixer.split.status import Link
 
 from support.callbacks.lightning_scripts import ACCUMULATION, BATCH, SAMPLES
@@ -119,7 +119,7 @@ def fit(script, folder, machine=None, **site):
     data = [{"number": number} for number in range(SAMPLES)]
     loader = DataLoader(data, BATCH, shuffle=True, generator=torch.Generator().manual_seed(2))
     held_out = DataLoader(range(7), 3)
-    link = mock.patch.object(lockstep, "measure_link", return_value=Link(script.latency, 0.0, 0.0))
+    link = mock.patch.object(sync, "measure_link", return_value=Link(script.latency, 0.0, 0.0))
     found = {"error": "", "way": None}
     with warnings.catch_warnings(record=True) as warned, suppress(Killed), CLOCK.installed(), link:
         warnings.simplefilter("always")

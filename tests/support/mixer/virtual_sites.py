@@ -1,6 +1,6 @@
 """A split batch across sites on a virtual clock, with the real plans, estimates of speed, probe, and shares.
 
-The clock pays for what a run does between entering and leaving its mixer: quorums, the rehearsal, the probe of the
+The clock pays for what a run does between entering and leaving its mixer: quorums, the profiling, the probe of the
 link, steps, exchanges, and copies of the training state. Messages take the time of topokit's network model.
 """
 
@@ -19,19 +19,19 @@ import torch
 from topokit.kinds.trees import even_trees
 from topokit.network import Host, Link, Network, message_seconds
 from topokit.network.capacities import Capacities
+from topokit.network.strategies import ALONE, COMPRESSOR, LOCAL
 from topokit.network.tree_cost import cost_of_trees
-from topokit.network.ways import ALONE, COMPRESSOR, LOCAL
 from topokit_trainer.common.averaging.trees import bytes_per_number
 from topokit_trainer.elastic.data.split import SiteShare
 from topokit_trainer.elastic.site.shares import Shares
 from topokit_trainer.mixer.split import link
-from topokit_trainer.mixer.split.lockstep import FEWEST_EXCHANGES
-from topokit_trainer.mixer.split.passes import evenly
+from topokit_trainer.mixer.split.micro_batches import evenly
 from topokit_trainer.mixer.split.plan import Rules, next_plan
-from topokit_trainer.mixer.split.reader import LONG_PASS
+from topokit_trainer.mixer.split.reader import LONG_MICRO_BATCH
 from topokit_trainer.mixer.split.share import Load
 from topokit_trainer.mixer.split.speed import TimedStep
 from topokit_trainer.mixer.split.status import Plan, Status
+from topokit_trainer.mixer.split.sync import FEWEST_EXCHANGES
 
 NAMES = ("a", "b", "c", "d")
 NOISE = 0.03  # of the time of each pass
@@ -102,13 +102,13 @@ def exchange_seconds(links, sites, values, *, compressed):
 class Site:
     """One site, whose `share` is told of the steps that the site would have timed."""
 
-    is_on = True  # the site stands in for its `Lockstep` too
+    is_on = True  # the site stands in for its `GradientSync` too
 
     def __init__(self, name, speed, run):
         self.name = name
         self.speed = speed
         self.exchanges = []
-        self.meeting = 0.0
+        self.planning = 0.0
         self.link = None
         self._run = run
         self.position = SimpleNamespace(step=0, local_steps=0)
@@ -116,7 +116,7 @@ class Site:
         state = SimpleNamespace(replica=replica, position=self.position, last_step=run.steps, has_finished=False)
         ranks = SimpleNamespace(rank=0, size=1)
         self.share = SiteShare(SimpleNamespace(site=name, state=state, ranks=ranks, shares=run.shares))
-        self.share.lockstep = self
+        self.share.sync = self
 
     def compute(self, samples):
         """Return the seconds of a step with so many samples."""
@@ -126,23 +126,23 @@ class Site:
         self.share.timer.timed.append(TimedStep(len(passes), samples, seconds))
         return seconds
 
-    def rehearse(self):
+    def profile(self):
         """Return the seconds of the passes that a site on a CPU times before its first step."""
         work = self._run.work
         self.share.load = Load(work.batch, work.size, 1, is_flexible=True, data=[])
-        self.share.has_rehearsed = True
+        self.share.has_profiled = True
         least = min(self.share.least_timed, work.size)
         seconds = [self.compute(least)]
-        if seconds[0] <= LONG_PASS:
+        if seconds[0] <= LONG_MICRO_BATCH:
             seconds.append(self.compute(least))
             large = min(work.size, max(work.batch // 2, 2 * least))
-            if large > least and seconds[1] * large / least <= 2 * LONG_PASS:
+            if large > least and seconds[1] * large / least <= 2 * LONG_MICRO_BATCH:
                 seconds.append(self.compute(large))
         return sum(seconds)
 
     def status(self, last_step, pace, **flags):
         exchange = median_low(self.exchanges) if len(self.exchanges) >= FEWEST_EXCHANGES else None
-        measured = {"link": self.link, "exchange": exchange, "meeting": self.meeting}
+        measured = {"link": self.link, "exchange": exchange, "planning": self.planning}
         self.exchanges = []
         return Status(self.position.step, last_step, pace, **flags, **measured)
 
@@ -209,7 +209,7 @@ class VirtualRun:
 
     def _start(self):
         self.spent["start"] += CONNECT + self._quorum  # the other sites join the first
-        self.spent["rehearsal"] += max(site.rehearse() for site in self._sites.values())
+        self.spent["profiling"] += max(site.profile() for site in self._sites.values())
         self._meet()
         assert self.plan.probes
         self._probe()
@@ -220,7 +220,7 @@ class VirtualRun:
         self.plans.append(next_plan(self.plan, statuses, Rules(COMPRESSOR, RATIO)))
         self.spent["quorums"] += self._quorum
         for site in self._sites.values():
-            site.meeting = self._quorum
+            site.planning = self._quorum
 
     def _probe(self):
         def probe(seconds_of, values, _):

@@ -116,7 +116,7 @@ def test_shares_change_and_have_fewer_passes_while_hooks_count_the_batches_of_on
     assert sum(len(machine["passes"]) for machine in machines) < 2 * ACCUMULATION * alone["step"]
 
 
-def test_a_metric_counts_the_samples_of_all_ranks_without_the_rehearsal(usual):
+def test_a_metric_counts_the_samples_of_all_ranks_without_the_profiling(usual):
     for rank in usual("ranks", "usual")[1]:
         assert column(rank, "count") == [SAMPLES] * 6
 

@@ -12,8 +12,8 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Rando
 from topokit.errors import InputError
 from topokit_trainer.gossip import GossipMixer
 from topokit_trainer.mixer.sampling import RandomStates
+from topokit_trainer.mixer.split.micro_batches import Cutter
 from topokit_trainer.mixer.split.order import KEPT_EPOCHS, ScriptOrder
-from topokit_trainer.mixer.split.passes import Cutter
 
 from support.cases.grids import fast_only
 
@@ -36,20 +36,20 @@ def test_the_weighted_passes_of_all_ranks_add_up_to_the_gradient_of_one_machine(
             ranks = draw.choice([1, 1, 2, 3, 4])
             parts = [cutter.part_of(batches, range(*ends), rank, ranks) for rank in range(ranks)]
             # DDP averages the ranks' gradients before they are weighted.
-            assert len({tuple(each.factor for each in part.passes) for part in parts}) == 1
+            assert len({tuple(each.factor for each in part.micro_batches) for part in parts}) == 1
             for part in parts:
-                assert len(part.passes) == cutter.accumulation or cutter.is_flexible
-                assert len(part.passes) <= cutter.accumulation
-                own = {sample for each in part.passes if each.factor for sample in each.samples}
+                assert len(part.micro_batches) == cutter.accumulation or cutter.is_flexible
+                assert len(part.micro_batches) <= cutter.accumulation
+                own = {sample for each in part.micro_batches if each.factor for sample in each.samples}
                 assert sorted([*own, *part.others]) == list(range(samples))
-                for each in part.passes:
+                for each in part.micro_batches:
                     assert cutter.least <= len(each.samples) <= size
                     np.add.at(weights, each.samples, each.factor / len(each.samples) / ranks)
         np.testing.assert_allclose(weights, [1 / len(batch) for batch in batches for _ in batch])
 
 
 def test_a_share_of_whole_batches_keeps_them():
-    passes = Cutter(4, 1, 3, is_flexible=True).part_of(["abcd", "efgh", "ijkl"], range(4, 12)).passes
+    passes = Cutter(4, 1, 3, is_flexible=True).part_of(["abcd", "efgh", "ijkl"], range(4, 12)).micro_batches
     assert ["".join(each.samples) for each in passes] == ["efgh", "ijkl"]
 
 

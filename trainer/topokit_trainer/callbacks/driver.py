@@ -8,7 +8,7 @@ from typing import Any, Generic, TypeVar
 
 import torch.distributed as dist
 
-from topokit.network.ways import LOCAL
+from topokit.network.strategies import LOCAL
 from topokit_trainer.callbacks.shared_loader import SharedLoader
 from topokit_trainer.common.messages import warn
 from topokit_trainer.elastic.mixer import ElasticMixer

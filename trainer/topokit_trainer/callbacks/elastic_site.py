@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from topokit.network.ways import LOCAL
+from topokit.network.strategies import LOCAL
 from topokit.schedule import Schedule
 from topokit_trainer.callbacks.driver import Driver, is_first_rank, warn_on_first_rank
 from topokit_trainer.callbacks.options import site_options

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import EarlyStopping, StochasticWeightAveraging
+from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.utilities.memory import recursive_detach
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torchmetrics import Metric
@@ -84,8 +85,8 @@ class SplitSteps:
         LIGHTNING.wrap(patches, trainer.strategy, "training_step", self._training_step)
         LIGHTNING.wrap(patches, trainer.strategy, "backward", self._backward_with_hooks)
         LIGHTNING.wrap(patches, trainer.precision_plugin, "backward", self._backward)
-        lightning_names.wrap(patches, trainer, lightning_names.AFTER_CLOSURE, self._after_closure)
-        lightning_names.wrap(patches, trainer, lightning_names.MAKE_ZERO_GRAD, self._make_zero_grad)
+        LIGHTNING.wrap(patches, trainer, lightning_names.AFTER_CLOSURE, self._after_closure)
+        LIGHTNING.wrap(patches, trainer, lightning_names.MAKE_ZERO_GRAD, self._make_zero_grad)
 
     @property
     def records_loss(self) -> bool:
@@ -109,41 +110,41 @@ class SplitSteps:
             )
         source.length = int(trainer.num_training_batches)  # after limit_train_batches
         source.pads_old_runs = False
-        source.rehearse = self._rehearse
-        scaler = getattr(trainer.precision_plugin, "scaler", None)
+        source.profile = self._profile
+        scaler = _scaler_of(trainer.precision_plugin)
         source.loss_scale = None if scaler is None else scaler.get_scale
 
     def _batches(self, source: SplitSource, items: Iterator[Any]) -> Iterator[Any]:
-        passes = source.accumulation if source.step is None else source.step.passes
+        passes = source.accumulation if source.step is None else source.step.micro_batches
         for _ in range(source.accumulation - passes):  # the placeholders
             next(items)
         batches = lightning_names.batches_left_in_step(self._trainer)
-        if source.step is not None and passes < batches and self._recent_batch is None:  # local steps do not rehearse
-            with source.step.rehearsing():
-                self._rehearse(_smallest_batch(source))
+        if source.step is not None and passes < batches and self._recent_batch is None:  # local steps do not profile
+            with source.step.profiling():
+                self._profile(_smallest_batch(source))
         self._step = source.step
         self._is_left_out = self._is_last = self._is_finished = self._has_zeroed = False
         # An epoch's last step may have fewer batches, but local steps and own data always have the whole batch.
         for _ in range(passes - batches):
-            lightning_names.accumulate_gradient(self._trainer, self._begin_pass(next(items)))
+            lightning_names.accumulate_gradient(self._trainer, self._begin_micro_batch(next(items)))
             self._has_zeroed = True
         for number in range(batches):
             self._is_last = number == batches - 1
             self._is_left_out = number < batches - passes
-            yield copy(self._recent_batch) if self._is_left_out else self._begin_pass(next(items))
+            yield copy(self._recent_batch) if self._is_left_out else self._begin_micro_batch(next(items))
 
-    def _begin_pass(self, batch: Any) -> Any:
+    def _begin_micro_batch(self, batch: Any) -> Any:
         if self._step is not None:
-            self._step.begin_pass()
+            self._step.begin_micro_batch()
             self._recent_batch = copy(batch)  # the script may remove entries
         return batch
 
-    def _rehearse(self, batch: Any) -> None:
+    def _profile(self, batch: Any) -> None:
         self._step = None
         self._is_left_out = self._is_last = False
         self._recent_batch = copy(batch)
-        with _restored(self._trainer.lightning_module), self._logs.rehearsing():
-            self._recent_outputs = lightning_names.rehearse(self._trainer, batch)
+        with _restored(self._trainer.lightning_module), self._logs.profiling():
+            self._recent_outputs = lightning_names.profile(self._trainer, batch)
 
     def _finish(self) -> None:
         assert self._step is not None
@@ -155,7 +156,7 @@ class SplitSteps:
     @property
     def _lacks_gradient(self) -> bool:
         """Whether this rank has neither passes nor the others' gradients, so that hooks would find no gradients."""
-        return self._step is not None and not self._step.passes and self._step.totals is None
+        return self._step is not None and not self._step.micro_batches and self._step.totals is None
 
     # Lightning's methods
 
@@ -165,7 +166,7 @@ class SplitSteps:
         if self._step is None:
             return training_step(*arguments)
         self._recent_outputs = None  # frees their memory
-        outputs = self._logs.record_pass(self._step, partial(training_step, *arguments))
+        outputs = self._logs.record_micro_batch(self._step, partial(training_step, *arguments))
         self._recent_outputs = recursive_detach(outputs)
         return outputs
 
@@ -176,7 +177,7 @@ class SplitSteps:
             self._finish()
             if not self._lacks_gradient:  # on_after_backward may change the gradients
                 backward(loss, *others, **more)
-            elif scaler := getattr(self._trainer.precision_plugin, "scaler", None):
+            elif scaler := _scaler_of(self._trainer.precision_plugin):
                 scaler.scale(loss)  # a scaler refuses to step before its first loss
         return loss
 
@@ -217,6 +218,10 @@ def refuse_epoch_without_steps(trainer: Any) -> None:
             "split_batch=True cannot divide; remove one of the two, or use AveragedModel of torch.optim.swa_utils, "
             "and call update_bn after fit()"
         )
+
+
+def _scaler_of(plugin: Any) -> Any:
+    return LIGHTNING.get(plugin, "scaler") if isinstance(plugin, MixedPrecision) else getattr(plugin, "scaler", None)
 
 
 def _pads(trainer: Trainer) -> bool:

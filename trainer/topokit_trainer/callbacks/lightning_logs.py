@@ -20,7 +20,6 @@ from topokit_trainer.callbacks.driver import Driver, warn_on_first_rank
 from topokit_trainer.callbacks.elastic_site import SLOW, ElasticSite
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks, from_all_ranks
 from topokit_trainer.callbacks.lightning_names import LIGHTNING
-from topokit_trainer.callbacks.private_names import replace_attribute
 from topokit_trainer.mixer.split.gradients import VALUES
 from topokit_trainer.mixer.split.step import Step
 
@@ -76,7 +75,8 @@ class TrainingLogs:
 
     def __init__(self, patches: ExitStack, trainer: Trainer) -> None:
         self._trainer = trainer
-        self._log = lightning_names.wrap_training_log(patches, trainer, self._intercept)
+        self._log = LIGHTNING.get(trainer, lightning_names.TRAINING_LOG)
+        LIGHTNING.wrap(patches, trainer, lightning_names.TRAINING_LOG, self._intercept)
         self._logged: dict[str, Tensor | Metric] | None = None  # in the current pass, if it is recorded
         self._names: list[str] | None = None  # of the scalars that travel with the gradients
         self._keywords: dict[str, dict[str, Any]] = {}
@@ -99,18 +99,18 @@ class TrainingLogs:
     # A pass
 
     @contextmanager
-    def rehearsing(self) -> Iterator[None]:
+    def profiling(self) -> Iterator[None]:
         """Learn what ``training_step`` logs, and log nothing."""
         self._logged = {}
         yield
         self._names = None
-        self._end_pass()
+        self._end_micro_batch()
 
-    def record_pass(self, step: Step, training_step: Callable[[], Any]) -> Any:
+    def record_micro_batch(self, step: Step, training_step: Callable[[], Any]) -> Any:
         """Call `training_step`, record its loss and what it logs, and return its outputs."""
         self._logged = {}
         outputs = training_step()
-        scalars = self._end_pass()
+        scalars = self._end_micro_batch()
         assert self._names is not None
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         values: list[Tensor | float] = [loss.detach() if isinstance(loss, Tensor) else 0.0, self._checksum()]
@@ -127,7 +127,7 @@ class TrainingLogs:
             self._log(TRAINING_STEP, name, value, **self._keywords[name])
         return outputs
 
-    def _end_pass(self) -> dict[str, Tensor]:
+    def _end_micro_batch(self) -> dict[str, Tensor]:
         """Return the scalars of the pass."""
         logged, self._logged = self._logged or {}, None
         self._metrics = {name: value for name, value in logged.items() if isinstance(value, Metric)}
@@ -226,18 +226,18 @@ class WholeEvaluation:
     def __init__(self, patches: ExitStack, trainer: Trainer, stage: str, shares: Callable[[], Sequence[float]]) -> None:
         self._trainer = trainer
         self._shares = shares
-        self._loop = loop = lightning_names.evaluation_loop(trainer, stage)
+        loop = lightning_names.evaluation_loop(trainer, stage)
         LIGHTNING.wrap(patches, loop, "run", self._run)
-        lightning_names.wrap(patches, trainer, lightning_names.PREPARE_LOADER, self._whole_loader)
-        lightning_names.wrap(patches, trainer, lightning_names.LOG_EVALUATION, self._log_common_values)
-        lightning_names.wrap(patches, loop, lightning_names.EVALUATION_STEP, self._evaluation_step)
-        lightning_names.wrap(patches, loop, lightning_names.LOG, self._log_own_value)
+        LIGHTNING.wrap(patches, trainer, lightning_names.PREPARE_LOADER, self._whole_loader)
+        LIGHTNING.wrap(patches, trainer, lightning_names.LOG_EVALUATION, self._log_common_values)
+        LIGHTNING.wrap(patches, loop, lightning_names.EVALUATION_STEP, self._evaluation_step)
+        LIGHTNING.wrap(patches, loop, lightning_names.LOG, self._log_own_value)
 
     def _run(self, run: Callable[[], Any]) -> Any:
         with ExitStack() as patches:
             for metric in self._trainer.lightning_module.modules():
                 if isinstance(metric, Metric):
-                    replace_attribute(patches, metric, "distributed_available_fn", _never)
+                    LIGHTNING.replace(patches, metric, "distributed_available_fn", _never)
             return run()
 
     @staticmethod

@@ -10,30 +10,28 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from lightning.pytorch.strategies import ParallelStrategy
 from lightning.pytorch.utilities.memory import recursive_detach
 
-from topokit_trainer.callbacks.private_names import Library, replace_attribute
+from topokit_trainer.callbacks.private_names import Library
 from topokit_trainer.common.ranks.waits import report_long_waits, waiting
 
 LIGHTNING = Library("lightning", "2.5", "2.6")
-# Methods for `wrap`, from the Trainer
+# Methods for `Library.wrap`, from the Trainer
 AFTER_CLOSURE = "precision_plugin._after_closure"  # calls on_before_optimizer_step, and clips
 MAKE_ZERO_GRAD = "fit_loop.epoch_loop.automatic_optimization._make_zero_grad_fn"
 PREPARE_LOADER = "_data_connector._prepare_dataloader"  # gives each rank a part of the dataset
+TRAIN_LOADER = "fit_loop._data_source.dataloader"
+TRAINING_LOG = "fit_loop.epoch_loop._results.log"  # `self.log` passes its values to it
 LOG_EVALUATION = "_logger_connector.log_eval_end_metrics"
-# Methods for `wrap`, from a loop
+# Methods for `Library.wrap`, from a loop
 EVALUATION_STEP = "_evaluation_step"
 LOG = "_results.log"
 
 
 def set_ddp_arguments(patches: ExitStack, strategy: Any, **arguments: Any) -> None:
     """Add to the arguments with which `strategy` creates DistributedDataParallel."""
-    replace_attribute(patches, strategy, "_ddp_kwargs", LIGHTNING.get(strategy, "_ddp_kwargs") | arguments)
-
-
-def wrap_train_loader(patches: ExitStack, trainer: Any, wrapper: Callable[..., Any]) -> None:
-    """Wrap the function from which Lightning gets the training DataLoader."""
-    LIGHTNING.wrap(patches, LIGHTNING.get(trainer, "fit_loop._data_source"), "dataloader", wrapper)
+    LIGHTNING.replace(patches, strategy, "_ddp_kwargs", LIGHTNING.get(strategy, "_ddp_kwargs") | arguments)
 
 
 def broadcasts_sigterm(trainer: Any) -> bool:
@@ -48,16 +46,10 @@ def keep_sigterm_local(patches: ExitStack, trainer: Any) -> None:
     def note_signal(_: Callable[..., None], number: int, frame: Any) -> None:
         if not trainer.received_sigterm and trainer.strategy.launcher is not None:
             trainer.strategy.launcher.kill(number)  # passes the signal on to the ranks that this one has started
-        signals.received_sigterm = True
+        LIGHTNING.set(signals, received_sigterm=True)
 
     LIGHTNING.wrap(patches, trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor", lambda _: None)
     LIGHTNING.wrap(patches, signals, "_sigterm_notifier_fn", note_signal)  # the original handler broadcasts too
-
-
-def wrap(patches: ExitStack, root: Any, path: str, wrapper: Callable[..., Any]) -> None:
-    """Wrap the method at a dotted `path`, as `Library.wrap` does."""
-    owner, _, name = path.rpartition(".")
-    LIGHTNING.wrap(patches, LIGHTNING.get(root, owner) if owner else root, name, wrapper)
 
 
 # Passes
@@ -77,9 +69,10 @@ def batches_left_in_step(trainer: Any) -> int:
 
 def pauses_after_batch(trainer: Any) -> bool:
     """Return whether a validation or the end of the epoch follows the current batch."""
-    loop = trainer.fit_loop.epoch_loop
-    fetcher = LIGHTNING.get(trainer, "fit_loop._data_fetcher")
-    return bool(LIGHTNING.get(loop, "_is_training_done") or LIGHTNING.get(loop, "_should_check_val_fx")(fetcher))
+    ends_epoch = trainer.is_last_batch or batches_in_epoch(trainer) == trainer.num_training_batches
+    ends_run = 0 <= trainer.max_steps <= trainer.global_step
+    validates = LIGHTNING.get(trainer, "fit_loop.epoch_loop._should_check_val_fx")
+    return bool(ends_epoch or ends_run or validates(LIGHTNING.get(trainer, "fit_loop._data_fetcher")))
 
 
 def accumulate_gradient(trainer: Any, batch: Any) -> None:
@@ -91,7 +84,7 @@ def accumulate_gradient(trainer: Any, batch: Any) -> None:
         closure()
 
 
-def rehearse(trainer: Any, batch: Any) -> Any:
+def profile(trainer: Any, batch: Any) -> Any:
     """Run ``training_step`` and a backward pass, without any other hook of the loop. Return the detached outputs."""
     loop = trainer.fit_loop.epoch_loop.automatic_optimization
     with _without_all_reduce(trainer), torch.enable_grad():
@@ -110,18 +103,10 @@ def _arguments_of_step(trainer: Any, batch: Any) -> Any:
 
 
 def _without_all_reduce(trainer: Any) -> Any:
-    return getattr(trainer.strategy, "block_backward_sync", nullcontext)()
+    return trainer.strategy.block_backward_sync() if isinstance(trainer.strategy, ParallelStrategy) else nullcontext()
 
 
 # Logged values
-
-
-def wrap_training_log(patches: ExitStack, trainer: Any, wrapper: Callable[..., None]) -> Callable[..., None]:
-    """Wrap the method to which ``self.log`` passes its values during training. Return the original method."""
-    loop = trainer.fit_loop.epoch_loop
-    log: Callable[..., None] = LIGHTNING.get(loop, LOG)
-    wrap(patches, loop, LOG, wrapper)
-    return log
 
 
 def logs_after_batch(trainer: Any) -> bool:
@@ -138,7 +123,7 @@ def evaluation_loop(trainer: Any, stage: str) -> Any:
 def set_callback_metrics(trainer: Any, values: Mapping[str, Any]) -> None:
     """Replace what callbacks and schedulers see of an evaluation that has just ended."""
     for result in LIGHTNING.get(trainer, "_results").values():
-        result.has_reset = True  # or reading `callback_metrics` would restore this rank's value
+        LIGHTNING.set(result, has_reset=True)  # or reading `callback_metrics` would restore this rank's value
     trainer.callback_metrics.update(values)
 
 
@@ -235,7 +220,7 @@ class LightningCounters:
         if ends_epoch:
             self._set_epoch(epoch - 1, begun=True)
         self._set_batches(batches, in_batch=True)
-        self._batches.is_last_batch = ends_epoch
+        LIGHTNING.set(self._batches, is_last_batch=ends_epoch)
         self._loop._data_fetcher.fetched = batches
         self._loop._data_fetcher.done = ends_epoch
 
@@ -279,12 +264,12 @@ class LightningCounters:
         return int(self._trainer.global_step % steps_per_epoch * self._trainer.accumulate_grad_batches)
 
     def _set_epoch(self, epoch: int, *, begun: bool) -> None:
+        started = epoch + 1 if begun else epoch
         for counter in (self._epochs.current, self._epochs.total):
-            counter.ready = counter.started = epoch + 1 if begun else epoch
-            counter.processed = counter.completed = epoch
+            LIGHTNING.set(counter, ready=started, started=started, processed=epoch, completed=epoch)
 
     def _set_batches(self, batches: int, *, in_batch: bool) -> None:
         earlier = self._trainer.current_epoch * int(self._trainer.num_training_batches)
         for counter, count in ((self._batches.current, batches), (self._batches.total, earlier + batches)):
-            counter.ready = counter.started = counter.processed = count
-            counter.completed = count - 1 if in_batch else count
+            completed = count - 1 if in_batch else count
+            LIGHTNING.set(counter, ready=count, started=count, processed=count, completed=completed)

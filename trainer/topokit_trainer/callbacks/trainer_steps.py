@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.callbacks import private_names
-from topokit_trainer.callbacks.private_names import TRANSFORMERS, replace_attribute
+from topokit_trainer.callbacks.private_names import TRANSFORMERS, set_temporarily
 from topokit_trainer.mixer.split.loading import SplitSource
 from topokit_trainer.mixer.split.step import Step
 
@@ -37,17 +37,17 @@ class SplitSteps:
         self.loss: float | None = None
         self._trainer = trainer
         self._items_left = 0
-        self._is_rehearsing = False
+        self._is_profiling = False
         # Every rank counts the tokens of the whole step. In a run of topokit 0.3, a site's ranks added their own.
         self._old_runs_add_tokens = as_site and trainer.args.average_tokens_across_devices
-        replace_attribute(patches, trainer.args, "average_tokens_across_devices", False)
+        TRANSFORMERS.replace(patches, trainer.args, "average_tokens_across_devices", False)
         TRANSFORMERS.wrap(patches, trainer, "get_batch_samples", self._batches_of_step)
         TRANSFORMERS.wrap(patches, trainer, "training_step", self._training_step)
 
     def use(self, source: SplitSource) -> None:
         """Take the steps of `source`."""
         self._source = source
-        source.rehearse = self._rehearse
+        source.profile = self._profile
         source.counts_tokens = True
         scaler = self._trainer.accelerator.scaler
         if scaler is not None:
@@ -69,13 +69,14 @@ class SplitSteps:
             self._source.counts_tokens = False
         return [{}] * (self._items_left - len(own)) + batches[: len(own)], tokens
 
-    def _rehearse(self, batch: Any) -> None:
+    def _profile(self, batch: Any) -> None:
         trainer = self._trainer
         (batch,), tokens = self._count_tokens([batch])
         self._source.counts_tokens = tokens is not None
-        trainer.current_gradient_accumulation_steps = 1  # the Trainer sets it only when it has the batches of a step
         with ExitStack() as patches:
-            replace_attribute(patches, self, "_is_rehearsing", True)
+            # The Trainer sets this only when it has the batches of a step. Older versions must not seem to have it.
+            set_temporarily(patches, trainer, "current_gradient_accumulation_steps", 1)
+            set_temporarily(patches, self, "_is_profiling", True)
             private_names.discard_metrics(patches, trainer)
             trainer.training_step(trainer.model_wrapped, batch, tokens)
 
@@ -83,11 +84,11 @@ class SplitSteps:
         self, training_step: Callable[..., Tensor], model: Any, inputs: Any, num_items_in_batch: Any = None
     ) -> Tensor:
         """Run a pass. The step's last item returns the loss of the whole batch, and the others return zero."""
-        if self._is_rehearsing:
+        if self._is_profiling:
             return training_step(model, inputs, num_items_in_batch)
         step = self._step
         if not _is_left_out(inputs):
-            step.begin_pass()
+            step.begin_micro_batch()
             # The step multiplies the gradient by the fraction again, as it must for a model that ignores the tokens.
             tokens = None if num_items_in_batch is None else num_items_in_batch * step.fraction
             with ExitStack() as patches:

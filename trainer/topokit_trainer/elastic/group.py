@@ -21,10 +21,10 @@ from topokit_trainer.compat import formats
 from topokit_trainer.elastic.data.batches import BatchQueue
 from topokit_trainer.elastic.data.split import SiteShare
 from topokit_trainer.elastic.protocol.averagings import QuorumAveragings
-from topokit_trainer.elastic.protocol.lockstep import SiteLockstep
 from topokit_trainer.elastic.protocol.members import QuorumGossip, QuorumMembers
 from topokit_trainer.elastic.protocol.participant import Participant
 from topokit_trainer.elastic.protocol.site_means import AveragedModel
+from topokit_trainer.elastic.protocol.sync import SiteSync
 from topokit_trainer.elastic.quorum.lighthouse import PATIENCE, Lighthouse
 from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.replay import Replay
@@ -108,7 +108,7 @@ class SiteGroup(Group):
         self._plateau = PlateauWatch(objects)
         self.queue = BatchQueue(self.state, self.site, self.ranks)
         self.share = SiteShare(self.queue) if settings.split_batch else None
-        self._lockstep = None if self.share is None else SiteLockstep(self.share, self.state, averagings, self._replay)
+        self._sync = None if self.share is None else SiteSync(self.share, self.state, averagings, self._replay)
         self.participant = Participant(
             identity,
             alone,
@@ -116,16 +116,16 @@ class SiteGroup(Group):
             averagings,
             self._ask,
             share=self.share,
-            lockstep=self._lockstep,
+            sync=self._sync,
             replay=self._replay,
             log=LogFile(options.log / f"{self.site}.jsonl" if options.log and not self.ranks.rank else None),
             min_sites=options.min_sites,
             announce=bool(self._address) and not self.ranks.rank,
         )
-        if self.share is not None and self._lockstep is not None:
-            self.share.lockstep = self._lockstep
-            self._lockstep.activity = self.participant.activity
-            self._lockstep.run_round = self._meet_before_step
+        if self.share is not None and self._sync is not None:
+            self.share.sync = self._sync
+            self._sync.activity = self.participant.activity
+            self._sync.run_round = self._replan_before_step
 
     def _identity(self) -> SiteReport:
         return SiteReport(
@@ -237,7 +237,7 @@ class SiteGroup(Group):
     def count_step(self) -> bool:
         """Count a step, and return whether this site's local steps have ended."""
         self._step_began = time.monotonic()
-        if self._lockstep is not None and self._lockstep.undo_void_step():
+        if self._sync is not None and self._sync.undo_void_step():
             return not self.state.has_finished
         sampler = self.queue.sampler
         if sampler is not None:
@@ -254,8 +254,8 @@ class SiteGroup(Group):
 
     def _is_due(self) -> bool:
         steps = self.state.position.local_steps
-        if (lockstep := self.participant.lockstep) is not None:
-            return lockstep.needs_meeting or (self._replay is not None and self._replay.ends_lockstep(steps))
+        if (sync := self.participant.sync) is not None:
+            return sync.needs_plan or (self._replay is not None and self._replay.ends_sync_round(steps))
         if steps == self.state.outer.pace:
             return True
         if self._replay:
@@ -267,15 +267,15 @@ class SiteGroup(Group):
 
     def run_round(self, *, closing: bool = False) -> None:
         """Take part in the next quorum and its round; see `Participant.round`."""
-        lockstep = self.participant.lockstep
-        with nullcontext() if lockstep is None else lockstep.meeting():
+        sync = self.participant.sync
+        with nullcontext() if sync is None else sync.planning():
             self.participant.round(closing=closing)
         self.replaced = self.participant.guard.discarded
         self._take_loaded()  # a download has loaded the run's own weights
         if self.queue.sampler is not None:
             self.queue.sampler.after_round()
 
-    def _meet_before_step(self) -> None:
+    def _replan_before_step(self) -> None:
         self._follow_loaded()
         self.run_round()
 
@@ -284,16 +284,16 @@ class SiteGroup(Group):
         self.participant.advance_exchange()
         self.ranks.outbox.copy_requested()
         self.waited += time.monotonic() - self._step_began
-        if self._lockstep is not None:
-            self.waited += self._lockstep.waited
-            self._lockstep.waited = 0.0
+        if self._sync is not None:
+            self.waited += self._sync.waited
+            self._sync.waited = 0.0
         self.exchanged = self._exchanged_before + self.bytes_sent
 
     def share_last_steps(self) -> None:
         """Run an early round if this site has steps that its peers lack. Do nothing if there are no peers."""
         steps = self.state.position.local_steps
-        lockstep = self.participant.lockstep
-        has_news = steps > 0 or (lockstep is not None and bool(lockstep.plan.behind))
+        sync = self.participant.sync
+        has_news = steps > 0 or (sync is not None and bool(sync.plan.behind))
         needed = self._replay.closes(steps) if self._replay else has_news and len(self.state.shares.dealt) > 1
         if needed:
             self._follow_loaded()
@@ -335,7 +335,7 @@ class SiteGroup(Group):
     @contextmanager
     def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
         """Put the mean of all sites' models into the model inside the context."""
-        if self.participant.lockstep is not None and not (final or self.state.has_finished):
+        if self.participant.sync is not None and not (final or self.state.has_finished):
             yield  # the sites have one model
             return
         untrained = self._replica.untrained

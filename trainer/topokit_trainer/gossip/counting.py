@@ -13,7 +13,7 @@ from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.released_schedules import as_released
 from topokit_trainer.compat import formats
-from topokit_trainer.gossip.split import RankLockstep, RankShare
+from topokit_trainer.gossip.split import RankShare, RankSync
 from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
@@ -44,7 +44,7 @@ class FixedGroup(Group):
         self._rounds = 0
         self.share = RankShare(world, replica, weakref.proxy(self)) if self._settings.split_batch else None
         if self.share is not None:
-            self.share.lockstep = RankLockstep(self.share, replica)
+            self.share.sync = RankSync(self.share, replica)
 
     @property
     def schedule(self) -> Schedule | None:

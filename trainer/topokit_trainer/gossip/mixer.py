@@ -276,8 +276,8 @@ class GossipMixer(Mixer[FixedGroup]):
         share.end_at(steps)
         with closing(self._split_batches(loader, steps, accumulation, by_step=by_step)) as items:
             for item in items:
-                if share.lockstep is not None and self.rank in share.left_out:
-                    share.lockstep.warn_once("left out", LEFT_OUT.format(rank=self.rank))
+                if share.sync is not None and self.rank in share.left_out:
+                    share.sync.warn_once("left out", LEFT_OUT.format(rank=self.rank))
                 yield item
 
     def batches_of(self, source: SplitSource, last_step: int = 0) -> Generator[Any]:

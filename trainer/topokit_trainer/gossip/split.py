@@ -10,17 +10,17 @@ import torch
 
 from topokit.errors import InputError
 from topokit.network.shares import Pace, divide
-from topokit.network.ways import LOCAL, WORTHWHILE, step_seconds
+from topokit.network.strategies import LOCAL, WORTHWHILE, step_seconds
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.sampling import RandomStates
-from topokit_trainer.mixer.split.lockstep import Lockstep
+from topokit_trainer.mixer.split.micro_batches import evenly
 from topokit_trainer.mixer.split.order import FixedOrder, ScriptOrder, hash_of
-from topokit_trainer.mixer.split.passes import evenly
 from topokit_trainer.mixer.split.share import Load, Share
 from topokit_trainer.mixer.split.status import Plan
+from topokit_trainer.mixer.split.sync import GradientSync
 
 ENDLESS = 1 << 62  # steps
 WARM_UP = 4  # steps, whose paces are no reason for advice
@@ -41,8 +41,8 @@ def name_of(rank: int) -> str:
     return f"rank {rank}"
 
 
-class RankLockstep(Lockstep):
-    """The lockstep of a fixed rank. This class suffices for a single rank, whose plan never changes."""
+class RankSync(GradientSync):
+    """The sync of a fixed rank. This class suffices for a single rank, whose plan never changes."""
 
     saved_plan: Plan | None = None
 
@@ -57,7 +57,7 @@ class RankLockstep(Lockstep):
         """The number of steps that this rank's loop has taken."""
         return self._counter.steps
 
-    def meet(self) -> None:
+    def replan(self) -> None:
         """Do nothing, as there are no peers."""
 
     def _averaging_among(self, names: Sequence[str], compressor: str | None) -> Averaging:
@@ -67,7 +67,7 @@ class RankLockstep(Lockstep):
 class RankShare(Share):
     """With local steps, divides each round's samples by the ranks' paces in the round before."""
 
-    lockstep: RankLockstep | None = None
+    sync: RankSync | None = None
 
     def __init__(self, world: World, replica: Replica, counter: StepCounter) -> None:
         super().__init__(name_of(world.rank), replica.tensors)
@@ -106,8 +106,8 @@ class RankShare(Share):
     def compare_order(self, order: FixedOrder | ScriptOrder) -> None:
         """Warn if the ranks' next batches differ. All ranks call this together."""
         hashes = self._world.gather(hash_of(order.batches_of(self.step)))
-        if self.lockstep is not None:
-            self.lockstep.conditions.compare_orders(hashes)
+        if self.sync is not None:
+            self.sync.conditions.compare_orders(hashes)
 
     @property
     def step(self) -> int:
@@ -141,13 +141,13 @@ class RankShare(Share):
     @property
     def left_out(self) -> list[int]:
         """The ranks that take no part in the exchanges of gradients, and whose models are therefore out of date."""
-        members = self.lockstep.plan.counts if self.lockstep is not None and self.lockstep.is_on else {}
+        members = self.sync.plan.counts if self.sync is not None and self.sync.is_on else {}
         return [rank for rank in range(self._world.size) if members and name_of(rank) not in members]
 
     def counts(self) -> list[int]:
         """Return the samples of each rank: in a step if gradients are averaged, and otherwise in the round."""
-        if self.lockstep is not None and self.lockstep.is_on:
-            counts = self.lockstep.plan.counts
+        if self.sync is not None and self.sync.is_on:
+            counts = self.sync.plan.counts
             return [counts.get(name_of(rank), 0) if counts else 1 for rank in range(self._world.size)]
         if not self._counts and self.load is not None:
             load = self.load
@@ -164,8 +164,8 @@ class RankShare(Share):
 
     def log_weight(self, samples: int) -> float:
         """Return the factor for this rank's loss with which a trainer's mean over all ranks is the step's loss."""
-        if self.lockstep is not None and self.lockstep.is_on:
-            members = self.lockstep.plan.counts
+        if self.sync is not None and self.sync.is_on:
+            members = self.sync.plan.counts
             return self._world.size / len(members) if self.name in members else 0.0
         assert self.load is not None
         return 1.0 if self._is_old_run else self._world.size * samples / self.load.batch
@@ -176,7 +176,7 @@ class RankShare(Share):
         """Return the steps of the current round. The first one begins where the run has chosen local steps."""
         length = self._replica.settings.steps_per_round
         start = self.step - self.step % length
-        plan = None if self.lockstep is None else self.lockstep.saved_plan
+        plan = None if self.sync is None else self.sync.saved_plan
         return range(start if plan is None else min(max(start, plan.first), self.step), start + length)
 
     @property
@@ -216,12 +216,12 @@ class RankShare(Share):
     def _advise_by_step(self) -> None:
         """Warn if the run would be clearly faster without a rank, to which its loop must give samples."""
         load = self.load
-        if load is None or load.is_flexible or self.lockstep is None or self._is_old_run or self.step < WARM_UP:
+        if load is None or load.is_flexible or self.sync is None or self._is_old_run or self.step < WARM_UP:
             return
         seconds = step_seconds(self._paces, divide(load.batch, 1, self._paces, all_steps=True))
         possible = step_seconds(self._paces, divide(load.batch, 1, self._paces))
         if seconds > CLEAR_GAIN * possible and (seconds - possible) * self.step > WORTHWHILE:
-            self.lockstep.warn_once(
+            self.sync.warn_once(
                 "by_step",
                 f"the steps take {seconds / possible:.1f} times as long as without the slowest ranks, because this "
                 "loop needs a part of every batch on every rank. Pass by_step=True to loader(), and loop over the "
@@ -232,7 +232,7 @@ class RankShare(Share):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the entries of the mixer's state."""
-        plan = None if self.lockstep is None else self.lockstep.saved_plan
+        plan = None if self.sync is None else self.sync.saved_plan
         split = {
             "paces": [list(pace) for pace in self._paces],
             "plan": None if plan is None else asdict(plan),
@@ -249,8 +249,8 @@ class RankShare(Share):
         self._counts = []
         self._is_old_run = split["is old"]
         self._random_states = None if split["order"] is None else RandomStates.loads(split["order"])
-        assert self.lockstep is not None
+        assert self.sync is not None
         plan = None if split["plan"] is None else Plan(**split["plan"])
         if plan is not None and plan.way != LOCAL and self._world.size > 1:  # the machines may be others now
             plan = replace(plan, steps=0, probes=False, linked=[], told="")
-        self.lockstep.saved_plan = plan
+        self.sync.saved_plan = plan

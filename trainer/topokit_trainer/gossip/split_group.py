@@ -29,7 +29,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.background import Background, background_of
 from topokit_trainer.gossip.broadcast import copy_from, find_differing
 from topokit_trainer.gossip.group import GossipGroup
-from topokit_trainer.gossip.split import RankLockstep, RankShare, name_of
+from topokit_trainer.gossip.split import RankShare, RankSync, name_of
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import EVERY
 from topokit_trainer.mixer.split.conditions import Findings
@@ -49,32 +49,32 @@ class SplitGroup(GossipGroup):
     ) -> None:
         super().__init__(world, schedule, replica, broadcast=broadcast, consensus_step=consensus_step)
         self._names = [name_of(rank) for rank in range(world.size)]
-        self.lockstep = self.share.lockstep = _Lockstep(weakref.proxy(self), replica)
+        self.sync = self.share.sync = _GroupSync(weakref.proxy(self), replica)
 
     # Steps
 
     def count_step(self) -> bool:
         """Count an optimizer step, and return whether a round is due."""
-        if not self.lockstep.is_on:
+        if not self.sync.is_on:
             return super().count_step()
         self.coordinator.begin(self._steps + 1)  # as the ranks that have exchanged gradients have done
         self._follow_model()
         self._steps += 1
         self.exchanged = self.exchange.bytes_sent
-        return self.lockstep.needs_meeting or self._steps % self._settings.steps_per_round == 0
+        return self.sync.needs_plan or self._steps % self._settings.steps_per_round == 0
 
     def run_round(self) -> None:
         """Copy the state that has no gradient, and plan the next round if this one is over."""
-        if not self.lockstep.is_on:
+        if not self.sync.is_on:
             super().run_round()
             return
         self._copy_followed_state()
-        if self.lockstep.needs_meeting:
-            self.meet()
+        if self.sync.needs_plan:
+            self.replan()
 
     def end_step(self) -> None:
         """Count the time spent in exchanges of gradients."""
-        if self.lockstep.is_on:
+        if self.sync.is_on:
             self.waited += self.coordinator.waited()
         else:
             super().end_step()
@@ -83,7 +83,7 @@ class SplitGroup(GossipGroup):
         return super()._can_lead() and self.share.weight > 0
 
     def _shadow_step(self) -> int:
-        if self.lockstep.is_on:
+        if self.sync.is_on:
             raise InputError(
                 f"rank {self.world.rank} has left its training loop after {self._steps} steps, and another rank "
                 "continues; with split_batch=True, all ranks must take the same steps, and call averaged(), "
@@ -107,34 +107,34 @@ class SplitGroup(GossipGroup):
     # Meetings
 
     @torch.no_grad()
-    def meet(self) -> None:
+    def replan(self) -> None:
         """Plan the next round with all ranks, after measuring their link if that is needed."""
-        lockstep = self.lockstep
+        sync = self.sync
         outer = self._replica.outer
         assert outer is not None
         left_out = self.share.left_out
         with self.coordinator.waiting(self._rounds + 1):
             self.coordinator.require_same_step()
-            if self._steps > lockstep.plan.first:
+            if self._steps > sync.plan.first:
                 self._rounds = outer.rounds = outer.rounds + 1
             while True:
-                with lockstep.meeting():
-                    everyone = self.world.gather((self.share.status(), lockstep.findings(), lockstep.overlaps))
+                with sync.planning():
+                    everyone = self.world.gather((self.share.status(), sync.findings(), sync.overlaps))
                     statuses, findings, overlaps = (
                         dict(zip(self._names, column, strict=True)) for column in zip(*everyone, strict=True)
                     )
-                    lockstep.overlaps = all(overlaps.values())
-                    lockstep.plan_round(statuses, findings, tells=self.world.rank == 0)
-                lockstep.prepare_background()
-                if not lockstep.plan.probes:
+                    sync.overlaps = all(overlaps.values())
+                    sync.plan_round(statuses, findings, tells=self.world.rank == 0)
+                sync.prepare_background()
+                if not sync.plan.probes:
                     break
-                if lockstep.name in lockstep.plan.linked:
-                    lockstep.probe()
-            if lockstep.plan.takers or (left_out and self.share.has_finished) or not lockstep.is_on:
-                self._equalize(self._names.index(lockstep.plan.donor), left_out)
+                if sync.name in sync.plan.linked:
+                    sync.probe()
+            if sync.plan.takers or (left_out and self.share.has_finished) or not sync.is_on:
+                self._equalize(self._names.index(sync.plan.donor), left_out)
         self.share.use_paces([status.pace for status in statuses.values()])
-        if not lockstep.is_on:
-            self._follow_plan(lockstep.plan)
+        if not sync.is_on:
+            self._follow_plan(sync.plan)
             self._guard.remember_buffers()
 
     def _equalize(self, donor: int, left_out: Sequence[int]) -> None:
@@ -159,7 +159,7 @@ class SplitGroup(GossipGroup):
 
     @contextmanager
     def _mean_of_all(self, *, exact: bool) -> Iterator[None]:
-        if self.lockstep.is_on and self._steps:
+        if self.sync.is_on and self._steps:
             counts = self.share.counts()
             with torch.no_grad():
                 self._equalize(counts.index(max(counts)), self.share.left_out)
@@ -181,7 +181,7 @@ class SplitGroup(GossipGroup):
         super()._load_tensors(state)
 
 
-class _Lockstep(RankLockstep):
+class _GroupSync(RankSync):
     def __init__(self, group: SplitGroup, replica: Replica) -> None:
         super().__init__(group.share, replica)
         self._group = group
@@ -193,13 +193,13 @@ class _Lockstep(RankLockstep):
         self.saved_plan = Plan() if replica.settings.adapts else None
 
     @property
-    def needs_meeting(self) -> bool:
+    def needs_plan(self) -> bool:
         if self._group.share.left_out:  # such a rank would not learn of an earlier meeting
             return self.step >= self.plan.first + self.plan.steps
-        return super().needs_meeting
+        return super().needs_plan
 
-    def meet(self) -> None:
-        self._group.meet()
+    def replan(self) -> None:
+        self._group.replan()
 
     def plan_round(self, statuses: dict[str, Status], findings: dict[str, Findings], *, tells: bool) -> None:
         """Plan among the ranks that still take part, in the order of the ranks."""

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from topokit.errors import InputError
-from topokit.network import ways
+from topokit.network import strategies
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.mixer.group import Group
@@ -79,13 +79,13 @@ class Mixer(Generic[G]):
         share = self._group.share
         if share is None:
             return None
-        if share.lockstep is None or not share.lockstep.is_on:
-            return ways.LOCAL
-        plan = share.lockstep.plan
+        if share.sync is None or not share.sync.is_on:
+            return strategies.LOCAL
+        plan = share.sync.plan
         if len(plan.counts) == 1:
-            return ways.ALONE
+            return strategies.ALONE
         # A step that only times the machines may compress too. A plan without steps names a compressor to time it.
-        return ways.COMPRESSED if plan.compressor and plan.steps else plan.way
+        return strategies.COMPRESSED if plan.compressor and plan.steps else plan.way
 
     @property
     def rounds(self) -> int:

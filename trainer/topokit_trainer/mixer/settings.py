@@ -9,7 +9,7 @@ from numbers import Real
 from typing import Any
 
 from topokit.errors import InputError
-from topokit.network import ways
+from topokit.network import strategies
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.specs import parse_compressor, parse_dense_compressor, parse_sparsity
@@ -80,7 +80,7 @@ class Settings:
         if split_batch and outer is None:
             outer = "auto"
         if split_batch and every is None:
-            every = ways.LOCAL_STEPS
+            every = strategies.LOCAL_STEPS
         if every is None:
             every = 1 if outer is None else LOCAL_STEPS
         step = outer if outer is None or isinstance(outer, OuterStep) else OuterStep(outer)

@@ -10,7 +10,7 @@ from topokit_trainer.common.messages import logger
 from topokit_trainer.elastic.data.batches import BatchQueue
 from topokit_trainer.elastic.site.shares import PROBE
 from topokit_trainer.mixer.sampling import RandomStates
-from topokit_trainer.mixer.split.passes import evenly
+from topokit_trainer.mixer.split.micro_batches import evenly
 from topokit_trainer.mixer.split.share import Load, Share
 
 T = TypeVar("T")
@@ -65,7 +65,7 @@ class SiteShare(Share):
     @property
     def is_ready(self) -> bool:
         """Whether this site has told what the others need to know for a plan."""
-        return self.load is not None and not self.needs_rehearsal
+        return self.load is not None and not self.needs_profiling
 
     def of_all_ranks(self, value: T) -> list[T]:
         """All-gather a small value among the ranks of this site."""

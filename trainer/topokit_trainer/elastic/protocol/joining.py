@@ -17,15 +17,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from concurrent.futures import FIRST_COMPLETED, wait
-from fractions import Fraction
 from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
 
 from topokit.errors import TopokitError
-from topokit.network.ways import LOCAL
-from topokit.trees import Tree
+from topokit.network.strategies import LOCAL
 from topokit_trainer.common.averaging.gather import RecordedGather, SparseGather
 from topokit_trainer.common.averaging.trees import RecordedTreeMean, TreeMean
 from topokit_trainer.common.messages import logger, warn
@@ -37,6 +35,7 @@ from topokit_trainer.elastic.protocol.templates import Templates
 from topokit_trainer.elastic.quorum.entries import RECENT_LINES, Entry, first_number, quorum_of, run_of
 from topokit_trainer.elastic.quorum.reports import BATCHED, BY_SAMPLES, Download, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
+from topokit_trainer.elastic.routing.schedules import trees_as_lists, trees_of_lists
 from topokit_trainer.elastic.site.state import RunState
 from topokit_trainer.elastic.transfers import encoding
 from topokit_trainer.elastic.transfers.encoding import AtMost, Encoded
@@ -101,16 +100,6 @@ def _recorded(result: dict[str, Any], members: QuorumMembers, compressor: str | 
     mean.legacy_isotropy = members.quorum.leader.protocol < BATCHED
     mean.results = result["messages"]
     return mean
-
-
-def trees_as_lists(trees: tuple[Tree, ...]) -> list[list[Any]]:
-    """Convert trees to plain lists, which can be serialized."""
-    return [[str(tree.share), list(tree.parents)] for tree in trees]
-
-
-def trees_of_lists(lists: list[list[Any]]) -> tuple[Tree, ...]:
-    """Rebuild the trees from the output of `trees_as_lists`."""
-    return tuple(Tree(Fraction(share), tuple(parents)) for share, parents in lists)
 
 
 def _books(state: RunState, donor: str) -> dict[str, Any]:

@@ -25,10 +25,10 @@ from topokit_trainer.elastic.protocol.averagings import QuorumAveragings
 from topokit_trainer.elastic.protocol.followed import FollowedState
 from topokit_trainer.elastic.protocol.guard import SiteGuard
 from topokit_trainer.elastic.protocol.joining import Joining
-from topokit_trainer.elastic.protocol.lockstep import SiteLockstep
 from topokit_trainer.elastic.protocol.members import QuorumMembers
 from topokit_trainer.elastic.protocol.repair import repair, segment_fingerprints
 from topokit_trainer.elastic.protocol.site_means import PublishedModel, average_unfrozen
+from topokit_trainer.elastic.protocol.sync import SiteSync
 from topokit_trainer.elastic.quorum.entries import Entry
 from topokit_trainer.elastic.quorum.lighthouse import HEARTBEAT
 from topokit_trainer.elastic.quorum.log import LogFile
@@ -82,7 +82,7 @@ class Participant:
         ask: Callable[[SiteReport], list[SiteReport]],
         *,
         share: SiteShare | None,
-        lockstep: SiteLockstep | None,
+        sync: SiteSync | None,
         replay: Replay | None,
         log: LogFile,
         min_sites: int,
@@ -103,7 +103,7 @@ class Participant:
         self._averagings = averagings
         self._rerouter = Rerouter(identity.site, averagings.schedules)
         self._share = share
-        self._lockstep = lockstep
+        self._sync = sync
         self._replay = replay
         self._log = log
         self._min_sites = min_sites
@@ -114,9 +114,9 @@ class Participant:
         self._recorded_mean: joining.Recordable | None = None  # set while slow joiners need this round's result
 
     @property
-    def lockstep(self) -> SiteLockstep | None:
+    def sync(self) -> SiteSync | None:
         """The part of this site that averages gradients, as long as the run does so."""
-        return self._lockstep if self._lockstep is not None and self._lockstep.is_on else None
+        return self._sync if self._sync is not None and self._sync.is_on else None
 
     # Quorums
 
@@ -166,8 +166,8 @@ class Participant:
 
     def _skips_steps(self, closing: bool) -> bool:
         """Return whether this site attends the next quorum without taking a step first."""
-        if self._share is not None and self.lockstep is not None:
-            return not closing and self.lockstep.skips_round(is_ready=self._share.is_ready)
+        if self._share is not None and self.sync is not None:
+            return not closing and self.sync.skips_round(is_ready=self._share.is_ready)
         if self._replay:
             return self._replay.is_due(0)
         return self._share is not None and self._share.is_idle and not closing
@@ -203,7 +203,7 @@ class Participant:
         if not resumes:
             self.finish_exchange()
         self._ranks.outbox.end()
-        self.guard.inspect(has_trained=self._live, measures=self.lockstep is None)
+        self.guard.inspect(has_trained=self._live, measures=self.sync is None)
         report = self._report(leaves, closing, resumes)
         with self.activity.during("quorum"):
             return Quorum(self._ranks.outbox.copy_during(lambda: self._reports_of_all(report)))
@@ -253,13 +253,13 @@ class Participant:
 
     def _resting(self) -> list[int]:
         """Return the indices of the parameters that no rank of this site trains any longer."""
-        if self.lockstep is not None or not self._state.position.local_steps:
+        if self.sync is not None or not self._state.position.local_steps:
             return []
         return sorted(set.intersection(*map(set, self._ranks.gather(self._state.replica.resting()))))
 
     def _repairs(self) -> bool:
         """Return whether the sites take outer steps with an exact mean, for which their slow weights must be equal."""
-        return self._state.outer.averaging.exact and self.lockstep is None
+        return self._state.outer.averaging.exact and self.sync is None
 
     def _samples(self) -> int:
         """Return the samples of this site's local steps: those that the script has reported, or else the run's."""
@@ -322,7 +322,7 @@ class Participant:
         fetched = {what: _renamed(peers, renamed) for what, peers in checkpoint["fetched"].items()}
         self.members.restore_losses(fetched, _renamed(checkpoint["lost at"], renamed))
         is_own = (saver, checkpoint["rank"]) == (self._site, self._ranks.rank)
-        has_steps_left = state.position.local_steps < state.outer.pace and self.lockstep is None
+        has_steps_left = state.position.local_steps < state.outer.pace and self.sync is None
         self._random_states = checkpoint["random"] if is_own and has_steps_left else None
 
     def follow(self, stacks: list[Tensor]) -> None:
@@ -361,8 +361,8 @@ class Participant:
         # Up to protocol 3, the averaged model was the unweighted mean of whole models.
         is_old = self._replay is not None and self._replay.protocol < BY_SAMPLES
         weights = None if is_old else self.members.quorum.weights()
-        if self.lockstep is not None:
-            weights = self.lockstep.weights(self.members.quorum)
+        if self.sync is not None:
+            weights = self.sync.weights(self.members.quorum)
         self.model = PublishedModel(self.members, self._state.replica, weights, is_stale=self._is_stale())
 
     def _take_part(self, quorum: Quorum) -> bool:
@@ -373,17 +373,17 @@ class Participant:
         self._begin(quorum, quorum.digest)
         if self._site in quorum.current:
             self._joining = None
-            if self.lockstep is None:
+            if self.sync is None:
                 self._average(quorum)
             else:
-                self._plan(self.lockstep)
+                self._plan(self.sync)
         elif not self._join(quorum):
             return False
         self.head = quorum.digest
         self._publish_model()
         joining.offer_state(self.members, self._state)
-        if self.lockstep is not None and self.lockstep.plan.probes and self._site in quorum.current:
-            self.lockstep.probe()
+        if self.sync is not None and self.sync.plan.probes and self._site in quorum.current:
+            self.sync.probe()
         position = self._state.position
         # Dropout must differ between sites, and must not depend on steps that were lost.
         torch.manual_seed(int(short_hash(repr((position.seed, self._site, self._ranks.rank, position.step))), 16))
@@ -409,21 +409,21 @@ class Participant:
         else:
             state.shares.split(quorum, state.position.step, state.outer.pace)
 
-    def _plan(self, lockstep: SiteLockstep) -> None:
+    def _plan(self, sync: SiteSync) -> None:
         """End a round of averaged gradients, and plan the next round, which may be the first of local steps."""
         state = self._state
         quorum = self.members.quorum
         self._followed.follow(self.members)
-        state.end_lockstep_round(quorum.steps)
+        state.end_sync_round(quorum.steps)
         state.replica.unfreeze(quorum.unfrozen)  # only a site that trains alone has changed them, and it is the donor
-        lockstep.follow(self.members, tells=self._announce)
-        plan = lockstep.plan
+        sync.follow(self.members, tells=self._announce)
+        plan = sync.plan
         state.follow_plan()
         state.outer.follow(state.replica.stacks())  # joiners and the averaged model get the slow weights
         self._stale = state.position.step != plan.first
         self._record(quorum)
         state.shares.seat(quorum, plan.counts, plan.first, int(state.position.data[1]) if state.position.data else 0)
-        if not lockstep.is_on:
+        if not sync.is_on:
             state.end_local_steps(plan.first - state.position.step)
             state.shares.split(quorum, plan.first, state.outer.pace)
 

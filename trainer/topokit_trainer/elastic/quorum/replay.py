@@ -65,7 +65,7 @@ class Replay:
         ahead = self.ahead
         return ahead is None or (ahead.steps == steps and not ahead.leaves and not ahead.closing)
 
-    def ends_lockstep(self, steps: int) -> bool:
+    def ends_sync_round(self, steps: int) -> bool:
         """Return whether a regular round of averaged gradients ends after `steps` steps.
 
         A site must take every step that any site has completed, even if it was lost before it could report that step.

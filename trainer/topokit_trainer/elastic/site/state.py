@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch.amp.grad_scaler import GradScaler
 
-from topokit.network.ways import LOCAL
+from topokit.network.strategies import LOCAL
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterSteps
@@ -147,7 +147,7 @@ class RunState:
         self.position.own_samples = 0
         self._stepped_batches = 0
 
-    def end_lockstep_round(self, steps: int) -> None:
+    def end_sync_round(self, steps: int) -> None:
         """Close a round of averaged gradients that had `steps` steps. This site keeps the step of its own state."""
         self.end_local_steps(self.position.local_steps)
         self.position.rounds += steps > 0

@@ -87,7 +87,7 @@ class Conditions:
         self._told: set[Cause] = set()
         self._has_claimed = False
         self._steps = 0
-        self._partial_passes = 0
+        self._partial_micro_batches = 0
         self._optimizer_steps = 0
         self._inspection = ExitStack()
 
@@ -97,15 +97,15 @@ class Conditions:
         """Note that a step with averaged gradients begins."""
         self._optimizer_steps = self._training.plain_steps
 
-    def begin_partial_pass(self) -> None:
+    def begin_partial_micro_batch(self) -> None:
         """Inspect the losses of passes 1, 2, 4, 8, ... over a part of a batch. A whole batch may have any loss."""
-        self._partial_passes += 1
-        if self._partial_passes.bit_count() == 1:
+        self._partial_micro_batches += 1
+        if self._partial_micro_batches.bit_count() == 1:
             found = self._reductions  # a reference to `self` would keep the model alive after an exception
             self._inspection.enter_context(after_backward(before=lambda losses: found.update(other_reductions(losses))))
 
     def stop_inspecting(self) -> None:
-        """Undo `begin_partial_pass`."""
+        """Undo `begin_partial_micro_batch`."""
         self._inspection.close()
 
     def before_mean(self, *, has_peers: bool) -> None:

@@ -16,8 +16,8 @@ from topokit_trainer.mixer.sampling import IndexedLoader, reads_in_order
 from topokit_trainer.mixer.settings import positive
 from topokit_trainer.mixer.split.backward import after_backward
 from topokit_trainer.mixer.split.conditions import NEW_LENGTH
+from topokit_trainer.mixer.split.micro_batches import Cutter
 from topokit_trainer.mixer.split.order import FixedOrder, ScriptOrder, batch_sampler_of
-from topokit_trainer.mixer.split.passes import Cutter
 from topokit_trainer.mixer.split.reader import Reader
 from topokit_trainer.mixer.split.share import Load, Share
 from topokit_trainer.mixer.split.step import Step
@@ -35,7 +35,7 @@ class SplitSource:
     accumulation : int
         The script's batches per step. Times the DataLoader's batch size, this is the batch of the whole run.
     pads : bool
-        Whether a step may have fewer passes, or none. Otherwise it has `accumulation` smaller ones.
+        Whether a step may have fewer micro-batches, or none. Otherwise it has `accumulation` smaller ones.
     own_data : bool
         Whether the dataset may differ between sites.
     has_fixed_order : bool
@@ -50,8 +50,8 @@ class SplitSource:
     length : int
         The script's batches per epoch. A trainer that limits them sets this before the first batch.
     step : Step or None
-        The current step of `batches` with `pads`. The trainer calls its `begin_pass` and `finish`.
-    rehearse : callable
+        The current step of `batches` with `pads`. The trainer calls its `begin_micro_batch` and `finish`.
+    profile : callable
         Set by a trainer that uses `pads`: runs a forward and a backward pass on a batch.
     loss_scale : callable or None
         Set by a trainer that uses a gradient scaler: returns its scale.
@@ -61,7 +61,7 @@ class SplitSource:
         Whether `pads` also applies to a run that topokit 0.3 began.
     """
 
-    rehearse: Callable[[Any], object]
+    profile: Callable[[Any], object]
 
     def __init__(
         self,
@@ -120,7 +120,7 @@ class SplitSource:
         return self._order
 
     def batches(self, share: Share) -> Generator[Any]:
-        """Yield `accumulation` items for each step. With `pads`, empty dicts come first, for the passes left out."""
+        """Yield `accumulation` items for each step. With `pads`, empty dicts come first, for the micro-batches left out."""
         is_flexible = self.pads and (self.pads_old_runs or not share.is_old_run)
         with closing(self._reader(share, is_flexible)) as reader:
             yield from self._padded(reader) if is_flexible else self._plain(reader)
@@ -129,7 +129,7 @@ class SplitSource:
         """Yield an iterator for each step. It yields the step's batches, and then completes the gradients."""
         with closing(self._reader(share, is_flexible=True)) as reader:
             while True:
-                batches = self._passes(reader)
+                batches = self._micro_batches(reader)
                 yield batches
                 if getgeneratorstate(batches) != GEN_CLOSED:
                     raise InputError("with by_step=True, loop over all batches of a step before you begin the next")
@@ -140,8 +140,8 @@ class SplitSource:
         least = min(share.least_per_batch, size)
         least_per_step = least if is_flexible else least * self.accumulation
         share.declare(Load(size * self.accumulation, size, least_per_step, is_flexible, self.data))
-        if share.lockstep is not None and self.loss_scale is not None:
-            share.lockstep.loss_scale = self.loss_scale
+        if share.sync is not None and self.loss_scale is not None:
+            share.sync.loss_scale = self.loss_scale
         share.compare_order(self.order(share))
         self._check_length(share)
         cutter = Cutter(size, least, self.accumulation, is_flexible)
@@ -161,15 +161,15 @@ class SplitSource:
                 "samples and miss others; with reload_dataloaders_every_n_epochs, keep the number of batches, for "
                 f"example with limit_train_batches. {WITHOUT_SPLIT}"
             )
-        if share.lockstep is not None:
-            share.lockstep.conditions.report(NEW_LENGTH)
+        if share.sync is not None:
+            share.sync.conditions.report(NEW_LENGTH)
 
     @staticmethod
-    def _passes(reader: Reader) -> Generator[Any]:
+    def _micro_batches(reader: Reader) -> Generator[Any]:
         yield from reader.prepare(within_step=True)
         step = reader.begin_step()
         for batch in step.load():
-            step.begin_pass()
+            step.begin_micro_batch()
             yield batch
         step.finish()
 
@@ -177,9 +177,9 @@ class SplitSource:
         while True:
             self.step = None
             for batch in reader.prepare():
-                self.rehearse(batch)
+                self.profile(batch)
             self.step = reader.begin_step()
-            yield from ({} for _ in range(self.accumulation - self.step.passes))
+            yield from ({} for _ in range(self.accumulation - self.step.micro_batches))
             yield from self.step.load()
 
     def _plain(self, reader: Reader) -> Iterator[Any]:
@@ -193,9 +193,9 @@ class SplitSource:
                 return
             step = reader.begin_step()
             for batch in step.load():
-                step.begin_pass()
-                if step.is_last_pass and share.averages_gradients and (share.has_peers or share.ranks > 1):
-                    with after_backward(step.finish, before=step.resume_pass):
+                step.begin_micro_batch()
+                if step.is_last_micro_batch and share.averages_gradients and (share.has_peers or share.ranks > 1):
+                    with after_backward(step.finish, before=step.resume_micro_batch):
                         yield batch
                 else:
                     yield batch
@@ -208,7 +208,7 @@ class SplitSource:
                 f"the whole batch has only {self.indexed.batch_size} samples in each of them, so more machines help "
                 "little; pass by_step=True to loader(), or use a larger batch size with less gradient accumulation"
             )
-        elif device_type != "cpu":  # such a loop cannot measure the fixed cost of a pass
+        elif device_type != "cpu":  # such a loop cannot measure the fixed cost of a micro-batch
             logger.info(
                 f"split batch: this machine computes {self.accumulation} smaller batches in each step. On a GPU, fewer "
                 "whole batches are usually faster; pass by_step=True to loader() for that"

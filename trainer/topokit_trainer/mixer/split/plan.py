@@ -9,7 +9,7 @@ from math import ceil, dist, inf
 from typing import NamedTuple
 
 from topokit.network.shares import divide
-from topokit.network.ways import (
+from topokit.network.strategies import (
     ALONE,
     COMPRESSED,
     EXACT,
@@ -18,12 +18,12 @@ from topokit.network.ways import (
     LOCAL,
     WORTHWHILE,
     ExchangeSeconds,
-    Way,
-    choose_way,
+    Strategy,
+    choose_strategy,
     overlap_seconds,
     step_seconds,
 )
-from topokit_trainer.mixer.split import telling
+from topokit_trainer.mixer.split import messages
 from topokit_trainer.mixer.split.status import Link, Plan, Status
 
 ROUND_STEPS = 15  # the usual length of a round
@@ -151,7 +151,7 @@ class _Planner:
         names = list(self._statuses)
         reason = next(filter(None, (status.needs_local for status in self._statuses.values())), "")
         if reason or plan.failures >= MOST_FAILURES:
-            news = telling.forced_local(reason or LOST) if len(names) > 1 else ""
+            news = messages.forced_local(reason or LOST) if len(names) > 1 else ""
             return replace(plan, way=LOCAL, compressor=None, is_exact=False, drifted=[], news=news)
         if len(names) > 1 and plan.linked != names:
             return self._probing(plan)
@@ -227,9 +227,9 @@ class _Planner:
         told = repr((way.name, list(plan.counts)))
         if told == plan.told or not is_settled:
             return plan
-        return replace(plan, told=told, news=telling.choice(plan, way, exchanges, self._paces))
+        return replace(plan, told=told, news=messages.choice(plan, way, exchanges, self._paces))
 
-    def _needs_confirmation(self, plan: Plan, way: Way) -> bool:
+    def _needs_confirmation(self, plan: Plan, way: Strategy) -> bool:
         """Return whether a run that has settled would change for good because of one round, which may have stalled."""
         loses_exactness = way.name in (COMPRESSED, LOCAL) and way.name != plan.way
         loses_ranks = len(way.counts) < len(self._paces) and not self._rules.skips_steps
@@ -241,7 +241,7 @@ class _Planner:
         local = compressed + plan.latency + OUTER_STEP * plan.codec  # with a meeting and an outer step
         return ExchangeSeconds(self._exact_seconds(plan), compressed, local)
 
-    def _way(self, plan: Plan, exchanges: ExchangeSeconds) -> tuple[Way, bool]:
+    def _way(self, plan: Plan, exchanges: ExchangeSeconds) -> tuple[Strategy, bool]:
         """Return the way for the next round, and whether the run will keep it if the measurements stay the same."""
         rules = self._rules
         if plan.way == COMPRESSED:  # returning would not make the result exact again
@@ -249,7 +249,7 @@ class _Planner:
         may_leave = rules.may_leave and (rules.skips_steps or not self._needs_samples)
         paces = list(self._paces.values())
         choose = partial(
-            choose_way, paces, exchanges, self._total, needs_samples=self._needs_samples, may_leave=may_leave
+            choose_strategy, paces, exchanges, self._total, needs_samples=self._needs_samples, may_leave=may_leave
         )
         has_remedy = plan.way != EXACT or bool(plan.told and set(self._paces) - set(plan.counts))
         if has_remedy:
@@ -262,7 +262,7 @@ class _Planner:
             return lasting, True
         return cautious, cautious == lasting
 
-    def _steady(self, plan: Plan, counts: dict[str, int], way: Way) -> dict[str, int]:
+    def _steady(self, plan: Plan, counts: dict[str, int], way: Strategy) -> dict[str, int]:
         """Return the last round's shares if the new `counts` are hardly better, so that noise does not move them."""
         is_one_for_another = len(plan.counts) == len(counts) == 1 and set(plan.counts) <= set(self._paces)
         if list(plan.counts) != list(counts) and not is_one_for_another:
@@ -275,7 +275,7 @@ class _Planner:
         longest = min(max(2 * self._last.steps, 1), self._left)
         if not seconds:
             return int(min(longest, ROUND_STEPS))
-        meeting = min(status.meeting for status in self._statuses.values())
+        meeting = min(status.planning for status in self._statuses.values())
         steps = max(ROUND_STEPS, 2 * refresh / seconds)
         if self._total / ROUND_STEPS * meeting > WORTHWHILE:  # the rounds of a short run do not depend on timing
             steps = max(steps, meeting / (MEETING_SHARE * seconds))

@@ -14,13 +14,13 @@ from torch.utils.data import DataLoader
 from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.sampling import IndexedLoader
 from topokit_trainer.mixer.split.gradients import scale_gradients_
+from topokit_trainer.mixer.split.micro_batches import Cutter, LocalBatch, evenly
 from topokit_trainer.mixer.split.order import FixedOrder, ScriptOrder
-from topokit_trainer.mixer.split.passes import Cutter, Part, evenly
 from topokit_trainer.mixer.split.share import Share
 from topokit_trainer.mixer.split.step import Step
 
 PLANNED_AT_ONCE = 1024  # steps
-LONG_PASS = 2.0  # seconds; the other machines would wait too long for a further rehearsal
+LONG_MICRO_BATCH = 2.0  # seconds; the other machines would wait too long for a further profiling
 
 
 class Reader:
@@ -49,7 +49,7 @@ class Reader:
         self._batch = cutter.size * cutter.accumulation
         # The DataLoader reads this list anew in each round, so its workers never load ahead of the known shares.
         self._planned: list[list[Any]] = []
-        self._parts: deque[tuple[Part, int]] = deque()  # each with the number of batches that are only counted
+        self._parts: deque[tuple[LocalBatch, int]] = deque()  # each with the number of batches that are only counted
         self._loader: DataLoader[Any] | None = None
         self._loaded: Iterator[Any] = iter(())
         self._epoch = -1
@@ -60,31 +60,31 @@ class Reader:
     def close(self) -> None:
         """Forget a step that has begun, and stop the workers."""
         self.share.timer.cancel()
-        if self.share.lockstep is not None:
-            self.share.lockstep.expect_no_gradients()
-            self.share.lockstep.conditions.stop_inspecting()
+        if self.share.sync is not None:
+            self.share.sync.expect_no_gradients()
+            self.share.sync.conditions.stop_inspecting()
         self._loader = None
         self._loaded = iter(())
 
     def prepare(self, *, within_step: bool = False) -> Iterator[Any]:
-        """Meet the other machines if the plan has no next step. Yield the batches of a rehearsal if one is needed.
+        """Meet the other machines if the plan has no next step. Yield the batches of a profiling if one is needed.
 
         A script that is `within_step` may have set its learning rate, so its step count must not jump.
         """
         share = self.share
         share.timer.require_stopped()
-        while share.lockstep is not None and share.lockstep.is_on and share.lockstep.needs_meeting:
+        while share.sync is not None and share.sync.is_on and share.sync.needs_plan:
             if share.has_finished:
                 return
-            if share.needs_rehearsal:
-                yield from self._rehearse()
+            if share.needs_profiling:
+                yield from self._profile()
             if not within_step:
-                share.lockstep.meet()
-            elif not share.lockstep.meet_without_waiting():
+                share.sync.replan()
+            elif not share.sync.replan_without_waiting():
                 return
 
-    def _rehearse(self) -> Iterator[Any]:
-        """Time the smallest pass and a large one. Even the first step then has shares that fit the machines."""
+    def _profile(self) -> Iterator[Any]:
+        """Time the smallest micro-batch and a large one. Even the first step then has shares that fit the machines."""
         share = self.share
         least = min(share.least_timed, self._cutter.size)
         # Half a step is the share of one of two equal machines. More would only delay the start.
@@ -92,43 +92,43 @@ class Reader:
         smallest = (large * least)[:least]
         sizes = [smallest, smallest, large] if len(large) > len(smallest) else [smallest, smallest]
         self._start_loading(sizes)
-        with share.rehearsing():
+        with share.profiling():
             for number, samples in enumerate(sizes):
                 share.timer.begin()
                 share.timer.count(1, len(samples))
                 yield next(self._loaded)
                 seconds = max(share.of_all_ranks(share.timer.end().seconds))
                 scale_gradients_(share.tensors.parameters, 0.0)
-                # Only an accelerator has a warm-up that is much longer than a pass.
-                is_slow = number == 0 and seconds > LONG_PASS and share.tensors.device.type == "cpu"
-                if is_slow or (number == 1 and seconds * len(large) / len(smallest) > 2 * LONG_PASS):
+                # Only an accelerator has a warm-up that is much longer than a micro-batch.
+                is_slow = number == 0 and seconds > LONG_MICRO_BATCH and share.tensors.device.type == "cpu"
+                if is_slow or (number == 1 and seconds * len(large) / len(smallest) > 2 * LONG_MICRO_BATCH):
                     break
 
     def begin_step(self) -> Step:
         """Start the clock, and return the next step."""
         share = self.share
-        lockstep = share.lockstep
+        sync = share.sync
         share.timer.begin()
         # The others have ended the run while this site waited, or take their steps without it.
-        if lockstep is not None and (share.has_finished or (lockstep.is_on and lockstep.needs_meeting)):
+        if sync is not None and (share.has_finished or (sync.is_on and sync.needs_plan)):
             share.timer.count(0, 0)
-            lockstep.void_step()
-            return Step(share, Part([], 1, []), iter(()), 0, 0)
+            sync.void_step()
+            return Step(share, LocalBatch([], 1, []), iter(()), 0, 0)
         whole_batch = self._batch
-        if lockstep is not None and lockstep.is_on:
+        if sync is not None and sync.is_on:
             batches = self._order.batches_of(share.step)
             whole_batch = sum(map(len, batches))
-            lockstep.begin_step(batches)
+            sync.begin_step(batches)
         part, others = self._next_part()
         step = Step(share, part, self._loaded, others, whole_batch)
-        samples = sum(len(each.samples) for each in part.passes)
-        share.timer.count(step.passes if self._cutter.is_flexible else 1, samples)
+        samples = sum(len(each.samples) for each in part.micro_batches)
+        share.timer.count(step.micro_batches if self._cutter.is_flexible else 1, samples)
         share.last_size = step.samples
         return step
 
-    def _next_part(self) -> tuple[Part, int]:
+    def _next_part(self) -> tuple[LocalBatch, int]:
         share = self.share
-        plan = None if share.lockstep is None else share.lockstep.saved_plan
+        plan = None if share.sync is None else share.sync.saved_plan
         local_round = None if share.averages_gradients else share.position[0]
         if not self._parts or plan is not self._plan or local_round != self._local_round:
             self._plan = plan
@@ -142,34 +142,34 @@ class Reader:
         for part in self._upcoming_parts():
             others = self._others_in_batches(part)
             parts.append((part, len(others)))
-            batches += [each.samples for each in part.passes] + others
+            batches += [each.samples for each in part.micro_batches] + others
         self._start_loading(batches)
         self._parts.extend(parts)
 
-    def _others_in_batches(self, part: Part) -> list[list[Any]]:
+    def _others_in_batches(self, part: LocalBatch) -> list[list[Any]]:
         """Return the samples that this rank loads only to count their tokens."""
-        if not (self._counts_tokens() and part.passes and part.others):
+        if not (self._counts_tokens() and part.micro_batches and part.others):
             return []
         return [list(batch) for batch in evenly(part.others, ceil(len(part.others) / self._cutter.size))]
 
-    def _upcoming_parts(self) -> Iterator[Part]:
+    def _upcoming_parts(self) -> Iterator[LocalBatch]:
         """Yield this rank's parts until the round or the epoch ends. A script may change its dataset between epochs."""
         share = self.share
-        lockstep = share.lockstep
+        sync = share.sync
         epoch = self._order.epoch_of(share.step)
         upcoming = range(share.step, share.step + PLANNED_AT_ONCE)
         steps = takewhile(lambda step: share.is_old_run or self._order.epoch_of(step) == epoch, upcoming)
-        if lockstep is None or not lockstep.is_on:
+        if sync is None or not sync.is_on:
             for _, places in zip(steps, share.steps()[share.position[1] :], strict=False):
                 yield self._local_part(places)
             return
-        plan = lockstep.plan
+        plan = sync.plan
         for step in takewhile(lambda step: step < plan.first + plan.steps, steps):
             batches = self._order.batches_of(step)
             places = plan.places(share.name, sum(map(len, batches)))
             yield self._cutter.part_of(batches, places, share.rank, share.ranks)
 
-    def _local_part(self, places: Sequence[int]) -> Part:
+    def _local_part(self, places: Sequence[int]) -> LocalBatch:
         is_weighted = self._cutter.is_flexible and not self.share.is_old_run
         others = []
         if is_weighted and places and self._counts_tokens():

@@ -16,10 +16,10 @@ from topokit_trainer.common.parameters.rows import real_values, writable
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.sampling import RandomStates
 from topokit_trainer.mixer.split.conditions import has_batch_norm
-from topokit_trainer.mixer.split.lockstep import Lockstep
 from topokit_trainer.mixer.split.order import FixedOrder, ScriptOrder
 from topokit_trainer.mixer.split.speed import SpeedEstimate, TimedStep
 from topokit_trainer.mixer.split.status import Status
+from topokit_trainer.mixer.split.sync import GradientSync
 
 T = TypeVar("T")
 
@@ -35,9 +35,9 @@ class Load(NamedTuple):
     batch : int
         The samples per step of the whole run.
     size, least : int
-        The most samples in a pass, and the fewest with which this rank can take a step.
+        The most samples in a micro-batch, and the fewest with which this rank can take a step.
     is_flexible : bool
-        Whether a step may have fewer passes than the script has batches, or none.
+        Whether a step may have fewer micro-batches than the script has batches, or none.
     data : list
         A description of the dataset and the batch, which must be equal on all machines.
     """
@@ -96,13 +96,13 @@ class StepTimer:
         self.begun += 1
         self._began = perf_counter()
 
-    def count(self, passes: int, samples: int) -> None:
+    def count(self, micro_batches: int, samples: int) -> None:
         """Set the size of the step that has begun."""
-        self._step = TimedStep(passes, samples, 0.0)
+        self._step = TimedStep(micro_batches, samples, 0.0)
 
     @contextmanager
-    def after_passes(self) -> Iterator[None]:
-        """Record that the step's passes are over, and do not count the time inside the block."""
+    def after_micro_batches(self) -> Iterator[None]:
+        """Record that the step's micro-batches are over, and do not count the time inside the block."""
         assert self._began is not None
         seconds = max(self.clock() - self._began, SHORTEST)
         self._step = self._step._replace(seconds=seconds)
@@ -142,18 +142,18 @@ class Share(ABC):
     least_per_batch : int
         The fewest samples in one forward pass. Batch normalization needs two.
     least_timed : int
-        The samples of the smallest pass that is only timed. Many scripts fail on one, for example in ``squeeze()``.
+        The samples of the smallest micro-batch that is only timed. Many scripts fail on one, for example in ``squeeze()``.
     epoch_length : int
         The batches per epoch of the most recent DataLoader, or 0.
     last_size : int
         This rank's samples in the most recent step.
-    lockstep : Lockstep or None
+    sync : GradientSync or None
         Averages the gradients, while it is on. Otherwise the machines take local steps.
     """
 
     rank = 0
     ranks = 1
-    lockstep: Lockstep | None = None
+    sync: GradientSync | None = None
 
     def __init__(self, name: str, tensors: ModelTensors) -> None:
         self.name = name
@@ -163,7 +163,7 @@ class Share(ABC):
         self.least_timed = 2
         self.epoch_length = 0
         self.timer = StepTimer(tensors.device)
-        self.has_rehearsed = False
+        self.has_profiled = False
         self.last_size = 0
         self._estimate = SpeedEstimate()
         self._idle_rounds = 0
@@ -195,7 +195,7 @@ class Share(ABC):
     @property
     @abstractmethod
     def is_old_run(self) -> bool:
-        """Whether topokit 0.3 began the run. Such a run keeps its order of the data, and its weights of the passes."""
+        """Whether topokit 0.3 began the run. Such a run keeps its order of the data, and its weights of the micro-batches."""
 
     @property
     @abstractmethod
@@ -210,7 +210,7 @@ class Share(ABC):
     @property
     def averages_gradients(self) -> bool:
         """Whether the machines average their gradients in every step, or one of them takes all steps."""
-        return self.lockstep is not None and self.lockstep.is_on
+        return self.sync is not None and self.sync.is_on
 
     def log_weight(self, samples: int) -> float:
         """Return the factor for this rank's loss with which a trainer's mean over its ranks is the step's loss."""
@@ -236,26 +236,26 @@ class Share(ABC):
     def end_step(self) -> None:
         """Stop the clock of the step."""
         self.timer.end()
-        if self.lockstep is None:
+        if self.sync is None:
             return
-        self.lockstep.conditions.end_step(self.last_step)
-        if self.lockstep.is_on:
-            self.lockstep.end_step()
+        self.sync.conditions.end_step(self.last_step)
+        if self.sync.is_on:
+            self.sync.end_step()
 
     @property
-    def needs_rehearsal(self) -> bool:
-        """Whether this rank must time a few passes before the machines plan their next round."""
-        return self.load is not None and self.load.is_flexible and self.has_peers and not self.has_rehearsed
+    def needs_profiling(self) -> bool:
+        """Whether this rank must time a few micro-batches before the machines plan their next round."""
+        return self.load is not None and self.load.is_flexible and self.has_peers and not self.has_profiled
 
     @contextmanager
-    def rehearsing(self) -> Iterator[None]:
-        """Restore the buffers after passes that are only timed."""
+    def profiling(self) -> Iterator[None]:
+        """Restore the buffers after micro-batches that are only timed."""
         before = {name: x.clone() for name, x in self._buffers().items()}
         yield
         for name, buffer in self._buffers().items():
             if name in before and before[name].shape == buffer.shape:  # otherwise it is a cache
                 buffer.copy_(before[name])
-        self.has_rehearsed = True
+        self.has_profiled = True
 
     def _buffers(self) -> dict[str, torch.Tensor]:
         saved = self.tensors.named_buffers(saved=True).items()
@@ -286,11 +286,11 @@ class Share(ABC):
 
     def status(self) -> Status:
         """Return what this machine tells the others, while the run averages gradients."""
-        assert self.lockstep is not None
+        assert self.sync is not None
         self.measure()
-        return self.lockstep.status(
+        return self.sync.status(
             self.last_step,
-            None if self.needs_rehearsal else self.pace,
-            is_sure=self._estimate.steps > (0 if self.has_rehearsed else 1),
+            None if self.needs_profiling else self.pace,
+            is_sure=self._estimate.steps > (0 if self.has_profiled else 1),
             needs_samples=self.load is not None and not self.load.is_flexible,
         )

@@ -1,4 +1,4 @@
-"""Estimate a rank's speed from its timed steps. A pass takes a + b x samples; on a GPU, a is often the larger part."""
+"""Estimate a rank's speed from its timed steps. A micro-batch takes a + b x samples; on a GPU, a is often the larger part."""
 
 from __future__ import annotations
 
@@ -7,31 +7,31 @@ from collections.abc import Sequence
 from statistics import median_low
 from typing import NamedTuple
 
-DISTINCT = 1.25  # passes whose sizes differ by a smaller factor say too little about the fixed cost
-FLAT = 100  # the fixed cost is at most that of this many times the samples of the larger pass
+DISTINCT = 1.25  # micro-batches whose sizes differ by a smaller factor say too little about the fixed cost
+FLAT = 100  # the fixed cost is at most that of this many times the samples of the larger micro-batch
 NEGLIGIBLE = 0.05  # samples
 
 
 class TimedStep(NamedTuple):
-    """One step on this rank: its passes, their samples and seconds, and the seconds of the optimizer after them."""
+    """One step on this rank: its micro-batches, their samples and seconds, and the seconds of the optimizer after them."""
 
-    passes: int
+    micro_batches: int
     samples: int
     seconds: float
     rest: float = 0.0
 
 
 class SpeedEstimate:
-    """The fixed cost of a pass, from the last two sizes of passes, and the speed, from the last steps alone.
+    """The fixed cost of a micro-batch, from the last two sizes of micro-batches, and the speed, from the last steps alone.
 
     Attributes
     ----------
     speed : float
         Samples per second without the fixed costs, or 0 until a step has been timed.
     overhead : float
-        The fixed cost of a pass, as the number of samples that take as long.
+        The fixed cost of a micro-batch, as the number of samples that take as long.
     rest : float
-        The seconds of a step outside of its passes.
+        The seconds of a step outside of its micro-batches.
     steps : int
         The number of timed steps that had samples.
 
@@ -48,7 +48,7 @@ class SpeedEstimate:
         self.overhead = 0.0
         self.rest = 0.0
         self.steps = 0
-        self._last: tuple[float, float] | None = None  # the samples and the seconds of a pass
+        self._last: tuple[float, float] | None = None  # the samples and the seconds of a micro-batch
 
     def update(self, timed: Sequence[TimedStep]) -> None:
         """Take the steps since the last call into account."""
@@ -65,12 +65,12 @@ class SpeedEstimate:
         self.speed = sum(map(self._work, worked)) / sum(step.seconds for step in worked)
 
     def _work(self, step: TimedStep) -> float:
-        return step.samples + self.overhead * step.passes
+        return step.samples + self.overhead * step.micro_batches
 
     def _update_overhead(self, steps: Sequence[TimedStep]) -> None:
         by_size = defaultdict(list)
         for step in steps:
-            by_size[step.samples / step.passes].append(step.seconds / step.passes)
+            by_size[step.samples / step.micro_batches].append(step.seconds / step.micro_batches)
         for size, seconds in sorted(by_size.items(), key=lambda item: len(item[1])):
             point = size, median_low(seconds)
             if self._last is not None:

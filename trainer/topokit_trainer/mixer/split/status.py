@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from topokit.network.shares import Pace
-from topokit.network.ways import EXACT, LOCAL_STEPS, WayName
+from topokit.network.strategies import EXACT, LOCAL_STEPS, StrategyName
 
 if TYPE_CHECKING:  # it needs PyTorch, and `topokit sites` reads logs without it
     from topokit_trainer.mixer.settings import Settings
@@ -39,7 +39,7 @@ class Status(NamedTuple):
         Whether a message was lost in the round.
     link : Link or None
         The result of a measurement in the round.
-    exchange, meeting : float or None, float
+    exchange, planning : float or None, float
         The typical seconds of the round's exchanges, if it had several, and the seconds of the meeting before it.
     sums, tolerance : tuple of float, float
         A few signed sums of the weights, and the distance up to which other machines' sums may differ by rounding.
@@ -56,7 +56,7 @@ class Status(NamedTuple):
     has_lost: bool = False
     link: Link | None = None
     exchange: float | None = None
-    meeting: float = 0.0
+    planning: float = 0.0
     sums: tuple[float, ...] = ()
     tolerance: float = 0.0
     order: str = ""
@@ -98,7 +98,7 @@ class Plan:
         The last choice that was announced, and the line to print in this round.
     """
 
-    way: WayName = EXACT
+    way: StrategyName = EXACT
     first: int = 0
     steps: int = 0
     counts: dict[str, int] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""`Step`, which weights the passes of one rank, and turns their gradients into those of the whole batch."""
+"""`Step`, which weights the micro-batches of one rank, and turns their gradients into those of the whole batch."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.mixer.split.gradients import VALUES, scale_gradients_
-from topokit_trainer.mixer.split.passes import Part
+from topokit_trainer.mixer.split.micro_batches import LocalBatch
 from topokit_trainer.mixer.split.share import Share
 
 
 class Step:
-    """One optimizer step on one rank. Call `begin_pass` before each pass, and `finish` after the last backward pass.
+    """One optimizer step on one rank. Call `begin_micro_batch` before each micro-batch, and `finish` after the last backward pass.
 
-    Each pass must compute the gradient of its mean loss, divided as the script divides it. A loss that is divided by
+    Each micro-batch must compute the gradient of its mean loss, divided as the script divides it. A loss that is divided by
     the tokens of the whole step must be divided by `fraction` too.
 
     Attributes
     ----------
-    passes, samples : int
-        The number of this rank's passes, and of their samples.
+    micro_batches, samples : int
+        The number of this rank's micro-batches, and of their samples.
     batches : int
         The script's number of batches in this step, by which a trainer divides a mean loss.
     whole_batch : int
         The samples of the step on all machines.
     fraction : float
-        The size of the current pass, relative to the script's batch.
+        The size of the current micro-batch, relative to the script's batch.
     batch_size : float
         The size of that batch, which is smaller at the end of an epoch.
     totals : list of float or None
@@ -38,9 +38,9 @@ class Step:
         local steps, they are estimated from this rank's samples. None if this rank takes no part in the step.
     """
 
-    def __init__(self, share: Share, part: Part, loaded: Iterator[Any], others: int, whole_batch: int) -> None:
-        self.passes = len(part.passes)
-        self.samples = sum(len(each.samples) for each in part.passes if each.factor)
+    def __init__(self, share: Share, part: LocalBatch, loaded: Iterator[Any], others: int, whole_batch: int) -> None:
+        self.micro_batches = len(part.micro_batches)
+        self.samples = sum(len(each.samples) for each in part.micro_batches if each.factor)
         self.batches = part.batches
         self.whole_batch = whole_batch
         self.fraction = 1.0
@@ -61,9 +61,9 @@ class Step:
         return self._share.timer.is_running and self._share.timer.begun == self._number
 
     @property
-    def is_last_pass(self) -> bool:
-        """Whether `begin_pass` has been called for every pass."""
-        return self._begun == self.passes
+    def is_last_micro_batch(self) -> bool:
+        """Whether `begin_micro_batch` has been called for every micro-batch."""
+        return self._begun == self.micro_batches
 
     @property
     def is_of_old_run(self) -> bool:
@@ -76,8 +76,8 @@ class Step:
         return self._share.log_weight(self.samples)
 
     def load(self) -> Iterator[Any]:
-        """Yield the batch of each pass."""
-        return islice(self._loaded, self.passes)
+        """Yield the batch of each micro-batch."""
+        return islice(self._loaded, self.micro_batches)
 
     def load_others(self) -> list[Any]:
         """After `load`, return the rest of the step's samples in batches, if the source was told to count tokens."""
@@ -86,62 +86,62 @@ class Step:
         return others
 
     @contextmanager
-    def rehearsing(self) -> Iterator[None]:
-        """Restore the buffers after a pass that precedes those of the step, and do not count its time."""
+    def profiling(self) -> Iterator[None]:
+        """Restore the buffers after a micro-batch that precedes those of the step, and do not count its time."""
         self._share.timer.cancel()
-        with self._share.rehearsing():
+        with self._share.profiling():
             yield
         self._share.timer.begin()
         self._number = self._share.timer.begun
 
-    def begin_pass(self) -> None:
-        """Prepare the accumulated gradients for the next pass."""
-        current = self._part.passes[self._begun]
+    def begin_micro_batch(self) -> None:
+        """Prepare the accumulated gradients for the next micro-batch."""
+        current = self._part.micro_batches[self._begun]
         if not self._begun:
             self._factor = current.factor
         self._begun += 1
         self.fraction = current.fraction
         self.batch_size = len(current.samples) / current.fraction
-        lockstep = self._share.lockstep
-        if current.fraction < 1 and lockstep is not None and lockstep.is_on:
-            lockstep.conditions.begin_partial_pass()
-        self.resume_pass()
+        sync = self._share.sync
+        if current.fraction < 1 and sync is not None and sync.is_on:
+            sync.conditions.begin_partial_micro_batch()
+        self.resume_micro_batch()
 
-    def resume_pass(self, _losses: object = None) -> None:
+    def resume_micro_batch(self, _losses: object = None) -> None:
         """Prepare the gradients for a further backward pass on the same batch, after `finish`."""
-        factor = self._part.passes[self._begun - 1].factor
+        factor = self._part.micro_batches[self._begun - 1].factor
         if not self._is_current:
             return
         if factor != self._factor:
             scale_gradients_(self._share.tensors.parameters, self._factor / factor)
             self._factor = factor
-        if self.is_last_pass and self._share.lockstep is not None:
-            self._share.lockstep.expect_gradients(factor)
+        if self.is_last_micro_batch and self._share.sync is not None:
+            self._share.sync.expect_gradients(factor)
 
     def record(self, values: Sequence[Tensor | float]) -> None:
-        """Record up to `VALUES` numbers of the current pass, such as its loss, for `totals`."""
-        self._recorded.append((self._part.passes[self._begun - 1].factor, values[:VALUES]))
+        """Record up to `VALUES` numbers of the current micro-batch, such as its loss, for `totals`."""
+        self._recorded.append((self._part.micro_batches[self._begun - 1].factor, values[:VALUES]))
 
     def finish(self) -> None:
         """Give every parameter the gradient of the whole batch, or with local steps this rank's estimate of it.
 
         A loop with several backward passes for one batch calls this after each of them. With gradient accumulation, it
-        must also call `resume_pass` before each.
+        must also call `resume_micro_batch` before each.
         """
         share = self._share
         if not self._is_current:
             return
         self.load_others()
-        with share.timer.after_passes():
-            if share.lockstep is not None and share.lockstep.is_on:
-                weight = sum(each.factor for each in self._part.passes) / max(self.batches, 1)
-                self.totals = share.lockstep.average(self._factor, weight, self._values())
+        with share.timer.after_micro_batches():
+            if share.sync is not None and share.sync.is_on:
+                weight = sum(each.factor for each in self._part.micro_batches) / max(self.batches, 1)
+                self.totals = share.sync.average(self._factor, weight, self._values())
                 self._factor = weight  # with this factor, a further mean keeps the gradients as they are
             else:
                 scale_gradients_(share.tensors.parameters, self._factor)
-                self.totals = self._values() if self.passes else None
+                self.totals = self._values() if self.micro_batches else None
                 self._factor = 1.0
-        if not self.passes:
+        if not self.micro_batches:
             self._provide_gradient()
 
     def _values(self) -> list[float]:

@@ -1,4 +1,4 @@
-"""`Lockstep`, a machine's part in a run that averages gradients in every step.
+"""`GradientSync`, a machine's part in a run that averages gradients in every step.
 
 Such a run consists of rounds of steps. Between two rounds, the machines meet: each tells its `Status`, and all compute
 the same `Plan`. Within a round, they exchange only gradients.
@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from topokit.network.shares import Pace
-from topokit.network.ways import COMPRESSOR, LOCAL
+from topokit.network.strategies import COMPRESSOR, LOCAL
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.trees import bytes_per_number
 from topokit_trainer.common.messages import logger, warn
@@ -39,7 +39,7 @@ NO_GRADIENTS = "the loop computes no dense gradients with backward()"
 FIXED_SETTINGS = "the script's settings ask for them"
 
 
-class Lockstep(ABC):
+class GradientSync(ABC):
     """Averages the gradients of each step, and collects this machine's measurements. Groups provide the meetings.
 
     Attributes
@@ -65,7 +65,7 @@ class Lockstep(ABC):
         self._mean: GradientMean | None = None
         self._averaging: Averaging | None = None
         self._exchanges: list[float] = []
-        self._meeting = 0.0
+        self._planning = 0.0
         self._link: Link | None = None
         self._has_lost = False
         self._has_averaged = False  # in the current step
@@ -88,12 +88,12 @@ class Lockstep(ABC):
         """The number of steps that this machine's loop has taken."""
 
     @abstractmethod
-    def meet(self) -> None:
+    def replan(self) -> None:
         """Meet the other machines until there is a step for this machine to take, or the run has ended."""
 
-    def meet_without_waiting(self) -> bool:
-        """`meet`, but return False as soon as the others take steps without this machine. Only a site would wait."""
-        self.meet()
+    def replan_without_waiting(self) -> bool:
+        """`replan`, but return False as soon as the others take steps without this machine. Only a site would wait."""
+        self.replan()
         return True
 
     @abstractmethod
@@ -114,7 +114,7 @@ class Lockstep(ABC):
         return self.saved_plan
 
     @property
-    def needs_meeting(self) -> bool:
+    def needs_plan(self) -> bool:
         """Whether the plan has no further step for this machine."""
         plan = self.plan
         has_steps = plan.first <= self.step < plan.first + plan.steps
@@ -195,11 +195,11 @@ class Lockstep(ABC):
     # A meeting
 
     @contextmanager
-    def meeting(self) -> Iterator[None]:
+    def planning(self) -> Iterator[None]:
         """Time a meeting."""
         began = self._clock()
         yield
-        self._meeting = self._clock() - began
+        self._planning = self._clock() - began
 
     def status(self, last_step: int, pace: Pace | None, *, is_sure: bool, needs_samples: bool) -> Status:
         """Return what this machine tells the others. The arguments are those of `Status`."""
@@ -215,7 +215,7 @@ class Lockstep(ABC):
             has_lost=self._has_lost,
             link=None if self._link is None else Link(*map(_rounded, self._link)),
             exchange=None if exchange is None else _rounded(exchange),
-            meeting=_rounded(self._meeting),
+            planning=_rounded(self._planning),
             sums=tuple(_rounded(each, SUM_DIGITS) for each in sums),
             tolerance=_rounded(tolerance),
             order=hash_of(self._last_batches),

@@ -1,4 +1,4 @@
-"""The division of a split batch against exhaustive search, and the properties of the choice of a way."""
+"""The division of a split batch against exhaustive search, and the properties of the choice of a strategy."""
 
 import random
 from itertools import combinations, product
@@ -7,13 +7,13 @@ from math import ceil, exp, fsum, inf, log
 import pytest
 
 from topokit.network.shares import Pace, divide
-from topokit.network.ways import (
+from topokit.network.strategies import (
     FEWEST_ROUNDS,
     INEXACT_GAIN,
     LEAVING_GAIN,
     WORTHWHILE,
     ExchangeSeconds,
-    choose_way,
+    choose_strategy,
 )
 
 
@@ -84,50 +84,60 @@ def test_a_division_without_fixed_costs_is_the_one_that_stored_logs_replay():
 
 
 def ways_on_faster_links(draw):
-    """Return paces, the steps of a run, and its ways on links whose exchanges get shorter and shorter."""
+    """Return paces, the steps of a run, and its strategies on links whose exchanges get shorter and shorter."""
     paces = drawn_paces(draw, 4)
     steps = draw.choice([30, 45, 300, 10_000, inf])
     ratio = draw.uniform(0.1, 0.9)
     slowest = between(draw, 5, 50)
     exact = [slowest / 3**power for power in range(9)]
-    return paces, steps, [choose_way(paces, ExchangeSeconds(x, ratio * x, 1.2 * ratio * x), steps) for x in exact]
+    return paces, steps, [choose_strategy(paces, ExchangeSeconds(x, ratio * x, 1.2 * ratio * x), steps) for x in exact]
 
 
 @pytest.fixture(scope="module")
 def runs():
     draw = random.Random(0)
     found = [ways_on_faster_links(draw) for _ in range(40)]
-    assert {way.name for *_, ways in found for way in ways} == {"exact", "compressed", "local", "alone"}
+    assert {strategy.name for *_, strategies in found for strategy in strategies} == {
+        "exact",
+        "compressed",
+        "local",
+        "alone",
+    }
     return found
 
 
-def distance_from_one_machine(way):
-    return {"alone": 0, "exact": 0, "compressed": 1, "local": way.every}[way.name]
+def distance_from_one_machine(strategy):
+    return {"alone": 0, "exact": 0, "compressed": 1, "local": strategy.every}[strategy.name]
 
 
 def test_a_faster_link_is_slower_only_for_a_result_that_is_closer_to_one_machines(runs):
-    for _, steps, ways in runs:
-        for slow_link, fast_link in combinations(ways, 2):
+    for _, steps, strategies in runs:
+        for slow_link, fast_link in combinations(strategies, 2):
             if fast_link.seconds > LEAVING_GAIN * slow_link.seconds + WORTHWHILE / steps:
                 assert distance_from_one_machine(fast_link) < distance_from_one_machine(slow_link)
                 assert fast_link.is_affordable or fast_link.seconds <= INEXACT_GAIN * slow_link.seconds
 
 
 def test_a_faster_link_is_never_slower_in_the_same_way(runs):
-    for *_, ways in runs:
+    for *_, strategies in runs:
         by_kind = {}
-        for way in ways:
-            kind = way.name, way.every, tuple(way.counts)
-            assert way.seconds <= by_kind.get(kind, inf)
-            by_kind[kind] = way.seconds
+        for strategy in strategies:
+            kind = strategy.name, strategy.every, tuple(strategy.counts)
+            assert strategy.seconds <= by_kind.get(kind, inf)
+            by_kind[kind] = strategy.seconds
 
 
 def test_a_run_with_local_steps_has_twenty_rounds(runs):
     assert FEWEST_ROUNDS == 20
-    assert all(steps / way.every >= 20 for _, steps, ways in runs for way in ways if way.name == "local")
+    assert all(
+        steps / strategy.every >= 20
+        for _, steps, strategies in runs
+        for strategy in strategies
+        if strategy.name == "local"
+    )
 
 
 def test_no_way_is_noticeably_slower_than_the_fastest_machine_alone(runs):
-    for paces, steps, ways in runs:
+    for paces, steps, strategies in runs:
         alone = min(step_by_step(pace, pace.batch, 1) for pace in paces)
-        assert max(way.seconds for way in ways) <= LEAVING_GAIN * alone + WORTHWHILE / steps
+        assert max(strategy.seconds for strategy in strategies) <= LEAVING_GAIN * alone + WORTHWHILE / steps

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from topokit.errors import listed
 from topokit.network import format_seconds
 from topokit.network.shares import Pace, fastest_of
-from topokit.network.ways import ALONE, COMPRESSED, INEXACT_GAIN, LOCAL, WORTHWHILE, ExchangeSeconds, Way
+from topokit.network.strategies import ALONE, COMPRESSED, INEXACT_GAIN, LOCAL, WORTHWHILE, ExchangeSeconds, Strategy
 from topokit_trainer.mixer.split.status import Plan
 
 NAMED = 4  # machines
@@ -20,44 +20,46 @@ def forced_local(reason: str) -> str:
     return f"split batch: the machines take local steps, because {reason}; {NOT_EXACT}"
 
 
-def choice(plan: Plan, way: Way, exchanges: ExchangeSeconds, paces: Mapping[str, Pace]) -> str:
-    """Return the line for a way that the run has chosen."""
-    parts = [_what_and_why(plan, way, exchanges, paces)]
+def choice(plan: Plan, strategy: Strategy, exchanges: ExchangeSeconds, paces: Mapping[str, Pace]) -> str:
+    """Return the line for a strategy that the run has chosen."""
+    parts = [_what_and_why(plan, strategy, exchanges, paces)]
     idle = [name for name in paces if not plan.counts.get(name)]
-    if idle and way.name != ALONE:
+    if idle and strategy.name != ALONE:
         parts.append(f"{listed(idle, NAMED)} would only delay a step, and {'get' if idle[1:] else 'gets'} no samples")
     fastest = list(paces)[fastest_of(list(paces.values()))]
     alone = paces[fastest].seconds(paces[fastest].batch)
-    if way.name != ALONE and alone * INEXACT_GAIN < way.seconds:
+    if strategy.name != ALONE and alone * INEXACT_GAIN < strategy.seconds:
         parts.append(f"{fastest} alone would need only {_rounded(alone)} per step")
     if not plan.is_exact:
         parts.append(NOT_EXACT)
     return f"split batch: {'; '.join(parts)}"
 
 
-def _what_and_why(plan: Plan, way: Way, exchanges: ExchangeSeconds, paces: Mapping[str, Pace]) -> str:
+def _what_and_why(plan: Plan, strategy: Strategy, exchanges: ExchangeSeconds, paces: Mapping[str, Pace]) -> str:
     members = listed(plan.counts, NAMED)
-    step = f"a step of {_rounded(way.compute)}"
-    if way.name == ALONE:
+    step = f"a step of {_rounded(strategy.compute)}"
+    if strategy.name == ALONE:
         others = listed([name for name in paces if name not in plan.counts], NAMED)
         return (
             f"{members} trains alone, because {others} would not clearly shorten {step}, given the speeds and an "
             f"exchange of {_rounded(exchanges.exact)}"
         )
-    if way.name == LOCAL:
+    if strategy.name == LOCAL:
         return (
-            f"{members} average after every {way.every} local steps, because even compressed gradients would add "
+            f"{members} average after every {strategy.every} local steps, because even compressed gradients would add "
             f"{_rounded(exchanges.compressed)} to {step}"
         )
-    if way.name == COMPRESSED:
+    if strategy.name == COMPRESSED:
         return (
             f"{members} average gradients that are compressed with {plan.compressor}, because exact ones would add "
             f"{_rounded(exchanges.exact)} to {step}"
         )
-    exact = f"{members} average their gradients in every step, which adds {_rounded(way.exchange)} to {step}"
-    if way.is_affordable:
+    exact = f"{members} average their gradients in every step, which adds {_rounded(strategy.exchange)} to {step}"
+    if strategy.is_affordable:
         return exact
-    return f"{exact}, because no other way would shorten the whole run by {WORTHWHILE:g} s and {INEXACT_GAIN - 1:.0%}"
+    return (
+        f"{exact}, because no other strategy would shorten the whole run by {WORTHWHILE:g} s and {INEXACT_GAIN - 1:.0%}"
+    )
 
 
 def _rounded(seconds: float) -> str:

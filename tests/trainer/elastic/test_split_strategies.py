@@ -8,8 +8,8 @@ from numpy.testing import assert_allclose
 from topokit_trainer.elastic.quorum.entries import read_log
 from topokit_trainer.elastic.quorum.roles import Quorum
 
-from support.elastic import lockstep
-from support.elastic.lockstep import (
+from support.elastic import split
+from support.elastic.split import (
     STEPS,
     assert_one_machine,
     one_machine,
@@ -62,7 +62,7 @@ def by_equations(found, first, every):
         for batches in rounds:
             fast = slow_weights
             for samples in batches:
-                passes = np.array_split(samples[::-1], lockstep.ACCUMULATION)
+                passes = np.array_split(samples[::-1], split.ACCUMULATION)
                 fast = fast - 0.02 * (fast - np.mean([targets(each).mean(0) for each in passes], 0))
             changes.append(slow_weights - fast)
         w = np.array([sum(map(len, batches)) for batches in rounds], dtype=float)

@@ -1,4 +1,4 @@
-"""Choose how machines share one batch. The trainer calls `choose_way` with measured times, the planner with predicted.
+"""Choose how machines share one batch. The trainer calls `choose_strategy` with measured times, the planner with predicted.
 
 ==============  ========================================================================================================
 ``exact``       the machines average their gradients in every step, and get one machine's result
@@ -17,21 +17,21 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 from topokit.network.shares import Pace, divide, fastest_of
 
-WayName: TypeAlias = Literal["exact", "compressed", "local", "alone"]
+StrategyName: TypeAlias = Literal["exact", "compressed", "local", "alone"]
 EXACT: Final = "exact"
 COMPRESSED: Final = "compressed"
 LOCAL: Final = "local"
 ALONE: Final = "alone"
 
-COMPRESSOR = "int:4"  # of the ways that are not exact, unless the script names another
+COMPRESSOR = "int:4"  # of the strategies that are not exact, unless the script names another
 LOCAL_STEPS = 15  # the default of `every`, where a run takes local steps without choosing them
 AFFORDABLE = 0.15  # the fraction of the time that exchanges may take
 FEWEST_ROUNDS = 20  # a run with fewer rounds of local steps ends at a clearly higher loss
-WORTHWHILE = 5.0  # seconds; to save less, a run keeps the exact way with all machines
+WORTHWHILE = 5.0  # seconds; to save less, a run keeps the exact strategy with all machines
 FORESIGHT = (
-    4  # a run gives up the exact way if that saves as much within this many times the steps that it has measured
+    4  # a run gives up the exact strategy if that saves as much within this many times the steps that it has measured
 )
-INEXACT_GAIN = 1.08  # the speed-up over the exact ways for which a run gives up the exact result
+INEXACT_GAIN = 1.08  # the speed-up over the exact strategies for which a run gives up the exact result
 LEAVING_GAIN = 1.01  # the speed-up for which machines are left out of the exchanges
 BACKWARD = 0.6  # the fraction of a pass during which its gradients can travel
 HIDEABLE = 0.8  # the fraction of the gradients that can travel by then; those of the first layers come too late
@@ -46,8 +46,8 @@ class ExchangeSeconds(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Way:
-    """A way to share a batch, with its predicted seconds per step.
+class Strategy:
+    """A strategy to share a batch, with its predicted seconds per step.
 
     Attributes
     ----------
@@ -59,7 +59,7 @@ class Way:
         The steps between two exchanges.
     """
 
-    name: WayName
+    name: StrategyName
     counts: dict[int, int]
     compute: float
     exchange: float
@@ -76,7 +76,7 @@ class Way:
         return self.exchange * (1 - AFFORDABLE) <= self.compute * AFFORDABLE
 
 
-def choose_way(
+def choose_strategy(
     paces: Sequence[Pace],
     exchanges: ExchangeSeconds,
     steps: float,
@@ -84,10 +84,10 @@ def choose_way(
     horizon: float | None = None,
     needs_samples: bool = False,
     may_leave: bool = True,
-) -> Way:
-    """Return the first of the ways exact, compressed and local that the network affords and that beats one machine.
+) -> Strategy:
+    """Return the first of the strategies exact, compressed and local that the network affords and that beats one machine.
 
-    If the network affords none, return the fastest way.
+    If the network affords none, return the fastest strategy.
 
     Parameters
     ----------
@@ -96,7 +96,7 @@ def choose_way(
     steps : float
         The steps of the whole run; infinite if they are unknown.
     horizon : float, optional
-        The steps in which another way must save `WORTHWHILE` seconds against the exact way. Default: `steps`.
+        The steps in which another strategy must save `WORTHWHILE` seconds against the exact strategy. Default: `steps`.
     needs_samples : bool
         Whether a machine that takes part in a step needs a sample.
     may_leave : bool
@@ -106,8 +106,8 @@ def choose_way(
     --------
     >>> paces = [Pace(speed=12, batch=12)] * 3
     >>> for exact in (0.01, 0.3, 3, 1000):
-    ...     way = choose_way(paces, ExchangeSeconds(exact, exact / 7, exact / 7), steps=600)
-    ...     print(way.name, way.every, round(way.seconds, 2))
+    ...     strategy = choose_strategy(paces, ExchangeSeconds(exact, exact / 7, exact / 7), steps=600)
+    ...     print(strategy.name, strategy.every, round(strategy.seconds, 2))
     exact 1 0.34
     compressed 1 0.38
     local 8 0.39
@@ -124,9 +124,9 @@ def choose_way(
     if not exact.is_affordable:
         compressed = _with_helpful(paces, exchanges.compressed, needs_samples, may_leave, COMPRESSED)
         local = _local(paces, exchanges.local, steps, all_steps=needs_samples and not may_leave)
-        faster = [way for way in (compressed, *local) if way.seconds * INEXACT_GAIN <= chosen.seconds]
-        affordable = [way for way in faster if way.is_affordable]
-        chosen = affordable[0] if affordable else min(faster, key=lambda way: way.seconds, default=chosen)
+        faster = [strategy for strategy in (compressed, *local) if strategy.seconds * INEXACT_GAIN <= chosen.seconds]
+        affordable = [strategy for strategy in faster if strategy.is_affordable]
+        chosen = affordable[0] if affordable else min(faster, key=lambda strategy: strategy.seconds, default=chosen)
     saves_little = everyone.seconds - chosen.seconds < WORTHWHILE / (steps if horizon is None else horizon)
     return everyone if saves_little else chosen
 
@@ -153,21 +153,21 @@ def overlap_seconds(paces: Sequence[Pace]) -> float:
 
 
 def _together(
-    paces: Sequence[Pace], members: Sequence[int], exchange: float, needs_samples: bool, name: WayName = EXACT
-) -> Way:
-    """Return the way in which `members` average their gradients."""
+    paces: Sequence[Pace], members: Sequence[int], exchange: float, needs_samples: bool, name: StrategyName = EXACT
+) -> Strategy:
+    """Return the strategy in which `members` average their gradients."""
     own = [paces[k] for k in members]
     counts = divide(own[0].batch, 1, own, all_steps=needs_samples)
     by_member = dict(zip(members, counts, strict=True))
     if len(members) == 1:
-        return Way(ALONE, by_member, step_seconds(own, counts), 0.0)
-    return Way(name, by_member, step_seconds(own, counts), exchange)
+        return Strategy(ALONE, by_member, step_seconds(own, counts), 0.0)
+    return Strategy(name, by_member, step_seconds(own, counts), exchange)
 
 
 def _with_helpful(
-    paces: Sequence[Pace], exchange: float, needs_samples: bool, may_leave: bool, name: WayName = EXACT
-) -> Way:
-    """Return the way with all machines, or without those that only delay the others."""
+    paces: Sequence[Pace], exchange: float, needs_samples: bool, may_leave: bool, name: StrategyName = EXACT
+) -> Strategy:
+    """Return the strategy with all machines, or without those that only delay the others."""
     everyone = _together(paces, range(len(paces)), exchange, needs_samples, name)
     helpful = [k for k, count in enumerate(divide(paces[0].batch, 1, paces)) if count]
     if not may_leave or len(helpful) == len(paces):
@@ -176,8 +176,8 @@ def _with_helpful(
     return fewer if fewer.seconds * LEAVING_GAIN < everyone.seconds else everyone
 
 
-def _local(paces: Sequence[Pace], exchange: float, steps: float, *, all_steps: bool) -> list[Way]:
-    """Return the way with the fewest local steps that the network affords, unless the run is too short for any."""
+def _local(paces: Sequence[Pace], exchange: float, steps: float, *, all_steps: bool) -> list[Strategy]:
+    """Return the strategy with the fewest local steps that the network affords, unless the run is too short for any."""
     most = inf if steps == inf else steps // FEWEST_ROUNDS
     if most < 2:
         return []
@@ -185,8 +185,8 @@ def _local(paces: Sequence[Pace], exchange: float, steps: float, *, all_steps: b
     while True:  # longer rounds can be divided more evenly, which shortens their steps again
         counts = divide(paces[0].batch * every, every, paces, all_steps=all_steps)
         seconds = max(pace.seconds(count, every) for pace, count in zip(paces, counts, strict=True))
-        way = Way(LOCAL, dict(enumerate(counts)), seconds / every, exchange / every, every)
-        if way.is_affordable or every >= most:
-            return [way]
-        needed = ceil(exchange * (1 - AFFORDABLE) / (way.compute * AFFORDABLE))
+        strategy = Strategy(LOCAL, dict(enumerate(counts)), seconds / every, exchange / every, every)
+        if strategy.is_affordable or every >= most:
+            return [strategy]
+        needed = ceil(exchange * (1 - AFFORDABLE) / (strategy.compute * AFFORDABLE))
         every = int(min(max(needed, every + 1), most))

@@ -31,16 +31,16 @@ from topokit_trainer.elastic.quorum.reports import FINISHED, OBSERVING
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.state import RunState
 from topokit_trainer.mixer.split.gradients import Contribution
-from topokit_trainer.mixer.split.lockstep import Lockstep
 from topokit_trainer.mixer.split.plan import next_plan
 from topokit_trainer.mixer.split.status import Plan, Status
+from topokit_trainer.mixer.split.sync import GradientSync
 
 T = TypeVar("T")
 
 ITEM = "training-state"
 
 
-class SiteLockstep(Lockstep):
+class SiteSync(GradientSync):
     """Averages gradients among the sites of a quorum, and keeps their training states equal.
 
     Attributes
@@ -78,19 +78,19 @@ class SiteLockstep(Lockstep):
         return self._state.position.step
 
     @property
-    def needs_meeting(self) -> bool:
+    def needs_plan(self) -> bool:
         """Whether the plan has no further step for this site."""
-        return super().needs_meeting or not self._takes_part()
+        return super().needs_plan or not self._takes_part()
 
     def _takes_part(self) -> bool:
         return self.name in self.plan.counts and self._state.position.earlier_steps == self.plan.first
 
-    def meet(self) -> None:
+    def replan(self) -> None:
         """Attend quorums until this site has a step to take, or the run has ended."""
         self.run_round()
 
-    def meet_without_waiting(self) -> bool:
-        """`meet`, but return False as soon as the others take steps without this site."""
+    def replan_without_waiting(self) -> bool:
+        """`replan`, but return False as soon as the others take steps without this site."""
         self._may_wait = False
         try:
             self.run_round()
@@ -106,7 +106,7 @@ class SiteLockstep(Lockstep):
             return is_ready
         if not self._takes_part():
             return self._may_wait
-        return self._replay is not None and self._replay.ends_lockstep(0)
+        return self._replay is not None and self._replay.ends_sync_round(0)
 
     # A step
 

@@ -14,14 +14,14 @@ from torch import nn
 
 from topokit.errors import InputError
 from topokit_cli.main import main
-from topokit_trainer.elastic.protocol.lockstep import SiteLockstep
+from topokit_trainer.elastic.protocol.sync import SiteSync
 from topokit_trainer.elastic.quorum.entries import read_log
 from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.transfers.outbox import Outbox
 
-from support.elastic import lockstep, sites
-from support.elastic.lockstep import (
+from support.elastic import sites, split
+from support.elastic.split import (
     STEPS,
     Regression,
     assert_one_machine,
@@ -39,7 +39,7 @@ from support.processes.ranks import run_ranks
 
 slow = pytest.mark.slow
 needs_torchft = pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")
-BATCH = lockstep.SIZE * lockstep.ACCUMULATION
+BATCH = split.SIZE * split.ACCUMULATION
 LOOPS = pytest.mark.parametrize("by_step", [True, False], ids=["by step", "plain"])
 FAST_AND_SLOW = {"a": {"cost": 1}, "b": {"cost": 100}}
 
@@ -131,7 +131,7 @@ def lose_the_step_of(victim):
         cut_stream(site, "c", 2)
 
     def die_in_quorum(site):
-        site.mixer._group.share.lockstep._copy_state = die
+        site.mixer._group.share.sync._copy_state = die
 
     own = {name: {"faults": {}} for name in "abc"}
     own["a"]["faults"][4] = cut
@@ -185,15 +185,15 @@ def test_sites_with_unequal_numbers_of_backward_passes_get_an_error():
 
 
 @slow
-@pytest.mark.parametrize("moment", ["probe", "rehearsal"])
+@pytest.mark.parametrize("moment", ["probe", "profiling"])
 def test_a_site_dies_before_the_first_step(moment, tmp_path):
     def before(site):
         def probe():
             on_send(site.mixer, 9, die)
-            SiteLockstep.probe(site.mixer._group.share.lockstep)
+            SiteSync.probe(site.mixer._group.share.sync)
 
         if not site.run.replayed and moment == "probe":
-            site.mixer._group.share.lockstep.probe = probe
+            site.mixer._group.share.sync.probe = probe
         elif not site.run.replayed:
             site.script.backward = die
 
@@ -459,15 +459,15 @@ def lighthouse():
 @pytest.mark.dist
 def test_sites_of_two_ranks_with_ddp_or_fsdp_equal_one_machine(lighthouse, tmp_path):
     """In step 4, the ranks of one site cannot have equal parts."""
-    cases = list(product((lockstep.with_ddp, lockstep.with_fsdp), (True, False), ((0.001, 0.0013), (1, 100))))
+    cases = list(product((split.with_ddp, split.with_fsdp), (True, False), ((0.001, 0.0013), (1, 100))))
     runs = [
         (lighthouse(2), [{"model": model, "by_step": by_step, "cost": cost} for cost in costs])
         for model, by_step, costs in cases
     ]
-    ranks = run_ranks(lockstep.in_two_sites, 4, tmp_path, runs)
+    ranks = run_ranks(split.in_two_sites, 4, tmp_path, runs)
     for case, results in zip(cases, zip(*ranks, strict=True), strict=True):
         for weights in results:
-            assert_allclose(weights, one_machine(steps=lockstep.FEW_STEPS), rtol=0, atol=1e-11, err_msg=str(case))
+            assert_allclose(weights, one_machine(steps=split.FEW_STEPS), rtol=0, atol=1e-11, err_msg=str(case))
             assert_array_equal(weights, results[0])
 
 
@@ -482,11 +482,11 @@ def test_a_process_is_killed_during_an_exchange_under_a_real_lighthouse(lighthou
         for name in "abc":
             pipes[name], end = sites.CONTEXT.Pipe()
             options = {"min_sites": 3, "log": tmp_path, "killed_at": 4 if name == "c" else None}
-            running[name] = start(lockstep.report_from_process, end, name, address, options)
+            running[name] = start(split.report_from_process, end, name, address, options)
             end.close()
         found = [pipes[name].recv() for name in "ab"]
         running["c"].join(100)
     assert running["c"].exitcode == -signal.SIGKILL
-    assert_allclose(found[0], one_machine(steps=lockstep.FEW_STEPS), rtol=0, atol=1e-11)
+    assert_allclose(found[0], one_machine(steps=split.FEW_STEPS), rtol=0, atol=1e-11)
     assert_array_equal(*found)
     assert any("c left: no answer" in event for event in events(tmp_path))

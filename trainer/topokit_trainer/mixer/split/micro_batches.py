@@ -1,7 +1,7 @@
 """Cut a rank's part of a step into forward and backward passes, and weight them as one machine weights its samples.
 
-One machine computes the gradient of the mean loss of each of the step's batches, and adds these gradients. A pass over
-p samples of a batch of n therefore counts p / n times. A machine's part is cut so that the samples of a pass have one
+One machine computes the gradient of the mean loss of each of the step's batches, and adds these gradients. A micro-batch over
+p samples of a batch of n therefore counts p / n times. A machine's part is cut so that the samples of a micro-batch have one
 such weight. Parts that consist of whole batches keep them, which a contrastive loss needs.
 """
 
@@ -15,16 +15,16 @@ from typing import Any, NamedTuple, TypeVar
 T = TypeVar("T")
 
 
-class Pass(NamedTuple):
+class MicroBatch(NamedTuple):
     """The indices of the samples of one forward and backward pass.
 
     Attributes
     ----------
     factor : float
-        The weight of the gradient of this pass, after the ranks of a site have averaged it. 0 for a pass that only
+        The weight of the gradient of this micro-batch, after the ranks of a site have averaged it. 0 for a micro-batch that only
         keeps a loop going.
     fraction : float
-        The size of this pass, relative to the script's batch.
+        The size of this micro-batch, relative to the script's batch.
     """
 
     samples: list[Any]
@@ -32,7 +32,7 @@ class Pass(NamedTuple):
     fraction: float = 1.0
 
 
-class Part(NamedTuple):
+class LocalBatch(NamedTuple):
     """A rank's part of a step.
 
     Attributes
@@ -43,7 +43,7 @@ class Part(NamedTuple):
         The samples of the step that this rank does not train on.
     """
 
-    passes: list[Pass]
+    micro_batches: list[MicroBatch]
     batches: int
     others: list[Any]
 
@@ -54,11 +54,11 @@ class Cutter(NamedTuple):
     Attributes
     ----------
     size, least : int
-        The script's batch size, and the fewest samples in a pass.
+        The script's batch size, and the fewest samples in a micro-batch.
     accumulation : int
         The script's batches per step.
     is_flexible : bool
-        Whether a step may have fewer passes than that, or none.
+        Whether a step may have fewer micro-batches than that, or none.
     """
 
     size: int
@@ -66,13 +66,13 @@ class Cutter(NamedTuple):
     accumulation: int
     is_flexible: bool
 
-    def part_of(self, batches: Sequence[Sequence[Any]], places: range, rank: int = 0, ranks: int = 1) -> Part:
+    def part_of(self, batches: Sequence[Sequence[Any]], places: range, rank: int = 0, ranks: int = 1) -> LocalBatch:
         """Return a rank's part, if its machine has the samples at `places` among those of the step's `batches`.
 
         Examples
         --------
-        >>> Cutter(4, 1, 3, True).part_of(["abcd", "efgh", "ij"], range(5, 10)).passes
-        [Pass(samples=['f', 'g', 'h'], factor=0.75, fraction=0.75), Pass(samples=['i', 'j'], factor=1.0, fraction=1.0)]
+        >>> Cutter(4, 1, 3, True).part_of(["abcd", "efgh", "ij"], range(5, 10)).micro_batches
+        [MicroBatch(samples=['f', 'g', 'h'], factor=0.75, fraction=0.75), MicroBatch(samples=['i', 'j'], factor=1.0, fraction=1.0)]
         """
         samples = [sample for batch in batches for sample in batch]
         sizes = [len(batch) for batch in batches for _ in batch]
@@ -80,19 +80,23 @@ class Cutter(NamedTuple):
         # DDP weights a site's ranks equally. If they cannot have equal parts, several of them compute the same part.
         groups = gcd(ranks, *map(len, runs))
         runs = [run[rank % groups :: groups] for run in runs]
-        passes = []
+        micro_batches = []
         for run, count in zip(runs, self._counts(runs, sizes), strict=True):
             for piece in evenly(run, count):
                 fraction = len(piece) / sizes[run[0]]
-                passes.append(Pass(self._filled([samples[place] for place in piece]), groups * fraction, fraction))
-        passes.sort(key=lambda each: each.factor)  # each change of the factor rescales the accumulated gradients
-        missing = 0 if self.is_flexible else self.accumulation - len(passes)
+                micro_batches.append(
+                    MicroBatch(self._filled([samples[place] for place in piece]), groups * fraction, fraction)
+                )
+        micro_batches.sort(key=lambda each: each.factor)  # each change of the factor rescales the accumulated gradients
+        missing = 0 if self.is_flexible else self.accumulation - len(micro_batches)
         own = {place for run in runs for place in run}
         others = [sample for place, sample in enumerate(samples) if place not in own]
-        return Part([Pass(self._filled(samples[:1]), factor=0.0)] * missing + passes, len(batches), others)
+        return LocalBatch(
+            [MicroBatch(self._filled(samples[:1]), factor=0.0)] * missing + micro_batches, len(batches), others
+        )
 
     def _counts(self, runs: Sequence[Sequence[int]], sizes: Sequence[int]) -> list[int]:
-        """Return the number of passes for each run of samples with one weight."""
+        """Return the number of micro-batches for each run of samples with one weight."""
         counts = [ceil(len(run) / sizes[run[0]]) for run in runs]
         while runs and not self.is_flexible and sum(counts) < self.accumulation:
             longest = max(range(len(runs)), key=lambda k: len(runs[k]) // (counts[k] + 1))
@@ -101,20 +105,20 @@ class Cutter(NamedTuple):
             counts[longest] += 1
         return counts
 
-    def local_part(self, samples: Sequence[Any], others: list[Any], *, is_weighted: bool) -> Part:
-        """Return the passes of a local step. If `is_weighted`, their gradient estimates that of the whole batch."""
+    def local_part(self, samples: Sequence[Any], others: list[Any], *, is_weighted: bool) -> LocalBatch:
+        """Return the micro-batches of a local step. If `is_weighted`, their gradient estimates that of the whole batch."""
         count = ceil(len(samples) / self.size) if self.is_flexible else self.accumulation
         pieces = evenly(samples, min(count, max(len(samples) // self.least, 1))) if samples else []
         if not is_weighted:
-            return Part([Pass(self._filled(piece)) for piece in pieces], len(pieces), [])
-        passes = [
-            Pass(self._filled(piece), self.accumulation * len(piece) / len(samples), len(piece) / self.size)
+            return LocalBatch([MicroBatch(self._filled(piece)) for piece in pieces], len(pieces), [])
+        micro_batches = [
+            MicroBatch(self._filled(piece), self.accumulation * len(piece) / len(samples), len(piece) / self.size)
             for piece in sorted(pieces, key=len)
         ]
-        return Part(passes, self.accumulation, others)
+        return LocalBatch(micro_batches, self.accumulation, others)
 
     def _filled(self, samples: Sequence[Any]) -> list[Any]:
-        """Repeat a single sample if a pass needs more. That does not change the mean loss."""
+        """Repeat a single sample if a micro-batch needs more. That does not change the mean loss."""
         return list(samples) * ceil(self.least / len(samples))
 
 

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.routing import schedules
-from topokit_trainer.mixer.split import lockstep
+from topokit_trainer.mixer.split import sync
 from topokit_trainer.mixer.split.gradients import GradientMean
 from topokit_trainer.mixer.split.status import Link
 
@@ -137,7 +137,7 @@ class Site(threads.Site):
             for batches in self.script.steps_of(mixer, self._by_step):
                 self._faults.pop(self.step, lambda _: None)(self)
                 samples = self.script.take_step(self.step, batches, self._cost(self))
-                if mixer._group.share.lockstep.is_void:
+                if mixer._group.share.sync.is_void:
                     self.undone += 1
                 else:
                     self.taken[self.step] = mixer.rounds, samples
@@ -164,7 +164,7 @@ def slow_link(latency=0.0, transfer=0.0):
 
     with ExitStack() as stack:
         stack.enter_context(mock.patch.object(GradientMean, "average_", slowly))
-        stack.enter_context(mock.patch.object(lockstep, "measure_link", return_value=Link(latency, transfer, 0.0)))
+        stack.enter_context(mock.patch.object(sync, "measure_link", return_value=Link(latency, transfer, 0.0)))
         yield
 
 
