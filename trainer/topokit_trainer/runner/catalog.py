@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 
@@ -32,7 +33,40 @@ EXCHANGE_OPTIONS = ("fragments", "outer_overlap", "outer_compressor")  # used by
 # Texts that the algorithms with an exact mean share
 ANY_SCHEDULE = "any schedule: only its number of nodes is used, and its trees if it has any"
 EXACT_MEAN_MEMORY = "two models more, a third for error feedback; two fragments with --outer-overlap"
-EXACT_MEAN_TRAFFIC = "2 (n - 1)/n models every --local-steps (as a ring all-reduce); less with --outer-compressor"
+
+
+# What the algorithms of a family have in common
+_outer = partial(AlgorithmFacts, home="outer_steps:OuterGossip", options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS), kept=2)
+_outer_gossip = partial(
+    _outer,
+    needs="doubly stochastic rounds: cyclic, sampled or matchings",
+    memory="two models more: slow weights and outer momentum; two fragments with --outer-overlap",
+    sent=1,
+    traffic="one model per message every --local-steps; less with --outer-compressor",
+)
+_outer_mean = partial(
+    _outer,
+    needs=ANY_SCHEDULE,
+    averaging="all-reduce",
+    memory=EXACT_MEAN_MEMORY,
+    traffic="2 (n - 1)/n models every --local-steps (as a ring all-reduce); less with --outer-compressor",
+)
+_outer_sparse = partial(
+    _outer,
+    needs=ANY_SCHEDULE,
+    averaging="gather",
+    memory="two models more: slow weights and error buffer; two fragments with --outer-overlap",
+    traffic="n - 1 sparse messages sent and received every --local-steps, each 0.009 models by default",
+)
+_compressed = partial(
+    AlgorithmFacts,
+    home="compressed:CompressedGossip",
+    needs="symmetric doubly stochastic rounds: cyclic, sampled from a list or matchings",
+    options=("local_steps", "compressor", "compress_by", "consensus_step", "trigger"),
+    kept=1,
+    memory="one model more (public estimate), one per neighbour on another rank; more if the rounds differ",
+    traffic="one compressed model per message after every --local-steps; one byte if the --trigger does not fire",
+)
 
 ALGORITHMS: dict[str, AlgorithmFacts] = {
     "ad-psgd": AlgorithmFacts(
@@ -73,13 +107,9 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         traffic="one model per message",
         source="Ding et al. 2023",
     ),
-    "choco-sgd": AlgorithmFacts(
-        home="compressed:CompressedGossip",
+    "choco-sgd": _compressed(
         summary="compressed D-SGD: nodes send compressed corrections to public estimates, and mix the estimates",
-        needs="symmetric doubly stochastic rounds: cyclic, sampled from a list or matchings",
         options=("compressor", "compress_by", "consensus_step"),
-        kept=1,
-        memory="one model more (public estimate), one per neighbour on another rank; more if the rounds differ",
         traffic="one compressed model per message; its size depends on --compressor",
         source="Koloskova et al. 2019, 2020",
     ),
@@ -114,35 +144,20 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         traffic="one model per message",
         source="Tang et al. 2018 (D2); Yuan et al. 2019 (exact diffusion)",
     ),
-    "gasloc": AlgorithmFacts(
-        home="outer_steps:OuterGossip",
+    "gasloc": _outer_gossip(
         summary="many local steps, then an outer step with momentum on the change between successive messages",
-        needs="doubly stochastic rounds: cyclic, sampled or matchings",
-        options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
-        kept=2,
         memory="two models more: slow weights and the previous message; three fragments with --outer-overlap",
-        sent=1,
-        traffic="one model per message every --local-steps; less with --outer-compressor",
         source="GASLoC, arXiv:2606.11081",
     ),
-    "gossip-diloco": AlgorithmFacts(
-        home="outer_steps:OuterGossip",
+    "gossip-diloco": _outer_gossip(
         summary="DiLoCo by gossip: many local steps, then an outer step with momentum, mixed with neighbours",
-        needs="doubly stochastic rounds: cyclic, sampled or matchings",
         options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS, "momentum_mixing"),
-        kept=2,
-        memory="two models more: slow weights and outer momentum; two fragments with --outer-overlap",
-        sent=1,
-        traffic="one model per message every --local-steps; less with --outer-compressor",
         source="Douillard et al. 2023 (DiLoCo), with gossip in the place of its all-reduce",
     ),
-    "gossip-isoloco": AlgorithmFacts(
-        home="outer_steps:OuterGossip",
+    "gossip-isoloco": _outer(
         summary="isoloco without an all-reduce: one period of an exact schedule gives the mean outer gradient",
         needs="hyper-cuboid, or one-peer graphs of 2^k nodes",
-        options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
         averaging="period",
-        kept=2,
         memory=EXACT_MEAN_MEMORY,
         sent=1,
         traffic="one model per message, a whole period every --local-steps; 0.14 models with --outer-compressor int:4",
@@ -158,26 +173,13 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         traffic="two models per message: parameters and tracker",
         source="Di Lorenzo, Scutari 2016; Pu, Nedic 2021",
     ),
-    "isotropic": AlgorithmFacts(
-        home="outer_steps:OuterGossip",
+    "isotropic": _outer_gossip(
         summary="gossip-diloco, where each node first makes the singular values of its outer gradient equal",
-        needs="doubly stochastic rounds: cyclic, sampled or matchings",
-        options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
-        kept=2,
-        memory="two models more: slow weights and outer momentum; two fragments with --outer-overlap",
-        sent=1,
-        traffic="one model per message every --local-steps; less with --outer-compressor",
         source="IsoLoCo, arXiv:2607.03011, applied before gossip instead of after an all-reduce",
     ),
-    "noloco": AlgorithmFacts(
-        home="outer_steps:OuterGossip",
+    "noloco": _outer_gossip(
         summary="many local steps, then a momentum step towards the average of the neighbours' weights",
         needs="doubly stochastic rounds: cyclic, sampled or matchings; random pairs in its paper",
-        options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
-        kept=2,
-        memory="two models more: slow weights and outer momentum; two fragments with --outer-overlap",
-        sent=1,
-        traffic="one model per message every --local-steps; less with --outer-compressor",
         source="Kolehmainen et al. 2025",
     ),
     "power-gossip": AlgorithmFacts(
@@ -223,47 +225,21 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         traffic="one model per message, to each neighbour",
         source="Vogels et al. 2021",
     ),
-    "sparse-isoloco": AlgorithmFacts(
-        home="outer_steps:OuterGossip",
+    "sparse-isoloco": _outer_sparse(
         summary="sparseloco, where each node first makes the singular values of its outer gradient equal",
-        needs=ANY_SCHEDULE,
-        options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
-        averaging="gather",
-        kept=2,
-        memory="two models more: slow weights and error buffer; two fragments with --outer-overlap",
-        traffic="n - 1 sparse messages sent and received every --local-steps, each 0.009 models by default",
         source="SparseLoCo, arXiv:2508.15706, with the isotropy of IsoLoCo, arXiv:2607.03011",
     ),
-    "sparseloco": AlgorithmFacts(
-        home="outer_steps:OuterGossip",
+    "sparseloco": _outer_sparse(
         summary="many local steps, then each node sends 3 % of its outer gradient to all others, in 2 bits",
-        needs=ANY_SCHEDULE,
-        options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
-        averaging="gather",
-        kept=2,
-        memory="two models more: slow weights and error buffer; two fragments with --outer-overlap",
-        traffic="n - 1 sparse messages sent and received every --local-steps, each 0.009 models by default",
         source="SparseLoCo, arXiv:2508.15706",
     ),
-    "sparq-sgd": AlgorithmFacts(
-        home="compressed:CompressedGossip",
+    "sparq-sgd": _compressed(
         summary="choco-sgd with local steps, and nodes send nothing while their weights have changed little",
-        needs="symmetric doubly stochastic rounds: cyclic, sampled from a list or matchings",
-        options=("local_steps", "compressor", "compress_by", "consensus_step", "trigger"),
-        kept=1,
-        memory="one model more (public estimate), one per neighbour on another rank; more if the rounds differ",
-        traffic="one compressed model per message after every --local-steps; one byte if the --trigger does not fire",
         source="Singh et al. 2019",
     ),
-    "squarm-sgd": AlgorithmFacts(
-        home="compressed:CompressedGossip",
+    "squarm-sgd": _compressed(
         summary="sparq-sgd with local Nesterov momentum",
-        needs="symmetric doubly stochastic rounds: cyclic, sampled from a list or matchings",
-        options=("local_steps", "compressor", "compress_by", "consensus_step", "trigger"),
         nesterov=True,
-        kept=1,
-        memory="one model more (public estimate), one per neighbour on another rank; more if the rounds differ",
-        traffic="one compressed model per message after every --local-steps; one byte if the --trigger does not fire",
         source="Singh et al. 2021",
     ),
     "teleportation": AlgorithmFacts(
@@ -287,48 +263,22 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         traffic="2 (n - 1)/n models per step (as a ring all-reduce)",
         source="Li et al. 2020 (DDP)",
     ),
-    "diloco": AlgorithmFacts(
-        home="outer_steps:OuterGossip",
+    "diloco": _outer_mean(
         summary="a baseline: many local steps, then an outer step with momentum on the exact mean of all nodes",
-        needs=ANY_SCHEDULE,
-        options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
-        averaging="all-reduce",
-        kept=2,
-        memory=EXACT_MEAN_MEMORY,
-        traffic=EXACT_MEAN_TRAFFIC,
         source="Douillard et al. 2023; Douillard et al. 2025 (fragments: Streaming DiLoCo)",
     ),
-    "isoloco": AlgorithmFacts(
-        home="outer_steps:OuterGossip",
+    "isoloco": _outer_mean(
         summary="a baseline: diloco, with the singular values of the mean outer gradient made equal",
-        needs=ANY_SCHEDULE,
-        options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
-        averaging="all-reduce",
-        kept=2,
-        memory=EXACT_MEAN_MEMORY,
-        traffic=EXACT_MEAN_TRAFFIC,
         source="IsoLoCo, arXiv:2607.03011",
     ),
-    "outer-auto": AlgorithmFacts(
-        home="outer_steps:OuterGossip",
+    "outer-auto": _outer_mean(
         summary='needs no tuning: halfway between diloco and isoloco, with its own momentum; outer="auto" in Python',
-        needs=ANY_SCHEDULE,
-        options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
-        averaging="all-reduce",
-        kept=2,
-        memory=EXACT_MEAN_MEMORY,
-        traffic=EXACT_MEAN_TRAFFIC,
         source="topokit, after IsoLoCo, arXiv:2607.03011",
     ),
-    "average": AlgorithmFacts(
-        home="outer_steps:OuterGossip",
+    "average": _outer_mean(
         summary="plain averaging: diloco with rate 1 and no momentum; unlike local-sgd, it can compress and overlap",
-        needs=ANY_SCHEDULE,
-        options=(*OUTER_OPTIONS, *EXCHANGE_OPTIONS),
-        averaging="all-reduce",
         kept=1,
         memory="one model more, a second for error feedback; two fragments with --outer-overlap",
-        traffic=EXACT_MEAN_TRAFFIC,
         source="McMahan et al. 2017 (FedAvg)",
     ),
     "local-sgd": AlgorithmFacts(
