@@ -23,7 +23,7 @@ from topokit_trainer.elastic.quorum.parts import parse_report
 from topokit_trainer.elastic.quorum.replay import REPLAY
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing import schedules
-from topokit_trainer.mixer import loaded_weights
+from topokit_trainer.mixer.training import Training
 
 EVERY = 4
 LR = 0.05
@@ -190,7 +190,7 @@ class Run:
 
 def without_optimizer_hook():
     """Leave out a hook that belongs to all optimizers of a process: it would look at the models of other threads."""
-    return mock.patch.object(loaded_weights._FirstOptimizerStep, "add")
+    return mock.patch.object(Training, "call_before_next_step")
 
 
 def _join(thread, run):

@@ -10,13 +10,11 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, ClassVar
-from weakref import WeakMethod, WeakSet
+from typing import Any
+from weakref import WeakMethod
 
 import torch
 from torch import Tensor, nn
-from torch.optim.optimizer import register_optimizer_step_pre_hook
-from torch.utils.hooks import RemovableHandle
 
 from topokit_trainer.common.parameters.rows import ParameterRows, Slot, real_values
 from topokit_trainer.common.torch_private import never_compiled
@@ -60,7 +58,6 @@ class LoadedWeights:
         hook = WeakHook(self._on_gradient)
         trained = [slot.parameter for slot in rows.slots if slot.parameter.requires_grad]
         self._gradient_hooks = [parameter.register_post_accumulate_grad_hook(hook) for parameter in trained]
-        _FirstOptimizerStep.add(self)
 
     def peek(self) -> list[Tensor] | None:
         """Return the stacks as they were right after the last load, or None if nothing was loaded."""
@@ -117,7 +114,6 @@ class LoadedWeights:
             self._at_start = None
             for hook in self._gradient_hooks:
                 hook.remove()
-            _FirstOptimizerStep.discard(self)
 
     def _digests(self) -> list[bytes]:
         return [digest(real_values(slot.parameter)) for slot in self._rows.slots]
@@ -186,32 +182,3 @@ class WeakHook:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return partial, (self._stand_in,)
-
-
-class _FirstOptimizerStep:
-    """A global optimizer hook that detects loaded weights even if gradients are assigned without a backward pass.
-
-    The hook is active until every mixer has seen its first step.
-    """
-
-    waiting: ClassVar[WeakSet[LoadedWeights]] = WeakSet()
-    hook: ClassVar[RemovableHandle | None] = None
-
-    @classmethod
-    def add(cls, loaded: LoadedWeights) -> None:
-        cls.waiting.add(loaded)
-        if cls.hook is None:
-            cls.hook = register_optimizer_step_pre_hook(never_compiled(cls._notify))
-
-    @classmethod
-    def discard(cls, loaded: LoadedWeights) -> None:
-        cls.waiting.discard(loaded)
-        if cls.hook is not None and not cls.waiting:
-            cls.hook.remove()
-            cls.hook = None
-
-    @classmethod
-    def _notify(cls, *_: Any) -> None:
-        for loaded in list(cls.waiting):
-            loaded.compare_with_start()
-        cls.waiting.clear()

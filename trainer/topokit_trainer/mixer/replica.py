@@ -64,7 +64,8 @@ class Replica:
     @cached_property
     def roundings(self) -> list[Rounding] | None:
         """How each stack of `rows` is rounded for its messages, or None if they are exact."""
-        return roundings_of(self.settings.message_dtype, self.rows.stacks, self.rows.slots)
+        places = [(slot.stack, slot.columns) for slot in self.rows.slots]
+        return roundings_of(self.settings.message_dtype, self.rows.stacks, places)
 
     def mixed_parameters(self, unfrozen: Iterable[int] | None = None) -> list[nn.Parameter]:
         """Return the parameters that are mixed, or that would be mixed with other `unfrozen` indices."""
@@ -168,6 +169,8 @@ class Replica:
     def watch_loads(self) -> LoadedWeights:
         """Create `loaded`, so that loaded weights are not mistaken for an outer gradient."""
         self.loaded = LoadedWeights(self.rows, self.tensors.owner)
+        # A script may assign its gradients without a backward pass.
+        self.training.call_before_next_step(self.loaded.compare_with_start)
         return self.loaded
 
     def ignore_loads(self, ignore: bool) -> None:

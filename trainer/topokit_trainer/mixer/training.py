@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from threading import Lock
@@ -79,6 +79,7 @@ class Training:
         self._warns = False
         self._is_superseded = False
         self._gradient_hook: RemovableHandle | None = None
+        self._on_next_step: Callable[[], None] | None = None
         self._passes = 0
         self._samples: set[bytes] = set()
         with self._lock:
@@ -106,6 +107,10 @@ class Training:
         """Warn of any last steps without rounds, and turn the warnings off."""
         self._warns = False
         self.missed.end()
+
+    def call_before_next_step(self, callback: Callable[[], None]) -> None:
+        """Run `callback` once, before the next step of any optimizer."""
+        self._on_next_step = callback
 
     def count_call(self) -> None:
         """Count a step that the mixer was told of."""
@@ -140,6 +145,9 @@ class Training:
     # The optimizers' side
 
     def _before_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
+        if (callback := self._on_next_step) is not None:
+            self._on_next_step = None
+            callback()
         if self.suspended or self._is_superseded:
             return
         if self._frozen:

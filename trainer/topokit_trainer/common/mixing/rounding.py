@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from types import ModuleType
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -215,22 +215,15 @@ def _kernels() -> ModuleType | None:
     return int8_kernels
 
 
-class Placed(Protocol):
-    """The place of a parameter in the stacks."""
+def roundings_of(
+    message_dtype: str | None, stacks: Sequence[Tensor], places: Sequence[tuple[int, slice]]
+) -> list[Rounding] | None:
+    """Return the rounding of each stack for ``"int8"`` or ``"bfloat16"``, or None if messages are exact.
 
-    @property
-    def stack(self) -> int:
-        """The index of its stack."""
-
-    @property
-    def columns(self) -> slice:
-        """Its columns in that stack."""
-
-
-def roundings_of(message_dtype: str | None, stacks: Sequence[Tensor], slots: Sequence[Placed]) -> list[Rounding] | None:
-    """Return the rounding of each stack for ``"int8"`` or ``"bfloat16"``, or None if messages are exact."""
+    `places` has the index of the stack and the columns of each parameter.
+    """
     if message_dtype is None:
         return None
     if message_dtype == "bfloat16":
         return [Bfloat16()] * len(stacks)
-    return [Int8(stack, [slot.columns for slot in slots if slot.stack == k]) for k, stack in enumerate(stacks)]
+    return [Int8(stack, [columns for index, columns in places if index == k]) for k, stack in enumerate(stacks)]

@@ -49,7 +49,7 @@ def pieces_of(stacks: NodeStacks, by: str) -> list[Piece]:
     """Return what is compressed separately: each parameter ``"tensor"``, or each stack of the ``"model"``."""
     if by == "model":
         return whole_rows(stacks.stacks)
-    return [Piece(slot.stack, slot.columns, slot.shape, stacks.stacks[slot.stack].dtype) for slot in stacks.slots]
+    return stacks.layout().pieces([stack.dtype for stack in stacks.stacks])
 
 
 class CompressedGossip(Configured):

@@ -66,7 +66,8 @@ class Dsgd(Configured):
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Set how the messages are rounded."""
         if self.config.message_dtype != "auto":
-            nodes.roundings = roundings_of(self.config.message_dtype, nodes.parameters, nodes.stacks.slots)
+            places = [(slot.stack, slot.columns) for slot in nodes.stacks.slots]
+            nodes.roundings = roundings_of(self.config.message_dtype, nodes.parameters, places)
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Take a local step, and mix if a round is due.

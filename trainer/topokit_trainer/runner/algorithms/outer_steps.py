@@ -14,23 +14,11 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.period import order_of_rounds
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep, OuterSteps
-from topokit_trainer.common.parameters.layout import Layout, Roles
 from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
 from topokit_trainer.runner.algorithms.compressed import CompressedGossip
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
-from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.nodes import Nodes
-
-
-def layout_of(stacks: NodeStacks) -> Layout:
-    """Return the layout of the virtual nodes' parameters."""
-    roles = Roles(stacks.template)
-    entries = []
-    for slot in stacks.slots:
-        parameter = stacks.template.get_parameter(slot.name)
-        entries.append(roles.entry(parameter, slot.stack, slot.columns, torch.empty(slot.shape, device="meta")))
-    return Layout(entries)
 
 
 class OuterGossip(Configured):
@@ -87,7 +75,7 @@ class OuterGossip(Configured):
         if averaging.exact and self.config.perturb:
             mean = [nodes.world.sum(x.sum(0, dtype=torch.float64)) / nodes.living for x in slow]
             slow = [row.to(x.dtype).expand_as(x) for row, x in zip(mean, slow, strict=True)]
-        self.outer = OuterSteps(self.outer_step, self.local_steps, slow, averaging, layout_of(nodes.stacks))
+        self.outer = OuterSteps(self.outer_step, self.local_steps, slow, averaging, nodes.stacks.layout())
         if self.outer.errors:
             nodes.keep("compression error", self.outer.errors)
         nodes.keep("slow weights", self.outer.slow)

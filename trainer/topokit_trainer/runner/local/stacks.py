@@ -19,6 +19,7 @@ from torch.nn.parameter import is_lazy
 
 from topokit.errors import InputError, listed
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.layout import Layout, Roles
 from topokit_trainer.common.parameters.untrained import NAMED, Kind, kinds_of
 from topokit_trainer.common.torch_private import persistent_buffers
 
@@ -181,6 +182,15 @@ class NodeStacks:
         for slot in self.slots:
             rows[slot.stack].append(parameters[slot.name].detach().reshape(-1))
         return [torch.cat(parts) for parts in rows]
+
+    def layout(self) -> Layout:
+        """Return the layout of the virtual nodes' parameters."""
+        roles = Roles(self.template)
+        entries = []
+        for slot in self.slots:
+            parameter = self.template.get_parameter(slot.name)
+            entries.append(roles.entry(parameter, slot.stack, slot.columns, torch.empty(slot.shape, device="meta")))
+        return Layout(entries)
 
     def views(self, tensors: Sequence[Tensor]) -> dict[str, Tensor]:
         """Split stack-shaped tensors into one view per parameter name, of shape (rows, *parameter shape)."""
