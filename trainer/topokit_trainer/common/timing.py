@@ -7,7 +7,6 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
 
 
 def seconds_when_done() -> float:
@@ -15,11 +14,6 @@ def seconds_when_done() -> float:
     if torch.cuda.is_initialized():
         torch.cuda.current_stream().synchronize()
     return time.perf_counter()
-
-
-def copied(tensor: Tensor, device: torch.device) -> Tensor:
-    """Copy a tensor from the CPU to a device. A copy to a GPU is asynchronous."""
-    return tensor.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else tensor.to(device)
 
 
 class HostEvent:

@@ -91,8 +91,7 @@ class AsynchronousGroup(FixedGroup):
 
         coordinator = Coordinator(world)
         self._meetings = Meetings(coordinator, self._peers)
-        collect = coordinator.collect if world.rank == 0 else None
-        self._equal_steps = EqualSteps(replica.mixed_parameters(), coordinator.publish, collect)
+        self._equal_steps = EqualSteps(replica.mixed_parameters(), coordinator)
         self._own_steps = 0  # since the mixer was created
         self._steps_when_met = 0  # the value of `_own_steps` at the last meeting
         self._last_load = 0  # and at the last step that followed a load

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from torch import nn
 
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.rows import sample_of
+from topokit_trainer.gossip.coordinator import Coordinator
 from topokit_trainer.mixer.fingerprints import digest
 
 # Check several steps, because a warm-up may leave the parameters unchanged at first. Skip the first step: with Adam it
@@ -26,25 +27,13 @@ EQUAL = (
 class EqualSteps:
     """Warns if all ranks hold identical parameters after a local step, which means that gossip has no effect.
 
-    It compares a small sample of values at a few early steps. No rank waits for another.
-
-    Parameters
-    ----------
-    publish : callable
-        Stores this rank's text under a name.
-    collect : callable or None
-        Returns the texts of all ranks under a name, or None if one is missing. Pass None on ranks that should not warn.
+    It compares a small sample of values at a few early steps. No rank waits for another, and only rank 0 warns.
     """
 
-    def __init__(
-        self,
-        parameters: Sequence[nn.Parameter],
-        publish: Callable[[str, str], None],
-        collect: Callable[[str], list[str] | None] | None,
-    ) -> None:
+    def __init__(self, parameters: Sequence[nn.Parameter], coordinator: Coordinator) -> None:
         self._parameters = parameters
-        self._publish = publish
-        self._collect = collect
+        self._coordinator = coordinator
+        self._compares = coordinator.world.rank == 0
         self._steps = 0
         self._before = ""
 
@@ -58,12 +47,12 @@ class EqualSteps:
         # Compare one step late. If the ranks communicate in every step, they have all published their values by then.
         # With overlap, a rank can be one more step behind, so look again in the next step.
         for step in (self._steps - 1, self._steps):
-            if step in CHECKED_STEPS and self._collect is not None:
-                self._judge(self._collect(f"step {step}"))
+            if step in CHECKED_STEPS and self._compares:
+                self._judge(self._coordinator.collect(f"step {step}"))
         self._steps += 1
         if self._steps in CHECKED_STEPS:
             now = self._fingerprint()
-            self._publish(f"step {self._steps}", "" if now == self._before else now)
+            self._coordinator.publish(f"step {self._steps}", "" if now == self._before else now)
 
     def _fingerprint(self) -> str:
         return digest(sample_of(self._parameters)).hex()
@@ -71,6 +60,6 @@ class EqualSteps:
     def _judge(self, everyone: list[str] | None) -> None:
         if everyone is None or not any(everyone):  # a fingerprint is missing, or no rank's parameters have changed
             return
-        self._collect = None
+        self._compares = False
         if len(set(everyone)) == 1:
             warn(EQUAL)

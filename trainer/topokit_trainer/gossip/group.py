@@ -68,8 +68,7 @@ class GossipGroup(FixedGroup):
         if outer is not None:
             self._guard.remember_buffers()
         self._finite = FiniteOnly(world.rank)
-        collect = self.coordinator.collect if world.rank == 0 else None
-        self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator.publish, collect)
+        self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator)
         self._long_waits = LongWaits(self._settings.message_dtype, can_overlap=not world.crowded)
         self._started = (-1, -1)  # the step count and a parameter's version counter at the last call of `start`
 

@@ -23,6 +23,7 @@ from topokit_trainer.gossip.packing import Header, Packed, unpack
 from topokit_trainer.mixer.model_tensors import innermost_optimizer
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
+from topokit_trainer.mixer.training import held_by
 from topokit_trainer.mixer.untrained import has_nan
 
 SCHEDULED = ("lr", "momentum", "weight_decay")  # the numbers of a parameter group that training loops change
@@ -97,8 +98,7 @@ class Handover:
         """Return the optimizers' parameters that belong to the model. Groups may be added at any time."""
         own = self._replica.tensors.parameters
         moving = {*own, *map(self._replica.master_of, own)}
-        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
-        return [parameter for group in groups for parameter in group["params"] if parameter in moving]
+        return [parameter for optimizer in self._optimizers for parameter in held_by(optimizer) if parameter in moving]
 
     def _groups(self, parameters: Sequence[Tensor]) -> list[dict[str, Any]]:
         moving = set(parameters)

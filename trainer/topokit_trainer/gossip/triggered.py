@@ -7,8 +7,8 @@ The local steps and the momentum are those of the user's optimizer.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from copy import deepcopy
 from typing import Any
 
@@ -23,9 +23,9 @@ from topokit_trainer.common.averaging.compressed import CompressedRounds
 from topokit_trainer.common.averaging.replicas import squared_norms
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.torch_private import calls_step_hooks
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.ranks import shard_groups, sum_over_shards
+from topokit_trainer.mixer.model_tensors import calls_step_hooks
 from topokit_trainer.mixer.replica import Replica
 
 LONG_SILENCE = 30  # a rank warns once if it has skipped all its messages in this many consecutive rounds,
@@ -68,17 +68,8 @@ class LearningRate:
 class TriggeredGroup(GossipGroup):
     """One of several ranks that gossip with an event trigger. `GossipMixer` documents the arguments."""
 
-    def __init__(
-        self,
-        world: World,
-        schedule: Schedule,
-        replica: Replica,
-        lr: LearningRate,
-        *,
-        broadcast: bool,
-        consensus_step: float | None,
-    ) -> None:
-        super().__init__(world, schedule, replica, broadcast=broadcast, consensus_step=consensus_step)
+    def __init__(self, world: World, schedule: Schedule, replica: Replica, lr: LearningRate, **options: Any) -> None:
+        super().__init__(world, schedule, replica, **options)
         assert replica.settings.trigger is not None
         self._trigger = replica.settings.trigger
         self._lr = lr
@@ -120,13 +111,11 @@ class TriggeredGroup(GossipGroup):
         self._distance = max(whole, default=0.0)
         return torch.tensor(whole, dtype=torch.float64)
 
-    @contextmanager
-    def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
+    def mean(self, *, exact: bool, final: bool) -> AbstractContextManager[None]:
         """Provide the mean of all models. Judge the trigger now, if the run has been too short for that."""
         if 0 < self._rounds < LONG_SILENCE:
             self._warn_of_silence(self._silent_rounds, self._rounds)
-        with super().mean(exact=exact, final=final):
-            yield
+        return super().mean(exact=exact, final=final)
 
     def _warn_of_silence(self, silent: int, rounds: int) -> None:
         if self._has_warned or silent < NEARLY_ALL * rounds:

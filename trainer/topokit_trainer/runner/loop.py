@@ -39,7 +39,7 @@ from topokit_trainer.runner.ranks.recovery import Recovery, require_recoverable
 from topokit_trainer.runner.ranks.signals import stop_request
 from topokit_trainer.runner.record import telemetry
 from topokit_trainer.runner.record.checkpoint import Checkpoints, RunProgress, notes_on_more_steps, schedule_to_resume
-from topokit_trainer.runner.record.code_hashes import partition_hash, require_same_code
+from topokit_trainer.runner.record.code_hashes import partition_hash, require_same_as_first, require_same_code
 from topokit_trainer.runner.record.evaluation import EvaluationFunction
 from topokit_trainer.runner.record.telemetry import Metrics, Observer, Reporter, RunFolder, RunResult
 
@@ -226,19 +226,14 @@ class Trainer:
     def _agree(self) -> None:
         """Check that all ranks have the same schedule, partition and first step, and adopt rank 0's gradient engine."""
         progress = self.progress
-        mine = {"schedule": self.schedule.content_hash, "first step": progress.step, "engine": progress.engine}
-        mine["partition"] = partition_hash(self.config)
-        everyone = self.world.gather(mine)
-        for what in ("schedule", "partition", "first step"):
-            for rank, other in enumerate(everyone):
-                if other[what] != everyone[0][what]:
-                    raise InputError(
-                        f"rank {rank} has {what} {other[what]}, rank 0 has {everyone[0][what]}; pass the same files "
-                        "to all ranks, and use a shared folder"
-                    )
+        hashes = {"schedule": self.schedule.content_hash, "partition": partition_hash(self.config)}
+        everyone = self.world.gather((hashes | {"first step": progress.step}, progress.engine))
+        first, engine = everyone[0]
+        for rank, (theirs, _) in enumerate(everyone):
+            require_same_as_first(rank, theirs, first)
         # The faster engine is found by timing, so ranks may have chosen differently.
-        if progress.engine != everyone[0]["engine"]:
-            self.nodes.engine, _ = self._engine_for(everyone[0]["engine"])
+        if progress.engine != engine:
+            self.nodes.engine, _ = self._engine_for(engine)
             progress.engine = self.nodes.engine.name
 
     def run(self) -> RunResult:

@@ -50,10 +50,6 @@ class RoundUnderWay:
     def __exit__(self, *_: object) -> None:
         self._messages.done()
 
-    def of(self, number: int) -> Tensor:
-        """Wait for the messages, and return the round's change W x - x for the tensor with index `number`."""
-        return self.plans[number].change(self.start[number], self.wait()[number])
-
     def add_to(self, targets: Sequence[Tensor], finite: FiniteOnly | None = None) -> None:
         """Add the round's change to the tensors, which may have been updated since the round began."""
         each = zip(self.plans, targets, self.wait(), self.start, self.roundings, strict=True)
@@ -159,7 +155,7 @@ class RoundEngine:
     def changes(self, plan: RoundPlan, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Return the round's change to each tensor, sum_j w_ij (x_j - x_i), without modifying the tensors."""
         with self.start((plan, tensors)) as under_way:
-            return [under_way.of(number) for number in range(len(tensors))]
+            return [plan.change(x, received) for x, received in zip(under_way.start, under_way.wait(), strict=True)]
 
     def count_messages(self, messages: float, tensors: Sequence[Tensor]) -> None:
         """Add traffic to `bytes_per_node`: `messages` messages over all nodes, each with one row of every tensor."""

@@ -16,7 +16,7 @@ the node uses 0 as the mean of that share.
 from __future__ import annotations
 
 from collections.abc import Generator, Hashable, Iterator, Sequence
-from itertools import zip_longest
+from itertools import accumulate, pairwise, zip_longest
 from math import ceil
 from typing import TypeAlias
 
@@ -193,13 +193,9 @@ class TreeMean(Averaging):
 
     def _by_share(self, columns: slice) -> list[slice]:
         """Split a range of columns into one range per tree, in proportion to the trees' shares."""
-        first = columns.start
-        parts = []
-        for tree in self.trees:
-            last = min(first + ceil(tree.share * (columns.stop - columns.start)), columns.stop)
-            parts.append(slice(first, last))
-            first = last
-        return parts
+        widths = (ceil(tree.share * (columns.stop - columns.start)) for tree in self.trees)
+        bounds = (min(bound, columns.stop) for bound in accumulate(widths, initial=columns.start))
+        return [slice(first, last) for first, last in pairwise(bounds)]
 
 
 def _piece_of(width: int, piece: int, pieces: int) -> slice:

@@ -33,13 +33,6 @@ class Segment(NamedTuple):
     compressor: Compressor
 
 
-class Batch(NamedTuple):
-    """Segments of one stack and shape that are compressed together, with the rows of one below those of another."""
-
-    segments: list[Segment]
-    draws: list[int]
-
-
 class Codec:
     """Compresses each node's values, one row of every stack, into one row of bytes.
 
@@ -105,12 +98,13 @@ class Codec:
             first.compressor.add_(target, _rows_in_batch(rows, len(stack), len(segments)), messages, draws)
             unstack_(stack, ranges, target)
 
-    def _batches(self, stacks: Sequence[Tensor], keys: Sequence[Key]) -> Iterator[Batch]:
+    def _batches(self, stacks: Sequence[Tensor], keys: Sequence[Key]) -> Iterator[tuple[list[Segment], list[int]]]:
+        """Yield segments of one stack and shape that are compressed together, and the seeds of all their rows."""
         draws = self.draws(keys)
         for group in self._alike:
             first = self.segments[group[0]]
             for numbers in batches_of(group, first.compressor.columns, stacks[first.stack]):
-                yield Batch([self.segments[k] for k in numbers], [draw for k in numbers for draw in draws[k]])
+                yield [self.segments[k] for k in numbers], [draw for k in numbers for draw in draws[k]]
 
     def draws(self, keys: Sequence[Key]) -> list[list[int]]:
         """Return a seed for each segment of each row."""

@@ -54,11 +54,8 @@ class SparseCodec:
     """Encodes the largest entries of the given tensors in one message of `size` bytes per node."""
 
     def __init__(self, pieces: Sequence[Piece], density: float, bits: int) -> None:
-        by_stack: dict[int, list[Piece]] = {}
-        for piece in pieces:
-            if piece.shape.numel():
-                by_stack.setdefault(piece.stack, []).append(piece)
-        self._codes = {stack: _StackCode(tensors, density, bits) for stack, tensors in by_stack.items()}
+        by_stack = grouped((piece for piece in pieces if piece.shape.numel()), lambda piece: piece.stack)
+        self._codes = {tensors[0].stack: _StackCode(tensors, density, bits) for tensors in by_stack}
         self.size = sum(code.size for code in self._codes.values())
 
     @torch.no_grad()

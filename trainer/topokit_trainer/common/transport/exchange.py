@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from topokit.matrix import IntArray
+from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.finite import copy_finite_, mark_
 from topokit_trainer.common.mixing.rounds import Route
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.timing import copied
 from topokit_trainer.common.transport.distributed import RankTransport, Transfers, empty_inbox
 from topokit_trainer.common.transport.shared_memory import SharedMemory
 
@@ -178,4 +178,4 @@ def selected_rows(tensor: Tensor, rows: IntArray) -> Tensor:
     """Return ``tensor[rows]`` as a contiguous tensor; a single row is not copied."""
     if len(rows) == 1:
         return tensor[int(rows[0]) :][:1].contiguous()
-    return tensor[copied(torch.from_numpy(rows), tensor.device)]
+    return tensor[to_device(torch.from_numpy(rows), tensor.device)]

@@ -185,11 +185,12 @@ def _connect(address: Address, timeout: float) -> socket.socket:
         winner = next((attempt for attempt in done if attempt.exception() is None), None)
     for attempt in attempts:
         if attempt is not winner:
-            attempt.add_done_callback(_close_if_connected)
+            attempt.add_done_callback(close_if_connected)
     return (winner or attempts[-1]).result()
 
 
-def _close_if_connected(attempt: Future[socket.socket]) -> None:
+def close_if_connected(attempt: Future[socket.socket] | Future[Connection]) -> None:
+    """Close the result of an attempt that has ended, and is not needed."""
     if attempt.exception() is None:
         attempt.result().close()
 

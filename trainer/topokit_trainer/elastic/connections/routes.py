@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from topokit_trainer.elastic.connections.addresses import Address
 from topokit_trainer.elastic.connections.clock import TICK, after, now
-from topokit_trainer.elastic.connections.connection import Connection, dial, in_background
+from topokit_trainer.elastic.connections.connection import Connection, close_if_connected, dial, in_background
 from topokit_trainer.elastic.connections.meetings import Meetings
 from topokit_trainer.elastic.connections.messages import Call, Greeting
 from topokit_trainer.elastic.connections.registration import Registration
@@ -120,7 +120,7 @@ class Dialer:
         best = _best_of(attempts)
         for route, attempt in attempts.items():
             if route != best:
-                attempt.add_done_callback(_discard)
+                attempt.add_done_callback(close_if_connected)
         if best is None:
             raise ConnectionError(f"there is no route to {peer.site}")
         return best, attempts[best].result()
@@ -143,8 +143,3 @@ def _best_of(attempts: dict[PeerRoute, Future[Connection]]) -> PeerRoute | None:
 
 def _has_connected(attempt: Future[Connection]) -> bool:
     return attempt.done() and attempt.exception() is None
-
-
-def _discard(attempt: Future[Connection]) -> None:
-    if _has_connected(attempt):
-        attempt.result().close()

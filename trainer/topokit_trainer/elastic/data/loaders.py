@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Mapping
 from copy import deepcopy
-from hashlib import sha256
+from itertools import count
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from topokit.errors import InputError
 from topokit_trainer.elastic.data.batches import OWN_DATA, BatchQueue
 from topokit_trainer.elastic.site.shares import samples_of
+from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.fingerprints import digest
 from topokit_trainer.mixer.sampling import IndexedLoader, RandomStates, reads_in_order
 
@@ -125,8 +126,7 @@ class StreamSource:
             outside.restore()
 
     def _passes(self) -> Iterator[Any]:
-        epoch = 0
-        while True:
+        for epoch in count():
             if hasattr(self.loader.dataset, "set_epoch"):
                 self.loader.dataset.set_epoch(epoch)
             is_empty = True
@@ -137,7 +137,6 @@ class StreamSource:
                 raise InputError(
                     f"the training stream has no batch in pass {epoch + 1}; its __iter__ must start from the beginning"
                 )
-            epoch += 1
 
 
 Source: TypeAlias = IndexedSource | StreamSource
@@ -160,7 +159,7 @@ def _draw_for_rank(queue: BatchQueue) -> int:
 
 def hash_of(batch: Any) -> str:
     """Return a short hash of a batch. Of objects other than dense tensors and built-in types, only the type counts."""
-    return sha256(repr(_contents(batch)).encode()).hexdigest()[:8]
+    return short_hash(repr(_contents(batch)))[:8]
 
 
 def _contents(value: Any) -> Any:

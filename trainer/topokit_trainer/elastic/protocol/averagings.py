@@ -15,11 +15,16 @@ from topokit_trainer.common.averaging.trees import TreeMean, bytes_per_number
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.specs import parse_sparsity
-from topokit_trainer.elastic.protocol.joining import trees_as_lists, trees_of_lists
 from topokit_trainer.elastic.protocol.members import QuorumGossip, QuorumMembers
 from topokit_trainer.elastic.quorum.reports import BY_SAMPLES
 from topokit_trainer.elastic.routing.links import relayed_pairs
-from topokit_trainer.elastic.routing.schedules import FALLBACK, QuorumSchedules, obstacle
+from topokit_trainer.elastic.routing.schedules import (
+    FALLBACK,
+    QuorumSchedules,
+    obstacle,
+    trees_as_lists,
+    trees_of_lists,
+)
 from topokit_trainer.elastic.transfers.encoding import AtMost
 from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.model_tensors import ModelTensors

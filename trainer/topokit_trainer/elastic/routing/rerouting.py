@@ -20,7 +20,7 @@ from topokit_trainer.elastic.quorum.entries import RECENT_LINES, quorum_of
 from topokit_trainer.elastic.quorum.reports import Routes
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.links import LinkRates, relayed_pairs, with_links
-from topokit_trainer.elastic.routing.schedules import QuorumSchedules, routes_as_trees
+from topokit_trainer.elastic.routing.schedules import QuorumSchedules, trees_as_lists, trees_of_lists
 
 CONFIRMATIONS = 2  # a link counts as slow after this many consecutive slow transfers
 LEAST_SPEEDUP = 1.25
@@ -101,7 +101,7 @@ class Rerouter:
 
     def _replace(self, options: _Options, routes: Routes) -> Routes:
         """Return faster trees than the current adapted trees in `routes`, or `routes` itself if none are found."""
-        better = self._improve(options, routes_as_trees(routes))
+        better = self._improve(options, trees_of_lists(routes.trees))
         if better is None:
             return routes
         # The fallback is the default trees, so drop the new trees only if they are also slower than the default trees.
@@ -181,7 +181,7 @@ class _Options:
         soonest, latest = RETRY_AFTER
         return Routes(
             sites=list(self._sites),
-            trees=[(str(tree.share), list(tree.parents)) for tree in trees],
+            trees=trees_as_lists(trees),
             since=self.number,
             seconds_before=self._last_exchange,
             retry=self.number + min(max(round(retry_loss / RETRY_COST), soonest), latest),

@@ -170,7 +170,7 @@ class QuorumSchedules:
             return None
         if not self.can_follow(routes, tuple(sorted(quorum.current)), relayed_pairs(quorum.current.values())):
             return None
-        return routes_as_trees(routes)
+        return trees_of_lists(routes.trees)
 
     def can_follow(self, routes: Routes, sites: tuple[str, ...], relayed: frozenset[Pair]) -> bool:
         """Return whether `routes` contains trees for exactly these sites, and all their edges are still usable."""
@@ -218,9 +218,14 @@ def _without_window(network: Network) -> Network:
     return replace(network, window=math.inf)
 
 
-def routes_as_trees(routes: Routes) -> tuple[Tree, ...]:
-    """Convert the trees in `routes` to `Tree` objects."""
-    return tuple(Tree(Fraction(share), tuple(parents)) for share, parents in routes.trees)
+def trees_as_lists(trees: Sequence[Tree]) -> list[tuple[str, list[int]]]:
+    """Return the share and the parents of each tree as plain values, which can be serialized."""
+    return [(str(tree.share), list(tree.parents)) for tree in trees]
+
+
+def trees_of_lists(lists: Sequence[tuple[str, list[int]]]) -> tuple[Tree, ...]:
+    """Rebuild the trees from the output of `trees_as_lists`."""
+    return tuple(Tree(Fraction(share), tuple(parents)) for share, parents in lists)
 
 
 def _renumbered(tree: Tree, place_of: Sequence[int]) -> Tree:

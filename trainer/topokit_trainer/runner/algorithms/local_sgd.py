@@ -27,7 +27,6 @@ class LocalSgd(LocalUpdates):
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Choose between an all-reduce and the schedule's trees."""
-        super().prepare(nodes, step)
         trees = nodes.schedule.trees
         self._mean = AllReduce(nodes, exact=True) if trees is None else TreeMean(nodes, trees, None)
 

@@ -23,7 +23,7 @@ from topokit_trainer.common.parameters.state_dicts import full_state_dict, write
 from topokit_trainer.common.ranks.world import reason_of
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.record.code_hashes import partition_hash, require_same_code
+from topokit_trainer.runner.record.code_hashes import partition_hash, require_same_as_first, require_same_code
 from topokit_trainer.runner.record.evaluation import MEASURED, Evaluator, figures
 from topokit_trainer.runner.record.telemetry import (
     Metrics,
@@ -62,12 +62,7 @@ class Recorder:
             raise TopokitError(f"rank 0 did not join the rendezvous: {reason_of(error)}") from error
         if "refused" in found:
             raise InputError(found["refused"])
-        for what, mine in self._hashes().items():
-            if found[what] != mine:
-                raise InputError(
-                    f"rank {rank} has {what} {mine}, rank 0 has {found[what]}; pass the same files to all ranks, and "
-                    "use a shared folder"
-                )
+        require_same_as_first(rank, self._hashes(), found)
         if not (self.out / "config.json").exists():
             raise InputError(
                 f"rank {rank} does not see what rank 0 wrote in --out {self.out}: all ranks must share this folder"

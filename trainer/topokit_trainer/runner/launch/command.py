@@ -34,12 +34,9 @@ def run_schedule(source: str | Schedule, config: TrainConfig, report: Reporter |
     from topokit_trainer.runner.record.progress import ProgressLine
     from topokit_trainer.runner.search import search_active
 
-    def load() -> Schedule:
-        return as_schedule(source)
-
     early: Schedule | None = None
     with suppress(TopokitError):  # the schedule is loaded again below, where all ranks raise the error together
-        early = load()
+        early = as_schedule(source)
     with closing(ProgressLine(report, config.steps)) as line:
         if early is not None and on_real_clock(early, config, count_ranks()):
             with open_world(config, grouped=False) as world:
@@ -47,7 +44,7 @@ def run_schedule(source: str | Schedule, config: TrainConfig, report: Reporter |
                 return worker.run(partial(plot_run, report=line.say)).metrics
         with open_world(config) as world:
             with world.agreed():
-                schedule = early or load()
+                schedule = early or as_schedule(source)
             if config.search_active:
                 metrics = search_active(schedule, config, world, line.say, on_step=line.show).metrics
             else:

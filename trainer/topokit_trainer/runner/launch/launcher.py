@@ -24,7 +24,7 @@ from topokit_trainer.runner.launch.command import FAILED, INTERRUPTED, REFUSED
 from topokit_trainer.runner.launch.rank_processes import POLL, Exit, RankProcesses
 from topokit_trainer.runner.ranks.process_group import kind_of_device
 from topokit_trainer.runner.ranks.signals import stop_request
-from topokit_trainer.runner.record.telemetry import Reporter, how_to_resume, make_folder, write_json
+from topokit_trainer.runner.record.telemetry import Reporter, append_line, how_to_resume, make_folder, write_json
 
 RESTARTS = 3  # the default maximum number of restarts per rank in an asynchronous run
 FIRST_BACKOFF = 1.0  # seconds before a rank's first restart; doubles with each restart
@@ -227,5 +227,4 @@ class Launcher:
     def _note(self, kind: str, **details: Any) -> None:
         self.events.append({"time": time.time(), "kind": kind, **details})
         if self._log:
-            with self._log.open("a") as file:
-                file.write(json.dumps(self.events[-1]) + "\n")
+            append_line(self._log, self.events[-1])

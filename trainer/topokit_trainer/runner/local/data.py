@@ -21,8 +21,8 @@ from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
 from topokit.errors import InputError
 from topokit.matrix import IntArray
 from topokit.own_code import import_object
+from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded
-from topokit_trainer.common.timing import copied
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local import downloads
 from topokit_trainer.runner.local.calls import collate, placed, stacked
@@ -320,7 +320,7 @@ class NodeBatches:
         """Return batch ``numbers[k]`` of each local node ``nodes[k]``: inputs and targets (len(nodes), batch, ...)."""
         chosen = np.stack([self.samples(node, number) for node, number in zip(nodes, numbers, strict=True)])
         if self.tensors is not None:
-            index = copied(torch.from_numpy(chosen), self.device)
+            index = to_device(torch.from_numpy(chosen), self.device)
             images = _rows(self.tensors[0], index)
             if isinstance(self.dataset, AugmentedImages):
                 keys = zip(nodes, numbers, strict=True)
@@ -335,7 +335,7 @@ class NodeBatches:
                 x, y = collate([self.dataset[int(i)] for i in row])
             inputs.append(x)
             targets.append(y)
-        return placed(stacked(inputs), self.device, self.dtype), copied(torch.stack(targets), self.device)
+        return placed(stacked(inputs), self.device, self.dtype), to_device(torch.stack(targets), self.device)
 
 
 def _require_batches(samples: int, nodes: int, batch_size: int) -> None:

@@ -22,11 +22,14 @@ from typing import Any, Literal, NamedTuple
 from topokit.errors import InputError, TopokitError, count
 from topokit.matrix import FloatArray
 from topokit.network import Host, Link, Network, Site, message_seconds
+from topokit.network.parts import RESERVED
 from topokit.network.sites import find_sites
+from topokit_trainer.common.batches import grouped
 from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World, reason_of
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.ranks.probes import TRIPS, Flow, PairTime, Probes
 from topokit_trainer.runner.ranks.process_group import open_world
+from topokit_trainer.runner.record.telemetry import finite
 
 SECONDS = 0.2  # the target transfer time of the largest test message, if the time limit allows it
 LEAST_SECONDS = 0.005
@@ -82,10 +85,6 @@ class Measurement:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the measurement as JSON values. Unlimited rates are null."""
-
-        def finite(values: dict[str, Any]) -> dict[str, Any]:
-            return {k: None if isinstance(v, float) and math.isinf(v) else v for k, v in values.items()}
-
         return {
             "nodes": self.network.nodes,
             "hosts": [finite(asdict(host)) | {"duplex": host.duplex} for host in self.network.hosts],
@@ -236,13 +235,10 @@ def _place() -> tuple[str, str]:
 
 def _hosts(places: Sequence[tuple[str, str]]) -> dict[str, list[int]]:
     """Group the ranks by host, and return the groups under unique host names."""
-    groups: dict[str, list[int]] = {}
-    for rank, (_, card) in enumerate(places):
-        groups.setdefault(card, []).append(rank)
     named: dict[str, list[int]] = {}
-    for ranks in groups.values():
+    for ranks in grouped(range(len(places)), lambda rank: places[rank][1]):
         plain = "".join(c if c.isalnum() or c in "-_" else "-" for c in places[ranks[0]][0]) or "host"
-        base = f"host-{plain}" if plain.isdecimal() or plain in ("host", "from", "fabric") else plain
+        base = f"host-{plain}" if plain.isdecimal() or plain in RESERVED else plain
         name, k = base, 2
         while name in named:
             name, k = f"{base}-{k}", k + 1

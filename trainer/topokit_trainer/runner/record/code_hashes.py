@@ -8,6 +8,7 @@ import json
 import site
 import sys
 import sysconfig
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
@@ -42,6 +43,16 @@ def code_hashes(config: TrainConfig) -> dict[str, str]:
 def partition_hash(config: TrainConfig) -> str:
     """Return the hash of the partition's file, or the name of a built-in partition."""
     return config.partition if config.partition in PARTITIONS else _hash(read_bytes(config.partition))
+
+
+def require_same_as_first(rank: int, own: Mapping[str, object], first: Mapping[str, object]) -> None:
+    """Raise `InputError` if what a rank has read from its files (`own`) differs from what rank 0 has (`first`)."""
+    for what, value in own.items():
+        if value != first[what]:
+            raise InputError(
+                f"rank {rank} has {what} {value}, rank 0 has {first[what]}; pass the same files to all ranks, and use "
+                "a shared folder"
+            )
 
 
 def require_same_code(out: Path, config: TrainConfig) -> None:
