@@ -5,10 +5,12 @@ import pytest
 import torch
 
 from topokit.designer import design
+from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.matrix.traffic import traffic
 from topokit_trainer.common.mixing.rounds import RoundPlans, plan_round
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.distributed import Inboxes
 
 NODES = 8
 
@@ -67,3 +69,18 @@ def test_plans_are_kept_where_rounds_come_back(period, asked):
     for t in (0, 4, 3, 3, 4) if period is None else (0, 1, 5, 3, 4):
         plans(t)
     assert found == asked
+
+
+def test_small_messages_that_share_a_buffer_can_be_viewed_in_their_dtypes():
+    sent = [torch.tensor([3]), torch.tensor([1 + 2j], dtype=torch.complex128), torch.tensor([True]), torch.ones(2)]
+    inboxes = Inboxes(World(), [(1, x.nbytes) for x in sent])
+    ((_, buffer),) = inboxes.tensors
+    buffer.copy_(torch.cat([x.view(torch.uint8) for x in sent]))
+    for x, data in zip(sent, inboxes.messages(), strict=True):
+        assert torch.equal(data.view(x.dtype), x)
+
+
+@pytest.mark.parametrize(("nodes", "advice"), [(1, "1 process"), (4, "1, 2 or 4 processes")])
+def test_ranks_that_cannot_share_the_nodes_are_told_which_numbers_can(nodes, advice):
+    with pytest.raises(InputError, match=f"; start {advice}$"):
+        World(size=3).nodes_of(0, nodes)

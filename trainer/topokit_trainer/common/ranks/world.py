@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import Store  # type: ignore[attr-defined]
 
-from topokit.errors import InputError, TopokitError
+from topokit.errors import InputError, TopokitError, count
 from topokit_trainer.common.ranks.firewalls import Reachability
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.routed_group import RoutedGroup
@@ -139,10 +139,10 @@ class World:
     def nodes_of(self, rank: int, nodes: int) -> range:
         """Return the nodes on a rank. All ranks hold contiguous ranges of equal size."""
         if nodes % self.size:
-            fitting = [str(p) for p in range(1, nodes + 1) if nodes % p == 0]
+            fewer = ", ".join(str(p) for p in range(1, nodes) if nodes % p == 0)
+            fitting = f"{fewer} or {nodes} processes" if fewer else "1 process"
             raise InputError(
-                f"the schedule has {nodes} nodes, which {self.size} ranks cannot share evenly; "
-                f"start {', '.join(fitting[:-1])} or {fitting[-1]} processes"
+                f"the schedule has {count(nodes, 'node')}, which {self.size} ranks cannot share evenly; start {fitting}"
             )
         share = nodes // self.size
         return range(rank * share, (rank + 1) * share)

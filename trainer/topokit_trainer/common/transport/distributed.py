@@ -146,7 +146,7 @@ def _bundles(messages: Sequence[Receive]) -> list[tuple[int, list[int]]]:
 
 def _aligned(data: Tensor) -> Tensor:
     """Return `data`, or a copy of it if that is needed to align it for a view as any dtype."""
-    return data.clone() if data.storage_offset() % 8 else data
+    return data.clone() if data.storage_offset() % torch.complex128.itemsize else data
 
 
 class Transfers:
