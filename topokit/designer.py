@@ -261,6 +261,13 @@ def was_interrupted(schedule: Schedule) -> bool:
     return "interrupt" in (schedule.provenance.get(part, {}).get("stopped") for part in ("optimality", "search"))
 
 
+def finished(schedule: Schedule) -> Schedule:
+    """Return a schedule, or raise `KeyboardInterrupt` if Ctrl-C cut its design short."""
+    if was_interrupted(schedule):
+        raise KeyboardInterrupt
+    return schedule
+
+
 def _is_directed(graph: GraphLike) -> bool:
     if isinstance(graph, nx.Graph):
         return graph.is_directed()

@@ -92,8 +92,7 @@ def _gap(schedule: Schedule | None) -> float | None:
         return None
     report = topokit.Report.of(schedule.rule)
     gap = report.gap_per_round
-    for note in () if gap is None else report.notes:  # for example, that only a bound was computed
-        out.note(f"{schedule.name}: {note}")
+    out.notes(schedule.name, () if gap is None else report.notes)  # for example, that only a bound was computed
     return gap
 
 

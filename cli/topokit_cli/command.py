@@ -20,7 +20,7 @@ from topokit_cli.output import out, spinner
 from topokit_cli.spellings import respelled
 
 ALL = "topokit.help.all"  # key in the context of a command: whether rare options are shown
-BRIEF = "topokit.help.brief"  # likewise: whether the help was asked for with -h
+BRIEF = "topokit.help.brief"  # likewise: whether only the common options are explained
 WAITING = ("lighthouse", "sites")  # commands that wait for others, and therefore show no progress
 WIDEST = 30  # after a name that is longer than this, the explanation starts on the next line
 FIRST_GROUPS = ("Arguments", "Common options")
@@ -52,7 +52,7 @@ class Command(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the words after the command's name, which may use the options of other commands."""
         out.command = shlex.join(["topokit", str(self.name), *args])
-        ctx.meta[BRIEF] = "-h" in args
+        ctx.meta[BRIEF] = "-h" in args and self.name == "design"  # its options are too many to explain them all
         options: list[Any] = [p for p in self.get_params(ctx) if p.param_type_name == "option"]
         flags = {flag: not option.is_flag for option in options for flag in option.opts}
         has_sources = "--param" not in flags and any("NAME|FILE" in (p.metavar or "") for p in self.params)
@@ -77,7 +77,8 @@ class Command(TyperCommand):
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
         """Write the part of the docstring that follows the examples."""
-        _write_paragraphs(formatter, self._split_help()[1])
+        if not ctx.meta.get(BRIEF):
+            _write_paragraphs(formatter, self._split_help()[1])
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the arguments, the common options, and then the other options by group."""
@@ -86,10 +87,14 @@ class Command(TyperCommand):
         # Each of the first groups has its own column width, so that long names elsewhere do not make its lines wrap.
         for heading, rows in first.items():
             _write_groups(formatter, {heading: rows})
-        self._write_other_groups(ctx, formatter, groups)
-
-    def _write_other_groups(self, ctx: Any, formatter: Any, groups: dict[str, list[tuple[str, str]]]) -> None:
-        _write_groups(formatter, groups)
+        if not ctx.meta.get(BRIEF):
+            _write_groups(formatter, groups)
+            return
+        with formatter.section(f"More options, which `topokit {self.name} --help` explains"):
+            for heading, rows in groups.items():
+                flags = " ".join(re.findall(r"--[\w-]+", " ".join(name for name, _ in rows)))
+                text = f"  {heading}: {flags}"
+                formatter.write(fill(text, formatter.width, subsequent_indent=" " * 4, break_on_hyphens=False) + "\n")
 
     def _split_help(self) -> tuple[str, str]:
         text = inspect.cleandoc(self.help or "")
@@ -115,25 +120,6 @@ class Command(TyperCommand):
             else:
                 groups["Common options" if parameter.name in common else heading].append((name, text))
         return groups
-
-
-class LongCommand(Command):
-    """A command with so many options that ``-h`` explains only the common ones, and lists the others by group."""
-
-    def format_epilog(self, ctx: Any, formatter: Any) -> None:
-        """Write the details, unless the help was asked for with ``-h``."""
-        if not ctx.meta.get(BRIEF):
-            super().format_epilog(ctx, formatter)
-
-    def _write_other_groups(self, ctx: Any, formatter: Any, groups: dict[str, list[tuple[str, str]]]) -> None:
-        if not ctx.meta.get(BRIEF):
-            _write_groups(formatter, groups)
-            return
-        with formatter.section(f"More options, which `topokit {self.name} --help` explains"):
-            for heading, rows in groups.items():
-                flags = " ".join(re.findall(r"--[\w-]+", " ".join(name for name, _ in rows)))
-                text = f"  {heading}: {flags}"
-                formatter.write(fill(text, formatter.width, subsequent_indent=" " * 4, break_on_hyphens=False) + "\n")
 
 
 def plain_record(record: tuple[str, str]) -> tuple[str, str]:

@@ -118,8 +118,7 @@ def _print_table(runs: Runs, columns: str | None, everything: bool, *, json: boo
         out.data(runs.to_csv(keys) if csv else runs.to_latex(keys))
     else:
         show_runs(runs, everything, keys)
-    for note in runs.notes:
-        out.note(f"note: {note}")
+    out.notes("note", runs.notes)
 
 
 def _set_limits(figure: Figure, across: AxisLimits, upward: list[AxisLimits]) -> None:
@@ -153,7 +152,6 @@ def _network(runs: Runs, bandwidth: str | None, latency: str | None, links: str 
     nodes = next((run.schedule.nodes for run in runs.records if run.schedule), 2)
     if links:
         network = Network.load(links, nodes=nodes, bandwidth=bandwidth, latency=latency)
-        for note in network.notes:
-            out.note(f"{links}: {note}")
+        out.notes(links, network.notes)
         return network
     return Network.uniform(nodes, bandwidth, latency or 0.0) if bandwidth else None

@@ -10,6 +10,7 @@ from topokit import sizes
 from topokit_cli.network_options import NetworkOptions
 from topokit_cli.options import ALL, GRAPH, JSON, LABEL_COUNTS, RULES, SEED, TIME_LIMIT, WIDTH, argument, option, refuse
 from topokit_cli.sources import is_name, topologies, weight_options
+from topokit_trainer.runner.settings import flag
 
 LEARNED = "learned"  # as in topokit.names, which is too slow to import for a usage error
 SEARCH_SHARE = 0.8  # share of the time limit for the search, if optimal weights or a placement follow
@@ -225,7 +226,7 @@ class DesignOptions:
                 refuse("NAME|FILE", f"{self.source} is not a topology; did you mean --nodes {self.source}?")
             field = "topology" if is_name(self.source) else "graph"
             if getattr(self, field) is not None:
-                refuse(_flag(field), f"{self.source} is already the {field}: pass only one")
+                refuse(flag(field), f"{self.source} is already the {field}: pass only one")
             moved: dict[str, Any] = {"source": None, field: self.source}
             return replace(self, **moved).spelled_out()
         if self.topology is None:
@@ -294,7 +295,7 @@ class DesignOptions:
         for needed, names in NEEDS.items():
             changed = [name for name in names if getattr(self, name) != declared[name].default]
             if changed and not getattr(self, needed):
-                refuse(_flag(changed[0]), f"it only applies with {_flag(needed)}: add {_flag(needed)}")
+                refuse(flag(changed[0]), f"it only applies with {flag(needed)}: add {flag(needed)}")
 
     def _check_topology(self) -> None:
         if self.topology is None or self.topology == LEARNED:
@@ -414,7 +415,3 @@ class DesignOptions:
         if self.time_limit is not None and self.place and (self.learn or self.weight_options):
             return SEARCH_SHARE * self.time_limit, (1 - SEARCH_SHARE) * self.time_limit
         return self.time_limit, self.time_limit
-
-
-def _flag(field: str) -> str:
-    return "--" + field.replace("_", "-")

@@ -20,8 +20,7 @@ def read_label_counts(path: str | None) -> LabelCounts | None:
     from topokit.skew import as_label_counts
 
     counts = as_label_counts(path)
-    for note in counts.notes:
-        out.note(f"{path}: {note}")
+    out.notes(path, counts.notes)
     return counts
 
 

@@ -14,7 +14,7 @@ from topokit import __version__
 from topokit.errors import EdgeWeightsWarning
 from topokit_cli.active_nodes import active_nodes
 from topokit_cli.analyze import analyze
-from topokit_cli.command import Command, LongCommand
+from topokit_cli.command import Command
 from topokit_cli.compare import compare
 from topokit_cli.compare_runs import compare_runs
 from topokit_cli.design import design
@@ -46,7 +46,6 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "replay": replay,
     "list": list_names,
 }
-CLASSES: dict[str, type[Command]] = {"design": LongCommand, "train": TrainCommand}
 SHORT = {
     "design": "Create a mixing schedule, or plan a training run.",
     "analyze": "Report the spectral gap, and check exact averaging.",
@@ -75,7 +74,7 @@ app = typer.Typer(
 )
 
 for name, command in COMMANDS.items():
-    kind = CLASSES.get(name, Command)
+    kind = TrainCommand if name == "train" else Command
     app.command(name, cls=kind, short_help=SHORT.get(name))(with_fields(command))
 
 

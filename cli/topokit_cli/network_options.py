@@ -145,8 +145,7 @@ class NetworkOptions:
         from topokit.network import without_hosts
 
         network = self.load_links(None if self.avoid else nodes)
-        for note in network.notes:
-            out.note(f"{path}: {note}")
+        out.notes(path, network.notes)
         if not self.avoid:
             return network
         # If a links file has only node numbers, its hosts are called host0, host1, ..., so "--avoid 3" means host3.

@@ -73,6 +73,11 @@ class Output:
         if not self.quiet:
             _write(sys.stderr, f"{_fitted(text, sys.stderr)}\n")
 
+    def notes(self, label: str, notes: Iterable[str]) -> None:
+        """Print each note after a label, such as the name of the file that it is about."""
+        for note in notes:
+            self.note(f"{label}: {note}")
+
     def advise(self, purpose: str, command: str) -> None:
         """Print the command to run next, as a note. It must run as printed."""
         line = f"{purpose}: {command}"

@@ -64,8 +64,7 @@ def read_schedule(source: str) -> topokit.Schedule:
 
 def noted(schedule: topokit.Schedule, source: str) -> topokit.Schedule:
     """Print how the user's weights were read and repaired, and return the schedule."""
-    for note in schedule.notes:
-        out.note(f"{source}: {note}")
+    out.notes(source, schedule.notes)
     return schedule
 
 
@@ -114,12 +113,10 @@ def resolve(source: str, nodes: int | None = None, weights: str | None = None, s
 
 
 def _weighted(graph: Graph, path: str, weights: str | None) -> topokit.Schedule:
-    from topokit.designer import was_interrupted
+    from topokit.designer import finished
 
     schedule = topokit.design_graph(graph, weights, weight_options=weight_options(weights))
-    if was_interrupted(schedule):
-        raise KeyboardInterrupt
-    return noted(schedule, path)
+    return noted(finished(schedule), path)
 
 
 def weight_rules(weights: Sequence[str]) -> list[str]:
@@ -177,8 +174,7 @@ def read_own_graph(path: str, nodes: int | None = None, directed: bool = False) 
     """Read the user's graph file, and print notes on anything ambiguous in it."""
     graph = topokit.read_graph(path, directed=directed or None)
     graph.name = Path(path.removesuffix(".gz")).stem
-    for note in graph.graph["notes"]:
-        out.note(f"{path}: {note}")
+    out.notes(path, graph.graph["notes"])
     found = graph.number_of_nodes()
     if nodes is not None and nodes != found:
         raise GraphError(f"{path} has {found} nodes, but --nodes asks for {nodes}: omit --nodes, or pass {found}")

@@ -176,8 +176,7 @@ def _with_searches(runs: Sequence[Run]) -> list[Run]:
         for part, schedule in search.runs.items():
             name = re.sub(r"(-lr[\d.e+-]+)?-seed\d+$", rf"-{part}\g<0>", run.name)
             found.append(replace(run, name=name, schedule=schedule, config=config, search=search.together.content_hash))
-    for note in notes:
-        out.note(f"note: {note}")
+    out.notes("note", notes)
     return found
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import permutations, product
@@ -19,7 +18,7 @@ from topokit.analysis.rates import LOWER_BOUND
 from topokit.analysis.report import Report
 from topokit.analysis.table import NAME, VARIED, Compared, Comparison, columns_named, is_transient
 from topokit.convergence.transient import transient_iterations
-from topokit.designer import design_graph, was_interrupted
+from topokit.designer import design_graph, finished
 from topokit.errors import GraphError, InputError, LinkError, count
 from topokit.kinds import Trees
 from topokit.kinds.kind import is_matrix, rounds_of
@@ -29,7 +28,7 @@ from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.allreduce import Algorithm, linked_allreduce_seconds
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
-from topokit.search import News, Tell
+from topokit.search import Search, Tell
 from topokit.tables import distinct
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit.trees import pack_trees
@@ -156,14 +155,15 @@ def compare(
     on_network: dict[str, Any] = {} if network is None or size is None else {"network": network, "message_bytes": size}
     draws = range(seed, seed + seeds)
     families = [_family(item, label, sizes, rules, draws, on_network) for label, item in _labelled(what)]
-    tell = _teller(families, progress)
+    search: Search[None] = Search(tell=progress)
+    total = sum(len(family.points) for family in families)
 
-    made, left_out = _designed(families, weight_options, tell)
+    made, left_out = _designed(families, weight_options, lambda k: search.say(f"designed {k} of {total} schedules"))
     schedules = [schedule for _, _, schedule in made]
     rows = []
     for name, schedule in zip(_row_names(made, swept, len(rules) > 1), schedules, strict=True):
         rows.append(_analysed(name, schedule, chosen, seed, network, size))
-        tell("analysed", len(rows))
+        search.say(f"analysed {len(rows)} of {total} schedules")
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
     if not chosen or any(column.key == "gap_per_round" for column in chosen):
         left_out += _notes_on_gaps([row.report for row in rows if row.report is not None and row.report.period])
@@ -194,18 +194,6 @@ def _check_constants(chosen: Sequence[Column], sigma: float, zeta: float) -> Non
     if chosen and not any(map(is_transient, chosen)) and (sigma, zeta) != (1, 1):
         raise InputError("sigma and zeta affect only the transient iterations: add the column 'transient_non_iid'")
     transient_iterations(1, 1, noise=sigma, heterogeneity=zeta)
-
-
-def _teller(families: Sequence[_Family], progress: Tell | None) -> Callable[[str, int], None]:
-    """Return a function that reports progress: how many schedules have been designed or analysed so far."""
-    total = sum(len(family.points) for family in families)
-    begin = time.monotonic()
-
-    def tell(verb: str, done: int) -> None:
-        if progress is not None:
-            progress(News(time.monotonic() - begin, f"{verb} {done} of {total} schedules"))
-
-    return tell
 
 
 def _row_names(made: Sequence[tuple[_Family, str | None, Schedule]], swept: bool, several_weights: bool) -> list[str]:
@@ -360,7 +348,7 @@ def _family(
     if isinstance(item, nx.Graph) or _is_adjacency(item):
         graph: Any = item
         name = str(getattr(item, "name", "") or "graph")
-        return _Family(label, name, lambda *_, **how: _finished(design_graph(graph, **how)), [(0, r, 0) for r in rules])
+        return _Family(label, name, lambda *_, **how: finished(design_graph(graph, **how)), [(0, r, 0) for r in rules])
     if not is_name(item):
         schedule = as_schedule(item)
         file = Path(item).name if isinstance(item, str | Path) else None
@@ -385,15 +373,8 @@ def _is_adjacency(item: Any) -> bool:
     return mixing_of([W]) is None or bool((W.weight == 1).all())
 
 
-def _finished(schedule: Schedule) -> Schedule:
-    """Return the schedule, or raise `KeyboardInterrupt` if Ctrl-C interrupted its optimisation."""
-    if was_interrupted(schedule):
-        raise KeyboardInterrupt
-    return schedule
-
-
 def _designed(
-    families: Sequence[_Family], weight_options: Mapping[str, Any] | None, tell: Callable[[str, int], None]
+    families: Sequence[_Family], weight_options: Mapping[str, Any] | None, tell: Callable[[int], None]
 ) -> tuple[list[tuple[_Family, str | None, Schedule]], list[str]]:
     """Design all schedules that exist, and list those that do not. Raise an error if a family has none at all."""
     made: list[tuple[_Family, str | None, Schedule]] = []
@@ -408,7 +389,7 @@ def _designed(
                 refused.append(error)
                 continue
             made.append((family, rule, schedule))
-            tell("designed", len(made))
+            tell(len(made))
         if len(refused) == len(family.points):
             raise refused[0]
         if refused:

@@ -23,7 +23,7 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import GraphError, InputError, count, listed
+from topokit.errors import GraphError, InputError, count, listed, located
 from topokit.files import MISSING, Row, Table, as_text, read_bytes, read_json, read_number
 from topokit.graphs import matrix_files
 from topokit.graphs.counts_line import without_counts
@@ -89,11 +89,9 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
         data = read_bytes(path)
     except InputError as error:
         raise GraphError(str(error)) from None
-    try:
+    with located(str(path), GraphError):
         READERS[suffix](draft, matrix_files.unpacked(data))
         return draft.finish()
-    except InputError as error:
-        raise GraphError(f"{path}: {error}") from None
 
 
 def holds_edges(path: str | Path) -> bool:

@@ -233,6 +233,15 @@ def edge_array(nodes: int, edges: Iterable[Any], what: str) -> IntArray:
     return np.array(list(seen), dtype=np.int64).reshape(-1, 2)
 
 
+def matrix_of_entries(nodes: int, entries: dict[tuple[int, int], Fraction | float]) -> MixingMatrix:
+    """Build a matrix from a dict of weights by (target, source). It is exact if all weights are 64-bit fractions."""
+    target, source = np.array(list(entries), dtype=np.int64).reshape(-1, 2).T
+    fractions = [w for w in entries.values() if isinstance(w, Fraction)]
+    if len(fractions) == len(entries) and all(max(abs(w.numerator), w.denominator) <= INT64_MAX for w in fractions):
+        return MixingMatrix.from_fractions(nodes, target, source, fractions)
+    return MixingMatrix.from_entries(nodes, target, source, [float(w) for w in entries.values()])
+
+
 def pair_averages(nodes: int, edges: IntArray, weight: Number) -> MixingMatrix:
     """Return the mixing matrix I - weight L, where L is the Laplacian of the edges.
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from topokit.errors import ScheduleError
+from topokit.errors import ScheduleError, located
 from topokit.kinds.draws import Words
 from topokit.kinds.kind import Mixing, found_value, fraction_of_text, means_within, round_of_parts, shortened
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
@@ -54,10 +54,8 @@ class Sampler:
         if nodes < 2:
             raise ScheduleError(f'the sampler "{self.name}" draws peers, and needs at least 2 nodes, got {nodes}')
         complete = {name: _plain(value) for name, value in {**known, **parameters}.items()}
-        try:
+        with located(f'the sampler "{self.name}"', ScheduleError):
             self.check(nodes, **complete)
-        except ScheduleError as error:
-            raise ScheduleError(f'the sampler "{self.name}": {error}') from None
         return complete
 
 

@@ -14,6 +14,7 @@ from decimal import Decimal
 from typing import Any
 
 from topokit.errors import InputError
+from topokit.kinds.kind import found_value
 
 # The factors are Decimals, so that a number is parsed exactly and formatted again without extra digits.
 DECIMAL = {prefix: Decimal(10) ** power for prefix, power in {"": 0, "k": 3, "M": 6, "G": 9, "T": 12}.items()}
@@ -131,8 +132,7 @@ def _parse(value: Any, units: Mapping[str, Decimal], what: str, expected: str) -
         with suppress(TypeError, ValueError, OverflowError):
             result = float(value)
     if not 0 <= result <= LARGEST:  # NaN fails this comparison too
-        found = repr(value)
-        raise InputError(f"{what} is {found if len(found) <= 60 else found[:57] + '...'}; expected {expected}")
+        raise InputError(f"{what} is {found_value(value)}; expected {expected}")
     return result
 
 

@@ -20,6 +20,7 @@ from topokit.matrix import FloatArray, IntArray
 from topokit.network.capacities import Capacities
 from topokit.network.model import Network
 from topokit.network.names import name_of
+from topokit.network.quantities import parse_size
 
 SMALLEST_PIECE = 8192  # bytes; each message costs about 300 bytes of headers and handshakes
 SMALLEST_SHARE = 2048  # mean bytes of one tree's share of a piece; each share is compressed separately
@@ -94,6 +95,30 @@ class TreeCost(NamedTuple):
     seconds: float
     latency: float
     bottleneck: str
+
+
+def tree_seconds(trees: Sequence[Tree], network: Network, message_bytes: str | float) -> float:
+    """Predict the seconds that a set of trees needs to give all nodes the mean.
+
+    Parameters
+    ----------
+    trees : sequence of Tree
+        The trees, whose shares must add up to 1. Node i of each tree runs on node i of the network.
+    message_bytes : str or float
+        Size of the whole vector as transmitted: "100MB", or bytes.
+
+    Raises
+    ------
+    InputError
+        If the network has a different number of nodes, or lacks a link that a tree needs.
+
+    Examples
+    --------
+    >>> from topokit.trees import even_trees
+    >>> round(tree_seconds(even_trees(8), Network.uniform(8, "1Gbit/s", "1ms"), "100MB"), 2)
+    1.4
+    """
+    return cost_of_trees(trees, Capacities(network), parse_size(message_bytes, "the size of a message")).seconds
 
 
 def cost_of_trees(trees: Sequence[Tree], capacities: Capacities, size: float) -> TreeCost:

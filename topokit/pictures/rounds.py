@@ -101,7 +101,9 @@ def plot_graph(
                 room = side if flat or ax is not None else columns * side
                 axes.set_title(fitted(label, room - 0.15, font_size(axes) + 1), pad=2)
         if ax is None and any(drawing.active for drawing in drawings.values()):
-            _explain_teleportation(panels[0])
+            from topokit.pictures.panel import teleportation_marks
+
+            add_legend(panels[0], teleportation_marks(), own=True)
     CAPTIONS[panels[0]] = _caption(list(drawings.values()))
     return panels[0].figure if ax is None else ax
 
@@ -149,12 +151,6 @@ def _draw_round(axes: Any, schedule: Schedule, drawing: Drawing, position: int, 
     if period != 1:
         part = f" of {period}" if period is not None and period > len(drawing.rounds) else ""
         axes.set_xlabel(f"round {drawing.rounds[position]}{part}", fontsize=font_size(axes) - 1, labelpad=1)
-
-
-def _explain_teleportation(axes: Any) -> None:
-    from topokit.pictures.panel import teleportation_marks
-
-    add_legend(axes, teleportation_marks(), own=True)
 
 
 def _prepare(label: str, schedule: Schedule, rounds: range | None, layout: str, together: int) -> Drawing:

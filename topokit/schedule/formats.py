@@ -12,7 +12,7 @@ import re
 from difflib import get_close_matches
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, JsonValue, TypeAdapter, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, JsonValue, ValidationError
 
 from topokit.errors import ScheduleError
 from topokit.kinds.kind import shortened
@@ -283,23 +283,6 @@ KINDS: dict[str, type[ScheduleFile]] = {
 
 # All valid keys of a file, for suggesting corrections of misspelt keys.
 KEYS = {key for models in (KINDS.values(), PARTS) for model in models for key in model.model_fields}
-
-AnyFile = Annotated[
-    CyclicFile | SampledFile | MatchingsFile | TeleportFile | PairwiseFile | TreesFile, Field(discriminator="kind")
-]
-
-
-def json_schema() -> dict[str, Any]:
-    """Return the JSON Schema (2020-12) of the schedule file, as shipped in the package."""
-    adapter: TypeAdapter[Any] = TypeAdapter(AnyFile)
-    return {
-        "$schema": "https://json-schema.org/draft/2020-12/schema",
-        **adapter.json_schema(),
-        "title": "topokit mixing schedule, version 1",
-        "description": (
-            "Which nodes mix with which weights in each round. The field kind determines how the rounds are generated."
-        ),
-    }
 
 
 def parse(document: Any) -> ScheduleFile:

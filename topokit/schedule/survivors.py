@@ -24,8 +24,8 @@ from scipy.sparse.csgraph import connected_components
 from topokit.errors import InputError, ScheduleError, count, listed
 from topokit.kinds import Cyclic, Matchings, Pairwise, Sampled
 from topokit.kinds.faults import mixing_fault
-from topokit.kinds.kind import pair_averages
-from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
+from topokit.kinds.kind import matrix_of_entries, pair_averages
+from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule.model import Schedule
 
 NEGLIGIBLE = 1e-12  # entries up to this size are rounding errors, and count as zero
@@ -51,10 +51,7 @@ def stochastic_complement(matrix: MixingMatrix, lost: Iterable[int]) -> MixingMa
         left.remove(node)
         weights.eliminate(node)
     living = np.delete(np.arange(matrix.nodes), gone).tolist()
-    targets, sources, values = zip(*weights.among(living), strict=True)
-    if matrix.is_exact and max(max(abs(w.numerator), w.denominator) for w in values) <= INT64_MAX:
-        return MixingMatrix.from_fractions(len(living), targets, sources, values)
-    return MixingMatrix.from_entries(len(living), targets, sources, [float(w) for w in values])
+    return matrix_of_entries(len(living), weights.among(living))
 
 
 class _Weights:
@@ -90,10 +87,10 @@ class _Weights:
                 row[source] = row.get(source, 0) + out * into / total
                 self._targets[source].add(target)
 
-    def among(self, living: Sequence[int]) -> list[tuple[int, int, Any]]:
-        """Return the nonzero entries between the `living` nodes as (target, source, weight), renumbered from 0."""
+    def among(self, living: Sequence[int]) -> dict[tuple[int, int], Any]:
+        """Return the nonzero weights among the survivors by target and source, which are renumbered from 0."""
         number = {node: i for i, node in enumerate(living)}
-        return [(number[i], number[j], w) for i in living for j, w in self._rows[i].items() if w and j in number]
+        return {(number[i], number[j]): w for i in living for j, w in self._rows[i].items() if w and j in number}
 
 
 def _checked(nodes: int, lost: Iterable[int]) -> IntArray:

@@ -1,8 +1,8 @@
 """The exact mean along weighted spanning trees: their design for a network, their cost, and lower bounds."""
 
 from topokit.kinds.trees import Tree, Trees, even_trees
+from topokit.network.tree_cost import piece_count, tree_seconds
 from topokit.trees.certificate import stored_design, trees_among
-from topokit.trees.cost import piece_count, tree_seconds
 from topokit.trees.gather import gather_seconds, sparse_message_bytes
 from topokit.trees.packing import Packing, balanced_stars, pack_trees
 from topokit.trees.proof import prove_trees

@@ -160,22 +160,6 @@ def _along_shortest_paths(linked: NDArray[np.bool_]) -> Flood:
     return Flood(Fraction(1), senders, hops.astype(np.int64))
 
 
-def gather_uploads(floods: Sequence[Flood]) -> FloatArray:
-    """Return how many messages each node uploads in a gather, copies included; each node downloads n - 1.
-
-    Examples
-    --------
-    >>> gather_uploads(gather_routes(4, None)).tolist()
-    [3.0, 3.0, 3.0, 3.0]
-    >>> gather_uploads(gather_routes(4, [Tree(Fraction(1), (-1, 0, 0, 0))])).tolist()
-    [9.0, 1.0, 1.0, 1.0]
-    """
-    uploads = np.zeros(len(floods[0].hops))
-    for flood in floods:
-        uploads += float(flood.share) * np.bincount(flood.senders[flood.hops > 0], minlength=len(uploads))
-    return uploads
-
-
 def gather_seconds(trees: Sequence[Tree] | None, network: Network, message_bytes: str | float) -> float:
     """Predict the seconds in which every node gets the message of every other node.
 

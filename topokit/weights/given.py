@@ -8,13 +8,13 @@ from math import isfinite
 from typing import Any
 
 import networkx as nx
-import numpy as np
 
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.messages import messages_of
+from topokit.kinds.kind import matrix_of_entries
 from topokit.kinds.rounding import repaired
-from topokit.matrix import INT64_MAX, MixingMatrix
+from topokit.matrix import MixingMatrix
 from topokit.registry import weighting
 
 FLOAT_TOLERANCE = 1e-9  # tolerance for the row and column sums of float weights
@@ -100,15 +100,6 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
                     f"the {line} of node {i} ({whose}) sums to {total}; every row and column must sum to 1"
                 )
     return matrix
-
-
-def matrix_of_entries(nodes: int, entries: dict[tuple[int, int], Fraction | float]) -> MixingMatrix:
-    """Build a matrix from a dict of weights by (target, source). It is exact if all weights are 64-bit fractions."""
-    target, source = np.array(list(entries), dtype=np.int64).reshape(-1, 2).T
-    fractions = [w for w in entries.values() if isinstance(w, Fraction)]
-    if len(fractions) == len(entries) and all(max(abs(w.numerator), w.denominator) <= INT64_MAX for w in fractions):
-        return MixingMatrix.from_fractions(nodes, target, source, fractions)
-    return MixingMatrix.from_entries(nodes, target, source, [float(w) for w in entries.values()])
 
 
 def _sums(nodes: int, entries: dict[tuple[int, int], Fraction | float], axis: int) -> list[Fraction | float]:

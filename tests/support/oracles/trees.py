@@ -154,3 +154,9 @@ class Simulation:
                     left[name] -= rate
                     users[name].remove(pair)
         return rates
+
+
+def gather_uploads(floods):
+    """How many messages each node uploads in a gather, copies included."""
+    nodes = len(floods[0].hops)
+    return sum(float(flood.share) * np.bincount(flood.senders[flood.hops > 0], minlength=nodes) for flood in floods)

@@ -2,13 +2,17 @@
 
 import json
 from fractions import Fraction
+from functools import reduce
+from operator import or_
 from pathlib import Path
+from typing import Annotated
 
 import jsonschema
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from pydantic import Field, TypeAdapter
 
 from topokit.designer import design
 from topokit.errors import InputError
@@ -108,8 +112,21 @@ def test_golden_files_keep_their_hash_and_fit_the_schema(name):
     assert name != "one-peer-exponential-8.v1.json" or schedule == design("one-peer-exponential", 8)
 
 
+def json_schema():
+    """Return the JSON Schema (2020-12) of the schedule file, as shipped in the package."""
+    adapter = TypeAdapter(Annotated[reduce(or_, formats.KINDS.values()), Field(discriminator="kind")])
+    return {
+        "$schema": "https://json-schema.org/draft/2020-12/schema",
+        **adapter.json_schema(),
+        "title": "topokit mixing schedule, version 1",
+        "description": (
+            "Which nodes mix with which weights in each round. The field kind determines how the rounds are generated."
+        ),
+    }
+
+
 def test_the_schema_is_up_to_date_and_describes_every_field():
-    schema = formats.json_schema()
+    schema = json_schema()
     assert json.loads(SCHEMA.read_text()) == schema, "write json_schema() into the file again, with sorted keys"
     jsonschema.Draft202012Validator.check_schema(schema)
     assert set(schema["discriminator"]["mapping"]) == {

@@ -10,7 +10,9 @@ import pytest
 from topokit.errors import InputError, LinkError
 from topokit.network import Host, Link, Network, Site
 from topokit.trees import Tree, even_trees, gather_seconds, pack_trees, sparse_message_bytes
-from topokit.trees.gather import gather_routes, gather_uploads
+from topokit.trees.gather import gather_routes
+
+from support.oracles.trees import gather_uploads
 
 MESSAGE = 1e8  # bytes: so many blocks that filling the pipeline does not count
 

@@ -22,8 +22,8 @@ from fractions import Fraction
 
 import numpy as np
 
+from topokit.kinds.kind import matrix_of_entries
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
-from topokit.weights.given import matrix_of_entries
 
 Exchange = tuple[int, int, Fraction | float]  # two nodes, and the weight of their edge
 

@@ -10,7 +10,7 @@ from torch import nn
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit.trees import Tree
-from topokit.trees.gather import gather_routes, gather_uploads
+from topokit.trees.gather import gather_routes
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.gather import SparseGather
 from topokit_trainer.common.averaging.interface import ExchangeBlock
@@ -28,6 +28,7 @@ from support.mixer.isotropic import EVERY, STEPS, model_of, noise, take_steps
 from support.mixer.sparse import TURNS, behind_firewalls, by_equations, gather_rows, with_a_frozen_layer
 from support.mixer.trees import random_trees
 from support.oracles.sparse import sparse_round
+from support.oracles.trees import gather_uploads
 from support.processes.blocked_pairs import connected_pairs
 from support.processes.ranks import run_ranks
 from support.runner.workers import final_parameters
