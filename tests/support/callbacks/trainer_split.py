@@ -23,7 +23,7 @@ STEPS = 30
 SAMPLES = 100  # the last step of an epoch has one batch, and that has 4 samples
 TOKENS = [[2 + (start + place) % 20 for place in range(2 + start**2 % 23)] for start in range(42)]
 CHANGING = (0.001, 0.002, 0.004)  # seconds per sample; so few that no run gives up the exact way
-LOADED = ["support.callbacks.trainer_split", "trl.trainer.sft_trainer"]
+LOADED = ["support.callbacks.trainer_split", "transformers.trainer"]
 
 
 @dataclass

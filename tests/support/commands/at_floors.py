@@ -1,10 +1,12 @@
 """Run the commands that need no PyTorch with the oldest versions that `pyproject.toml` allows: `make floors`.
 
-With ``--pins`` it prints those versions for pip. It needs no pytest, so that the environment stays small.
+With ``--pins`` it prints those versions for pip, or those of the development packages that follow.
+It needs no pytest, so that the environment stays small.
 """
 
 import io
 import json
+import re
 import shlex
 import sys
 import tomllib
@@ -13,6 +15,7 @@ from importlib.metadata import version
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+PROJECT = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
 NETWORK = "--bandwidth 1Gbit/s --latency 1ms --model-size 10MB"
 
 # A command, and a part of what it prints. Later commands read the files of earlier ones.
@@ -41,9 +44,15 @@ COMMANDS = [
 
 def floors():
     """Return the lowest allowed version of each package that the core and its plots need."""
-    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
-    requirements = [*project["dependencies"], *project["optional-dependencies"]["plot"]]
-    return dict(requirement.split(",")[0].split(">=") for requirement in requirements)
+    return floors_of(PROJECT["dependencies"]) | floors_of_extra("plot")
+
+
+def floors_of_extra(name):
+    return floors_of(PROJECT["optional-dependencies"][name])
+
+
+def floors_of(requirements):
+    return dict(re.findall(r"([\w-]+)>=([\d.]+)", " ".join(requirements)))
 
 
 def run(command):
@@ -72,7 +81,8 @@ def check():
 
 
 if __name__ == "__main__":
-    if sys.argv[1:] == ["--pins"]:
-        print(*(f"{package}=={floor}" for package, floor in floors().items()))
+    if sys.argv[1:2] == ["--pins"]:
+        pins = {package: floors_of_extra("dev")[package] for package in sys.argv[2:]} or floors()
+        print(*(f"{package}=={floor}" for package, floor in pins.items()))
     else:
         check()

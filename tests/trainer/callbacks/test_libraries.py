@@ -1,14 +1,11 @@
 """transformers, TRL and Lightning as elastic sites, and what each does by itself on fixed ranks."""
 
-from contextlib import ExitStack
 from importlib.util import find_spec
-from types import SimpleNamespace
 
 import pytest
 import torch
 
-from topokit.errors import InputError, TopokitError
-from topokit_trainer.callbacks import private_names
+from topokit.errors import InputError
 from topokit_trainer.callbacks.options import check_options
 from topokit_trainer.elastic import ElasticMixer
 
@@ -142,21 +139,6 @@ def test_logits_are_gathered_over_gloo_where_accelerate_assumes_nccl(ranks):
 @pytest.mark.dist
 def test_behind_a_firewall_the_barrier_of_lightning_is_replaced_only_during_prepare_data(ranks):
     assert ranks[0]["own barrier"] == [False, False, True]
-
-
-def test_a_missing_private_name_gives_the_tested_versions():
-    from topokit_trainer.callbacks import lightning_names
-
-    with pytest.raises(TopokitError, match=r"_wrap_model, which transformers .* tested with transformers 4.50 to 5"):
-        private_names.after_wrapping_model(ExitStack(), SimpleNamespace(), print)
-    with pytest.raises(TopokitError, match=r"epoch_progress, which lightning .* tested with lightning 2.5 to 2"):
-        lightning_names.LightningCounters(SimpleNamespace(fit_loop=SimpleNamespace()))
-
-
-def test_only_older_versions_may_lack_a_newer_private_name():
-    assert not private_names.Library("lightning", "2.5", "99.0").has(object(), "_newer")
-    with pytest.raises(TopokitError, match="_newer"):
-        private_names.Library("lightning", "1.0", "2.0").has(object(), "_newer")
 
 
 def test_unknown_options_are_refused():

@@ -13,12 +13,14 @@ from support.processes.ranks import run_ranks
 pytestmark = [
     pytest.mark.dist,
     pytest.mark.timeout(600),
-    pytest.mark.skipif(not find_spec("trl"), reason="needs transformers and TRL"),
+    pytest.mark.skipif(not find_spec("transformers"), reason="needs transformers"),
 ]
 slow = pytest.mark.slow
 
 FRONTS = {"ranks": on_ranks, "sites": as_sites}
-EQUAL = {"AdamW with clipping": Case(), "TRL with uneven lengths": Case("sft")}
+EQUAL = {"AdamW with clipping": Case()}
+if find_spec("trl"):  # it does not support the oldest transformers
+    EQUAL["TRL with uneven lengths"] = Case("sft")
 EVALUATED = {"eval_strategy": "steps", "eval_steps": 4, "metric_for_best_model": "loss"}
 IMPATIENT = {"patience": 0, "threshold": 0.9, "factor": 0.5}
 PLATEAU = {"lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": IMPATIENT}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -23,13 +23,16 @@ from topokit_trainer.callbacks import private_names
 from topokit_trainer.callbacks.driver import warn_on_first_rank
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks, from_all_ranks, ranks_beside
 from topokit_trainer.callbacks.options import check_options, joins_run
-from topokit_trainer.callbacks.private_names import TRANSFORMERS, replace_attribute
+from topokit_trainer.callbacks.private_names import TRANSFORMERS
 from topokit_trainer.callbacks.trainer_data import TrainerData
 from topokit_trainer.callbacks.trainer_site import AsSite, read_state, write_state
 from topokit_trainer.common.ranks.waits import waiting
 from topokit_trainer.common.torch_private import set_ddp_group
 from topokit_trainer.elastic.mixer import ElasticMixer
 from topokit_trainer.gossip.mixer import GossipMixer
+
+# Older Trainers resume several CPU ranks with map_location="cpu:0", which torch.load refuses. It tries this rule last.
+torch.serialization.register_package(997, lambda _: None, lambda storage, place: storage if place == "cpu:0" else None)
 
 
 class GossipCallback(TrainerCallback):
@@ -80,7 +83,6 @@ class GossipCallback(TrainerCallback):
         self._is_in_train = False
         self._resumed_from: Path | None = None
         self._measured: dict[str, float] | None = None  # the metrics for the Trainer's next log entry
-        self._beside = cache(partial(ranks_beside, options.get("mesh")))
         # A callback alone can neither replace the DataLoader, nor leave an elastic run after an exception.
         trainer.train = wraps(trainer.train)(partial(self._train, trainer.train))
         _correct_backend()
@@ -98,11 +100,11 @@ class GossipCallback(TrainerCallback):
             if joins_run(self.options):
                 self._run: AsSite | _OnFixedRanks = AsSite(trainer, self.schedule, self.options, patches)
             else:
-                self._run = _OnFixedRanks(self, patches, self._beside)
-            private_names.after_saving_optimizer(patches, trainer, self._run.save)
-            private_names.after_loading_optimizer(patches, trainer, self._note_checkpoint)
+                self._run = _OnFixedRanks(self, patches)
+            private_names.call_after(patches, trainer, private_names.SAVE_OPTIMIZER, self._run.save)
+            private_names.call_after(patches, trainer, private_names.LOAD_OPTIMIZER, self._note_checkpoint)
             TRANSFORMERS.wrap(patches, trainer, "log", self._log)
-            replace_attribute(patches, self, "_is_in_train", True)
+            private_names.set_temporarily(patches, self, "_is_in_train", True)
             return train(*arguments, **keywords)
 
     def _note_checkpoint(self, folder: str | None) -> None:
@@ -160,16 +162,15 @@ class _OnFixedRanks:
 
     driver: FixedRanks
 
-    def __init__(self, callback: GossipCallback, patches: ExitStack, beside: Callable[[], dist.ProcessGroup]) -> None:
+    def __init__(self, callback: GossipCallback, patches: ExitStack) -> None:
         self._callback = callback
         self._trainer = callback.trainer
         self._patches = patches
-        self._beside = beside
-        self._has_mesh = callback.options.get("mesh") is not None
+        self._mesh = callback.options.get("mesh")
         self._gathers_only_metrics = private_names.gathers_only_metrics(self._trainer)
         self._has_warned = False
         self._data = TrainerData(self._trainer, patches, callback.options, as_site=False)
-        private_names.after_wrapping_model(patches, self._trainer, self._configure_ddp)
+        TRANSFORMERS.wrap(patches, self._trainer.accelerator, "prepare_model", self._prepare_model)
 
     def begin(self, checkpoint: Path | None) -> None:
         """Create the mixer, and restore this rank's state."""
@@ -180,11 +181,11 @@ class _OnFixedRanks:
         self.driver = FixedRanks(
             trainer.model, callback.schedule, callback.options, self._stateful, last_step=last_step
         )
-        self._average_among(self._beside() if self._has_mesh else None)
-        replace_attribute(self._patches, args, "average_tokens_across_devices", False)
+        self._average_among(None if self._mesh is None else ranks_beside(self._mesh))
+        TRANSFORMERS.replace(self._patches, args, "average_tokens_across_devices", False)
         if args.save_strategy != "no" and not args.save_on_each_node and _has_unshared_disks(args):
             # The Trainer can resume only if every machine has the saved model.
-            replace_attribute(self._patches, args, "save_on_each_node", True)
+            TRANSFORMERS.replace(self._patches, args, "save_on_each_node", True)
         if self.driver.mixer.size > 1:
             self._warn_of_settings_that_wait()
             TRANSFORMERS.wrap(self._patches, trainer, "training_step", self._training_step)
@@ -193,7 +194,7 @@ class _OnFixedRanks:
         self.driver.use_loader(self._data.loader)
         if self._data.split is not None:
             self._data.begin(has_steps_left=trainer.state.global_step < last_step)
-            private_names.after_reports(self._patches, trainer, self._average_last_losses)
+            private_names.call_after(self._patches, trainer, private_names.REPORT, self._average_last_losses)
 
     def end_step(self, control: TrainerControl) -> None:
         """Count a step."""
@@ -278,20 +279,22 @@ class _OnFixedRanks:
 
     # DistributedDataParallel
 
-    def _configure_ddp(self, model: torch.nn.Module) -> None:
+    def _prepare_model(self, prepare: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         accelerator = self._trainer.accelerator
-        if not dist.is_initialized() or isinstance(accelerator.ddp_handler, _DDPHandler | None):
-            return
-        options: dict[str, Any] = {"process_group": self._beside()}
-        if not self._has_mesh:
-            options["static_graph"] = False  # a static graph fails unless the first step has an all-reduce
-        replace_attribute(self._patches, accelerator, "ddp_handler", _DDPHandler(accelerator.ddp_handler, options))
+        handler = accelerator.ddp_handler
+        if dist.is_initialized() and not isinstance(handler, _DDPHandler | None):
+            options: dict[str, Any] = {"process_group": ranks_beside(self._mesh)}
+            if self._mesh is None:
+                options["static_graph"] = False  # a static graph fails unless the first step has an all-reduce
+            TRANSFORMERS.replace(self._patches, accelerator, "ddp_handler", _DDPHandler(handler, options))
+        return prepare(*arguments, **keywords)
 
     def _average_among(self, ranks: dist.ProcessGroup | None) -> None:
         """Make DistributedDataParallel average gradients within the group `ranks`. With None, disable the averaging."""
+        averages = ranks is not None
         for wrapper in _ddp_wrappers(self._trainer):
-            wrapper.require_backward_grad_sync = wrapper.require_forward_param_sync = ranks is not None
-            if ranks is not None and ranks is not wrapper.process_group:
+            private_names.TORCH.set(wrapper, require_backward_grad_sync=averages, require_forward_param_sync=averages)
+            if averages and ranks is not wrapper.process_group:
                 set_ddp_group(wrapper, ranks)
 
     # Checkpoints

@@ -95,7 +95,7 @@ class Fit:
             self._logs = TrainingLogs(self._patches, trainer)
             self._steps = SplitSteps(self._patches, trainer, self._logs, self._follow_run)
         if shares_data(self._callback.options, as_site=as_site):
-            lightning_names.wrap_train_loader(self._patches, trainer, partial(self._shared_loader, trainer))
+            LIGHTNING.wrap(self._patches, trainer, lightning_names.TRAIN_LOADER, partial(self._shared_loader, trainer))
 
     def _shared_loader(self, trainer: Trainer, get_loader: Callable[[], Any]) -> SharedLoader:
         options = self._callback.options
@@ -465,12 +465,14 @@ def _own_weight_average(trainer: Any, gossip: Gossip) -> str | None:
         is_after_gossip |= each is gossip
         # StochasticWeightAveraging replaces the weights only at the end, so an earlier one is averaged.
         is_late = is_after_gossip and isinstance(each, callbacks.StochasticWeightAveraging)
-        if is_late or isinstance(each, getattr(callbacks, "WeightAveraging", ())):  # Lightning 2.5 lacks that class
+        if is_late or (LIGHTNING.has(callbacks, "WeightAveraging") and isinstance(each, callbacks.WeightAveraging)):
             return type(each).__name__
     return None
 
 
 def _saves_on_exception(callback: Callback) -> bool:
+    if isinstance(callback, callbacks.ModelCheckpoint):
+        return LIGHTNING.has(callback, "save_on_exception") and callback.save_on_exception
     return isinstance(callback, callbacks.OnExceptionCheckpoint) or getattr(callback, "save_on_exception", False)
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from importlib.metadata import version
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any
 
 from packaging.version import Version
 
@@ -45,23 +45,36 @@ class Library:
         self.get(owner, name)
         return True
 
-    def add(self, owner: Any, name: str, amount: int) -> None:
-        """Add `amount` to a counter."""
-        setattr(owner, name, self.get(owner, name) + amount)
+    def set(self, owner: Any, **values: Any) -> None:
+        """Assign attributes that must exist. A plain assignment to a renamed one would have no effect."""
+        for name, value in values.items():
+            self.get(owner, name)
+            setattr(owner, name, value)
 
-    def wrap(self, patches: ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-        """Replace a method until `patches` is closed. `wrapper` receives the original method as its first argument."""
-        replace_attribute(patches, owner, name, partial(wrapper, self.get(owner, name)))
+    def replace(self, patches: ExitStack, owner: Any, name: str, value: Any) -> None:
+        """Replace an attribute that must exist, until `patches` is closed."""
+        self.get(owner, name)
+        set_temporarily(patches, owner, name, value)
+
+    def wrap(self, patches: ExitStack, root: Any, path: str, wrapper: Callable[..., Any]) -> None:
+        """Replace the method at the dotted `path`. `wrapper` receives the original method as its first argument."""
+        owner, _, name = path.rpartition(".")
+        self.replace(patches, self.get(root, owner) if owner else root, name, partial(wrapper, self.get(root, path)))
 
 
+TORCH = Library("torch", "2.6", "2.13")
 TRANSFORMERS = Library("transformers", "4.50", "5.27")
 TRL = Library("trl", "1.20", "1.20")
 # These methods of TRL gather only metrics. Others, such as those of KTO and GRPO, gather values that enter the loss.
 GATHER_ONLY_METRICS = {"SFTTrainer.compute_loss", "DPOTrainer.compute_loss", "RewardTrainer.compute_loss"}
+# Methods for `call_after`, and their first arguments
+SAVE_OPTIMIZER = "_save_optimizer_and_scheduler"  # the folder; `on_save` comes after older checkpoints are deleted
+LOAD_OPTIMIZER = "_load_optimizer_and_scheduler"  # the folder from which the Trainer resumes, or None
+REPORT = "_maybe_log_save_evaluate"  # the sum of the losses since the last log entry, after each step and each epoch
 
 
-def replace_attribute(patches: ExitStack, owner: Any, name: str, value: Any) -> None:
-    """Replace an attribute or a method of a library's object until `patches` is closed."""
+def set_temporarily(patches: ExitStack, owner: Any, name: str, value: Any) -> None:
+    """Set an attribute, which need not exist, until `patches` is closed."""
     if name in vars(owner):
         patches.callback(setattr, owner, name, vars(owner)[name])
     else:
@@ -72,48 +85,15 @@ def replace_attribute(patches: ExitStack, owner: Any, name: str, value: Any) -> 
 # transformers and TRL
 
 
-def after_wrapping_model(patches: ExitStack, trainer: Any, hook: Callable[[Any], None]) -> None:
-    """Call `hook` with the model, once the Trainer has chosen its settings for DistributedDataParallel."""
-    TRANSFORMERS.wrap(patches, trainer, "_wrap_model", partial(_call_after, hook))
+def call_after(patches: ExitStack, trainer: Any, name: str, hook: Callable[[Any], None]) -> None:
+    """After each call of a method of the Trainer, call `hook` with the method's first argument."""
 
+    def with_hook(method: Callable[..., Any], first: Any, *others: Any, **more: Any) -> Any:
+        result = method(first, *others, **more)
+        hook(first)
+        return result
 
-def after_saving_optimizer(patches: ExitStack, trainer: Any, hook: Callable[[str], None]) -> None:
-    """Call `hook` with the folder of each checkpoint that has the optimizer's state."""
-    TRANSFORMERS.wrap(patches, trainer, "_save_optimizer_and_scheduler", partial(_call_after, hook))
-
-
-def after_loading_optimizer(patches: ExitStack, trainer: Any, hook: Callable[[str | None], None]) -> None:
-    """Call `hook` with the folder from which the Trainer resumes, or with None."""
-    TRANSFORMERS.wrap(patches, trainer, "_load_optimizer_and_scheduler", partial(_call_after, hook))
-
-
-def _call_after(hook: Callable[[Any], None], method: Callable[..., Any], first: Any, *others: Any, **more: Any) -> Any:
-    result = method(first, *others, **more)
-    hook(first)
-    return result
-
-
-def after_reports(patches: ExitStack, trainer: Any, hook: Callable[[Any], None]) -> None:
-    """Call `hook` with the tensor that sums the losses since the last log entry, after each step and each epoch."""
-    TRANSFORMERS.wrap(patches, trainer, "_maybe_log_save_evaluate", partial(_call_after, hook))
-
-
-class TrainingLength(NamedTuple):
-    """The epochs of the Trainer's loop, and the samples from which it computes its throughput."""
-
-    epochs: int
-    samples: int
-
-
-def change_length(patches: ExitStack, trainer: Any, change: Callable[[TrainingLength], TrainingLength]) -> None:
-    """Let `change` replace the length that the Trainer computes from its arguments and its DataLoader."""
-
-    def changed(compute: Callable[..., Any], *arguments: Any, **more: Any) -> tuple[Any, ...]:
-        epochs, steps_per_epoch, examples, samples, *rest = compute(*arguments, **more)
-        length = change(TrainingLength(epochs, samples))
-        return length.epochs, steps_per_epoch, examples, length.samples, *rest
-
-    TRANSFORMERS.wrap(patches, trainer, "set_initial_training_values", changed)
+    TRANSFORMERS.wrap(patches, trainer, name, with_hook)
 
 
 def sample_as_one_process(patches: ExitStack, trainer: Any) -> None:
@@ -121,33 +101,32 @@ def sample_as_one_process(patches: ExitStack, trainer: Any) -> None:
 
     def alone(get_sampler: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
         with ExitStack() as inner:
-            replace_attribute(inner, trainer.args, "distributed_state", None)
+            TRANSFORMERS.replace(inner, trainer.args, "distributed_state", None)
             return get_sampler(*arguments, **more)
 
     TRANSFORMERS.wrap(patches, trainer, "_get_train_sampler", alone)
     if not trainer.args.auto_find_batch_size:  # older versions resume with the batch size of the checkpoint's rank 0
-        trainer._train_batch_size = trainer.args.train_batch_size
+        TRANSFORMERS.set(trainer, _train_batch_size=trainer.args.train_batch_size)
 
 
 def mark_step(trainer: Any, *, is_skipped: bool) -> None:
     """Set whether the optimizer's step counts as skipped by a gradient scaler. The scheduler then does not advance."""
-    TRANSFORMERS.get(trainer.optimizer, "_is_overflow")
-    trainer.optimizer._is_overflow = is_skipped
+    TRANSFORMERS.set(trainer.optimizer, _is_overflow=is_skipped)
 
 
 def divide_loss_by(patches: ExitStack, trainer: Any, batches: int) -> None:
     """Set the number of batches by which the Trainer divides a loss that is not already a mean over the step."""
     if TRANSFORMERS.has(trainer, "current_gradient_accumulation_steps"):
-        replace_attribute(patches, trainer, "current_gradient_accumulation_steps", batches)
+        TRANSFORMERS.replace(patches, trainer, "current_gradient_accumulation_steps", batches)
     else:
-        replace_attribute(patches, trainer.args, "gradient_accumulation_steps", batches)
+        TRANSFORMERS.replace(patches, trainer.args, "gradient_accumulation_steps", batches)
 
 
 def skip_in_mean_loss(trainer: Any, steps: int) -> None:
     """Keep steps that only other sites have taken out of the Trainer's mean loss."""
-    TRANSFORMERS.add(trainer, "_globalstep_last_logged", steps)
+    trainer._globalstep_last_logged = TRANSFORMERS.get(trainer, "_globalstep_last_logged") + steps
     if TRANSFORMERS.has(trainer, "_initial_global_step"):
-        TRANSFORMERS.add(trainer, "_initial_global_step", steps)
+        trainer._initial_global_step += steps
 
 
 def gathers_only_metrics(trainer: Any) -> bool:
@@ -163,12 +142,12 @@ def gathers_only_metrics(trainer: Any) -> bool:
 def unlogged_metrics(trainer: Any) -> dict[str, list[float]]:
     """Return the lists of values whose means a trainer of TRL adds to its next log entry."""
     metrics: dict[str, list[float]] = TRL.get(trainer, "_metrics")["train"]
-    if hasattr(trainer, "_total_train_tokens"):  # this sum counts even if the rank has had no pass since the last entry
-        metrics["num_tokens"] = [trainer._total_train_tokens]
+    metrics["num_tokens"] = [TRL.get(trainer, "_total_train_tokens")]  # even without a batch since the last entry
     return metrics
 
 
 def discard_metrics(patches: ExitStack, trainer: Any) -> None:
     """Make a trainer of TRL forget what it adds to its metrics until `patches` is closed."""
-    for name in vars(trainer).keys() & {"_metrics", "_total_train_tokens"}:
-        replace_attribute(patches, trainer, name, deepcopy(getattr(trainer, name)))
+    names = {"_metrics", "_total_train_tokens"}
+    for name in names if gathers_only_metrics(trainer) else names & vars(trainer).keys():
+        TRL.replace(patches, trainer, name, deepcopy(TRL.get(trainer, name)))

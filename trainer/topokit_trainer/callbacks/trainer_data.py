@@ -14,7 +14,7 @@ from torch.utils.data import RandomSampler
 
 from topokit.errors import InputError
 from topokit_trainer.callbacks import private_names
-from topokit_trainer.callbacks.private_names import TRANSFORMERS, TrainingLength, replace_attribute
+from topokit_trainer.callbacks.private_names import TRANSFORMERS
 from topokit_trainer.callbacks.shared_loader import SharedLoader, shares_data
 from topokit_trainer.callbacks.trainer_steps import SplitSteps
 from topokit_trainer.mixer.split.loading import SplitSource
@@ -46,8 +46,8 @@ class TrainerData:
         if not shares_data(options, as_site=as_site):
             return
         TRANSFORMERS.wrap(patches, trainer, "get_train_dataloader", self._shared_loader)
-        replace_attribute(patches, trainer.args, "ignore_data_skip", True)  # the run tracks the data position
-        private_names.change_length(patches, trainer, self._length)
+        TRANSFORMERS.replace(patches, trainer.args, "ignore_data_skip", True)  # the run tracks the data position
+        TRANSFORMERS.wrap(patches, trainer, "set_initial_training_values", self._length)
         TRANSFORMERS.wrap(patches, trainer.callback_handler, "on_epoch_begin", self._begin_epoch)
         TRANSFORMERS.wrap(patches, trainer.callback_handler, "on_epoch_end", self._end_epoch)
 
@@ -55,7 +55,7 @@ class TrainerData:
         trainer = self._trainer
         args = trainer.args
         with ExitStack() as patches:  # Accelerate would split the batches between the ranks a second time
-            replace_attribute(patches, trainer.accelerator, "prepare_data_loader", self._prepare)
+            TRANSFORMERS.replace(patches, trainer.accelerator, "prepare_data_loader", self._prepare)
             if self.split is not None:
                 private_names.sample_as_one_process(patches, trainer)
             loader = get_loader()
@@ -83,7 +83,8 @@ class TrainerData:
             )
         return loader
 
-    def _length(self, length: TrainingLength) -> TrainingLength:
+    def _length(self, compute: Callable[..., Any], *arguments: Any, **more: Any) -> tuple[Any, ...]:
+        """Correct the epochs of the Trainer's loop, and the samples from which it computes its throughput."""
         args = self._trainer.args
         if self._epochs and args.auto_find_batch_size:  # this is the Trainer's second attempt
             raise InputError(
@@ -91,16 +92,16 @@ class TrainerData:
                 "that the whole run shares; lower per_device_train_batch_size, and raise gradient_accumulation_steps "
                 "by the same factor"
             )
-        self._epochs = length.epochs
+        self._epochs, steps_per_epoch, examples, samples, *rest = compute(*arguments, **more)
         # A site may repeat steps, or return to an earlier step than that of its checkpoint. It stops at max_steps.
-        epochs = sys.maxsize if self._as_site else length.epochs
+        epochs = sys.maxsize if self._as_site else self._epochs
         counts_each_rank = self.split is not None and args.max_steps > 0
-        return TrainingLength(epochs, length.samples // args.world_size if counts_each_rank else length.samples)
+        return epochs, steps_per_epoch, examples, samples // args.world_size if counts_each_rank else samples, *rest
 
     def begin(self, *, has_steps_left: bool) -> None:
         """Prepare the Trainer's loop, once the run's step is known."""
         if self._epochs:
-            self._trainer.state.num_train_epochs = self._epochs
+            TRANSFORMERS.set(self._trainer.state, num_train_epochs=self._epochs)
         if not has_steps_left:  # the Trainer checks for the end only after a step
             TRANSFORMERS.wrap(self._patches, self._trainer, "get_batch_samples", lambda *_, **__: ([], None))
 
@@ -131,5 +132,5 @@ class _SeededByRun(SeedableRandomSampler):  # type: ignore[misc]
     """Reads PyTorch's seed when it draws. A split batch then has set the seed of the machine that began the run."""
 
     def __iter__(self) -> Iterator[int]:
-        self.initial_seed = torch.initial_seed()
+        TRANSFORMERS.set(self, initial_seed=torch.initial_seed())
         yield from super().__iter__()

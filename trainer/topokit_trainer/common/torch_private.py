@@ -1,47 +1,50 @@
-"""The private names of PyTorch that topokit uses.
+"""The private names of PyTorch that topokit uses, for which PyTorch 2.6 has no public equivalent.
 
-Each name is looked up only when it is needed. If a PyTorch version renames one, only the feature that uses it breaks.
+Each is looked up when it is needed. If PyTorch renames one, only the feature that uses it fails or warns.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
+from functools import cache
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ChainedScheduler, OneCycleLR, SequentialLR
+
+from topokit_trainer.common.messages import warn
 
 # The ProcessGroup method that older PyTorch versions call for `all_gather_into_tensor`.
 ALL_GATHER_INTO_TENSOR = "_allgather_base"
+IGNORED_NAMES = "_ddp_params_and_buffers_to_ignore"
 
 
 def default_store() -> Any:
     """Return the store of the default process group."""
-    from torch.distributed.distributed_c10d import _get_default_store
-
-    return _get_default_store()
+    return torch.distributed.distributed_c10d._get_default_store()
 
 
 def abort_process_group(group: Any) -> None:
     """Abort the NCCL operations of a process group that are in flight."""
-    from torch.distributed.distributed_c10d import _abort_process_group
-
-    _abort_process_group(group)
+    torch.distributed.distributed_c10d._abort_process_group(group)
 
 
 def timeout_of(group: Any, device: torch.device) -> float | None:
-    """Return the time-out of a process group in seconds, or None if this PyTorch does not expose it."""
-    timeout = getattr(getattr(group._get_backend(device), "options", None), "_timeout", None)
-    return None if timeout is None else timeout.total_seconds()
+    """Return the time-out of a process group in seconds, or None if its backend has no options."""
+    options = getattr(group._get_backend(device), "options", None)
+    return None if options is None else options._timeout.total_seconds()
 
 
 def set_group_timeout(group: Any, timeout: timedelta) -> None:
-    """Change the time-out of a process group, if this PyTorch supports that."""
-    set_timeout = getattr(torch.distributed.distributed_c10d, "_set_pg_timeout", None)
-    if set_timeout is not None:
-        set_timeout(timeout, group)
+    """Change the time-out of a process group."""
+    if hasattr(group, "set_timeout"):
+        group.set_timeout(timeout)
+    else:  # older versions of PyTorch
+        torch.distributed.distributed_c10d._set_pg_timeout(timeout, group)
 
 
 def register_gloo(group: Any, gloo: Any) -> None:
@@ -102,11 +105,6 @@ def scale_each_(tensors: Sequence[Tensor], factor: float) -> None:
         torch._foreach_mul_(list(tensors), factor)
 
 
-def calls_step_hooks(optimizer: Optimizer) -> bool:
-    """Return whether an optimizer supports step hooks. Wrappers that skip ``Optimizer.__init__`` do not."""
-    return hasattr(optimizer, "_optimizer_step_post_hooks")
-
-
 def persistent_buffers(module: nn.Module) -> list[Tensor]:
     """Return the module's own buffers that its ``state_dict`` has."""
     return [x for name, x in module.named_buffers(recurse=False) if name not in module._non_persistent_buffers_set]
@@ -120,19 +118,30 @@ def names_of_unset_buffers(module: nn.Module) -> list[str]:
 
 def names_ignored_by_ddp(module: nn.Module) -> list[str]:
     """Return the names of the module's parameters and buffers that DistributedDataParallel is told to ignore."""
+    _check_marks_of_ddp()
     # Avoid getattr: a wrapper would forward it to the inner module, and return names relative to that module.
-    name = "_ddp_params_and_buffers_to_ignore"
-    return list(vars(module).get(name) or getattr(type(module), name, None) or ())
+    return list(vars(module).get(IGNORED_NAMES) or getattr(type(module), IGNORED_NAMES, None) or ())
 
 
 def set_names_ignored_by_ddp(module: Any, names: list[str]) -> None:
     """Tell DistributedDataParallel to ignore the named parameters and buffers of a module."""
-    module._ddp_params_and_buffers_to_ignore = names
+    _check_marks_of_ddp()
+    setattr(module, IGNORED_NAMES, names)
 
 
 def is_ignored_by_ddp(tensor: Tensor) -> bool:
     """Return whether DistributedDataParallel has marked a tensor as ignored."""
     return bool(getattr(tensor, "_ddp_ignored", False))
+
+
+@cache
+def _check_marks_of_ddp() -> None:
+    """Warn if PyTorch has renamed its marks. Most models have none, so a missing one would go unnoticed."""
+    probe = nn.ParameterList([torch.empty(0, device="cpu")])
+    with suppress(AttributeError):
+        nn.parallel.DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(probe, ["0"])
+    if not (hasattr(probe, IGNORED_NAMES) and is_ignored_by_ddp(probe[0])):
+        warn(f"with PyTorch {torch.__version__}, topokit may average tensors that DDP ignores; use an older PyTorch")
 
 
 def mark_as_stepped(optimizer: Optimizer) -> None:
@@ -142,10 +151,11 @@ def mark_as_stepped(optimizer: Optimizer) -> None:
 
 def private_scheduler_settings(scheduler: Any) -> dict[str, Any]:
     """Return the constants that SequentialLR, ChainedScheduler and OneCycleLR keep in private attributes."""
-    names = {
-        "_schedulers": "schedulers",
-        "_milestones": "milestones",
-        "_schedule_phases": "list of phases",
-        "_anneal_func_type": "anneal_strategy",
+    names: dict[type, dict[str, str]] = {
+        SequentialLR: {"schedulers": "_schedulers", "milestones": "_milestones"},
+        ChainedScheduler: {"schedulers": "_schedulers"},
+        OneCycleLR: {"list of phases": "_schedule_phases", "anneal_strategy": "_anneal_func_type"},
     }
-    return {public: getattr(scheduler, private) for private, public in names.items() if hasattr(scheduler, private)}
+    # PyTorch's own classes must have their names. Other classes may have copied or inherited some.
+    found = {key: name for each in names.values() for key, name in each.items() if hasattr(scheduler, name)}
+    return {key: getattr(scheduler, name) for key, name in names.get(type(scheduler), found).items()}

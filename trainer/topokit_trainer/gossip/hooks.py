@@ -17,10 +17,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
-from topokit_trainer.common.torch_private import calls_step_hooks, never_compiled
+from topokit_trainer.common.torch_private import never_compiled
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.mixer.missed_rounds import PATIENCE
-from topokit_trainer.mixer.model_tensors import innermost_optimizer
+from topokit_trainer.mixer.model_tensors import calls_step_hooks, innermost_optimizer
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
 from topokit_trainer.mixer.training import held_by
 

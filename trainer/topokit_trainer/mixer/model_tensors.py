@@ -116,6 +116,15 @@ def unwrapped(name: str) -> str:
     return ".".join(part for part in name.split(".") if part not in WRAPPERS)
 
 
+def calls_step_hooks(optimizer: Any) -> bool:
+    """Return whether an optimizer supports step hooks. Wrappers that skip ``Optimizer.__init__`` do not."""
+    try:
+        torch.optim.Optimizer.register_step_post_hook(optimizer, lambda *_: None).remove()
+    except AttributeError:
+        return False
+    return True
+
+
 def innermost_optimizer(wrapper: Any) -> Any:
     """Return the optimizer inside the wrappers of Accelerate and Lightning, or `wrapper` if it holds no optimizer."""
     while isinstance(within := getattr(wrapper, "optimizer", None), torch.optim.Optimizer):
