@@ -16,9 +16,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, TensorDataset
 
+from topokit.network import strategies
 from topokit.network.strategies import ExchangeSeconds, choose_strategy
 from topokit_trainer.gossip import GossipMixer
-from topokit_trainer.mixer.split import plan
 from topokit_trainer.runner.local.losses import cross_entropy
 
 from support.gossip.ways import TOPOLOGY, TREES, Way, nothing, set_up
@@ -126,7 +126,7 @@ def _exact_split_batch(work: Work) -> Variant:
     def as_if_messages_were_free(paces, exchanges, steps, **options):
         return choose_strategy(paces, ExchangeSeconds(0.0, 0.0, 0.0), steps, **options | {"may_leave": False})
 
-    plan.choose_strategy = as_if_messages_were_free  # on a limited link, the run would soon change to another way
+    strategies.choose_strategy = as_if_messages_were_free  # on a limited link, the run would soon change its strategy
     model = work.model()
     mixer = GossipMixer(model, TREES, split_batch=True)
     loader = DataLoader(TensorDataset(*work.data), work.batch_size * mixer.size)

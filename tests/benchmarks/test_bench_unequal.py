@@ -33,14 +33,14 @@ def test_a_run_of_ten_minutes_is_hardly_slower_than_one_site_and_long_steps_gain
     ],
 )
 def test_one_line_says_what_was_chosen_and_why(cell, reason, is_exact):
-    (line,) = [plan.news for plan in cell.virtual().plans if plan.news]
+    (line,) = cell.virtual().lines
     assert line.startswith(f"split batch: {reason}")
     assert line.endswith("; the result is not exactly that of one machine") != is_exact
 
 
 def test_a_run_that_is_too_short_for_a_remedy_says_so():
-    (line,) = [plan.news for plan in Cell("50 ms", "fibre", "1:1:1").virtual(seconds=1).plans if plan.news]
-    assert "because no other way would shorten the whole run by 5 s and 8%; " in line
+    (line,) = Cell("50 ms", "fibre", "1:1:1").virtual(seconds=1).lines
+    assert "because no other strategy would shorten the whole run by 5 s and 8%; " in line
     assert "alone would need only" in line
 
 

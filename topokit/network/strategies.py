@@ -1,9 +1,9 @@
-"""Choose how machines share one batch. The trainer calls `choose_strategy` with measured times, the planner with predicted.
+"""Choose the synchronization strategy of a split batch: the trainer from measured times, the planner from predicted.
 
 ==============  ========================================================================================================
 ``exact``       the machines average their gradients in every step, and get one machine's result
 ``compressed``  the same with compressed gradients
-``local``       each machine takes local steps on its share, and the machines average their changes after each round
+``local``       each machine takes local steps on its local batches, and all average their changes after each round
 ``alone``       the fastest machine takes all steps, which gives one machine's result too
 ==============  ========================================================================================================
 """
@@ -23,18 +23,17 @@ COMPRESSED: Final = "compressed"
 LOCAL: Final = "local"
 ALONE: Final = "alone"
 
-COMPRESSOR = "int:4"  # of the strategies that are not exact, unless the script names another
-LOCAL_STEPS = 15  # the default of `every`, where a run takes local steps without choosing them
-AFFORDABLE = 0.15  # the fraction of the time that exchanges may take
+# These values are judgements. A replay of a stored log needs them unchanged.
+COMPRESSOR = "int:4"  # the default; it sends a seventh of the bytes, and fewer bits would add more error
+LOCAL_STEPS = 15  # the default of `every`; more steps send less, and let the machines drift further apart
+AFFORDABLE = 0.15  # the fraction of the time that exchanges may take; more keeps more runs exact, but slower
 FEWEST_ROUNDS = 20  # a run with fewer rounds of local steps ends at a clearly higher loss
-WORTHWHILE = 5.0  # seconds; to save less, a run keeps the exact strategy with all machines
-FORESIGHT = (
-    4  # a run gives up the exact strategy if that saves as much within this many times the steps that it has measured
-)
-INEXACT_GAIN = 1.08  # the speed-up over the exact strategies for which a run gives up the exact result
-LEAVING_GAIN = 1.01  # the speed-up for which machines are left out of the exchanges
-BACKWARD = 0.6  # the fraction of a pass during which its gradients can travel
-HIDEABLE = 0.8  # the fraction of the gradients that can travel by then; those of the first layers come too late
+WORTHWHILE = 5.0  # seconds that a change must save, so that short runs stay exact however they are timed
+FORESIGHT = 4  # it must save them within this many times the steps measured; more reacts sooner, also to a warm-up
+INEXACT_GAIN = 1.08  # the speed-up for which a run gives up the exact result; less could be an error of the timing
+LEAVING_GAIN = 1.01  # the speed-up for which machines are left out; it is small, because the result stays the same
+BACKWARD = 0.6  # the backward pass's part of a micro-batch, a little below its two thirds of the arithmetic
+HIDEABLE = 0.8  # the fraction of the gradients that can travel during it; those of the first layers come too late
 
 
 class ExchangeSeconds(NamedTuple):
@@ -47,7 +46,7 @@ class ExchangeSeconds(NamedTuple):
 
 @dataclass(frozen=True)
 class Strategy:
-    """A strategy to share a batch, with its predicted seconds per step.
+    """A strategy, with its predicted seconds per step.
 
     Attributes
     ----------
@@ -85,7 +84,7 @@ def choose_strategy(
     needs_samples: bool = False,
     may_leave: bool = True,
 ) -> Strategy:
-    """Return the first of the strategies exact, compressed and local that the network affords and that beats one machine.
+    """Return the first of exact, compressed and local that the network affords and that beats one machine.
 
     If the network affords none, return the fastest strategy.
 
@@ -132,7 +131,7 @@ def choose_strategy(
 
 
 def step_seconds(paces: Sequence[Pace], counts: Sequence[int]) -> float:
-    """Return the seconds in which the last machine computes its share of a step. One without samples steps too."""
+    """Return the seconds in which the last machine computes its local batch. One without samples steps too."""
     return max(pace.seconds(count) or pace.per_step for pace, count in zip(paces, counts, strict=True))
 
 
@@ -147,8 +146,8 @@ def overlap_seconds(paces: Sequence[Pace]) -> float:
     seconds = []
     for pace, count in zip(paces, divide(paces[0].batch, 1, paces), strict=True):
         if count:
-            passes = ceil(count / pace.size) if pace.size else 1
-            seconds.append((pace.seconds(count) - pace.per_step) / passes)
+            micro_batches = ceil(count / pace.size) if pace.size else 1
+            seconds.append((pace.seconds(count) - pace.per_step) / micro_batches)
     return BACKWARD * min(seconds)
 
 

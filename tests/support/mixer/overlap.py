@@ -67,6 +67,7 @@ class Waiting(Training):
         if dist.is_initialized():  # the run has ended, and its mixer still exists
             wait_until(lambda: all(thread.name != "topokit-exchange" for thread in threading.enumerate()))
         assert not any(parameter._post_accumulate_grad_hooks for parameter in self.model.parameters())
+        assert torch.autograd.backward.__code__.co_name == "backward"
         return self.waits
 
 
@@ -78,6 +79,28 @@ class Reversed(Training):
     def backward(self, numbers):
         super().backward(numbers)
         self.model[2].bias.grad.data.neg_()
+
+
+class OverflowWithOneScaler(Waiting):
+    """Only rank 0 has a gradient scaler, so the ranks skip step 3 by different means."""
+
+    def predict(self, numbers):
+        return self.model[:3](self.inputs[numbers]) * (torch.inf if self.step == 3 else 1.0)
+
+    def cost(self, mixer):
+        mixer._group.sync.loss_scale = None if self.rank else lambda: 1.0
+        return super().cost(mixer)
+
+    def update(self):
+        if self.step != 3:
+            super().update()
+
+
+class WithEmptyParameter(Training):
+    def make_model(self):
+        model = super().make_model()
+        model[1].empty = nn.Parameter(torch.empty(0))
+        return model
 
 
 class SecondLoss(Training):

@@ -25,12 +25,14 @@ from topokit_trainer.common.averaging.trees import bytes_per_number
 from topokit_trainer.elastic.data.split import SiteShare
 from topokit_trainer.elastic.site.shares import Shares
 from topokit_trainer.mixer.split import link
+from topokit_trainer.mixer.split.messages import Announcer
 from topokit_trainer.mixer.split.micro_batches import evenly
-from topokit_trainer.mixer.split.plan import Rules, next_plan
+from topokit_trainer.mixer.split.phases import Rules, next_plan
+from topokit_trainer.mixer.split.plan import Plan
 from topokit_trainer.mixer.split.reader import LONG_MICRO_BATCH
 from topokit_trainer.mixer.split.share import Load
 from topokit_trainer.mixer.split.speed import TimedStep
-from topokit_trainer.mixer.split.status import Plan, Status
+from topokit_trainer.mixer.split.status import Status
 from topokit_trainer.mixer.split.sync import FEWEST_EXCHANGES
 
 NAMES = ("a", "b", "c", "d")
@@ -175,15 +177,17 @@ class VirtualRun:
         self.shares = Shares()
         self.spent = Counter()
         self.plans = [Plan()]
+        self.lines = []
+        self._announcer = Announcer()
         self._sites = {name: Site(name, speed, self) for name, speed in zip(NAMES, speeds, strict=False)}
         self._quorum = QUORUM + 2 * links.latency
         self._start()
         while self.plan.way != LOCAL and self.plan.first < steps:
             self._average_gradients()
-            self._meet()
+            self._replan()
         if self.plan.way == LOCAL:
             self._take_local_steps()
-        self.spent["end"] += self._copy(self.plan.takers) * (self.plan.way != LOCAL) + self._quorum
+        self.spent["end"] += self._copy(self.plan.broadcast.receivers) * (self.plan.way != LOCAL) + self._quorum
 
     @property
     def plan(self):
@@ -210,22 +214,25 @@ class VirtualRun:
     def _start(self):
         self.spent["start"] += CONNECT + self._quorum  # the other sites join the first
         self.spent["profiling"] += max(site.profile() for site in self._sites.values())
-        self._meet()
-        assert self.plan.probes
+        self._replan()
+        assert self.plan.phase == "probe"
         self._probe()
-        self._meet()
+        self._replan()
 
-    def _meet(self):
+    def _replan(self):
         statuses = {name: site.share.for_report()["lockstep"] for name, site in self._sites.items()}
-        self.plans.append(next_plan(self.plan, statuses, Rules(COMPRESSOR, RATIO)))
+        plan, choice = next_plan(self.plan, statuses, Rules(COMPRESSOR, RATIO))
+        self.plans.append(plan)
+        if line := self._announcer.line(plan, choice, statuses):
+            self.lines.append(line)
         self.spent["quorums"] += self._quorum
         for site in self._sites.values():
             site.planning = self._quorum
 
     def _probe(self):
         def probe(seconds_of, values, _):
-            def run(tell=0.0):
-                this.told = tell
+            def run(value=0.0):
+                this.mean = value
                 self.spent["probe"] += seconds_of(values)
                 return seconds_of(values)
 
@@ -240,19 +247,19 @@ class VirtualRun:
         for site in self._sites.values():
             site.link = found
 
-    def _copy(self, takers):
-        """Give the donor's training state to some sites, and return the seconds."""
-        if not takers:
+    def _copy(self, receivers):
+        """Give the source's training state to some sites, and return the seconds."""
+        if not receivers:
             return 0.0
-        for name in takers:
+        for name in receivers:
             self._sites[name].position.step = self.plan.first
-        network = self.links.network([self.plan.donor, *takers])
-        messages = message_seconds(network, [0] * len(takers), range(1, len(takers) + 1), STATE)
+        network = self.links.network([self.plan.broadcast.source, *receivers])
+        messages = message_seconds(network, [0] * len(receivers), range(1, len(receivers) + 1), STATE)
         return self.links.latency + messages.seconds + 3 * EXACT_VALUES
 
     def _average_gradients(self):
         plan = self.plan
-        copy = self._copy(plan.takers)
+        copy = self._copy(plan.broadcast.receivers)
         members = [self._sites[name] for name in plan.counts]
         exchange = 0.0
         if len(members) > 1:
@@ -266,12 +273,16 @@ class VirtualRun:
                 site.position.step += 1
                 site.exchanges += [max(seconds) - own + exchange] * (len(members) > 1)
         # A site that trains alone does not wait for a copy, and does not need its upload.
-        hidden = self.spent["steps"] - began if len(members) == 1 and members[0].name not in plan.takers else 0.0
+        hidden = (
+            self.spent["steps"] - began
+            if len(members) == 1 and members[0].name not in plan.broadcast.receivers
+            else 0.0
+        )
         self.spent["copies"] += max(copy - hidden, 0.0)
 
     def _take_local_steps(self):
         plan = self.plan
-        self.spent["copies"] += self._copy(plan.takers)
+        self.spent["copies"] += self._copy(plan.broadcast.receivers)
         exchange = exchange_seconds(self.links, tuple(self._sites), VALUES, compressed=True)
         step = plan.first
         quorum = self._quorum_after(dict.fromkeys(self._sites, 0))

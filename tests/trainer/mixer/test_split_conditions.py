@@ -4,9 +4,11 @@ from functools import partial
 
 import pytest
 import torch
+from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 
 from topokit_trainer.gossip import GossipMixer
+from topokit_trainer.mixer.split.schedulers import _is_stretched
 
 from support.gossip.workers import run_all
 from support.mixer.conditions import Classifying, LearnedLoss, Prepared, SlightlyOtherRate, Squeezing
@@ -48,6 +50,13 @@ def test_a_run_is_either_exact_or_told_why_not():
 def test_a_prepared_scheduler_is_named_unless_its_length_allows_for_the_processes():
     pytest.importorskip("accelerate")
     check((partial(Prepared, **SHORT), "once per process"), (partial(Prepared, **SHORT, stretch=2), None))
+
+
+@pytest.mark.parametrize(("length", "last_step", "expected"), [(20, 10, True), (10, 10, False), (10, 0, False)])
+def test_a_schedule_may_be_undefined_after_its_end_and_a_run_may_have_no_end(monkeypatch, length, last_step, expected):
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
+    scheduler = LambdaLR(torch.optim.SGD([torch.zeros(1)]), lambda step: (1 - step / length) ** 0.9)
+    assert _is_stretched(scheduler, last_step) == expected
 
 
 def test_the_default_number_of_local_steps_replaces_the_chosen_one_if_a_resumed_script_passes_it():

@@ -47,6 +47,10 @@ def test_the_mean_of_the_last_layer_arrives_before_the_backward_pass_reaches_the
     assert waits == [[STEPS - 1] * 3, [STEPS - 1, STEPS - 1, 0]]
 
 
+def test_all_ranks_send_the_same_buckets_after_an_overflow_and_with_an_empty_parameter():
+    like_one_machine({"overflow": overlap.OverflowWithOneScaler, "empty": overlap.WithEmptyParameter}, 2)
+
+
 @pytest.mark.slow
 def test_an_exchange_is_repeated_once_if_a_gradient_changes_after_it_was_sent_and_otherwise_never():
     for name, ranks in like_one_machine(SENT_ONCE | CHANGED).items():

@@ -1,10 +1,11 @@
-"""The plan of a split batch after a round that was slower than the earlier ones."""
+"""The phases of a split batch."""
 
 import pytest
 
 from topokit.network.shares import Pace
-from topokit_trainer.mixer.split.plan import Rules, next_plan
-from topokit_trainer.mixer.split.status import Link, Plan, Status
+from topokit_trainer.mixer.split.phases import Rules, next_plan
+from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.status import Link, Status
 
 RULES = Rules("int:4", 0.14, skips_steps=False)
 PACE = Pace(speed=12, batch=12)
@@ -12,7 +13,24 @@ PACE = Pace(speed=12, batch=12)
 
 def after_round(plan, exchange=0.01, pace_of_b=PACE):
     own = Status(plan.first + plan.steps, 10_000, PACE, link=Link(0.001, 0.009, 0.0), exchange=exchange)
-    return next_plan(plan, {"a": own, "b": own._replace(pace=pace_of_b)}, RULES)
+    return next_plan(plan, {"a": own, "b": own._replace(pace=pace_of_b)}, RULES)[0]
+
+
+def test_a_run_goes_through_its_phases_while_a_machine_joins():
+    joiner = [
+        ("single", None),
+        ("probe", {"pace": None}),
+        ("profile", {"pace": None}),
+        ("calibrate", {"is_sure": False}),
+        ("train", {}),
+        ("fallback", {"needs_local": "its gradients are sparse"}),
+    ]
+    plan = Plan()
+    for phase, fields in joiner:
+        own = Status(plan.first + plan.steps, 10_000, PACE, link=Link(0.001, 0.009, 0.0))
+        statuses = {"a": own} if fields is None else {"a": own, "b": own._replace(**fields)}
+        plan, _ = next_plan(plan, statuses, RULES)
+        assert (plan.phase, plan.steps > 0) == (phase, phase in ("single", "calibrate", "train"))
 
 
 @pytest.mark.parametrize("trouble", [{"exchange": 0.3}, {"pace_of_b": Pace(0.01, 12, per_step=5.0)}])
@@ -25,6 +43,7 @@ def test_one_bad_round_changes_nothing_for_good_but_two_do(trouble):
     once = after_round(plan, **trouble)
     recovered = after_round(once)
     twice = after_round(once, **trouble)
+    assert (once.phase, recovered.phase, twice.phase) == ("confirm", "train", "train")
     assert (recovered.is_exact, recovered.counts) == settled
     assert (twice.is_exact, twice.counts) != settled
 
@@ -38,5 +57,5 @@ def test_a_run_stays_exact_if_the_backward_pass_hides_a_long_transfer(overlaps, 
     while plan.first < 50:
         exchange = (1.4 if plan.compressor else visible) if plan.steps >= 3 else None
         own = Status(plan.first + plan.steps, 10_000, pace, link=Link(0.0, 10.0, 0.0), exchange=exchange)
-        plan = next_plan(plan, {"a": own, "b": own}, RULES._replace(overlaps=overlaps))
-    assert (plan.way, plan.is_exact, plan.transfer) == (way, way == "exact", 10.0)
+        plan, _ = next_plan(plan, {"a": own, "b": own}, RULES._replace(overlaps=overlaps))
+    assert (plan.way, plan.is_exact, plan.measured.transfer) == (way, way == "exact", 10.0)

@@ -4,6 +4,7 @@
 0.1.0   `GossipMixer` states of version 1; elastic checkpoints without a rank; logs of protocol 1
 0.2.0   `GossipMixer` states of version 1; elastic checkpoints with settings as text; logs of protocols 2 and 3
 0.3.0   elastic checkpoints with hashes of quantized weights, or with a topology that is now refused; logs of protocol 4
+0.4.0   plans of a split batch without a phase
 ======  ================================================================================================================
 
 A field that an old log lacks has a default in `SiteReport`.
@@ -22,6 +23,7 @@ from torch import Tensor, nn
 from topokit.errors import InputError, count
 from topokit.network import Network
 from topokit.network.measurements import MIRRORED
+from topokit.network.strategies import LOCAL
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterSteps
@@ -46,6 +48,8 @@ SETTINGS_OF_VERSION_1 = {
 
 def current_gossip_state(state: dict[str, Any]) -> dict[str, Any]:
     """Convert the state of a `GossipMixer`, except for the entry ``"outer"``; see `current_outer_state`."""
+    if state.get("split"):
+        state = state | {"split": _with_current_plan(state["split"])}
     if state.get("version", 1) > 1:
         return state
     settings = {SETTINGS_OF_VERSION_1.get(name, name): value for name, value in state.get("settings", {}).items()}
@@ -58,6 +62,24 @@ def current_gossip_state(state: dict[str, Any]) -> dict[str, Any]:
         "unfrozen": [],
     }
     return missing | state | {"parameters": settings.pop("parameters", None), "settings": settings}
+
+
+def _with_current_plan(state: dict[str, Any]) -> dict[str, Any]:
+    """Convert the entry ``"plan"``. Phases that 0.4 stored alike, such as "train" and "calibrate", continue alike."""
+    old = state.get("plan")
+    if old is None or "phase" in old:
+        return state
+
+    def kept(*keys: str) -> dict[str, Any]:
+        return {key: old[key] for key in keys}
+
+    applies = {"local": old["way"] == LOCAL, "probe": old["probes"], "wait": not old["steps"], "confirm": old["doubts"]}
+    plan = kept("way", "first", "steps", "counts", "compressor", "every", "is_exact", "last_work")
+    plan["phase"] = next((phase for phase in applies if applies[phase]), "train")
+    plan["is_settled"] = bool(old["told"])
+    plan["broadcast"] = {"source": old["donor"], "receivers": old["takers"], **kept("behind", "drifted")}
+    plan["measured"] = {"since": old["measured_since"], **kept("linked", "latency", "transfer", "codec", "failures")}
+    return state | {"plan": plan}
 
 
 def current_outer_state(state: dict[str, Any], outer: OuterSteps) -> dict[str, Any]:
@@ -98,7 +120,7 @@ def current_elastic_checkpoint(checkpoint: dict[str, Any], replica: Replica, own
         description = checkpoint["description"]
         settings = _without_refused_topology(description["settings"], replica.settings, own)
         checkpoint = checkpoint | {"description": description | {"settings": settings}}
-        return _without_quantized_hashes(checkpoint, replica, own)
+        return _without_quantized_hashes(_with_current_plan(checkpoint), replica, own)
     assert replica.tensors.model is not None
     assert replica.outer is not None
     settings = _without_refused_topology(_settings_of_texts(checkpoint["settings"], own), replica.settings, own)

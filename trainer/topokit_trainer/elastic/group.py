@@ -47,7 +47,7 @@ from topokit_trainer.mixer.master_weights import MasterWeights
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.sampling import RandomStates
 from topokit_trainer.mixer.settings import Settings
-from topokit_trainer.mixer.split.status import Plan
+from topokit_trainer.mixer.split.plan import Plan
 
 
 @dataclass(frozen=True)
@@ -104,6 +104,7 @@ class SiteGroup(Group):
         self._replica = SiteReplica(tensors, master_weights, settings, averagings.of(alone, 1, settings.compressor))
         if self._replay and self._replay.protocol < OBSERVING:
             self._replica.use_old_rules()
+            self._replica.has_momentum_floor = False
         self.state = RunState(self._replica, objects)
         self._plateau = PlateauWatch(objects)
         self.queue = BatchQueue(self.state, self.site, self.ranks)
@@ -245,7 +246,7 @@ class SiteGroup(Group):
                 return False
             sampler.end_step()
         self._follow_loaded()
-        if self.share is not None and self.share.averages_gradients:
+        if self.share is not None and self.share.sync.is_on:
             self.state.position.own_samples += self.share.last_size
         elif not self._trainer_settings and not self.ranks.rank:  # the callbacks share their evaluations
             self._plateau.inspect(self.state.position.local_steps, sites=len(self.state.shares.dealt))
@@ -293,7 +294,7 @@ class SiteGroup(Group):
         """Run an early round if this site has steps that its peers lack. Do nothing if there are no peers."""
         steps = self.state.position.local_steps
         sync = self.participant.sync
-        has_news = steps > 0 or (sync is not None and bool(sync.plan.behind))
+        has_news = steps > 0 or (sync is not None and bool(sync.plan.broadcast.behind))
         needed = self._replay.closes(steps) if self._replay else has_news and len(self.state.shares.dealt) > 1
         if needed:
             self._follow_loaded()

@@ -13,7 +13,7 @@ from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.released_schedules import as_released
 from topokit_trainer.compat import formats
-from topokit_trainer.gossip.split import RankShare, RankSync
+from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
@@ -42,9 +42,8 @@ class FixedGroup(Group):
         self._settings = replica.settings  # a split batch may choose other local steps than the given ones
         self._steps = 0
         self._rounds = 0
-        self.share = RankShare(world, replica, weakref.proxy(self)) if self._settings.split_batch else None
-        if self.share is not None:
-            self.share.sync = RankSync(self.share, replica)
+        group = weakref.proxy(self)
+        self.share = RankShare(world, replica, lambda: group.steps) if self._settings.split_batch else None
 
     @property
     def schedule(self) -> Schedule | None:

@@ -273,16 +273,16 @@ class GossipMixer(Mixer[FixedGroup]):
         """
         self._warn_of_repeated_end(self._group.steps, steps)
         share = self._share()
-        share.end_at(steps)
+        share.last_step = steps
         with closing(self._split_batches(loader, steps, accumulation, by_step=by_step)) as items:
             for item in items:
-                if share.sync is not None and self.rank in share.left_out:
+                if self.rank in share.left_out:
                     share.sync.warn_once("left out", LEFT_OUT.format(rank=self.rank))
                 yield item
 
     def batches_of(self, source: SplitSource, last_step: int = 0) -> Generator[Any]:
         """Yield this rank's share of the batches of `source` indefinitely. Pass the run's `last_step`, if known."""
-        self._share().end_at(last_step)
+        self._share().last_step = last_step
         return source.batches(self._share())
 
     def _share(self) -> RankShare:
@@ -435,7 +435,7 @@ class GossipMixer(Mixer[FixedGroup]):
         super().load_state_dict(state)
         self.schedule = self._group.schedule  # a released state may bring its own rounds
         share = self._group.share
-        are_equal = share is not None and share.averages_gradients and not share.left_out
+        are_equal = share is not None and share.sync.is_on and not share.left_out
         if state.get("rank", self.rank) != self.rank and not are_equal:
             warn(
                 f"rank {self.rank} has loaded the mixer's state of rank {state['rank']}, so the run does not resume "

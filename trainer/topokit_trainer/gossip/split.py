@@ -2,38 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 
 from topokit.errors import InputError
 from topokit.network.shares import Pace, divide
 from topokit.network.strategies import LOCAL, WORTHWHILE, step_seconds
-from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.mixer.agreement import short_hash
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.sampling import RandomStates
 from topokit_trainer.mixer.split.micro_batches import evenly
 from topokit_trainer.mixer.split.order import FixedOrder, ScriptOrder, hash_of
+from topokit_trainer.mixer.split.plan import Plan
 from topokit_trainer.mixer.split.share import Load, Share
-from topokit_trainer.mixer.split.status import Plan
 from topokit_trainer.mixer.split.sync import GradientSync
 
-ENDLESS = 1 << 62  # steps
-WARM_UP = 4  # steps, whose paces are no reason for advice
-CLEAR_GAIN = 1.3
-
-
-class StepCounter(Protocol):
-    """Knows the number of steps of the run so far."""
-
-    @property
-    def steps(self) -> int:
-        """The number of steps."""
-        ...
+ENDLESS = 1 << 62  # steps; more than any run takes, and within int64
+WARM_UP = 4  # steps; the first ones load kernels and fill caches, so their paces are no reason for advice
+CLEAR_GAIN = 1.3  # a smaller speed-up could be noise, and is hardly worth rewriting a loop
 
 
 def name_of(rank: int) -> str:
@@ -41,44 +31,23 @@ def name_of(rank: int) -> str:
     return f"rank {rank}"
 
 
-class RankSync(GradientSync):
-    """The sync of a fixed rank. This class suffices for a single rank, whose plan never changes."""
-
-    saved_plan: Plan | None = None
-
-    def __init__(self, share: RankShare, replica: Replica) -> None:
-        super().__init__(share.name, replica, share.timer.clock)
-        self._counter = share.counter
-        if replica.settings.adapts:
-            self.saved_plan = Plan(steps=ENDLESS, counts={self.name: 1})
-
-    @property
-    def step(self) -> int:
-        """The number of steps that this rank's loop has taken."""
-        return self._counter.steps
-
-    def replan(self) -> None:
-        """Do nothing, as there are no peers."""
-
-    def _averaging_among(self, names: Sequence[str], compressor: str | None) -> Averaging:
-        raise AssertionError("a single rank exchanges nothing")
-
-
 class RankShare(Share):
     """With local steps, divides each round's samples by the ranks' paces in the round before."""
 
-    sync: RankSync | None = None
+    last_step = 0
+    is_old_run = False
+    random_states: RandomStates | None = None  # those of rank 0 when the run first requested batches
 
-    def __init__(self, world: World, replica: Replica, counter: StepCounter) -> None:
+    def __init__(self, world: World, replica: Replica, counter: Callable[[], int]) -> None:
         super().__init__(name_of(world.rank), replica.tensors)
-        self.counter = counter
+        self.counter = counter  # returns the run's step count
+        self.sync = GradientSync(self.name, replica, self.timer.clock, counter)  # `SplitGroup` replaces it
+        if replica.settings.adapts:
+            self.sync.saved_plan = Plan("single", steps=ENDLESS, counts={self.name: 1})
         self._world = world
         self._replica = replica
         self._paces = [Pace(1.0, 0)] * world.size  # they are assumed to be equal in the first round
         self._counts: list[int] = []
-        self._last_step = 0
-        self._random_states: RandomStates | None = None
-        self._is_old_run = False
 
     def declare(self, load: Load) -> None:
         """Set the load. All ranks call this together, and raise `InputError` if they cannot split that batch."""
@@ -90,15 +59,15 @@ class RankShare(Share):
                     f"rank {rank}; with split_batch=True, give all ranks the whole dataset and the run's whole batch"
                 )
         least = max(own for _, own, _ in everyone)
-        if load.batch < least * self._world.size and not (load.is_flexible or self.averages_gradients):
+        if load.batch < least * self._world.size and not (load.is_flexible or self.sync.is_on):
             raise InputError(
                 f"split_batch=True divides a batch of {load.batch} among {self._world.size} ranks, but each rank needs "
                 f"at least {least} per step; use a larger batch or fewer ranks, or pass by_step=True to loader()"
             )
-        if self._random_states is None and not self._is_old_run:
-            self._random_states = RandomStates.loads(everyone[0][2])
+        if self.random_states is None and not self.is_old_run:
+            self.random_states = RandomStates.loads(everyone[0][2])
             # The script of one machine seeds all ranks alike. They would add the same noise to their samples.
-            if self._world.rank and torch.equal(self._random_states.of_torch, torch.get_rng_state()):
+            if self._world.rank and torch.equal(self.random_states.of_torch, torch.get_rng_state()):
                 torch.manual_seed(int(short_hash(repr((torch.initial_seed(), self.name))), 16))
         super().declare(load._replace(least=least))
         self._counts = []
@@ -106,32 +75,12 @@ class RankShare(Share):
     def compare_order(self, order: FixedOrder | ScriptOrder) -> None:
         """Warn if the ranks' next batches differ. All ranks call this together."""
         hashes = self._world.gather(hash_of(order.batches_of(self.step)))
-        if self.sync is not None:
-            self.sync.conditions.compare_orders(hashes)
+        self.sync.conditions.compare_orders(hashes)
 
     @property
     def step(self) -> int:
         """The run's step count."""
-        return self.counter.steps
-
-    @property
-    def last_step(self) -> int:
-        """The step at which the run ends, or 0 if that is unknown."""
-        return self._last_step
-
-    def end_at(self, step: int) -> None:
-        """Set `last_step`."""
-        self._last_step = step
-
-    @property
-    def is_old_run(self) -> bool:
-        """Whether topokit 0.3 began the run."""
-        return self._is_old_run
-
-    @property
-    def random_states(self) -> RandomStates | None:
-        """The states that rank 0 had when the run first requested batches."""
-        return self._random_states
+        return self.counter()
 
     @property
     def has_peers(self) -> bool:
@@ -141,18 +90,18 @@ class RankShare(Share):
     @property
     def left_out(self) -> list[int]:
         """The ranks that take no part in the exchanges of gradients, and whose models are therefore out of date."""
-        members = self.sync.plan.counts if self.sync is not None and self.sync.is_on else {}
+        members = self.sync.plan.counts if self.sync.is_on else {}
         return [rank for rank in range(self._world.size) if members and name_of(rank) not in members]
 
     def counts(self) -> list[int]:
         """Return the samples of each rank: in a step if gradients are averaged, and otherwise in the round."""
-        if self.sync is not None and self.sync.is_on:
+        if self.sync.is_on:
             counts = self.sync.plan.counts
             return [counts.get(name_of(rank), 0) if counts else 1 for rank in range(self._world.size)]
         if not self._counts and self.load is not None:
             load = self.load
             paces = [pace._replace(batch=load.batch, least=load.least) for pace in self._paces]
-            all_steps = self._is_old_run or not load.is_flexible
+            all_steps = self.is_old_run or not load.is_flexible
             self._counts = divide(load.batch * len(self._round()), len(self._round()), paces, all_steps=all_steps)
         return self._counts
 
@@ -164,11 +113,11 @@ class RankShare(Share):
 
     def log_weight(self, samples: int) -> float:
         """Return the factor for this rank's loss with which a trainer's mean over all ranks is the step's loss."""
-        if self.sync is not None and self.sync.is_on:
+        if self.sync.is_on:
             members = self.sync.plan.counts
             return self._world.size / len(members) if self.name in members else 0.0
         assert self.load is not None
-        return 1.0 if self._is_old_run else self._world.size * samples / self.load.batch
+        return 1.0 if self.is_old_run else self._world.size * samples / self.load.batch
 
     # Local steps
 
@@ -176,7 +125,7 @@ class RankShare(Share):
         """Return the steps of the current round. The first one begins where the run has chosen local steps."""
         length = self._replica.settings.steps_per_round
         start = self.step - self.step % length
-        plan = None if self.sync is None else self.sync.saved_plan
+        plan = self.sync.saved_plan
         return range(start if plan is None else min(max(start, plan.first), self.step), start + length)
 
     @property
@@ -216,7 +165,7 @@ class RankShare(Share):
     def _advise_by_step(self) -> None:
         """Warn if the run would be clearly faster without a rank, to which its loop must give samples."""
         load = self.load
-        if load is None or load.is_flexible or self.sync is None or self._is_old_run or self.step < WARM_UP:
+        if load is None or load.is_flexible or self.is_old_run or self.step < WARM_UP:
             return
         seconds = step_seconds(self._paces, divide(load.batch, 1, self._paces, all_steps=True))
         possible = step_seconds(self._paces, divide(load.batch, 1, self._paces))
@@ -232,12 +181,12 @@ class RankShare(Share):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the entries of the mixer's state."""
-        plan = None if self.sync is None else self.sync.saved_plan
+        plan = self.sync.saved_plan
         split = {
             "paces": [list(pace) for pace in self._paces],
             "plan": None if plan is None else asdict(plan),
-            "order": None if self._random_states is None else self._random_states.dumps(),
-            "is old": self._is_old_run,
+            "order": None if self.random_states is None else self.random_states.dumps(),
+            "is old": self.is_old_run,
         }
         return {"speeds": [pace.speed for pace in self._paces], "split": split}
 
@@ -247,10 +196,9 @@ class RankShare(Share):
         split = state.get("split") or {"paces": [[x, 0] for x in speeds], "plan": None, "order": None, "is old": True}
         self._paces = [Pace(*pace) for pace in split["paces"]]
         self._counts = []
-        self._is_old_run = split["is old"]
-        self._random_states = None if split["order"] is None else RandomStates.loads(split["order"])
-        assert self.sync is not None
-        plan = None if split["plan"] is None else Plan(**split["plan"])
-        if plan is not None and plan.way != LOCAL and self._world.size > 1:  # the machines may be others now
-            plan = replace(plan, steps=0, probes=False, linked=[], told="")
+        self.is_old_run = split["is old"]
+        self.random_states = None if split["order"] is None else RandomStates.loads(split["order"])
+        plan = None if split["plan"] is None else Plan.from_dict(split["plan"])
+        if plan is not None and plan.way != LOCAL and self._world.size > 1:
+            plan = replace(plan.restarted(), steps=0)
         self.sync.saved_plan = plan

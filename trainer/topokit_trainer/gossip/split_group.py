@@ -29,14 +29,15 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.background import Background, background_of
 from topokit_trainer.gossip.broadcast import copy_from, find_differing
 from topokit_trainer.gossip.group import GossipGroup
-from topokit_trainer.gossip.split import RankShare, RankSync, name_of
+from topokit_trainer.gossip.split import RankShare, name_of
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import EVERY
-from topokit_trainer.mixer.split.conditions import Findings
 from topokit_trainer.mixer.split.gradients import GradientMean
 from topokit_trainer.mixer.split.overlap import OverlappedMean
-from topokit_trainer.mixer.split.plan import next_plan
-from topokit_trainer.mixer.split.status import Plan, Status
+from topokit_trainer.mixer.split.phases import next_plan
+from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.status import Status
+from topokit_trainer.mixer.split.sync import GradientSync
 
 
 class SplitGroup(GossipGroup):
@@ -104,7 +105,7 @@ class SplitGroup(GossipGroup):
             engine, trees or shallowest_trees(engine.living, None if is_open else engine.linked), compressor
         )
 
-    # Meetings
+    # Between two rounds
 
     @torch.no_grad()
     def replan(self) -> None:
@@ -119,34 +120,29 @@ class SplitGroup(GossipGroup):
                 self._rounds = outer.rounds = outer.rounds + 1
             while True:
                 with sync.planning():
-                    everyone = self.world.gather((self.share.status(), sync.findings(), sync.overlaps))
-                    statuses, findings, overlaps = (
-                        dict(zip(self._names, column, strict=True)) for column in zip(*everyone, strict=True)
-                    )
-                    sync.overlaps = all(overlaps.values())
-                    sync.plan_round(statuses, findings, tells=self.world.rank == 0)
+                    statuses = sync.plan_round()
                 sync.prepare_background()
-                if not sync.plan.probes:
+                if sync.plan.phase != "probe":
                     break
-                if sync.name in sync.plan.linked:
+                if sync.name in sync.plan.measured.linked:
                     sync.probe()
-            if sync.plan.takers or (left_out and self.share.has_finished) or not sync.is_on:
-                self._equalize(self._names.index(sync.plan.donor), left_out)
+            if sync.plan.broadcast.receivers or (left_out and self.share.has_finished) or not sync.is_on:
+                self._broadcast_weights(self._names.index(sync.plan.broadcast.source), left_out)
         self.share.use_paces([status.pace for status in statuses.values()])
         if not sync.is_on:
             self._follow_plan(sync.plan)
             self._guard.remember_buffers()
 
-    def _equalize(self, donor: int, left_out: Sequence[int]) -> None:
-        """Give all ranks the weights of the `donor`. Those that have been `left_out` get its statistics too."""
+    def _broadcast_weights(self, source: int, left_out: Sequence[int]) -> None:
+        """Give all ranks the weights of the `source`. Those that have been `left_out` get its statistics too."""
         replica = self._replica
         stacks = replica.stacks()
-        copy_from(self.world, stacks, find_differing(self.world, stacks, donor), donor)
+        copy_from(self.world, stacks, find_differing(self.world, stacks, source), source)
         replica.write_back()
         if left_out:
             names = replica.untrained.names(Kind.STATISTIC, Kind.MOVING_AVERAGE)
             state = list(replica.untrained.values(names).values())
-            copy_from(self.world, state, dict.fromkeys(range(len(state)), tuple(left_out)), donor)
+            copy_from(self.world, state, dict.fromkeys(range(len(state)), tuple(left_out)), source)
         assert replica.outer is not None
         replica.outer.follow(stacks)
 
@@ -162,7 +158,7 @@ class SplitGroup(GossipGroup):
         if self.sync.is_on and self._steps:
             counts = self.share.counts()
             with torch.no_grad():
-                self._equalize(counts.index(max(counts)), self.share.left_out)
+                self._broadcast_weights(counts.index(max(counts)), self.share.left_out)
         with super()._mean_of_all(exact=exact):
             yield
 
@@ -177,13 +173,13 @@ class SplitGroup(GossipGroup):
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
         saved = (state.get("split") or {}).get("plan")
-        self._follow_plan(None if saved is None else Plan(**saved))
+        self._follow_plan(None if saved is None else Plan.from_dict(saved))
         super()._load_tensors(state)
 
 
-class _GroupSync(RankSync):
+class _GroupSync(GradientSync):
     def __init__(self, group: SplitGroup, replica: Replica) -> None:
-        super().__init__(group.share, replica)
+        super().__init__(group.share.name, replica, group.share.timer.clock, group.share.counter)
         self._group = group
         self._background: Background | None = None
         # NCCL needs one order of all operations, and SyncBatchNorm has collectives within the backward pass.
@@ -194,18 +190,26 @@ class _GroupSync(RankSync):
 
     @property
     def needs_plan(self) -> bool:
-        if self._group.share.left_out:  # such a rank would not learn of an earlier meeting
+        if self._group.share.left_out:  # such a rank would not learn of an earlier all-gather
             return self.step >= self.plan.first + self.plan.steps
         return super().needs_plan
 
-    def replan(self) -> None:
+    def replan(self, *, may_wait: bool = True) -> bool:
         self._group.replan()
+        return True
 
-    def plan_round(self, statuses: dict[str, Status], findings: dict[str, Findings], *, tells: bool) -> None:
-        """Plan among the ranks that still take part, in the order of the ranks."""
+    def plan_round(self) -> dict[str, Status]:
+        """All-gather and return the statuses, and plan among the ranks that still take part."""
+        world = self._group.world
+        everyone = world.gather((self.name, self._group.share.status(), self.findings(), self.overlaps))
+        self.overlaps = all(overlaps for *_, overlaps in everyone)
+        statuses = {name: status for name, status, *_ in everyone}
         present = {name: status for name, status in statuses.items() if name in (self.plan.counts or statuses)}
-        self.saved_plan = next_plan(self.plan, present, self._rules._replace(overlaps=self.overlaps))
-        self.begin_round(present, findings, tells=tells)
+        self.saved_plan, choice = next_plan(self.plan, present, self._rules._replace(overlaps=self.overlaps))
+        if world.rank == 0:
+            self.announce(choice, present, {name: findings for name, _, findings, _ in everyone})
+        self.begin_round()
+        return statuses
 
     def prepare_background(self) -> None:
         """Keep a `Background` only while the plan has exact exchanges. All ranks call this together."""

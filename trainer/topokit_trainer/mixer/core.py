@@ -79,7 +79,7 @@ class Mixer(Generic[G]):
         share = self._group.share
         if share is None:
             return None
-        if share.sync is None or not share.sync.is_on:
+        if not share.sync.is_on:
             return strategies.LOCAL
         plan = share.sync.plan
         if len(plan.counts) == 1:

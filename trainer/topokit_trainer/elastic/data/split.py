@@ -15,7 +15,7 @@ from topokit_trainer.mixer.split.share import Load, Share
 
 T = TypeVar("T")
 
-LATE = 2  # a site ends its local steps when they have taken this many times as long as planned
+LATE = 2  # local steps end after this many times the planned time; with less, mere jitter would cut them short
 LONG_PROBE = 2.0  # seconds; after a longer first step, the others would wait too long for a second one
 SECOND_CHANCE = 2  # idle rounds after which a first measurement is repeated, because it may have been a warm-up
 
@@ -73,7 +73,7 @@ class SiteShare(Share):
 
     def for_report(self) -> dict[str, Any]:
         """Return the fields of this site's next report, and begin new measurements."""
-        if not self.averages_gradients:
+        if not self.sync.is_on:
             return {"pace": self._take_pace(), "last_step": self.last_step}
         status = self.status()
         pace = status.pace if status.pace is not None and status.pace.speed else None
@@ -121,7 +121,7 @@ class SiteShare(Share):
     def end_step(self) -> None:
         """Stop the clock, and mark the samples of a local step as trained on."""
         super().end_step()
-        if not self.averages_gradients:
+        if not self.sync.is_on:
             self._queue.use(self.last_size * self.ranks)
 
     @property

@@ -382,7 +382,7 @@ class Participant:
         self.head = quorum.digest
         self._publish_model()
         joining.offer_state(self.members, self._state)
-        if self.sync is not None and self.sync.plan.probes and self._site in quorum.current:
+        if self.sync is not None and self.sync.plan.phase == "probe" and self._site in quorum.current:
             self.sync.probe()
         position = self._state.position
         # Dropout must differ between sites, and must not depend on steps that were lost.
@@ -416,7 +416,7 @@ class Participant:
         self._followed.follow(self.members)
         state.end_sync_round(quorum.steps)
         state.replica.unfreeze(quorum.unfrozen)  # only a site that trains alone has changed them, and it is the donor
-        sync.follow(self.members, tells=self._announce)
+        sync.follow(self.members, logs=self._announce)
         plan = sync.plan
         state.follow_plan()
         state.outer.follow(state.replica.stacks())  # joiners and the averaged model get the slow weights

@@ -1,19 +1,18 @@
 """A site's part in a run that averages gradients in every step.
 
-A quorum is the meeting between two rounds, and the round's steps share the streams of that quorum, so no step waits for
+A quorum all-gathers the statuses, and the next round's steps share the streams of that quorum, so no step waits for
 the lighthouse. A site gets either the whole mean of a step or an error. After an error, it undoes the step, ends its
 streams, so that the others notice, and attends the next quorum. If any site has completed the step, the others copy its
-training state. Otherwise all repeat the step with new shares.
+training state. Otherwise all repeat the step with new local batches.
 
-A site without a share takes no steps. It attends the quorums, and copies the training state from time to time.
+A site without a local batch takes no steps. It attends the quorums, and copies the training state from time to time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
@@ -31,11 +30,10 @@ from topokit_trainer.elastic.quorum.reports import FINISHED, OBSERVING
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.state import RunState
 from topokit_trainer.mixer.split.gradients import Contribution
-from topokit_trainer.mixer.split.plan import next_plan
-from topokit_trainer.mixer.split.status import Plan, Status
+from topokit_trainer.mixer.split.phases import next_plan
+from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.status import Status
 from topokit_trainer.mixer.split.sync import GradientSync
-
-T = TypeVar("T")
 
 ITEM = "training-state"
 
@@ -55,7 +53,7 @@ class SiteSync(GradientSync):
     activity: Activity
 
     def __init__(self, share: SiteShare, state: RunState, averagings: QuorumAveragings, replay: Replay | None) -> None:
-        super().__init__(share.name, state.replica, share.timer.clock)
+        super().__init__(share.name, state.replica, share.timer.clock, lambda: state.position.step)
         self._state = state
         self._averagings = averagings
         self._replay = replay
@@ -66,16 +64,16 @@ class SiteSync(GradientSync):
         if scalers := [one for one in state.objects if isinstance(one, GradScaler) and one.is_enabled()]:
             self.loss_scale = scalers[0].get_scale
         self._ranks = share.site_ranks
+        self._agreed = self._ranks.first
 
     @property
     def saved_plan(self) -> Plan | None:
         """The run's last plan, or None if the run has always taken local steps."""
         return self._state.plan
 
-    @property
-    def step(self) -> int:
-        """The step whose training state this site has."""
-        return self._state.position.step
+    @saved_plan.setter
+    def saved_plan(self, plan: Plan | None) -> None:
+        self._state.plan = plan
 
     @property
     def needs_plan(self) -> bool:
@@ -85,18 +83,14 @@ class SiteSync(GradientSync):
     def _takes_part(self) -> bool:
         return self.name in self.plan.counts and self._state.position.earlier_steps == self.plan.first
 
-    def replan(self) -> None:
-        """Attend quorums until this site has a step to take, or the run has ended."""
-        self.run_round()
-
-    def replan_without_waiting(self) -> bool:
-        """`replan`, but return False as soon as the others take steps without this site."""
-        self._may_wait = False
+    def replan(self, *, may_wait: bool = True) -> bool:
+        """Attend quorums; see `GradientSync.replan`."""
+        self._may_wait = may_wait
         try:
             self.run_round()
         finally:
             self._may_wait = True
-        return not (self.is_on and self.plan.steps) or self._takes_part()
+        return may_wait or not (self.is_on and self.plan.steps) or self._takes_part()
 
     def skips_round(self, *, is_ready: bool) -> bool:
         """Return whether this site attends the next quorum at once. One that is not ready returns to its script."""
@@ -162,35 +156,36 @@ class SiteSync(GradientSync):
 
     # A quorum
 
-    def follow(self, members: QuorumMembers, *, tells: bool) -> None:
+    def follow(self, members: QuorumMembers, *, logs: bool) -> None:
         """Plan the next round from the reports, and give the training state to the sites that need it."""
         quorum = members.quorum
         state = self._state
-        last = self.plan
+        last = self.plan.restarted() if quorum.starting else self.plan
         statuses = _statuses(quorum)
-        if quorum.starting:
-            last = replace(last, probes=False, linked=[], failures=0, told="")
         has_ended = self._has_ended(quorum, last)
         waits = _awaits_joiner(quorum) or has_ended
         all_need_state = quorum.closing or quorum.starting or has_ended
         findings = {self.name: self.findings()}
-        plan = state.plan = next_plan(last, statuses, self._rules, waits=waits, closing=all_need_state)
+        plan, choice = next_plan(last, statuses, self._rules, waits=waits, closing=all_need_state)
+        self.saved_plan = plan
         self._members = members
-        self.begin_round(statuses, findings, tells=tells)
+        if logs:
+            self.announce(choice, statuses, findings)
+        self.begin_round()
         # A broken exchange leaves arbitrary errors of compression. Checkpoints and joining sites have none.
         was_whole = all(site in statuses and statuses[site].step == last.first + last.steps for site in last.counts)
         continues = last.steps and was_whole and not quorum.starting and list(plan.counts) == list(last.counts)
         if self._mean is not None and not continues:
             self._mean.forget_errors()
         self._copy_state(members)
-        if tells and plan.first < last.first:
+        if logs and plan.first < last.first:
             logger.info(
                 f"{self.name} returns from step {last.first} to step {plan.first}, because the sites that took those "
                 "steps are gone; if one of them comes back, the run continues from its state"
             )
         if has_ended:
             state.end_at(plan.first)
-            if tells:
+            if logs:
                 logger.info(f"{self.name} stops at step {plan.first}, because the sites that trained have finished")
 
     @staticmethod
@@ -201,20 +196,20 @@ class SiteSync(GradientSync):
         return bool(last.first and last.counts) and set(last.counts) <= finished and has_model
 
     def _copy_state(self, members: QuorumMembers) -> None:
-        plan = self.plan
+        broadcast = self.plan.broadcast
         state = self._state
-        if plan.takers and self.name == plan.donor:
+        if broadcast.receivers and self.name == broadcast.source:
             self._ranks.publish(ITEM, state.trained())
-        elif self.name in plan.takers:
-            trained = members.fetch(ITEM, plan.donor, Templates(state, state.replica.unfrozen).trained())
+        elif self.name in broadcast.receivers:
+            trained = members.fetch(ITEM, broadcast.source, Templates(state, state.replica.unfrozen).trained())
             if trained is not None:
                 state.load_trained(trained)
-                state.begin_at(plan.first)
+                state.begin_at(self.plan.first)
 
     def weights(self, quorum: Quorum) -> dict[str, float]:
         """Return the weights of the sites that have trained the present model. The others have a copy, or none."""
-        plan = self.plan
-        copies = {*plan.takers, *plan.behind}
+        broadcast = self.plan.broadcast
+        copies = {*broadcast.receivers, *broadcast.behind}
         return {site: weight for site, weight in quorum.weights().items() if site not in copies}
 
     def probe(self) -> None:
@@ -226,9 +221,6 @@ class SiteSync(GradientSync):
         except MessageLostError:
             self._has_lost = True
             self._ranks.outbox.end()
-
-    def _agreed(self, value: T) -> T:
-        return self._ranks.first(value)
 
 
 def _awaits_joiner(quorum: Quorum) -> bool:

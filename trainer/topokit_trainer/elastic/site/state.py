@@ -20,7 +20,7 @@ from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.replica import SiteReplica
 from topokit_trainer.elastic.site.schedulers import advance_schedulers
 from topokit_trainer.elastic.site.shares import Shares
-from topokit_trainer.mixer.split.status import Plan
+from topokit_trainer.mixer.split.plan import Plan
 
 IMPLEMENTATION = ("foreach", "fused", "capturable")  # the options of an optimizer that depend on the site's hardware
 
@@ -156,7 +156,7 @@ class RunState:
     def follow_plan(self, saved: dict[str, Any] | None = None) -> None:
         """Use the local steps and the compressor that the run has chosen. `saved` are `books` with another plan."""
         if saved is not None:
-            self.plan = None if saved.get("plan") is None else Plan(**deepcopy(saved["plan"]))
+            self.plan = None if saved.get("plan") is None else Plan.from_dict(deepcopy(saved["plan"]))
         self.replica.change_settings(self._given if self.plan is None else self.plan.settings(self._given))
         every = self.replica.settings.every
         if not self._given.adapts and every != self._given.every:  # other sites cannot tell it from the default

@@ -1,6 +1,6 @@
 """Check the conditions under which a split batch gives the result of one machine, and claim no more than was checked.
 
-The checks only observe, so plans and replays do not depend on them. Fixed ranks pool their findings when they meet,
+The checks only observe, so plans and replays do not depend on them. Fixed ranks pool their findings between rounds,
 and a site reports its own.
 """
 
@@ -16,14 +16,14 @@ from torch import nn
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.split.backward import after_backward
+from topokit_trainer.mixer.split.plan import Plan
 from topokit_trainer.mixer.split.reductions import other_reductions
 from topokit_trainer.mixer.split.schedulers import PreparedSchedulers
-from topokit_trainer.mixer.split.status import Plan
 from topokit_trainer.mixer.training import held_by
 
 CHECKED_STEPS = 2  # `Training.unmixed` is known only after these
 BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
-COMPARED = ("lr", "weight_decay", "momentum", "eps")
+COMPARED = ("lr", "weight_decay", "momentum", "eps")  # the usual scalar settings; others show as drift
 CLAIM = (
     "the result is that of one machine, apart from random numbers, if the loss is a plain mean over the samples (or "
     "over the tokens that Hugging Face's Trainer counts)"
@@ -39,7 +39,7 @@ class Cause(NamedTuple):
     explains_drift: bool = False
 
 
-BATCH_NORM = Cause("batch normalization sees only the samples of one pass")
+BATCH_NORM = Cause("batch normalization sees only the samples of one micro-batch")
 UNMIXED = Cause("an optimizer trains tensors that the mixer does not average")  # `Training` names them
 OUTSIDE = Cause(
     "the model's optimizer also trains parameters that are not in the mixer's model",
@@ -84,7 +84,7 @@ class Conditions:
         self._schedulers = PreparedSchedulers(replica.tensors.parameters)
         self._causes: set[Cause] = set()
         self._reductions: set[str] = set()
-        self._told: set[Cause] = set()
+        self._reported: set[Cause] = set()
         self._has_claimed = False
         self._steps = 0
         self._partial_micro_batches = 0
@@ -98,7 +98,7 @@ class Conditions:
         self._optimizer_steps = self._training.plain_steps
 
     def begin_partial_micro_batch(self) -> None:
-        """Inspect the losses of passes 1, 2, 4, 8, ... over a part of a batch. A whole batch may have any loss."""
+        """Inspect the losses of the partial micro-batches 1, 2, 4, 8, ... A whole batch may have any loss."""
         self._partial_micro_batches += 1
         if self._partial_micro_batches.bit_count() == 1:
             found = self._reductions  # a reference to `self` would keep the model alive after an exception
@@ -117,10 +117,10 @@ class Conditions:
     def end_step(self, last_step: int) -> None:
         """Check the schedulers of a run that ends at `last_step`. That concerns local steps too."""
         self.stop_inspecting()
-        if FAST_SCHEDULER not in self._told and self._schedulers.are_ahead(last_step):
+        if FAST_SCHEDULER not in self._reported and self._schedulers.are_ahead(last_step):
             self.report(FAST_SCHEDULER)
 
-    # A meeting
+    # Between two rounds
 
     def findings(self, *, has_peers: bool) -> Findings:
         """Return what this rank has found so far."""
@@ -143,15 +143,15 @@ class Conditions:
             if isinstance(group.get(name), int | float)
         }
 
-    def tell(self, plan: Plan, findings: Mapping[str, Findings]) -> None:
+    def announce(self, plan: Plan, findings: Mapping[str, Findings]) -> None:
         """Report the new causes. Without any, claim the result of one machine once enough steps are checked."""
         for own in findings.values():
             for cause in own.causes:
                 self.report(cause)
-        if not any(cause.explains_drift for cause in self._told) and (drift := _cause_of_drift(plan, findings)):
+        if not any(cause.explains_drift for cause in self._reported) and (drift := _cause_of_drift(plan, findings)):
             self.report(drift)
         is_checked = any(own.steps >= CHECKED_STEPS for own in findings.values())
-        if is_checked and plan.is_exact and plan.told and not (self._told or self._has_claimed):
+        if is_checked and plan.is_exact and plan.is_settled and not (self._reported or self._has_claimed):
             self._has_claimed = True
             logger.info(f"split batch: {CLAIM}")
 
@@ -162,8 +162,8 @@ class Conditions:
 
     def report(self, cause: Cause) -> None:
         """Report a cause once, on rank 0."""
-        is_new = cause not in self._told
-        self._told.add(cause)
+        is_new = cause not in self._reported
+        self._reported.add(cause)
         if not is_new or (dist.is_initialized() and dist.get_rank()):
             return
         if cause.advice:
@@ -175,10 +175,11 @@ class Conditions:
 def _cause_of_drift(plan: Plan, findings: Mapping[str, Findings]) -> Cause | None:
     """Compare the settings first, because a small difference stays below the tolerance for the weights."""
     reason = _different_setting(findings)
-    if plan.drifted and not reason:
+    copy = plan.broadcast
+    if copy.drifted and not reason:
         reason = (
-            f"the weights of {', '.join(plan.drifted)} differ from those of {plan.donor} at step {plan.first}, "
-            f"although they got the same gradients, so they are copied from {plan.donor}"
+            f"the weights of {', '.join(copy.drifted)} differ from those of {copy.source} at step {plan.first}, "
+            f"although they got the same gradients, so they are copied from {copy.source}"
         )
     advice = (
         "Check that all machines have the same optimizer, learning rates and gradient scaler, and load the same weights"

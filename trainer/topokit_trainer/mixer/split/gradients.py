@@ -25,7 +25,7 @@ from topokit_trainer.common.parameters.layout import Layout, ParameterEntry, Rol
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.torch_private import copy_each_, scale_each_
 
-VALUES = 64  # the most values that travel with a gradient
+VALUES = 64  # the most logged values that travel with a gradient; each adds 8 bytes to every exchange
 SAME_STEP = 1e-4  # above the rounding of the mean of the step counts, and below what one machine can change
 
 

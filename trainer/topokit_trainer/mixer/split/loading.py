@@ -120,7 +120,7 @@ class SplitSource:
         return self._order
 
     def batches(self, share: Share) -> Generator[Any]:
-        """Yield `accumulation` items for each step. With `pads`, empty dicts come first, for the micro-batches left out."""
+        """Yield `accumulation` items for each step. With `pads`, empty dicts come first, for those left out."""
         is_flexible = self.pads and (self.pads_old_runs or not share.is_old_run)
         with closing(self._reader(share, is_flexible)) as reader:
             yield from self._padded(reader) if is_flexible else self._plain(reader)
@@ -140,7 +140,7 @@ class SplitSource:
         least = min(share.least_per_batch, size)
         least_per_step = least if is_flexible else least * self.accumulation
         share.declare(Load(size * self.accumulation, size, least_per_step, is_flexible, self.data))
-        if share.sync is not None and self.loss_scale is not None:
+        if self.loss_scale is not None:
             share.sync.loss_scale = self.loss_scale
         share.compare_order(self.order(share))
         self._check_length(share)
@@ -155,14 +155,13 @@ class SplitSource:
         begins_epoch = order.epoch_of(share.step) != order.epoch_of(share.step - 1)
         if before in (0, self.length) or begins_epoch or isinstance(order, FixedOrder):
             return
-        if self._ends_epochs and share.averages_gradients:
+        if self._ends_epochs and share.sync.is_on:
             raise InputError(
                 f"an epoch had {before} batches and now has {self.length}, so split_batch=True would repeat some "
                 "samples and miss others; with reload_dataloaders_every_n_epochs, keep the number of batches, for "
                 f"example with limit_train_batches. {WITHOUT_SPLIT}"
             )
-        if share.sync is not None:
-            share.sync.conditions.report(NEW_LENGTH)
+        share.sync.conditions.report(NEW_LENGTH)
 
     @staticmethod
     def _micro_batches(reader: Reader) -> Generator[Any]:
@@ -194,7 +193,7 @@ class SplitSource:
             step = reader.begin_step()
             for batch in step.load():
                 step.begin_micro_batch()
-                if step.is_last_micro_batch and share.averages_gradients and (share.has_peers or share.ranks > 1):
+                if step.is_last_micro_batch and share.sync.is_on and (share.has_peers or share.ranks > 1):
                     with after_backward(step.finish, before=step.resume_micro_batch):
                         yield batch
                 else:
@@ -204,7 +203,7 @@ class SplitSource:
         """Tell a loop with gradient accumulation where smaller batches help less than fewer batches would."""
         if self.indexed.batch_size < FINE:
             warn(
-                f"a share of the split batch cannot be smaller than {self.accumulation} batches of one sample, and "
+                f"a local batch cannot be smaller than {self.accumulation} batches of one sample, and "
                 f"the whole batch has only {self.indexed.batch_size} samples in each of them, so more machines help "
                 "little; pass by_step=True to loader(), or use a larger batch size with less gradient accumulation"
             )

@@ -8,21 +8,37 @@ from topokit.errors import listed
 from topokit.network import format_seconds
 from topokit.network.shares import Pace, fastest_of
 from topokit.network.strategies import ALONE, COMPRESSED, INEXACT_GAIN, LOCAL, WORTHWHILE, ExchangeSeconds, Strategy
-from topokit_trainer.mixer.split.status import Plan
+from topokit_trainer.mixer.split.phases import Choice
+from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.status import Status
 
-NAMED = 4  # machines
-SHORTEST = 1e-4  # seconds
+NAMED = 4  # machines; more names would bury the reason
+SHORTEST = 1e-4  # seconds; the digits of a shorter time are mostly noise
 NOT_EXACT = "the result is not exactly that of one machine"
+LOST = "their messages keep getting lost"
 
 
-def forced_local(reason: str) -> str:
-    """Return the line for a run that cannot average gradients."""
-    return f"split batch: the machines take local steps, because {reason}; {NOT_EXACT}"
+class Announcer:
+    """Describes each lasting choice once."""
+
+    _announced: tuple[str, list[str]] | None = None
+
+    def line(self, plan: Plan, choice: Choice | None, statuses: Mapping[str, Status]) -> str:
+        """Return the line for a result of `next_plan`, or an empty string if there is nothing new."""
+        if not plan.is_settled:
+            self._announced = None
+        if plan.phase == "fallback" and len(statuses) > 1:
+            reason = next(filter(None, (status.needs_local for status in statuses.values())), LOST)
+            return f"split batch: the machines take local steps, because {reason}; {NOT_EXACT}"
+        if choice is None or not choice.is_lasting or self._announced == (plan.way, list(plan.counts)):
+            return ""
+        self._announced = plan.way, list(plan.counts)
+        return _describe(plan, choice, {name: status.pace for name, status in statuses.items() if status.pace})
 
 
-def choice(plan: Plan, strategy: Strategy, exchanges: ExchangeSeconds, paces: Mapping[str, Pace]) -> str:
-    """Return the line for a strategy that the run has chosen."""
-    parts = [_what_and_why(plan, strategy, exchanges, paces)]
+def _describe(plan: Plan, choice: Choice, paces: Mapping[str, Pace]) -> str:
+    strategy = choice.strategy
+    parts = [_what_and_why(plan, strategy, choice.exchanges, paces)]
     idle = [name for name in paces if not plan.counts.get(name)]
     if idle and strategy.name != ALONE:
         parts.append(f"{listed(idle, NAMED)} would only delay a step, and {'get' if idle[1:] else 'gets'} no samples")
@@ -57,9 +73,8 @@ def _what_and_why(plan: Plan, strategy: Strategy, exchanges: ExchangeSeconds, pa
     exact = f"{members} average their gradients in every step, which adds {_rounded(strategy.exchange)} to {step}"
     if strategy.is_affordable:
         return exact
-    return (
-        f"{exact}, because no other strategy would shorten the whole run by {WORTHWHILE:g} s and {INEXACT_GAIN - 1:.0%}"
-    )
+    gain = f"{WORTHWHILE:g} s and {INEXACT_GAIN - 1:.0%}"
+    return f"{exact}, because no other strategy would shorten the whole run by {gain}"
 
 
 def _rounded(seconds: float) -> str:

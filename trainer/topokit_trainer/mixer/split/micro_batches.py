@@ -1,8 +1,8 @@
-"""Cut a rank's part of a step into forward and backward passes, and weight them as one machine weights its samples.
+"""Cut a rank's local batch into micro-batches, and weight them as one machine weights its samples.
 
-One machine computes the gradient of the mean loss of each of the step's batches, and adds these gradients. A micro-batch over
-p samples of a batch of n therefore counts p / n times. A machine's part is cut so that the samples of a micro-batch have one
-such weight. Parts that consist of whole batches keep them, which a contrastive loss needs.
+One machine computes the gradient of the mean loss of each of the step's batches, and adds these gradients. A
+micro-batch with p samples of a batch of n therefore counts p / n times, and all its samples must have one such weight.
+A local batch that consists of whole batches keeps them, which a contrastive loss needs.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class MicroBatch(NamedTuple):
     Attributes
     ----------
     factor : float
-        The weight of the gradient of this micro-batch, after the ranks of a site have averaged it. 0 for a micro-batch that only
+        The weight of the gradient of this micro-batch, after the ranks of a site have averaged it. 0 if it only
         keeps a loop going.
     fraction : float
         The size of this micro-batch, relative to the script's batch.
@@ -67,12 +67,12 @@ class Cutter(NamedTuple):
     is_flexible: bool
 
     def part_of(self, batches: Sequence[Sequence[Any]], places: range, rank: int = 0, ranks: int = 1) -> LocalBatch:
-        """Return a rank's part, if its machine has the samples at `places` among those of the step's `batches`.
+        """Return a rank's local batch, if its machine has the samples at `places` among those of the step's `batches`.
 
         Examples
         --------
-        >>> Cutter(4, 1, 3, True).part_of(["abcd", "efgh", "ij"], range(5, 10)).micro_batches
-        [MicroBatch(samples=['f', 'g', 'h'], factor=0.75, fraction=0.75), MicroBatch(samples=['i', 'j'], factor=1.0, fraction=1.0)]
+        >>> Cutter(4, 1, 3, True).part_of(["abcd", "efgh", "ij"], range(5, 10)).micro_batches[0]
+        MicroBatch(samples=['f', 'g', 'h'], factor=0.75, fraction=0.75)
         """
         samples = [sample for batch in batches for sample in batch]
         sizes = [len(batch) for batch in batches for _ in batch]
@@ -84,16 +84,14 @@ class Cutter(NamedTuple):
         for run, count in zip(runs, self._counts(runs, sizes), strict=True):
             for piece in evenly(run, count):
                 fraction = len(piece) / sizes[run[0]]
-                micro_batches.append(
-                    MicroBatch(self._filled([samples[place] for place in piece]), groups * fraction, fraction)
-                )
+                filled = self._filled([samples[place] for place in piece])
+                micro_batches.append(MicroBatch(filled, groups * fraction, fraction))
         micro_batches.sort(key=lambda each: each.factor)  # each change of the factor rescales the accumulated gradients
         missing = 0 if self.is_flexible else self.accumulation - len(micro_batches)
         own = {place for run in runs for place in run}
         others = [sample for place, sample in enumerate(samples) if place not in own]
-        return LocalBatch(
-            [MicroBatch(self._filled(samples[:1]), factor=0.0)] * missing + micro_batches, len(batches), others
-        )
+        padding = [MicroBatch(self._filled(samples[:1]), factor=0.0)] * missing
+        return LocalBatch(padding + micro_batches, len(batches), others)
 
     def _counts(self, runs: Sequence[Sequence[int]], sizes: Sequence[int]) -> list[int]:
         """Return the number of micro-batches for each run of samples with one weight."""
@@ -106,7 +104,7 @@ class Cutter(NamedTuple):
         return counts
 
     def local_part(self, samples: Sequence[Any], others: list[Any], *, is_weighted: bool) -> LocalBatch:
-        """Return the micro-batches of a local step. If `is_weighted`, their gradient estimates that of the whole batch."""
+        """Return the local batch of a local step. If `is_weighted`, its gradient estimates that of the whole batch."""
         count = ceil(len(samples) / self.size) if self.is_flexible else self.accumulation
         pieces = evenly(samples, min(count, max(len(samples) // self.least, 1))) if samples else []
         if not is_weighted:

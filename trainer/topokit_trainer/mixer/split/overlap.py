@@ -33,8 +33,8 @@ from topokit_trainer.common.transport.interface import Transport
 from topokit_trainer.mixer.split.backward import after_backward
 from topokit_trainer.mixer.split.gradients import GradientMean, dense_gradient, gather_
 
-BUCKET_SIZE = 1 << 19  # values, or 2 MB in float32; a larger tensor is a bucket of its own
-SAMPLED = 16  # the values of each gradient in a snapshot
+BUCKET_SIZE = 1 << 19  # values, unless one tensor has more; smaller buckets leave sooner, but need more messages
+SAMPLED = 16  # values of each gradient; a few are cheap to keep, and show most changes that keep the sum
 
 
 class _Snapshot(NamedTuple):
@@ -118,13 +118,12 @@ class OverlappedMean(GradientMean):
         if has_changed:
             self.has_repeated = True
             return self._exchange(averaging, step, factor, header)
-        return numbers
-
-    def _scatter(self, is_used: Sequence[bool], factor: float) -> None:
-        super()._scatter(is_used, factor)
         # A parameter that no rank uses would hold back all later buckets, so its bucket goes last in the next step.
-        unused = {entry for entry, used in zip(self._layout.entries, is_used, strict=True) if not used}
+        # The order must follow from the header alone, which is the same on all ranks.
+        entries = self._layout.entries
+        unused = {entry for entry, used in zip(entries, numbers[-len(entries) :], strict=True) if not used}
         self._buckets = sorted(self._in_reverse, key=lambda bucket: not unused.isdisjoint(bucket))
+        return numbers
 
     def _send_rest(self, averaging: Averaging, factor: float) -> None:
         self.stop_watching()

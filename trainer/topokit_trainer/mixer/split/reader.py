@@ -19,8 +19,8 @@ from topokit_trainer.mixer.split.order import FixedOrder, ScriptOrder
 from topokit_trainer.mixer.split.share import Share
 from topokit_trainer.mixer.split.step import Step
 
-PLANNED_AT_ONCE = 1024  # steps
-LONG_MICRO_BATCH = 2.0  # seconds; the other machines would wait too long for a further profiling
+PLANNED_AT_ONCE = 1024  # steps; more would keep more indices in memory, and fewer would interrupt prefetching
+LONG_MICRO_BATCH = 2.0  # seconds; the other machines would wait too long for further profiling
 
 
 class Reader:
@@ -47,7 +47,7 @@ class Reader:
         self._cutter = cutter
         self._counts_tokens = counts_tokens
         self._batch = cutter.size * cutter.accumulation
-        # The DataLoader reads this list anew in each round, so its workers never load ahead of the known shares.
+        # The DataLoader reads this list anew in each round, so its workers never load ahead of the plan.
         self._planned: list[list[Any]] = []
         self._parts: deque[tuple[LocalBatch, int]] = deque()  # each with the number of batches that are only counted
         self._loader: DataLoader[Any] | None = None
@@ -60,34 +60,31 @@ class Reader:
     def close(self) -> None:
         """Forget a step that has begun, and stop the workers."""
         self.share.timer.cancel()
-        if self.share.sync is not None:
-            self.share.sync.expect_no_gradients()
-            self.share.sync.conditions.stop_inspecting()
+        self.share.sync.expect_no_gradients()
+        self.share.sync.conditions.stop_inspecting()
         self._loader = None
         self._loaded = iter(())
 
     def prepare(self, *, within_step: bool = False) -> Iterator[Any]:
-        """Meet the other machines if the plan has no next step. Yield the batches of a profiling if one is needed.
+        """Plan a round if the last one has no next step. Yield micro-batches for profiling if that is needed.
 
         A script that is `within_step` may have set its learning rate, so its step count must not jump.
         """
         share = self.share
         share.timer.require_stopped()
-        while share.sync is not None and share.sync.is_on and share.sync.needs_plan:
+        while share.sync.is_on and share.sync.needs_plan:
             if share.has_finished:
                 return
             if share.needs_profiling:
                 yield from self._profile()
-            if not within_step:
-                share.sync.replan()
-            elif not share.sync.replan_without_waiting():
+            if not share.sync.replan(may_wait=not within_step):
                 return
 
     def _profile(self) -> Iterator[Any]:
-        """Time the smallest micro-batch and a large one. Even the first step then has shares that fit the machines."""
+        """Time the smallest micro-batch and a large one. Even the first step then fits the machines."""
         share = self.share
         least = min(share.least_timed, self._cutter.size)
-        # Half a step is the share of one of two equal machines. More would only delay the start.
+        # Half a step is the local batch of one of two equal machines. More would only delay the start.
         large = self._order.batches_of(share.step)[0][: max(self._batch // 2, 2 * least)]
         smallest = (large * least)[:least]
         sizes = [smallest, smallest, large] if len(large) > len(smallest) else [smallest, smallest]
@@ -110,17 +107,14 @@ class Reader:
         sync = share.sync
         share.timer.begin()
         # The others have ended the run while this site waited, or take their steps without it.
-        if sync is not None and (share.has_finished or (sync.is_on and sync.needs_plan)):
+        if share.has_finished or (sync.is_on and sync.needs_plan):
             share.timer.count(0, 0)
             sync.void_step()
-            return Step(share, LocalBatch([], 1, []), iter(()), 0, 0)
-        whole_batch = self._batch
-        if sync is not None and sync.is_on:
-            batches = self._order.batches_of(share.step)
-            whole_batch = sum(map(len, batches))
-            sync.begin_step(batches)
+            return Step(share, LocalBatch([], 1, []), iter(()), 0)
+        if sync.is_on:
+            sync.begin_step(self._order.batches_of(share.step))
         part, others = self._next_part()
-        step = Step(share, part, self._loaded, others, whole_batch)
+        step = Step(share, part, self._loaded, others)
         samples = sum(len(each.samples) for each in part.micro_batches)
         share.timer.count(step.micro_batches if self._cutter.is_flexible else 1, samples)
         share.last_size = step.samples
@@ -128,8 +122,8 @@ class Reader:
 
     def _next_part(self) -> tuple[LocalBatch, int]:
         share = self.share
-        plan = None if share.sync is None else share.sync.saved_plan
-        local_round = None if share.averages_gradients else share.position[0]
+        plan = share.sync.saved_plan
+        local_round = None if share.sync.is_on else share.position[0]
         if not self._parts or plan is not self._plan or local_round != self._local_round:
             self._plan = plan
             self._local_round = local_round
@@ -159,7 +153,7 @@ class Reader:
         epoch = self._order.epoch_of(share.step)
         upcoming = range(share.step, share.step + PLANNED_AT_ONCE)
         steps = takewhile(lambda step: share.is_old_run or self._order.epoch_of(step) == epoch, upcoming)
-        if sync is None or not sync.is_on:
+        if not sync.is_on:
             for _, places in zip(steps, share.steps()[share.position[1] :], strict=False):
                 yield self._local_part(places)
             return
@@ -173,7 +167,7 @@ class Reader:
         is_weighted = self._cutter.is_flexible and not self.share.is_old_run
         others = []
         if is_weighted and places and self._counts_tokens():
-            # With its neighbours in the order, a share is like a batch of one machine.
+            # With its neighbours in the order, a local batch is like a batch of one machine.
             first = places[0] - places[0] % self._batch
             neighbours = sorted(set(range(first, first + self._batch)).difference(places))
             others = self._order.samples_at(neighbours[: max(self._batch - len(places), 0)])

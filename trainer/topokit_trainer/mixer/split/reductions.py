@@ -12,8 +12,8 @@ from typing import Any
 
 from torch import Tensor
 
-NODES = 200  # a loss is near the root of the graph
-MEAN = 1
+NODES = 200  # a loss is near the root, and a search of a large model's whole graph would be slow
+MEAN = 1  # this and the next are the values of ATen's enum Reduction
 SUM = 2
 
 
@@ -36,7 +36,7 @@ def other_reductions(losses: Tensor | Sequence[Any]) -> Iterator[str]:
 
 
 def _divides_by_class_weights(node: Any) -> bool:
-    if not node.name().startswith("NllLoss") or getattr(node, "_saved_reduction", None) != MEAN:
+    if not node.name().startswith("NllLoss") or node._saved_reduction != MEAN:
         return False
     weight = node._saved_weight
     return weight is not None and bool(weight.min() != weight.max())

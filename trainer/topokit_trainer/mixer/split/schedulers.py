@@ -15,7 +15,7 @@ from torch import Tensor
 from topokit_trainer.mixer.training import held_by
 
 LENGTHS = ("T_max", "total_iters", "total_steps")  # the attributes in which PyTorch's schedulers have their lengths
-DECAYED = 0.01  # the fraction of a learning rate at which a decay has ended
+DECAYED = 0.01  # a decay has ended at this fraction of the learning rate; not 0, because some end slightly above it
 
 
 class PreparedSchedulers:
@@ -46,7 +46,7 @@ def _rates(scheduler: Any) -> list[float]:
 def _is_stretched(scheduler: Any, last_step: int) -> bool:
     """Return whether a schedule evidently lasts as many steps as Accelerate will take."""
     end = last_step * dist.get_world_size()
-    with suppress(LookupError, AssertionError):  # the script's function may not be defined that far
+    with suppress(Exception):  # the script's function may not be defined that far
         if any(0 <= factor(end) < DECAYED * factor(last_step) for factor in getattr(scheduler, "lr_lambdas", ())):
             return True
-    return any(getattr(scheduler, name, 0) >= end for name in LENGTHS)
+    return any(0 < end <= getattr(scheduler, name, 0) for name in LENGTHS)

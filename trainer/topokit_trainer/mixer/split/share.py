@@ -19,12 +19,12 @@ from topokit_trainer.mixer.split.conditions import has_batch_norm
 from topokit_trainer.mixer.split.order import FixedOrder, ScriptOrder
 from topokit_trainer.mixer.split.speed import SpeedEstimate, TimedStep
 from topokit_trainer.mixer.split.status import Status
-from topokit_trainer.mixer.split.sync import GradientSync
+from topokit_trainer.mixer.split.sync import GradientSync, rounded
 
 T = TypeVar("T")
 
 SHORTEST = 1e-6  # seconds; stands for a step that is too short for the clock
-RETRY = 50  # a machine without local steps is measured again when that delays the run by about 1 / RETRY
+RETRY = 50  # an idle machine is timed again when that costs 1 / RETRY of the time; more often would slow the run
 
 
 class Load(NamedTuple):
@@ -136,24 +136,24 @@ class Share(ABC):
     name : str
         The name of this rank's machine.
     rank, ranks : int
-        This rank's index among those that split the machine's share, and their number.
+        This rank's index among those that split the machine's local batch, and their number.
     load : Load or None
         None until `declare` is called.
     least_per_batch : int
         The fewest samples in one forward pass. Batch normalization needs two.
     least_timed : int
-        The samples of the smallest micro-batch that is only timed. Many scripts fail on one, for example in ``squeeze()``.
+        The fewest samples in profiling. Many scripts fail on one, for example in ``squeeze()``.
     epoch_length : int
         The batches per epoch of the most recent DataLoader, or 0.
     last_size : int
         This rank's samples in the most recent step.
-    sync : GradientSync or None
-        Averages the gradients, while it is on. Otherwise the machines take local steps.
+    sync : GradientSync
+        Averages the gradients, while it is on. Otherwise the machines take local steps. The group sets it.
     """
 
     rank = 0
     ranks = 1
-    sync: GradientSync | None = None
+    sync: GradientSync
 
     def __init__(self, name: str, tensors: ModelTensors) -> None:
         self.name = name
@@ -173,7 +173,7 @@ class Share(ABC):
         self.load = load
 
     def compare_order(self, order: FixedOrder | ScriptOrder) -> None:  # noqa: B027
-        """Warn if other machines have another order. Sites cannot tell before they have met."""
+        """Warn if other machines have another order. Sites cannot tell before their first quorum."""
 
     # The run
 
@@ -195,7 +195,7 @@ class Share(ABC):
     @property
     @abstractmethod
     def is_old_run(self) -> bool:
-        """Whether topokit 0.3 began the run. Such a run keeps its order of the data, and its weights of the micro-batches."""
+        """Whether topokit 0.3 began the run. It then keeps its order of the data and its weights of micro-batches."""
 
     @property
     @abstractmethod
@@ -207,17 +207,12 @@ class Share(ABC):
     def has_peers(self) -> bool:
         """Whether the run has other machines."""
 
-    @property
-    def averages_gradients(self) -> bool:
-        """Whether the machines average their gradients in every step, or one of them takes all steps."""
-        return self.sync is not None and self.sync.is_on
-
     def log_weight(self, samples: int) -> float:
         """Return the factor for this rank's loss with which a trainer's mean over its ranks is the step's loss."""
         return 1.0
 
     def of_all_ranks(self, value: T) -> list[T]:
-        """All-gather a small value among the ranks that split this machine's share."""
+        """All-gather a small value among the ranks that split this machine's local batch."""
         return [value]
 
     # Local steps
@@ -236,8 +231,6 @@ class Share(ABC):
     def end_step(self) -> None:
         """Stop the clock of the step."""
         self.timer.end()
-        if self.sync is None:
-            return
         self.sync.conditions.end_step(self.last_step)
         if self.sync.is_on:
             self.sync.end_step()
@@ -281,12 +274,11 @@ class Share(ABC):
         size = load.size if load.is_flexible else 0
         pace = Pace(estimate.speed * self.ranks, load.batch, self.ranks, load.least, size, per_pass, estimate.rest)
         pace = pace.faster(max(self._idle_rounds / RETRY, 1))
-        rounded = [float(f"{number:.4g}") for number in (pace.speed, pace.per_pass, pace.per_step)]
-        return pace._replace(speed=rounded[0], per_pass=rounded[1], per_step=rounded[2])
+        speed = rounded(pace.speed)
+        return pace._replace(speed=speed, per_pass=rounded(pace.per_pass), per_step=rounded(pace.per_step))
 
     def status(self) -> Status:
         """Return what this machine tells the others, while the run averages gradients."""
-        assert self.sync is not None
         self.measure()
         return self.sync.status(
             self.last_step,

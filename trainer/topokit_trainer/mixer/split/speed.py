@@ -1,4 +1,4 @@
-"""Estimate a rank's speed from its timed steps. A micro-batch takes a + b x samples; on a GPU, a is often the larger part."""
+"""Estimate a rank's speed. A micro-batch takes a + b x samples; on a GPU, a is often the larger part."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from statistics import median_low
 from typing import NamedTuple
 
 DISTINCT = 1.25  # micro-batches whose sizes differ by a smaller factor say too little about the fixed cost
-FLAT = 100  # the fixed cost is at most that of this many times the samples of the larger micro-batch
-NEGLIGIBLE = 0.05  # samples
+FLAT = 100  # caps the fixed cost at this many times the samples' cost, since noise can make the slope 0 or negative
+NEGLIGIBLE = 0.05  # samples; a smaller fixed cost would hardly change a division into whole samples
 
 
 class TimedStep(NamedTuple):
-    """One step on this rank: its micro-batches, their samples and seconds, and the seconds of the optimizer after them."""
+    """One step on this rank: its micro-batches, their samples and seconds, and the optimizer's seconds."""
 
     micro_batches: int
     samples: int
@@ -22,7 +22,7 @@ class TimedStep(NamedTuple):
 
 
 class SpeedEstimate:
-    """The fixed cost of a micro-batch, from the last two sizes of micro-batches, and the speed, from the last steps alone.
+    """The fixed cost of a micro-batch, from the last two sizes, and the speed, from the last steps alone.
 
     Attributes
     ----------

@@ -16,10 +16,10 @@ from topokit_trainer.mixer.split.share import Share
 
 
 class Step:
-    """One optimizer step on one rank. Call `begin_micro_batch` before each micro-batch, and `finish` after the last backward pass.
+    """One optimizer step on one rank. Call `begin_micro_batch` before each micro-batch, and `finish` after the last.
 
-    Each micro-batch must compute the gradient of its mean loss, divided as the script divides it. A loss that is divided by
-    the tokens of the whole step must be divided by `fraction` too.
+    Each micro-batch must give the gradient of its mean loss, divided as the script divides it. A loss that is divided
+    by the tokens of the whole step must be divided by `fraction` too.
 
     Attributes
     ----------
@@ -27,8 +27,6 @@ class Step:
         The number of this rank's micro-batches, and of their samples.
     batches : int
         The script's number of batches in this step, by which a trainer divides a mean loss.
-    whole_batch : int
-        The samples of the step on all machines.
     fraction : float
         The size of the current micro-batch, relative to the script's batch.
     batch_size : float
@@ -38,11 +36,10 @@ class Step:
         local steps, they are estimated from this rank's samples. None if this rank takes no part in the step.
     """
 
-    def __init__(self, share: Share, part: LocalBatch, loaded: Iterator[Any], others: int, whole_batch: int) -> None:
+    def __init__(self, share: Share, part: LocalBatch, loaded: Iterator[Any], others: int) -> None:
         self.micro_batches = len(part.micro_batches)
         self.samples = sum(len(each.samples) for each in part.micro_batches if each.factor)
         self.batches = part.batches
-        self.whole_batch = whole_batch
         self.fraction = 1.0
         self.batch_size = 0.0
         self.totals: list[float] | None = None
@@ -76,7 +73,7 @@ class Step:
         return self._share.log_weight(self.samples)
 
     def load(self) -> Iterator[Any]:
-        """Yield the batch of each micro-batch."""
+        """Yield the data of each micro-batch."""
         return islice(self._loaded, self.micro_batches)
 
     def load_others(self) -> list[Any]:
@@ -102,9 +99,8 @@ class Step:
         self._begun += 1
         self.fraction = current.fraction
         self.batch_size = len(current.samples) / current.fraction
-        sync = self._share.sync
-        if current.fraction < 1 and sync is not None and sync.is_on:
-            sync.conditions.begin_partial_micro_batch()
+        if current.fraction < 1 and self._share.sync.is_on:
+            self._share.sync.conditions.begin_partial_micro_batch()
         self.resume_micro_batch()
 
     def resume_micro_batch(self, _losses: object = None) -> None:
@@ -115,7 +111,7 @@ class Step:
         if factor != self._factor:
             scale_gradients_(self._share.tensors.parameters, self._factor / factor)
             self._factor = factor
-        if self.is_last_micro_batch and self._share.sync is not None:
+        if self.is_last_micro_batch:
             self._share.sync.expect_gradients(factor)
 
     def record(self, values: Sequence[Tensor | float]) -> None:
@@ -133,7 +129,7 @@ class Step:
             return
         self.load_others()
         with share.timer.after_micro_batches():
-            if share.sync is not None and share.sync.is_on:
+            if share.sync.is_on:
                 weight = sum(each.factor for each in self._part.micro_batches) / max(self.batches, 1)
                 self.totals = share.sync.average(self._factor, weight, self._values())
                 self._factor = weight  # with this factor, a further mean keeps the gradients as they are

@@ -1,16 +1,15 @@
 """`GradientSync`, a machine's part in a run that averages gradients in every step.
 
-Such a run consists of rounds of steps. Between two rounds, the machines meet: each tells its `Status`, and all compute
+Such a run consists of rounds of steps. Between two rounds, the machines all-gather their `Status`, and all compute
 the same `Plan`. Within a round, they exchange only gradients.
 """
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from statistics import median_low
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -25,43 +24,52 @@ from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.split.conditions import Conditions, Findings
 from topokit_trainer.mixer.split.gradients import Contribution, GradientMean, scale_gradients_
 from topokit_trainer.mixer.split.link import measure_link
+from topokit_trainer.mixer.split.messages import Announcer
 from topokit_trainer.mixer.split.order import hash_of
-from topokit_trainer.mixer.split.plan import FEWEST_EXCHANGES, Rules
-from topokit_trainer.mixer.split.status import Link, Plan, Status
+from topokit_trainer.mixer.split.phases import FEWEST_EXCHANGES, Choice, Rules
+from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.status import Link, Status
 
-T = TypeVar("T")
-
-SUMS = 4
-DRIFT_OF_CHANGE = 0.1  # weights have drifted if they differ by this fraction of the round's change,
-DRIFT_OF_WEIGHTS = 1e-5  # plus this fraction of their norm, which rounding can reach in a long run
+SUMS = 4  # each makes a status longer, and a drift that cancels in all of them less likely
+DRIFT_OF_CHANGE = 0.1  # of a round's change; with less, the rounding of different hardware could count as drift
+DRIFT_OF_WEIGHTS = 1e-5  # of their norm is tolerated too, because rounding can reach that in a long run
 SUM_DIGITS = 9  # their rounding is far below `DRIFT_OF_WEIGHTS`
 NO_GRADIENTS = "the loop computes no dense gradients with backward()"
 FIXED_SETTINGS = "the script's settings ask for them"
 
 
-class GradientSync(ABC):
-    """Averages the gradients of each step, and collects this machine's measurements. Groups provide the meetings.
+class GradientSync:
+    """Averages the gradients of each step, and collects this machine's measurements. Groups with peers subclass it.
 
     Attributes
     ----------
     name : str
         This machine's name in the plans.
+    saved_plan : Plan or None
+        The run's last plan, or None if the run has always taken local steps.
     loss_scale : callable or None
         Returns the factor by which a gradient scaler multiplies the loss.
     waited : float
         The seconds of the exchanges since a group last reset this number.
     """
 
-    def __init__(self, name: str, replica: Replica, clock: Callable[[], float]) -> None:
+    saved_plan: Plan | None = None
+
+    def __init__(self, name: str, replica: Replica, clock: Callable[[], float], counter: Callable[[], int]) -> None:
         self.name = name
         self.loss_scale: Callable[[], float] | None = None
         self.waited = 0.0
         self.conditions = Conditions(replica)
         self._replica = replica
         self._clock = clock
+        self._counter = counter
+        # Gives all ranks of this machine one value. Their shards and clocks differ, but their probes must not.
+        self._agreed: Callable[[Any], Any] = lambda value: value
         compressor = replica.settings.compressor or COMPRESSOR
         self._rules = Rules(compressor, bytes_per_number(compressor) / bytes_per_number(None))
         self._needs_local = "" if replica.settings.adapts else FIXED_SETTINGS
+        self._lacks_gradients = False
+        self._announcer = Announcer()
         self._mean: GradientMean | None = None
         self._averaging: Averaging | None = None
         self._exchanges: list[float] = []
@@ -78,27 +86,20 @@ class GradientSync(ABC):
     # What a group provides
 
     @property
-    @abstractmethod
-    def saved_plan(self) -> Plan | None:
-        """The run's last plan, or None if the run has always taken local steps."""
-
-    @property
-    @abstractmethod
     def step(self) -> int:
-        """The number of steps that this machine's loop has taken."""
+        """The step whose training state this machine has."""
+        return self._counter()
 
-    @abstractmethod
-    def replan(self) -> None:
-        """Meet the other machines until there is a step for this machine to take, or the run has ended."""
+    def replan(self, *, may_wait: bool = True) -> bool:
+        """Plan with the other machines, if there are any, until this one has a step to take or the run has ended.
 
-    def replan_without_waiting(self) -> bool:
-        """`replan`, but return False as soon as the others take steps without this machine. Only a site would wait."""
-        self.replan()
+        Unless it `may_wait`, a site returns False as soon as the others take steps without it.
+        """
         return True
 
-    @abstractmethod
     def _averaging_among(self, names: Sequence[str], compressor: str | None) -> Averaging:
-        """Return the exact mean over some machines, which include this one."""
+        """Return the exact mean over some machines, which include this one. A single rank never needs it."""
+        raise NotImplementedError
 
     # The plan
 
@@ -118,7 +119,7 @@ class GradientSync(ABC):
         """Whether the plan has no further step for this machine."""
         plan = self.plan
         has_steps = plan.first <= self.step < plan.first + plan.steps
-        return not has_steps or (self._needs_local == NO_GRADIENTS and len(plan.counts) > 1)
+        return not has_steps or (self._lacks_gradients and len(plan.counts) > 1)
 
     @property
     def has_peers(self) -> bool:
@@ -133,10 +134,10 @@ class GradientSync(ABC):
         self._last_batches = batches
         self._has_averaged = False
 
-    def expect_gradients(self, factor: float) -> None:  # noqa: B027
+    def expect_gradients(self, factor: float) -> None:
         """Note that `average` will follow the next backward pass, with this `factor`. Fixed ranks then send early."""
 
-    def expect_no_gradients(self) -> None:  # noqa: B027
+    def expect_no_gradients(self) -> None:
         """Undo `expect_gradients`, because the step or the loop has ended."""
 
     def average(self, factor: float, weight: float, values: Sequence[float]) -> list[float] | None:
@@ -166,8 +167,7 @@ class GradientSync(ABC):
             self._mean = self._new_mean(parameters)
         result = self._mean.average_(self._round_averaging(), self.step, own)
         self._has_seen_gradients |= result.has_gradients
-        if result.has_sparse or not self._has_seen_gradients:
-            self._needs_local = NO_GRADIENTS
+        self._lacks_gradients |= result.has_sparse or not self._has_seen_gradients
         return result.values
 
     def _new_mean(self, parameters: Sequence[nn.Parameter]) -> GradientMean:
@@ -189,14 +189,14 @@ class GradientSync(ABC):
             for parameter, gradient in zip(parameters, own, strict=True):
                 parameter.grad = gradient
 
-    def void_step(self) -> None:  # noqa: B027
+    def void_step(self) -> None:
         """Make the current step change nothing. Only a site can be in a step that its run does not take."""
 
-    # A meeting
+    # Between two rounds
 
     @contextmanager
     def planning(self) -> Iterator[None]:
-        """Time a meeting."""
+        """Time the all-gather of the statuses and the planning."""
         began = self._clock()
         yield
         self._planning = self._clock() - began
@@ -211,13 +211,13 @@ class GradientSync(ABC):
             pace=pace,
             is_sure=is_sure,
             needs_samples=needs_samples,
-            needs_local=self._needs_local,
+            needs_local=NO_GRADIENTS if self._lacks_gradients else self._needs_local,
             has_lost=self._has_lost,
-            link=None if self._link is None else Link(*map(_rounded, self._link)),
-            exchange=None if exchange is None else _rounded(exchange),
-            planning=_rounded(self._planning),
-            sums=tuple(_rounded(each, SUM_DIGITS) for each in sums),
-            tolerance=_rounded(tolerance),
+            link=None if self._link is None else Link(*map(rounded, self._link)),
+            exchange=None if exchange is None else rounded(exchange),
+            planning=rounded(self._planning),
+            sums=tuple(rounded(each, SUM_DIGITS) for each in sums),
+            tolerance=rounded(tolerance),
             order=hash_of(self._last_batches),
         )
 
@@ -231,9 +231,8 @@ class GradientSync(ABC):
         tolerance = DRIFT_OF_CHANGE * change + max(DRIFT_OF_WEIGHTS, coarsest) * float(sample.norm())
         return tuple(((signs * sample).sum(1) / SUMS**0.5).tolist()), tolerance
 
-    def begin_round(self, statuses: Mapping[str, Status], findings: Mapping[str, Findings], *, tells: bool) -> None:
-        """Forget the measurements of the last round. If this process `tells`, report what the new plan has found."""
-        had_steps = bool(self._exchanges)
+    def begin_round(self) -> None:
+        """Forget the measurements of the last round."""
         self._exchanges = []
         self._averaging = None
         self._link = None
@@ -241,16 +240,15 @@ class GradientSync(ABC):
         self._last_batches = ()
         if not (self.is_on and self.has_peers):
             self._mean = None  # it is as large as the model
-        if tells:
-            self._tell(statuses if had_steps else {}, findings)
 
-    def _tell(self, statuses: Mapping[str, Status], findings: Mapping[str, Findings]) -> None:
-        if self.plan.news:
-            logger.info(self.plan.news)
-        # A site that has lost a message is already in its next step.
-        orders = (own.order for own in statuses.values() if own.exchange is not None and not own.has_lost)
-        self.conditions.compare_orders(orders)
-        self.conditions.tell(self.plan, findings)
+    def announce(self, choice: Choice | None, statuses: Mapping[str, Status], findings: Mapping[str, Findings]) -> None:
+        """Log the new plan, and what the checks have found. Call this before `begin_round`."""
+        if line := self._announcer.line(self.plan, choice, statuses):
+            logger.info(line)
+        if self._exchanges:  # a site that has lost a message is already in its next step
+            orders = (own.order for own in statuses.values() if own.exchange is not None and not own.has_lost)
+            self.conditions.compare_orders(orders)
+        self.conditions.announce(self.plan, findings)
 
     def findings(self) -> Findings:
         """Return what the checks have found, up to the round of the current plan."""
@@ -263,18 +261,14 @@ class GradientSync(ABC):
             warn(message)
 
     def probe(self) -> None:
-        """Measure the link. All machines of the plan's `linked` call this together."""
+        """Measure the link. All machines of `Measurements.linked` call this together."""
         values = sum(real_values(parameter).numel() for parameter in self._replica.mixed_parameters())
-        together = self._averaging_among(self.plan.linked, None)
+        together = self._averaging_among(self.plan.measured.linked, None)
         alone = self._averaging_among([self.name], self.plan.compressor)
         self._link = measure_link(together, alone, self._agreed(values), lambda: self._agreed(self._clock()))
 
-    def _agreed(self, value: T) -> T:
-        """Return one value on all ranks of this machine. Their shards and clocks differ, but their probes must not."""
-        return value
 
-
-def _rounded(number: float, digits: int = 4) -> float:
+def rounded(number: float, digits: int = 4) -> float:
     """Round to significant digits, because a site's log stores every status."""
     return float(f"{number:.{digits}g}")
 
