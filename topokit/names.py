@@ -141,7 +141,7 @@ def as_schedule(what: ScheduleLike, nodes: int | None = None, *, weights: str | 
             raise InputError(f"{what} is a topology: specify the number of nodes, for instance nodes=8")
         return name.schedule(nodes, weights=weights)
     if isinstance(what, str | os.PathLike) and holds_edges(os.fspath(what)):
-        return _schedule_of_edges(os.fspath(what), weights)
+        return schedule_of_edges(os.fspath(what), weights)
     if isinstance(what, nx.Graph):
         return design_graph(relabel(what), weights)
     if weights is not None:
@@ -153,9 +153,9 @@ def as_schedule(what: ScheduleLike, nodes: int | None = None, *, weights: str | 
     return schedule_of_matrices(what)
 
 
-def _schedule_of_edges(path: str, weights: str | None) -> Schedule:
+def schedule_of_edges(path: str, weights: str | None, weight_options: Mapping[str, Any] | None = None) -> Schedule:
     """Design the schedule of a graph file, and keep the notes on how the file was read."""
     graph = read_graph(path)
-    schedule = design_graph(graph, weights, name=Path(path.removesuffix(".gz")).stem)
+    schedule = design_graph(graph, weights, weight_options=weight_options, name=Path(path.removesuffix(".gz")).stem)
     notes = [*graph.graph["notes"], *schedule.notes]
     return replace(schedule, provenance={**schedule.provenance, "notes": notes}) if notes else schedule

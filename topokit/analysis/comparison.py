@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import permutations, product
+from numbers import Integral
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
@@ -20,10 +21,11 @@ from topokit.analysis.table import NAME, VARIED, Compared, Comparison, columns_n
 from topokit.convergence.transient import transient_iterations
 from topokit.designer import design_graph, finished
 from topokit.errors import GraphError, InputError, LinkError, count
+from topokit.graphs.files import holds_edges
 from topokit.kinds import Trees
 from topokit.kinds.kind import is_matrix, rounds_of
 from topokit.kinds.rounding import mixing_of
-from topokit.names import Name, ScheduleLike, as_schedule, is_name
+from topokit.names import Name, ScheduleLike, as_schedule, is_name, schedule_of_edges
 from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.allreduce import Algorithm, linked_allreduce_seconds
 from topokit.registry import WEIGHTS
@@ -146,7 +148,7 @@ def compare(
     >>> len(table.rows), table.left_out[0][:37]
     (17, 'hypercube: 1 of 3 schedules left out:')
     """
-    sizes = _listed(nodes, int)
+    sizes = _listed(nodes, Integral)
     rules: list[str | None] = [None] if weights is None else _listed(weights, str)
     swept = len(sizes) > 1 or seeds > 1
     chosen = columns_named(columns or ["gap_per_round"]) if swept or columns else ()
@@ -354,6 +356,9 @@ def _family(
         file = Path(item).name if isinstance(item, str | Path) else None
         if file and len(sizes) == 1 and schedule.nodes != sizes[0]:
             raise InputError(f"{item} has {schedule.nodes} nodes, but --nodes asks for {sizes[0]}")
+        if file and any(rules) and holds_edges(path := str(item)):
+            each_rule = [(schedule.nodes, rule, 0) for rule in rules]
+            return _Family(label, file, lambda *_, **how: finished(schedule_of_edges(path, **how)), each_rule)
         return _Family(label, file or schedule.name, lambda *_, **__: schedule, [(schedule.nodes, None, 0)])
     named = Name.read(item)
     if not sizes:

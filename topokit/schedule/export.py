@@ -146,11 +146,14 @@ def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
     3
     """
     chosen = _chosen(schedule, rounds)
+    provenance = {**schedule.provenance, "rounds": chosen, "of": schedule.content_hash}
+    if len(chosen) != schedule.period:
+        provenance.pop("optimality", None)  # it describes one period
     return Schedule.cyclic(
         [schedule.round(t) for t in chosen],
         copies=schedule.copies,
         mixing=schedule.mixing,
-        provenance={**schedule.provenance, "rounds": chosen, "of": schedule.content_hash},
+        provenance=provenance,
         placement=schedule.placement,
     )
 

@@ -216,3 +216,15 @@ def test_transient_iterations_take_constants_and_leave_out_what_cannot_be_compar
         assert len(table.left_out) == len(what) - 1
         hidden = len(what) > 1 and keys is None
         assert (show(table.rows[-1]["transient_non_iid"]) not in str(table)) == hidden
+
+
+def test_a_file_of_edges_gets_each_weighting(tmp_path):
+    file = tmp_path / "star.csv"
+    file.write_text("source,target\n0,1\n0,2\n0,3\n")
+    rows = topokit.compare([file], weights=["metropolis", "laplacian"], columns=["gap_per_round"]).rows
+    # The Laplacian has the eigenvalues 0, 1, 1 and 4, so the gap is the weight of an edge: 1/4 or 2/(1 + 4).
+    assert [row["gap_per_round"] for row in rows] == pytest.approx([1 / 4, 2 / 5])
+
+
+def test_the_number_of_nodes_may_be_a_numpy_integer():
+    assert topokit.compare("ring", np.int64(4), columns=["nodes"]).rows == [{"name": "ring-4", "nodes": 4}]

@@ -108,3 +108,12 @@ def test_a_network_without_some_hosts():
         without_hosts(network, ["d"])
     with pytest.raises(InputError, match="without a, c the network has 1 node; leave at least 2"):
         without_hosts(network, ["a", "c"])
+
+
+def test_ctrl_c_is_not_mistaken_for_the_end_of_the_search(monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("topokit.learned.placement.assignment._descended", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        keep_links(design("ring", 6), design("path", 6))

@@ -14,10 +14,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import Field, TypeAdapter
 
+import topokit
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Claims, Place, Schedule, formats
+from topokit.schedule.export import materialise
 from topokit.schedule.model import canonical_text
 from topokit.topologies import one_peer_exponential
 
@@ -152,3 +154,10 @@ def test_a_large_file_is_written_read_and_checked(tmp_path):
     assert Schedule.load(tmp_path / "grid.npz") == schedule
     with np.load(tmp_path / "grid.npz") as archive:
         assert {archive[name].dtype for name in archive.files if name != "header"} == {np.dtype(np.int32)}
+
+
+@pytest.mark.parametrize("rounds", [1, 3])
+def test_exported_rounds_of_optimal_weights_can_be_analysed(rounds):
+    report = topokit.analyze(materialise(topokit.design("ring", 4, weights="fdla"), range(rounds)))
+    assert report.gap_per_round == pytest.approx(2 / 3)
+    assert (report.optimality is not None) == (rounds == 1)

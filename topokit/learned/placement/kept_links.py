@@ -92,6 +92,8 @@ def keep_links(
         return -float((flow * worth[np.ix_(place, place)]).sum()), 0.0
 
     assign(search, flow, -worth, fixed, rng, cost, restarts=min(RESTARTS, RESTARTS * 64 // n))
+    if search.stopped == "interrupt":  # the result cannot say that it is unfinished
+        raise KeyboardInterrupt
     place = search.best
     kept, links = int((new * again[np.ix_(place, place)]).sum()) // 2, int(before.sum()) // 2
     if np.array_equal(place, np.arange(n)):
