@@ -5,6 +5,7 @@
 `counting`, `group`, `memory`                  one rank's steps and rounds; keeping the ranks' outer state consistent
 `ranks`, `sites`, `initial_sync`, `broadcast`  the process group, DDP inside a site, and the initial broadcast
 `coordinator`, `equal_steps`                   handling ranks that stop early; warning if ranks stay identical
+`advice`                                       what to pass if blocking rounds wait too long
 `averaged`, `followed`                         the mean of all models; copying the state that has no mean
 `triggered`                                    compressed gossip with an event trigger (SQuARM-SGD)
 `teleportation`, `handover`, `packing`         models that move between ranks, with their optimizers' state

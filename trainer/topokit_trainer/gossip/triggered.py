@@ -7,8 +7,8 @@ The local steps and the momentum are those of the user's optimizer.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from copy import deepcopy
 from typing import Any
 
@@ -111,11 +111,13 @@ class TriggeredGroup(GossipGroup):
         self._distance = max(whole, default=0.0)
         return torch.tensor(whole, dtype=torch.float64)
 
-    def mean(self, *, exact: bool, final: bool) -> AbstractContextManager[None]:
+    @contextmanager
+    def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
         """Provide the mean of all models. Judge the trigger now, if the run has been too short for that."""
         if 0 < self._rounds < LONG_SILENCE:
             self._warn_of_silence(self._silent_rounds, self._rounds)
-        return super().mean(exact=exact, final=final)
+        with super().mean(exact=exact, final=final):
+            yield
 
     def _warn_of_silence(self, silent: int, rounds: int) -> None:
         if self._has_warned or silent < NEARLY_ALL * rounds:

@@ -29,7 +29,6 @@ from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, Wo
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.ranks.probes import TRIPS, Flow, PairTime, Probes
 from topokit_trainer.runner.ranks.process_group import open_world
-from topokit_trainer.runner.record.telemetry import finite
 
 SECONDS = 0.2  # the target transfer time of the largest test message, if the time limit allows it
 LEAST_SECONDS = 0.005
@@ -85,6 +84,10 @@ class Measurement:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the measurement as JSON values. Unlimited rates are null."""
+
+        def finite(values: dict[str, Any]) -> dict[str, Any]:
+            return {k: None if isinstance(v, float) and math.isinf(v) else v for k, v in values.items()}
+
         return {
             "nodes": self.network.nodes,
             "hosts": [finite(asdict(host)) | {"duplex": host.duplex} for host in self.network.hosts],
