@@ -3,7 +3,7 @@
 #   make demo                 design, analyze and train; results and plots go to demo/
 #   make test                 lint, types, and the fast tests of the core, the command line and the trainer
 #   make test-integrations    the other fast tests, such as callbacks, sites and the emulated GPU; installs their libraries
-#   make test-all             also a second rounding, the oldest dependencies and the slow tests; network namespaces need root on Linux
+#   make test-all             also a second rounding, the oldest dependencies, the newest PyTorch and the slow tests; network namespaces need root on Linux
 #   make lint                 ruff and the contracts on imports
 #   make docs                 the generated pages, and the site build/site/index.html
 #   make bench NAME=x         tests/benchmarks/bench_x.py; NAME=list shows the names
@@ -29,7 +29,7 @@ test-integrations: .venv/ready
 
 # Every part runs even if another fails. The last lines give each part's result and time.
 test-all: .venv/ready
-	@for part in test test-integrations rounding floors slow timed; do \
+	@for part in test test-integrations rounding floors oldest newest slow timed; do \
 		start=$$(date +%s); \
 		if $(MAKE) $$part; then result=passed; else result=FAILED; status=1; fi; \
 		summary="$$summary$$part: $$result in $$(($$(date +%s) - start)) s\n"; \
@@ -47,7 +47,7 @@ docs: .venv/ready
 	$(BIN)/zensical build --clean --strict
 
 clean:
-	rm -rf .venv .venv-floors .venv-peers .cache build dist demo demo-text *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-floors .venv-oldest .venv-newest .venv-peers .cache build dist demo demo-text *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 
 # Benchmarks and reproductions
 
@@ -101,7 +101,7 @@ endif
 
 # The parts of the test commands
 
-.PHONY: types all-types unit integrations rounding floors slow timed
+.PHONY: types all-types unit integrations rounding floors oldest newest slow timed
 
 # mypy has a low priority, so that it uses the time in which tests wait. The callbacks need their libraries' types.
 types: .venv/test
@@ -113,9 +113,10 @@ all-types: .venv/ready
 # Three workers suit two cores, because many tests wait for ranks or for time to pass. More threads only slow them down.
 # Bytecode is always written: without it, each worker needs five seconds to rewrite the assertions.
 WORKERS ?= 3
-IN_PARALLEL = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
-unit integrations rounding floors slow timed: export OMP_NUM_THREADS = 1
-unit integrations rounding floors slow timed: export PYTHONDONTWRITEBYTECODE =
+PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+IN_PARALLEL = $(BIN)/pytest $(PARALLEL)
+unit integrations rounding floors oldest newest slow timed: export OMP_NUM_THREADS = 1
+unit integrations rounding floors oldest newest slow timed: export PYTHONDONTWRITEBYTECODE =
 unit: .venv/test
 	$(IN_PARALLEL) -m "not slow and not integration"
 
@@ -143,6 +144,22 @@ floors:
 	@if $(FLOOR_PYTHON) -c 'import sys; sys.exit(sys.version_info >= (3, 13))'; then \
 		$(MAKE) .venv-floors/ready && .venv-floors/bin/python tests/support/commands/at_floors.py; \
 	else echo "floors: skipped, since they need Python 3.11 or 3.12; set FLOOR_PYTHON"; fi
+
+# Runs the callbacks with the oldest versions of their libraries that pyproject.toml allows.
+# pytest would look in those versions for the plugins that newer ones announce.
+oldest: export PYTEST_DISABLE_PLUGIN_AUTOLOAD = 1
+oldest: .venv-oldest/ready
+	.venv-oldest/bin/python -m pytest -p xdist -p timeout $(PARALLEL) -k "not slow or test_elastic_sites" tests/trainer/callbacks
+
+# Runs the tests that depend most on PyTorch with the newest version that pip finds. On Linux, that takes several gigabytes.
+NEAR_TORCH := $(addprefix tests/trainer/,gossip mixer ddp common/ranks common/transport common/test_torch_private.py \
+	elastic/site runner/ranks runner/local/test_gradients.py runner/algorithms/test_allreduce.py)
+newest: .venv-newest/ready
+	.venv-newest/bin/python -m pip install --quiet --no-compile --upgrade torch
+	@if test -d $(call packages,.venv-newest)/torch; then \
+		.venv-newest/bin/python -c 'import torch; print("newest: PyTorch", torch.__version__)' \
+		&& .venv-newest/bin/python -m pytest $(PARALLEL) -m "not slow and not gpu" $(NEAR_TORCH); \
+	else echo "newest: pip finds no newer PyTorch than the one that the other tests use"; fi
 
 # Environments
 
@@ -173,6 +190,23 @@ INSTALL_EXTRAS = $(INSTALL) --constraint .venv/constraints.txt --editable
 .venv-floors/ready: pyproject.toml
 	test -x .venv-floors/bin/python || $(FLOOR_PYTHON) -m venv .venv-floors
 	.venv-floors/bin/pip install --quiet --no-compile --only-binary :all: $$($(FLOOR_PYTHON) tests/support/commands/at_floors.py --pins)
+	touch $@
+
+# $(call overlay,FOLDER) creates an environment that takes from .venv every package that is not installed in it.
+packages = "$$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
+overlay = $(BIN)/python -m venv --clear --without-pip $(1) \
+	&& printf 'import site; site.addsitedir("%s")\n' $(call packages,.venv) > $(call packages,$(1))/overlay.pth
+
+# The packages of .venv that need a newer transformers or huggingface_hub are hidden. TRL's floor is its pinned version.
+.venv-oldest/ready: .venv/ready
+	$(call overlay,$(@D))
+	$(@D)/bin/python -m pip install --quiet --no-compile --no-warn-conflicts \
+		$$($(BIN)/python tests/support/commands/at_floors.py --pins accelerate lightning peft transformers)
+	echo 'import sys; sys.modules.update(trl=None, datasets=None, kernels=None)' > $(call packages,$(@D))/hidden.pth
+	touch $@
+
+.venv-newest/ready: .venv/ready
+	$(call overlay,$(@D))
 	touch $@
 
 # Old target names
