@@ -8,6 +8,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 
 from topokit_trainer.gossip import GossipMixer
+from topokit_trainer.mixer.split.reductions import other_reductions
 from topokit_trainer.mixer.split.schedulers import _is_stretched
 
 from support.gossip.workers import run_all
@@ -57,6 +58,17 @@ def test_a_schedule_may_be_undefined_after_its_end_and_a_run_may_have_no_end(mon
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
     scheduler = LambdaLR(torch.optim.SGD([torch.zeros(1)]), lambda step: (1 - step / length) ** 0.9)
     assert _is_stretched(scheduler, last_step) == expected
+
+
+def test_the_check_of_a_loss_leaves_offloaded_tensors_to_the_backward_pass():
+    logits = torch.zeros(1, 2, requires_grad=True)
+    with torch.autograd.graph.saved_tensors_hooks(lambda x: [x], list.pop):
+        loss = torch.nn.functional.cross_entropy(logits, torch.tensor([0]), torch.tensor([1.0, 2.0]))
+    if not hasattr(loss.grad_fn._raw_saved_weight, "unpack_hook"):
+        pytest.skip("this PyTorch does not show the hooks of saved tensors")
+    list(other_reductions(loss))
+    loss.backward()
+    assert logits.grad[0].tolist() == pytest.approx([-0.5, 0.5])
 
 
 def test_the_default_number_of_local_steps_replaces_the_chosen_one_if_a_resumed_script_passes_it():

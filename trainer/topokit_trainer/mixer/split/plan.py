@@ -72,8 +72,8 @@ class Plan:
     @classmethod
     def from_dict(cls, saved: dict[str, Any]) -> Plan:
         """Undo `dataclasses.asdict`."""
-        parts = {"broadcast": Broadcast(**saved["broadcast"]), "measured": Measurements(**saved["measured"])}
-        return cls(**saved | parts)
+        plan = cls(**saved)
+        return replace(plan, broadcast=Broadcast(**saved["broadcast"]), measured=Measurements(**saved["measured"]))
 
     def restarted(self) -> Plan:
         """Return the plan from which a resumed run continues. It probes again, because the machines may be others."""

@@ -38,6 +38,9 @@ def other_reductions(losses: Tensor | Sequence[Any]) -> Iterator[str]:
 def _divides_by_class_weights(node: Any) -> bool:
     if not node.name().startswith("NllLoss") or node._saved_reduction != MEAN:
         return False
+    # Activation offloading may unpack a tensor only once. Older versions of PyTorch do not show its hook.
+    if getattr(node._raw_saved_weight, "unpack_hook", None) is not None:
+        return False
     weight = node._saved_weight
     return weight is not None and bool(weight.min() != weight.max())
 
