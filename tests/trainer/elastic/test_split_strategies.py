@@ -1,5 +1,7 @@
 """Sites that stop averaging exact gradients: they compress them, or take local steps."""
 
+from unittest import mock
+
 import numpy as np
 import pytest
 import torch
@@ -19,7 +21,7 @@ from support.elastic.split import (
     slow_link,
     starts,
 )
-from support.elastic.threads import cut_stream, run_sites
+from support.elastic.threads import assert_replays, cut_stream, run_sites
 from support.mixer.split import Centre, targets
 
 pytestmark = pytest.mark.slow
@@ -51,7 +53,7 @@ LONG = {"method": "sgd", "model": Centre, "steps": 60}
 LOCAL = {"cost": 1, "script": LONG, "compressor": "identity", "by_step": False}
 
 
-def by_equations(found, first, every):
+def by_equations(found, first, every, floor=0.0):
     """Return the weights after `first` steps of one machine, and then outer steps on the sites' recorded samples."""
     slow_weights = one_machine(first, **LONG)
     velocity = np.zeros_like(slow_weights)
@@ -67,7 +69,8 @@ def by_equations(found, first, every):
             changes.append(slow_weights - fast)
         w = np.array([sum(map(len, batches)) for batches in rounds], dtype=float)
         w /= w.sum()
-        momentum = (1 - np.sqrt(w @ w)) * number / (number + 2) * every / 15
+        full = 1 - np.sqrt(w @ w)
+        momentum = np.clip(floor, full * every / 15, full) * number / (number + 2)
         velocity = momentum * velocity + w @ changes
         slow_weights = slow_weights - w @ changes - momentum * velocity
     return slow_weights
@@ -93,7 +96,18 @@ def test_a_run_changes_to_local_steps(then, tmp_path, capsys):
     assert 0 < first < 30
     for site in found.values():
         assert (site.mixer.way, site.mixer.every, site.step) == ("local", 3, 60)
-        assert_allclose(site.last, by_equations(found.values(), first, 3), rtol=0, atol=1e-12)
+        assert_allclose(site.last, by_equations(found.values(), first, 3, floor=0.43), rtol=0, atol=1e-12)
+
+
+def test_a_log_of_protocol_5_replays_without_the_floor_of_the_momentum(tmp_path):
+    with slow_link(latency=6):
+        with (
+            mock.patch("topokit_trainer.elastic.group.PROTOCOL", 5),
+            mock.patch("topokit_trainer.mixer.split.plan.MOMENTUM_FLOOR", 0.0),
+        ):
+            found = run_sites("ab", log=tmp_path, **LOCAL)
+        assert_replays(tmp_path, found, **LOCAL)
+    assert_allclose(found["a"].last, by_equations(found.values(), first_local_step(tmp_path), 3), rtol=0, atol=1e-12)
 
 
 def test_a_script_that_resumes_with_every_takes_local_steps(tmp_path):

@@ -152,6 +152,7 @@ class Replica:
         earlier = self.outer
         layout = Layout.of_rows(self.rows, self.tensors.model)
         self.outer = OuterSteps(self.settings.outer, self.settings.every, slow, averaging, layout)
+        self.outer.momentum_floor = self.settings.momentum_floor
         if earlier is None:
             warn_of_unfrozen_average(self.tensors.owner)
         else:

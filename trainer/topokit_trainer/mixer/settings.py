@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from math import inf
 from numbers import Real
 from typing import Any
@@ -44,6 +44,7 @@ class Settings:
     trigger: Trigger | None = None
     acid: bool = False
     message_dtype: str | None = None
+    momentum_floor: float = field(default=0.0, compare=False)  # of short rounds; only a split batch's plan sets it
 
     def __post_init__(self) -> None:
         if self.message_dtype not in (None, *MESSAGE_DTYPES):

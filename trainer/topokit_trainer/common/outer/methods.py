@@ -46,6 +46,7 @@ from typing import ClassVar, Literal
 from torch import Tensor
 
 SHORT_ROUND = 15  # local steps; an inner momentum of 0.9 lasts about 10 steps
+MOMENTUM_FLOOR = 0.43  # of the rounds that a split batch chooses: what 3 nodes need; 0.59 raised the loss on 6
 
 
 @dataclass(frozen=True)
@@ -183,7 +184,7 @@ class Method:
     can_mix_momentum: bool = False
 
 
-def momentum_for(nodes: float, earlier_rounds: int, local_steps: int) -> float:
+def momentum_for(nodes: float, earlier_rounds: int, local_steps: int, floor: float = 0.0) -> float:
     """Return the outer momentum of ``auto``. If the nodes have weights w that sum to 1, pass 1 / (sum of w²) nodes.
 
     Averaging independent errors shortens the outer gradient by sqrt(nodes). A momentum of 1 - 1/sqrt(nodes) lengthens
@@ -192,17 +193,18 @@ def momentum_for(nodes: float, earlier_rounds: int, local_steps: int) -> float:
     - It starts at zero, as in Nesterov's method. In the first rounds, all nodes move far and in the same direction, and
       momentum would overshoot.
     - It is smaller in rounds of fewer than `SHORT_ROUND` steps. The inner optimizer's momentum already carries over
-      from one such round to the next, and the two together would be unstable.
+      from one such round to the next, and the two together can be unstable. This reduction stops at `floor`.
 
     Examples
     --------
     >>> [momentum_for(4, rounds, local_steps=30) for rounds in (0, 2, 8)]
     [0.0, 0.25, 0.4]
-    >>> momentum_for(4, 2, local_steps=3)
-    0.05
+    >>> momentum_for(4, 2, local_steps=3), momentum_for(16, 2, local_steps=3, floor=0.5)
+    (0.05, 0.25)
     """
     warm_up = earlier_rounds / (earlier_rounds + 2)
-    return (1 - 1 / sqrt(nodes)) * warm_up * min(1.0, local_steps / SHORT_ROUND)
+    full = 1 - 1 / sqrt(nodes)
+    return max(full * warm_up * min(1.0, local_steps / SHORT_ROUND), min(full, floor) * warm_up)
 
 
 METHODS = {  # the defaults of diloco, noloco and gasloc are as published, the others as tuned

@@ -91,6 +91,7 @@ class OuterSteps:
         self.layout = layout
         self.pace = every // step.fragments
         self.rounds = 0
+        self.momentum_floor = 0.0  # see `momentum_for`
         self._choose_optimizer(averaging.members.living, averaging.effective_nodes, turn=0)
         self._devices = [stack.device for stack in stacks]
         self._under_way: UnderWay | None = None
@@ -107,7 +108,9 @@ class OuterSteps:
         """Set the rule of the present exchange, which may depend on its nodes and on its fragment's earlier turns."""
         self._nodes = nodes
         self._effective_nodes = effective_nodes
-        self._optimizer = self.step.optimizer(effective_nodes, turn, self.pace * self.step.fragments)
+        self._optimizer = self.step.optimizer(
+            effective_nodes, turn, self.pace * self.step.fragments, self.momentum_floor
+        )
 
     def _turn_and_fragment(self, steps: int) -> tuple[int, int]:
         """Return how often the fragment that is due after these local steps has been exchanged, and its index."""

@@ -94,9 +94,9 @@ class OuterStep:
         """The method's optimizer, default settings and kind of averaging."""
         return METHODS[self.method]
 
-    def optimizer(self, nodes: float, earlier_rounds: int, local_steps: int) -> OuterOptimizer:
+    def optimizer(self, nodes: float, earlier_rounds: int, local_steps: int, floor: float = 0.0) -> OuterOptimizer:
         """Return the outer optimizer for one round. Only the momentum of ``auto`` depends on the arguments."""
-        momentum = momentum_for(nodes, earlier_rounds, local_steps) if self.momentum is None else self.momentum
+        momentum = momentum_for(nodes, earlier_rounds, local_steps, floor) if self.momentum is None else self.momentum
         return self.optimizer_class(self.rate, momentum)
 
     @property
