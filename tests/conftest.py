@@ -4,6 +4,7 @@ import atexit
 import fcntl
 import gc
 import os
+import re
 import signal
 import sys
 from contextlib import suppress
@@ -35,6 +36,21 @@ settings.register_profile(
 settings.load_profile("seeded")
 
 os.fsync = lambda _: None  # no test cuts the power, and runs would wait for the disk longer than they compute
+
+
+# The tests and doctests under these paths run in `make test-integrations`, as do those marked `gpu` or `integration`.
+INTEGRATIONS = (
+    "tests/benchmarks/",
+    "tests/repository/test_released_files.py",
+    "tests/reproductions/",
+    "tests/trainer/callbacks/",
+    "tests/trainer/compat/",
+    "tests/trainer/devices/",
+    "tests/trainer/elastic/",
+    "trainer/topokit_trainer/callbacks/",
+)
+# `make test` does not install these.
+LIBRARIES = re.compile("accelerate|bitsandbytes|lightning|pandas|peft|transformers|triton|trl|zensical", re.IGNORECASE)
 
 
 def pytest_configure(config):
@@ -70,6 +86,25 @@ def pytest_make_collect_report(collector):
     with collector.path.open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m selects by markers
+def pytest_collection_modifyitems(items):
+    for item in items:
+        if item.nodeid.startswith(INTEGRATIONS) or item.get_closest_marker("gpu"):
+            item.add_marker("integration")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Fail a test of `make test` that lacks a library, because no other command of CI would run it."""
+    report = yield
+    runs_elsewhere = item.get_closest_marker("integration") or item.get_closest_marker("slow")
+    reason = report.longrepr[-1] if isinstance(report.longrepr, tuple) else ""  # a skip has file, line and reason
+    if LIBRARIES.search(reason) and not runs_elsewhere:
+        report.outcome = "failed"
+        report.longrepr = f"{reason}; add @pytest.mark.integration to this test"
+    return report
 
 
 @pytest.fixture(autouse=True)

@@ -130,6 +130,8 @@ def test_examples_run(run, tmp_path, monkeypatch, line):
         files = [str(p.name) for p in sorted(tmp_path.glob("*.json")) if p.name != "random.json"]
         if "--learn" in arguments:
             arguments += ["--nodes", "6", "--time-limit", "0.05"]  # how far searches get, other tests say
+        if "--search" in arguments:
+            arguments += ["-T", "3"]
         arguments = [word for argument in arguments for word in (files if argument == "*.json" else [argument])]
         outcome = run(*arguments, stdin=flow)
         expected = 3 if {"--require", "--min-gap"} & set(arguments) else 0  # twelve nodes do not average exactly

@@ -70,6 +70,7 @@ def test_an_array_is_read_from_a_numpy_file(tmp_path):
     assert as_label_counts(tmp_path / "counts.npy").counts.tolist() == COUNTS.tolist()
 
 
+@pytest.mark.integration
 def test_the_node_column_of_a_data_frame_is_no_class():
     pandas = pytest.importorskip("pandas")
     frame = pandas.DataFrame({"node": [3, 2, 1, 0], **dict(zip("abc", COUNTS[::-1].T, strict=True))})

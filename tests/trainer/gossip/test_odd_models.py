@@ -8,6 +8,7 @@ from topokit_trainer.gossip import gossip
 
 from support.gossip.odd_models import Odd, accelerated, begin, mixed, summed, told, unfrozen_apart
 from support.gossip.workers import run_all
+from support.processes.ranks import run_ranks
 
 COMPRESSORS = ["top-k:0.1", "sign", "qsgd:16"]
 
@@ -18,13 +19,12 @@ def found():
     calls = {
         "begin": (begin,),
         "summed": (summed,),
-        "accelerated": (accelerated,),
         **{how: (told, how) for how in ("different", "alike", "own")},
         "apart": (unfrozen_apart, False),
         "alone": (unfrozen_apart, True),
         **{compressor: (mixed, compressor) for compressor in COMPRESSORS},
     }
-    return run_all(2, calls, loaded=["accelerate"])
+    return run_all(2, calls)
 
 
 @pytest.mark.dist
@@ -64,8 +64,9 @@ def test_layers_that_ranks_unfreeze_in_different_steps_wait_for_the_last_of_them
 
 
 @pytest.mark.dist
-def test_steps_of_an_optimizer_that_accelerate_wraps_are_gossiped(found):
-    assert found["accelerated"] == (3, 3)
+@pytest.mark.integration
+def test_steps_of_an_optimizer_that_accelerate_wraps_are_gossiped():
+    assert run_ranks(accelerated, 2, loaded=["accelerate"]) == (3, 3)
 
 
 def test_an_optimizer_without_hooks_is_refused():

@@ -42,6 +42,7 @@ def interpreted():
 
 @pytest.mark.slow
 @pytest.mark.dist
+@pytest.mark.integration
 @pytest.mark.skipif(find_spec("triton") is None, reason="needs Triton, which comes with PyTorch's CUDA builds")
 def test_the_kernel_does_what_pytorchs_operations_do():
     run_ranks(interpreted, 1)
@@ -71,6 +72,7 @@ def compiled(folder):
 
 @pytest.mark.slow
 @pytest.mark.dist
+@pytest.mark.integration
 @pytest.mark.skipif(find_spec("triton") is None, reason="needs Triton, which comes with PyTorch's CUDA builds")
 def test_the_kernel_compiles_for_sm_80_and_sm_90_without_the_fused_multiply_adds_of_the_default(tmp_path):
     (codes,) = run_ranks(compiled, 1, tmp_path)
