@@ -217,7 +217,8 @@ class Mixed(nn.Module):
         super().__init__()
         self.words = nn.Embedding(9, 32, sparse=True)
         self.image = nn.Sequential(nn.Conv2d(2, 4, 3), nn.BatchNorm2d(4)).to(memory_format=torch.channels_last)
-        self.phase = nn.Parameter(torch.randn(16, dtype=torch.complex64))
+        # In PyTorch 2.6, DDP itself cannot broadcast complex parameters over gloo.
+        self.phase = nn.Parameter(torch.randn(16, dtype=torch.complex64 if torch.__version__ >= "2.7" else None))
         self.frozen = nn.Parameter(torch.randn(16), requires_grad=False)
 
     def forward(self, words):

@@ -18,7 +18,7 @@ def changed_timeout():
         store.set("ready", "")
         return store.wait(["done"])
     store.wait(["ready"])
-    torch_private.set_group_timeout(dist.group.WORLD, timedelta(milliseconds=50))
+    dist.group.WORLD.set_timeout(timedelta(milliseconds=50))
     with pytest.raises(RuntimeError) as error:
         dist.all_reduce(torch.ones(1))
     store.set("done", "")

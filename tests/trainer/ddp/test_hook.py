@@ -74,6 +74,7 @@ def test_with_nccl_the_host_never_waits_for_the_device():
     run([(workers.never_waits_for_the_device,)], 2, "nccl", "cuda")
 
 
+@pytest.mark.skipif(torch.__version__ < "2.8", reason="older versions connect all pairs of ranks")
 def test_the_hook_avoids_a_blocked_link():
     run_ranks(workers.behind_a_firewall, 3)
 

@@ -74,7 +74,7 @@ class SplitSteps:
         (batch,), tokens = self._count_tokens([batch])
         self._source.counts_tokens = tokens is not None
         with ExitStack() as patches:
-            # The Trainer sets this only when it has the batches of a step. Older versions must not seem to have it.
+            # The Trainer sets this only when it has the batches of a step. If it stayed, it would hide a renaming.
             set_temporarily(patches, trainer, "current_gradient_accumulation_steps", 1)
             set_temporarily(patches, self, "_is_profiling", True)
             private_names.discard_metrics(patches, trainer)

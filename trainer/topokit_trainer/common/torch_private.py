@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from datetime import timedelta
 from functools import cache
 from typing import Any
 
@@ -37,14 +36,6 @@ def timeout_of(group: Any, device: torch.device) -> float | None:
     """Return the time-out of a process group in seconds, or None if its backend has no options."""
     options = getattr(group._get_backend(device), "options", None)
     return None if options is None else options._timeout.total_seconds()
-
-
-def set_group_timeout(group: Any, timeout: timedelta) -> None:
-    """Change the time-out of a process group."""
-    if hasattr(group, "set_timeout"):
-        group.set_timeout(timeout)
-    else:  # older versions of PyTorch
-        torch.distributed.distributed_c10d._set_pg_timeout(timeout, group)
 
 
 def register_gloo(group: Any, gloo: Any) -> None:

@@ -168,7 +168,8 @@ def test_gradients_are_those_of_separate_models(make, shape, engine):
     gradients = engine(stacks, cross_entropy)
     losses = gradients(x, y, 0)
     if engine is VmapGradients:  # only this model falls back to PyTorch's rules
-        assert gradients._image_rules == (make is not GroupNormOperator)
+        needs_fallback = make is GroupNormOperator and torch.__version__ < "2.14"
+        assert gradients._image_rules != needs_fallback
     for row, model in enumerate(separate_models(stacks)):
         loss = cross_entropy(model(x[row]), y[row])
         loss.backward()

@@ -10,6 +10,8 @@ import copy
 import random
 import warnings
 import weakref
+from inspect import signature
+from typing import Any
 
 import torch
 from torch import Tensor, fx, nn
@@ -46,12 +48,18 @@ class ReducedGradients(LoopGradients):
             if id(parameter) not in trained:
                 left_alone += [name, f".{name}"]  # DDP looks up top-level parameters as both "name" and ".name"
         set_names_ignored_by_ddp(module, left_alone)
+        # Each node keeps its own initial weights. PyTorch 2.6 lacks init_sync, and always broadcasts those of rank 0.
+        can_skip = "init_sync" in signature(DistributedDataParallel).parameters
+        own = {} if can_skip else {x: x.detach().clone() for x in parameters.values()}
+        options: dict[str, Any] = {"init_sync": False} if can_skip else {}
         self.wrapper = DistributedDataParallel(
             module,
-            init_sync=False,  # each node keeps its own initial weights
             find_unused_parameters=not everywhere,
             gradient_as_bucket_view=False,  # the gradients must remain views of the gradient stacks
+            **options,
         )
+        for parameter, values in own.items():
+            parameter.detach().copy_(values)
         # Dropping the last reference to a process group joins its threads. DDP's reducer would do that while holding
         # the GIL, and deadlock with a thread that needs the GIL. The group's Python object releases the GIL first, so
         # keep that object alive for longer than the reducer.

@@ -33,7 +33,6 @@ from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.world import PeerLostError, World, collective, is_lost_contact
-from topokit_trainer.common.torch_private import set_group_timeout
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.ranks.agreement import Agreement, Outcome
 from topokit_trainer.runner.ranks.process_group import tcp_connections
@@ -182,6 +181,8 @@ class Recovery:
         """Create the process group that the survivors agreed on. Return None if another rank was lost meanwhile."""
         members, before = outcome.members, tcp_connections()
         timeout = timedelta(seconds=min(self.config.timeout, self.config.lost_after + RENDEZVOUS))
+        for_training = timedelta(seconds=self.config.timeout)
+        can_extend = hasattr(dist.ProcessGroup, "set_timeout")  # in older versions, gloo keeps its first time-out
         try:
             host, port = self.peers.status_of(members[0])["store"]
             store = TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
@@ -192,13 +193,14 @@ class Recovery:
                 store=PrefixStore(f"generation {outcome.generation}", store),
                 rank=members.index(self.peers.rank),
                 world_size=len(members),
-                timeout=timeout,
+                timeout=timeout if can_extend else for_training,
             )
         except RuntimeError:
             if dist.is_initialized():
                 dist.destroy_process_group()
             return None
-        set_group_timeout(dist.group.WORLD, timedelta(seconds=self.config.timeout))
+        if can_extend and dist.group.WORLD is not None:
+            dist.group.WORLD.set_timeout(for_training)
         with self._lock:
             self._connections = tcp_connections() - before
         rank, size = dist.get_rank(), len(members)
