@@ -62,14 +62,14 @@ RESTING = dict.fromkeys([*DIAGONAL, *CASES[2::4], *{case[0]: case for case in CA
 
 @pytest.mark.parametrize("case", [as_parameter(case, fast=False) for case in RESTING])
 def test_weights_without_gradients_come_to_rest(case):
-    if case[1] == "sign":
-        pytest.xfail("error feedback needs far more rounds to pay out what one bit a value has dropped")
     settles_slowly = case[0] == "gasloc" or case[1] in ("top-k:0.25", "rand-k:0.25", "low-rank:8", "sparse:0.25")
     rounds = 80 if settles_slowly else 20
     options = options_of(case, momentum=0.0 if OuterStep(case[0]).is_sparse else 0.5)
     sites = run_sites("ab", steps=(rounds + 10) * EVERY, learns=range(2 * EVERY), **options).values()
     moved = [(site.last - site.weights[rounds * EVERY]) / np.linalg.norm(site.last) for site in sites]
     limit = max(1e-5, precision(case) / 2)  # some values may still cross a rounding boundary
+    if case[1] == "sign":  # error feedback still sends what was dropped; the first ten rounds move by 0.04 or more
+        limit = 4e-3
     assert np.linalg.norm(np.mean(moved, axis=0)) < limit
     if case[1] == "bf16":  # sites cannot agree more closely than their messages tell them
         limit = torch.finfo(torch.bfloat16).eps
