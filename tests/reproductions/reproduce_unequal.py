@@ -9,6 +9,7 @@ import json
 import sys
 from copy import deepcopy
 from functools import cache, partial
+from itertools import product
 from math import cos, pi
 from pathlib import Path
 from statistics import fmean
@@ -21,8 +22,11 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
+from topokit_trainer.mixer.settings import Settings
+from topokit_trainer.mixer.split.plan import Plan
 from topokit_trainer.runner.local.gpt import GPT
 
+from support.cases.words import VOCABULARY, chain_of_words
 from support.elastic import threads
 from support.mixer.split import CLOCK
 
@@ -39,6 +43,12 @@ ROWS = (  # the task, the speeds and the local steps
     ("pre-training", "6 equal", 5),
 )
 SEEDS = (0, 1, 2)
+SHORT_ROUNDS = (  # with the first seed, and with whether the run has chosen the local steps, which adds momentum
+    ("tutorial", "3 equal", 15, False),
+    *product(["tutorial"], ["3 equal"], (10, 5), (False, True)),
+    *product(["pre-training"], ["3 equal", "6 equal"], [5], (False, True)),
+    ("pre-training", "3 equal", 2, True),
+)
 
 
 def text_of(folder):
@@ -46,8 +56,19 @@ def text_of(folder):
     return " ".join(" ".join(path.read_text(encoding="utf-8") for path in files[:20]).split())
 
 
-class Pretraining(nn.Module):
-    """A GPT of 64,000 parameters on 32 characters. `forward` returns the loss of some samples, by their numbers."""
+class Task(nn.Module):
+    """A model with its data. `forward` returns the loss of some samples, by their numbers."""
+
+    betas, weight_decay = (0.9, 0.99), 0.01
+
+    def lr_factor(self, step):
+        """A warm-up and a cosine schedule."""
+        progress = (step + 1) / self.steps
+        return min(12 * progress, 1) * (0.52 + 0.48 * cos(pi * progress))
+
+
+class Pretraining(Task):
+    """A GPT of 64,000 parameters on 32 characters."""
 
     steps, batch, rates, held_out = 450, 24, (6e-3, 1.2e-2, 2.4e-2), 2048
 
@@ -69,7 +90,7 @@ def _characters(folder):
     return torch.tensor(list(text_of(folder).encode())).clamp(max=127).unfold(0, 33, 33)
 
 
-class FineTuning(nn.Module):
+class FineTuning(Task):
     """LoRA on the last two layers of SmolLM2, on 16 tokens. The outputs of the other layers are computed once."""
 
     steps, batch, rates, held_out, samples = 120, 12, (5e-3, 1e-2, 2e-2), 260, 1700
@@ -113,21 +134,48 @@ def _frozen_part(folder, samples):
     )
 
 
-TASKS = {"pre-training": Pretraining, "fine-tuning": FineTuning}
+class Tutorial(Task):
+    """LoRA on a random GPT-2, as in the test of the sites tutorial: with its learning rate, but without dropout."""
+
+    steps, batch, rates, held_out = 200, 6, (1e-3,), 128
+    betas, weight_decay = (0.9, 0.999), 0.0
+
+    def __init__(self, folder):
+        from peft import LoraConfig, inject_adapter_in_model
+        from transformers import GPT2Config, GPT2LMHeadModel
+
+        super().__init__()
+        self.samples = self.steps * self.batch + self.held_out
+        self.rows = torch.tensor(chain_of_words(32 * self.samples)).unfold(0, 32, 32)
+        sizes = {"vocab_size": VOCABULARY, "n_positions": 32, "n_embd": 256, "n_layer": 2, "n_head": 2}
+        base = GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0, use_cache=False))
+        lora = LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", fan_in_fan_out=True)
+        self.gpt = inject_adapter_in_model(lora, base).eval()  # threads would draw dropout masks in any order
+
+    def forward(self, numbers):
+        rows = self.rows[numbers]
+        return cross_entropy(self.gpt(rows[:, :-1]).logits.flatten(0, 1), rows[:, 1:].flatten())
+
+    def lr_factor(self, step):
+        return 1 - step / self.steps
+
+
+TASKS = {"pre-training": Pretraining, "fine-tuning": FineTuning, "tutorial": Tutorial}
 
 
 class Run(NamedTuple):
-    """`speeds` is a key of `SPEEDS`, or empty for one machine."""
+    """`speeds` is a key of `SPEEDS`, or empty for one machine. `chosen` runs as if topokit had chosen `every`."""
 
     task: str
     lr: float
     seed: int
     speeds: str = ""
     every: int = 0
+    chosen: bool = False
 
 
 class Learner:
-    """A model with AdamW, a warm-up and a cosine schedule, and the seed's order of the data."""
+    """A model with AdamW, a scheduler, and the seed's order of the data."""
 
     def __init__(self, run, folder):
         torch.manual_seed(run.seed)
@@ -136,12 +184,10 @@ class Learner:
         self.held_out, training = samples.tensor_split([model.held_out])
         self.order = training[torch.randperm(len(training))]
         self.trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        self.optimizer = torch.optim.AdamW(self.trained, run.lr, (0.9, 0.99), fused=True)
-        self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, self._factor)
-
-    def _factor(self, step):
-        progress = (step + 1) / self.model.steps
-        return min(12 * progress, 1) * (0.52 + 0.48 * cos(pi * progress))
+        self.optimizer = torch.optim.AdamW(
+            self.trained, run.lr, model.betas, weight_decay=model.weight_decay, fused=True
+        )
+        self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, model.lr_factor)
 
     def step(self, indices):
         self.optimizer.zero_grad()
@@ -178,9 +224,15 @@ def perform(run, folder):
             learner.step(indices)
         return learner.loss()
     own = {f"site{k}": {"learner": Learner(run, folder), "speed": speed} for k, speed in enumerate(SPEEDS[run.speeds])}
-    options = {"topology": "tree-packing", "outer": "auto", "compressor": "int:4", "split_batch": True}
-    with CLOCK.installed(), mock.patch.object(threads, "Site", SplitSite), mock.patch.object(threads, "WAIT", 3600):
-        return threads.run_sites(own, own, every=run.every, **options)["site0"].learner.loss()
+    settings = Settings.of(None if run.chosen else run.every, "auto", "int:4", split_batch=True)
+    if run.chosen:
+        settings = Plan(every=run.every, compressor="int:4").settings(settings)
+    with (
+        CLOCK.installed(),
+        mock.patch.multiple(threads, Site=SplitSite, WAIT=3600),
+        mock.patch.object(Settings, "of", return_value=settings),
+    ):
+        return threads.run_sites(own, own, topology="tree-packing", split_batch=True)["site0"].learner.loss()
 
 
 def stored(path):
@@ -197,17 +249,18 @@ def loss_of(run, folder, path):
     return stored(path)[run]
 
 
-def excess(loss, task, speeds, every):
-    """Return the percentage by which one of `ROWS` ends above one machine. `loss` returns the loss of a `Run`."""
+def excess(loss, task, speeds, every, chosen=False, seeds=SEEDS):
+    """Return the percentage by which a row ends above one machine. `loss` returns the loss of a `Run`."""
     lr = min((Run(task, lr, SEEDS[0]) for lr in TASKS[task].rates), key=loss).lr
-    alone = fmean(loss(Run(task, lr, seed)) for seed in SEEDS)
-    split = fmean(loss(Run(task, lr, seed, speeds, every)) for seed in SEEDS)
+    alone = fmean(loss(Run(task, lr, seed)) for seed in seeds)
+    split = fmean(loss(Run(task, lr, seed, speeds, every, chosen)) for seed in seeds)
     return 100 * (split / alone - 1)
 
 
 def table(loss):
-    lines = ["| task | speeds | every | held-out loss |", "| --- | --- | --- | --- |"]
-    return "\n".join(lines + [f"| {' | '.join(map(str, row))} | {excess(loss, *row):+.1f} % |" for row in ROWS])
+    rows = [(*row, False, SEEDS) for row in ROWS] + [(*row, SEEDS[:1]) for row in SHORT_ROUNDS]
+    lines = ["| task | speeds | every | chosen | seeds | held-out loss |", "| --- " * 6 + "|"]
+    return "\n".join(lines + [f"| {' | '.join(map(str, row))} | {excess(loss, *row):+.1f} % |" for row in rows])
 
 
 def main():
