@@ -92,6 +92,8 @@ def test_all_parts_run_and_are_reported_even_if_one_fails(tmp_path):
         "test-integrations: passed",
         "rounding: passed",
         "floors: FAILED",
+        "oldest: passed",
+        "newest: passed",
         "slow: passed",
         "timed: passed",
     ]
