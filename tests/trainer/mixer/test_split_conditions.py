@@ -88,3 +88,10 @@ def test_a_loader_of_another_length_gets_a_warning_if_it_begins_within_an_epoch(
     assert epoch(4, 4) + epoch(2, 6) == [0, 1, 2, 3, 0, 1]
     with pytest.warns(RuntimeWarning, match="length has changed"):
         epoch(5, 11)
+
+
+def test_a_custom_function_may_have_the_name_of_a_loss():
+    class NllLoss(torch.autograd.Function):
+        forward = staticmethod(lambda _, x: x.mean())
+
+    assert not list(other_reductions(NllLoss.apply(torch.ones(2, requires_grad=True))))

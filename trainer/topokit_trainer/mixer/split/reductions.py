@@ -15,6 +15,7 @@ from torch import Tensor
 NODES = 200  # a loss is near the root, and a search of a large model's whole graph would be slow
 MEAN = 1  # this and the next are the values of ATen's enum Reduction
 SUM = 2
+NLL_LOSSES = ("NllLossBackward0", "NllLoss2DBackward0")  # the name of a custom function's node has no number
 
 
 def other_reductions(losses: Tensor | Sequence[Any]) -> Iterator[str]:
@@ -36,7 +37,7 @@ def other_reductions(losses: Tensor | Sequence[Any]) -> Iterator[str]:
 
 
 def _divides_by_class_weights(node: Any) -> bool:
-    if not node.name().startswith("NllLoss") or node._saved_reduction != MEAN:
+    if node.name() not in NLL_LOSSES or node._saved_reduction != MEAN:
         return False
     # Activation offloading may unpack a tensor only once. Older versions of PyTorch do not show its hook.
     if getattr(node._raw_saved_weight, "unpack_hook", None) is not None:
