@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from topokit.errors import TopokitError
-from topokit_trainer.callbacks.private_names import TORCH, TRANSFORMERS, TRL, Library, set_temporarily
+from topokit_trainer.callbacks.private_names import TORCH, TRANSFORMERS, TRL, Library, divide_loss_by, set_temporarily
 
 from support.commands.at_floors import floors_of_extra
 
@@ -69,3 +69,12 @@ def test_the_messages_and_the_manual_name_the_floors_and_the_pins(lightning_name
         assert f"\n{library.name}=={library.newest}." in (ROOT / "constraints.txt").read_text()
         versions = " to ".join(dict.fromkeys([library.oldest, library.newest]))
         assert library is TORCH or f"{library.name} {versions}" in page
+
+
+@pytest.mark.parametrize(("is_old_run", "divisor"), [(False, 4), (True, 1)])
+def test_an_old_trainer_divides_by_its_own_micro_batches_only_in_an_old_run(monkeypatch, is_old_run, divisor):
+    monkeypatch.setattr("topokit_trainer.callbacks.private_names.version", lambda _: TRANSFORMERS.oldest)
+    trainer = SimpleNamespace(args=SimpleNamespace(gradient_accumulation_steps=4))
+    with ExitStack() as patches:
+        divide_loss_by(patches, trainer, 1, is_old_run=is_old_run)
+        assert trainer.args.gradient_accumulation_steps == divisor

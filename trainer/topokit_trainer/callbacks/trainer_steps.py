@@ -92,7 +92,7 @@ class SplitSteps:
             # The step multiplies the gradient by the fraction again, as it must for a model that ignores the tokens.
             tokens = None if num_items_in_batch is None else num_items_in_batch * step.fraction
             with ExitStack() as patches:
-                private_names.divide_loss_by(patches, self._trainer, step.batches)
+                private_names.divide_loss_by(patches, self._trainer, step.batches, is_old_run=step.is_of_old_run)
                 step.record([training_step(model, inputs, tokens)])
         self._items_left -= 1
         if self._items_left:
