@@ -118,7 +118,7 @@ IN_PARALLEL = $(BIN)/pytest $(PARALLEL)
 unit integrations rounding floors oldest newest slow timed: export OMP_NUM_THREADS = 1
 unit integrations rounding floors oldest newest slow timed: export PYTHONDONTWRITEBYTECODE =
 unit: .venv/test
-	$(IN_PARALLEL) -m "not slow and not integration"
+	$(IN_PARALLEL) -m "not slow and not integration" --ignore-glob "*/callbacks"
 
 integrations: .venv/ready
 	$(IN_PARALLEL) -m "not slow and integration"

@@ -38,19 +38,36 @@ settings.load_profile("seeded")
 os.fsync = lambda _: None  # no test cuts the power, and runs would wait for the disk longer than they compute
 
 
-# The tests and doctests under these paths run in `make test-integrations`, as do those marked `gpu` or `integration`.
+# Tests and doctests whose paths begin like this run in `make test-integrations`, as do those marked `gpu`.
 INTEGRATIONS = (
-    "tests/benchmarks/",
-    "tests/repository/test_released_files.py",
-    "tests/reproductions/",
-    "tests/trainer/callbacks/",
-    "tests/trainer/compat/",
-    "tests/trainer/devices/",
-    "tests/trainer/elastic/",
-    "trainer/topokit_trainer/callbacks/",
+    # Other libraries, and the emulated GPU.
+    "tests/trainer/callbacks",
+    "tests/trainer/devices",
+    "trainer/topokit_trainer/callbacks",
+    # Sites, the tests that compare them with fixed ranks, and the split batch.
+    "tests/trainer/elastic",
+    "tests/trainer/mixer/test_averaged_model",
+    "tests/trainer/mixer/test_explosions",
+    "tests/trainer/mixer/test_fronts",
+    "tests/trainer/mixer/test_invariants",
+    "tests/trainer/mixer/test_split",
+    "tests/trainer/mixer/test_untrained_models",
+    # The planner.
+    "tests/cli/test_plan",
+    "tests/topokit/planner",
+    # The manual, its measurements, the wheel, and what earlier releases have stored.
+    "tests/benchmarks",
+    "tests/repository/test_notebook",
+    "tests/repository/test_released",
+    "tests/repository/test_site",
+    "tests/repository/test_snippets",
+    "tests/repository/test_wheel",
+    "tests/reproductions",
+    "tests/trainer/common/test_released",
+    "tests/trainer/compat",
 )
 # `make test` does not install these.
-LIBRARIES = re.compile("accelerate|bitsandbytes|lightning|pandas|peft|transformers|triton|trl|zensical", re.IGNORECASE)
+LIBRARIES = re.compile("(?i)accelerate|bitsandbytes|lightning|pandas|peft|tensorboard|transformers|triton|trl")
 
 
 def pytest_configure(config):
@@ -86,6 +103,14 @@ def pytest_make_collect_report(collector):
     with collector.path.open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         return (yield)
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Do not import files whose tests would all be deselected."""
+    is_integration = collection_path.relative_to(config.rootpath).as_posix().startswith(INTEGRATIONS)
+    if is_integration and config.option.markexpr.endswith("and not integration"):
+        return True
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by markers

@@ -38,7 +38,7 @@ def test_all_commands_mean_the_same_schedule(run, forms):
     "line",
     [
         "design -t learned -n 6 --max-degree 3 --time-limit 0.05",
-        "design --learn -n 6 --degree 3",
+        "design --learn -n 6 --degree 3 --time-limit 0.05",
         "design matcha --graph edges.csv",
         "active-nodes -n 16 --steps 100",
         "plot ring torus -n 16 --what spectra -o a.png",

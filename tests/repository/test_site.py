@@ -30,7 +30,6 @@ def build(folder, reference):
     return folder / "build" / "site"
 
 
-@pytest.mark.integration
 @pytest.mark.skipif(not all(map(find_spec, ["zensical", "math_core"])), reason="needs the extra dev")
 @pytest.mark.parametrize("reference", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_the_site_is_whole_and_needs_no_network(tmp_path, reference):

@@ -48,7 +48,6 @@ def test_a_run_is_either_exact_or_told_why_not():
     )
 
 
-@pytest.mark.integration
 def test_a_prepared_scheduler_is_named_unless_its_length_allows_for_the_processes():
     pytest.importorskip("accelerate")
     check((partial(Prepared, **SHORT), "once per process"), (partial(Prepared, **SHORT, stretch=2), None))

@@ -41,6 +41,7 @@ def test_each_evaluation_is_told_and_stands_in_the_table(tmp_path):
         assert {name for name, text in row.items() if text} == {name for name, v in expected.items() if v is not None}
 
 
+@pytest.mark.integration
 def test_tensorboard_shows_every_step_once_also_where_a_run_is_replaced(tmp_path):
     pytest.importorskip("tensorboard")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
