@@ -48,6 +48,7 @@ SHORT_ROUNDS = (  # with the first seed, and with whether the run has chosen the
     *product(["tutorial"], ["3 equal"], (10, 5), (False, True)),
     *product(["pre-training"], ["3 equal", "6 equal"], [5], (False, True)),
     ("pre-training", "3 equal", 2, True),
+    *product(["fine-tuning"], ["3 equal"], [6], (False, True)),
 )
 
 
