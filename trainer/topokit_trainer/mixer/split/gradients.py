@@ -124,7 +124,7 @@ class GradientMean:
 
     def _exchange(self, averaging: Averaging, step: int, factor: float, header: Tensor) -> list[float]:
         """Put the mean of `factor` times the gradients into the stacks, and return the mean of the header."""
-        gather_(self._layout.entries, factor)
+        gather_(self._layout.entries, self._stacks, factor)
         for stack in self._stacks:  # a compressor may hide NaN and Inf, which gradient scalers must see
             header[0, 0] += 0 * stack.sum()
         if averaging.feedback and not self._errors:
@@ -152,20 +152,20 @@ def dense_gradient(entry: ParameterEntry) -> Tensor | None:
     return gradient if gradient is not None and gradient.layout == torch.strided else None
 
 
-def gather_(entries: Sequence[ParameterEntry], factor: float) -> None:
-    """Write `factor` times the entries' dense gradients into the stacks, and zeros for the others."""
-    places = []
-    gradients = []
-    for entry in entries:
-        gradient = dense_gradient(entry)
-        if gradient is None or factor == 0:
-            entry.local.zero_()
-        else:
-            places.append(entry.local)
-            gradients.append(real_values(gradient))
+def gather_(entries: Sequence[ParameterEntry], rows: Sequence[Tensor], factor: float) -> None:
+    """Write `factor` times the entries' dense gradients into the stacks, and zeros for the others.
+
+    `rows` are the parts of the stacks that the entries fill. Working on them as a whole saves kernel launches.
+    """
+    used = [entry for entry in entries if factor != 0 and dense_gradient(entry) is not None]
+    if len(used) < len(entries):
+        for row in rows:
+            row.zero_()
+    places = [entry.local for entry in used]
+    gradients = [real_values(entry.parameter.grad) for entry in used]
     if not _multiply_on_cpu_(places, gradients, factor):
         copy_each_(places, gradients)
-        scale_each_(places, factor)
+        scale_each_(rows, factor)
 
 
 def _multiply_on_cpu_(targets: Sequence[Tensor], sources: Sequence[Tensor], factor: float) -> bool:

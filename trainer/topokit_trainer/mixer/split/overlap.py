@@ -131,8 +131,8 @@ class OverlappedMean(GradientMean):
             self._send(averaging, bucket, factor)
 
     def _send(self, averaging: Averaging, bucket: Sequence[ParameterEntry], factor: float) -> None:
-        gather_(bucket, factor)
         values = self._stacks[bucket[0].stack][:, bucket[-1].columns.start : bucket[0].columns.stop]
+        gather_(bucket, [values], factor)
         self._sums.append(values.sum())
         whole_model = Fragment([], self._layout, sum(stack.numel() for stack in self._stacks))
         blocks = whole_blocks(averaging, [values])
