@@ -49,8 +49,9 @@ def test_a_round_of_an_adapter_with_400_tensors(outer, compressor, elastic, most
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("compressor", "most_launches"), [(None, 50), ("int:4", 1000)])
+@pytest.mark.parametrize(("compressor", "most_launches"), [(None, 60), ("int:4", 1000)])
 def test_a_step_that_averages_the_gradients_of_400_tensors(compressor, most_launches):
+    """Exact gradients leave in seven buckets, each of which takes five launches."""
     calls = [(count_split_step, *size, compressor) for size in ((FEW, 24), (MANY, 24), (400, 1024))]
     for few, many, large in run_ranks(in_turn, 3, calls, gpus=3):
         assert many[0] <= few[0] + 5

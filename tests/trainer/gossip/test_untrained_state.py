@@ -134,8 +134,9 @@ def test_a_buffer_that_begins_as_none_is_copied():
 
 @pytest.mark.slow
 def test_a_buffer_that_rounds_do_not_know_is_named():
-    for _, told in found(("late", False)):
-        assert ["rounds have not copied codes" in warning for warning in told] == [True]
+    for _, (in_training, when_saving) in found(("late", False)):
+        assert "the model got codes after the mixer was created" in in_training
+        assert "rounds have not copied codes" in when_saving
 
 
 @pytest.mark.slow
