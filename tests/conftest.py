@@ -44,14 +44,22 @@ INTEGRATIONS = (
     "tests/trainer/callbacks",
     "tests/trainer/devices",
     "trainer/topokit_trainer/callbacks",
-    # Sites, the tests that compare them with fixed ranks, and the split batch.
+    # Sites, and what they share with fixed ranks: the split batch, outer steps, and the checks of users' scripts.
+    "tests/trainer/common/averaging/test_sparse",
+    "tests/trainer/common/averaging/test_tree",
+    "tests/trainer/common/outer",
     "tests/trainer/elastic",
-    "tests/trainer/mixer/test_averaged_model",
-    "tests/trainer/mixer/test_explosions",
-    "tests/trainer/mixer/test_fronts",
-    "tests/trainer/mixer/test_invariants",
-    "tests/trainer/mixer/test_split",
-    "tests/trainer/mixer/test_untrained_models",
+    "tests/trainer/mixer",
+    # DDP, FSDP and fine-tuning.
+    "tests/trainer/ddp",
+    "tests/trainer/gossip/test_fine_tuning",
+    "tests/trainer/gossip/test_odd_models",
+    "tests/trainer/gossip/test_sites",
+    "tests/trainer/gossip/test_unfreezing",
+    # Launchers, lost ranks and firewalls.
+    "tests/trainer/common/ranks",
+    "tests/trainer/runner/launch",
+    "tests/trainer/runner/ranks",
     # The planner.
     "tests/cli/test_plan",
     "tests/topokit/planner",

@@ -13,7 +13,6 @@ BLOCKS = re.findall(r"^```python\n(.*?)^```$", TEXT, re.DOTALL | re.MULTILINE)
 LOADED = {page.plain: (), page.transformers: ("transformers.trainer",), page.lightning: ("lightning.pytorch",)}
 
 
-@pytest.mark.integration
 @pytest.mark.dist
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("train", LOADED)

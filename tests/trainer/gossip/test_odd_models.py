@@ -64,7 +64,6 @@ def test_layers_that_ranks_unfreeze_in_different_steps_wait_for_the_last_of_them
 
 
 @pytest.mark.dist
-@pytest.mark.integration
 def test_steps_of_an_optimizer_that_accelerate_wraps_are_gossiped():
     assert run_ranks(accelerated, 2, loaded=["accelerate"]) == [3, 3]
 
