@@ -119,8 +119,12 @@ def analyze(
         save_page(html, list(map(PageEntry, schedules, reports)))
         out.note(f"wrote {html}")
     _check(reports, require, min_gap, max_contraction)
-    can_plot = (each.mixing == "doubly-stochastic" and each.eigenvalues for each in reports)
-    if out.terminal and not (json or plot or html or "-" in sources) and all(can_plot):
+    if not any((json, plot, html, "-" in sources)):
+        _advise_plot(reports)
+
+
+def _advise_plot(reports: list[topokit.Report]) -> None:
+    if out.terminal and all(each.mixing == "doubly-stochastic" and each.eigenvalues for each in reports):
         out.advise("Plot the spectrum", f"{out.command} --plot spectrum.png")
 
 

@@ -128,10 +128,7 @@ def compare(
       topokit compare mine.json ring -n 12 --label ours --label ring --plot a.pdf
       topokit compare ring base-2 -n 24 --model-size 100MB --bandwidth 1Gbit/s
     """
-    if json + csv + latex > 1:
-        refuse("--csv", "pass only one of --json, --csv and --latex")
-    if eigenvalues and not csv:
-        refuse("--eigenvalues", "it only applies with --csv; --json always includes the eigenvalues")
+    _check_formats(json, csv, latex, eigenvalues)
     check_figure(plot)
     sizes = parse_sizes(nodes)
     SWEEP.check(max(len(sizes), 1) * seeds)
@@ -164,14 +161,19 @@ def compare(
         _print_latex(table)
     else:
         _print_text(table, swept, everything)
-    brief = out.terminal and not (json or csv or latex or everything or table.selected)
-    for note in table.left_out:
-        if not (brief and note.startswith("the transient iterations")):  # the short table has no such column
-            out.note(note)
+    brief = out.terminal and not any((json, csv, latex, everything, table.selected))
+    _print_left_out(table, brief)
     if brief and plot is None and "-" not in names:
         out.advise("Plot it", f"{out.command} --plot comparison.png")
     if plot is not None:
         write_figure(_figure(table, swept, figure_width or 7.2, seed, band, shorten=not labels), plot)
+
+
+def _check_formats(json: bool, csv: bool, latex: bool, eigenvalues: bool) -> None:
+    if json + csv + latex > 1:
+        refuse("--csv", "pass only one of --json, --csv and --latex")
+    if eigenvalues and not csv:
+        refuse("--eigenvalues", "it only applies with --csv; --json always includes the eigenvalues")
 
 
 def _items(names: list[str], graph: str | None, sizes: list[int]) -> tuple[list[Any], list[int]]:
@@ -243,6 +245,12 @@ def _print_text(table: Comparison, swept: bool, everything: bool) -> None:
         for note in () if row.report is None else row.report.notes:
             if f"{row.name}: {note}" not in table.left_out:
                 out.note(f"{row.name}: {note}")
+
+
+def _print_left_out(table: Comparison, brief: bool) -> None:
+    for note in table.left_out:
+        if not (brief and note.startswith("the transient iterations")):  # the short table has no such column
+            out.note(note)
 
 
 def _figure(table: Comparison, swept: bool, width: float, seed: int, band: Band, *, shorten: bool) -> Any:
