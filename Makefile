@@ -117,6 +117,8 @@ PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 IN_PARALLEL = $(BIN)/pytest $(PARALLEL)
 unit integrations rounding floors oldest newest slow timed: export OMP_NUM_THREADS = 1
 unit integrations rounding floors oldest newest slow timed: export PYTHONDONTWRITEBYTECODE =
+# These tests rarely wait, so a third worker would only repeat the imports.
+unit: WORKERS = 2
 unit: .venv/test
 	$(IN_PARALLEL) -m "not slow and not integration" --ignore-glob "*/callbacks"
 
