@@ -59,13 +59,13 @@ def require_connected(graph: GraphLike) -> None:
     if isinstance(graph, nx.Graph):
         names: Sequence[Any] = list(graph.nodes)
         pattern = pattern_of(nx.to_scipy_sparse_array(graph, weight=None))
-        directed = graph.is_directed()
     else:
         pattern = pattern_of(graph)
-        names, directed = range(pattern.shape[0]), asymmetric_pair(pattern) is not None
+        names = range(pattern.shape[0])
     count, component = connected_components(pattern, connection="strong")
     if count == 1:
         return
+    directed = graph.is_directed() if isinstance(graph, nx.Graph) else asymmetric_pair(pattern) is not None
     unreached = np.flatnonzero(~reached_from(pattern, 0))
     # If node 0 reaches all nodes, then the nodes outside its strong component cannot reach node 0.
     start, end = (0, int(unreached[0])) if unreached.size else (int(np.argmax(component != component[0])), 0)

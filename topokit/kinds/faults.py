@@ -86,12 +86,12 @@ def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None
 def symmetry_fault(W: MixingMatrix) -> str | None:
     """Describe the first pair with W[i, j] != W[j, i], or return None if W is symmetric."""
     csr = W.to_csr()
-    difference = sparse.coo_array(abs(csr - csr.T))
+    difference = csr - csr.T
     # Equal fractions are equal floats, so exact weights get no tolerance.
-    bad = difference.data > (0.0 if W.is_exact else TOLERANCE)
+    bad = np.abs(difference.data) > (0.0 if W.is_exact else TOLERANCE)
     if not bad.any():
         return None
-    i, j = min(zip(*(ids[bad].tolist() for ids in difference.coords), strict=True))
+    i, j = min(zip(*(ids[bad].tolist() for ids in difference.tocoo().coords), strict=True))
     one, other = (np.flatnonzero((W.target == u) & (W.source == v)) for u, v in ((i, j), (j, i)))
     values = [str(W.value(int(at[0]))) if at.size else "0" for at in (one, other)]
     return f"W[{i}, {j}] is {values[0]} and W[{j}, {i}] is {values[1]}"

@@ -40,12 +40,15 @@ def mixed(x, form, matrix):
     return x
 
 
-@pytest.mark.parametrize("topology", ["one-peer-exponential", "exponential", "matcha"])
+@pytest.fixture(scope="module", params=["one-peer-exponential", "exponential", "matcha"])
+def matrix(request):
+    return design(request.param, NODES).round(1)
+
+
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
-def test_a_round_is_its_equation_and_preserves_the_mean(int8, topology, dtype):
+def test_a_round_is_its_equation_and_preserves_the_mean(int8, matrix, dtype):
     x = models(dtype)
     X = x.double().numpy()
-    matrix = design(topology, NODES).round(1)
     for name, form in {"int8": int8(x, PLACES), "bfloat16": Bfloat16()}.items():
         found = mixed(x, form, matrix).double().numpy()
         tolerance = 4 * torch.finfo(dtype).eps * np.abs(X).max(axis=0)

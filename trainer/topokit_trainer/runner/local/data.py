@@ -96,7 +96,7 @@ def digits() -> Data:
     package = find_spec("sklearn")
     path = Path(package.origin).parent / "datasets/data/digits.csv.gz" if package and package.origin else None
     if path and path.is_file():
-        rows = np.loadtxt(path, delimiter=",")
+        rows = np.loadtxt(path, delimiter=",", dtype=np.uint8)
     else:
         from sklearn.datasets import load_digits  # the file was not found, so let scikit-learn locate it
 
