@@ -11,7 +11,7 @@ from topokit import Schedule, analyze, design
 from topokit.errors import ConvergenceError, InputError
 from topokit.weights.optimal import optimal_weights, sdp
 
-pytest.importorskip("cvxpy")
+cvxpy = pytest.importorskip("cvxpy")
 GRAPH = nx.krackhardt_kite_graph()
 
 
@@ -63,6 +63,20 @@ def test_refusals_come_before_cvxpy_and_their_advice_works(monkeypatch, topology
 
 def test_clarabel_takes_over_wherever_a_laptop_has_the_memory(monkeypatch):
     monkeypatch.setattr(sdp, "SCS_RUNS", 0)
+    monkeypatch.setattr(sdp, "free_memory", lambda: 8e9)
     monkeypatch.setattr(sdp._Program, "clarabel", Mock(side_effect=RuntimeError("reached Clarabel")))
     with pytest.raises(RuntimeError, match="reached Clarabel"):
         design("path", 150, weights="sdp")
+
+
+def test_clarabel_does_not_start_without_the_memory(monkeypatch):
+    monkeypatch.setattr(sdp, "SCS_RUNS", 0)
+    monkeypatch.setattr(sdp, "free_memory", lambda: 2e9)
+    with pytest.raises(ConvergenceError, match=r"needs 7\.1 GB.*2\.0 GB.*fdla"):
+        design("path", 150, weights="sdp")
+
+
+def test_a_failed_solver_names_the_other_method(monkeypatch):
+    monkeypatch.setattr(cvxpy.Problem, "solve", Mock(side_effect=cvxpy.SolverError))
+    with pytest.raises(ConvergenceError, match=r"Clarabel failed.*fdla"):
+        design("path", 5, weights="sdp")

@@ -17,13 +17,15 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import ConvergenceError, InputError, how_to_install
+from topokit.free_memory import free_memory
 from topokit.search import Search
 from topokit.sizes import SDP, SDP_EDGES, WITHOUT_CVXPY
 from topokit.weights.optimal.certificate import Certificate, Iterate, compact
 from topokit.weights.optimal.problem import WeightProblem
 
 FEW_NODES = 50  # up to this size, Clarabel is about as fast as SCS
-CLARABEL_NODES = 160  # up to this size, at which it needs about 9 GB, Clarabel takes over if SCS does not converge
+CLARABEL_NODES = 160  # up to this size, Clarabel takes over if SCS does not converge
+CLARABEL_BYTES = 14  # times n^4, which is 9 GB for 160 nodes
 SCS_RUNS, SCS_ITERATIONS = 20, 250  # the certificate is computed after each run of this many iterations
 SCS_INTERRUPTED = -5  # SCS catches Ctrl-C, and returns this status
 PATIENCE, HOPELESS = 6, 0.5  # SCS is given up if its certificate is still this wide after this many runs
@@ -44,10 +46,24 @@ def sdp_iterates(problem: WeightProblem, search: Search[Iterate]) -> Iterator[It
             if runs >= PATIENCE and best.width > HOPELESS:
                 break
     width = np.inf if best is None else best.width
-    if width > GOOD and problem.nodes <= CLARABEL_NODES:
+    obstacle = _obstacle_to_clarabel(problem.nodes)
+    if width > GOOD and obstacle is None:
         yield program.clarabel(search.time_left).joined(best)
     elif width > ACCEPTED:
-        raise ConvergenceError(f"cvxpy's solver SCS did not reach the optimum on this graph; {WITHOUT_CVXPY}")
+        raise ConvergenceError(
+            f"cvxpy's solver SCS did not reach the optimum on this graph, and {obstacle}; {WITHOUT_CVXPY}"
+        )
+
+
+def _obstacle_to_clarabel(nodes: int) -> str | None:
+    """Say why Clarabel cannot take over from SCS, or return None if it can."""
+    if nodes > CLARABEL_NODES:
+        return f"Clarabel is limited to {CLARABEL_NODES} nodes"
+    needed = CLARABEL_BYTES * nodes**4
+    free = free_memory()
+    if nodes > FEW_NODES and 0 < free < needed:
+        return f"Clarabel needs {needed / 1e9:.1f} GB of memory, of which {free / 1e9:.1f} GB are free"
+    return None
 
 
 def _laplacian_map(problem: WeightProblem) -> sparse.csc_array:
@@ -57,6 +73,24 @@ def _laplacian_map(problem: WeightProblem) -> sparse.csc_array:
     entries = np.concatenate((u * n + u, v * n + v, u * n + v, v * n + u))
     signs = np.repeat((1.0, 1.0, -1.0, -1.0), m)
     return sparse.csc_array((signs, (entries, np.tile(np.arange(m), 4))), shape=(n * n, m))
+
+
+def _scs_solver(data: dict[str, Any], seconds: float | None) -> Any:
+    """Set SCS up for cvxpy's problem data. `Problem.solve` would not continue from an unfinished run."""
+    cones = data["dims"]
+    return import_module("scs").SCS(
+        {name: data[name] for name in ("A", "b", "c")},
+        {"z": cones.zero, "l": cones.nonneg, "s": cones.psd},
+        eps_abs=1e-12,
+        eps_rel=1e-12,
+        max_iters=SCS_ITERATIONS,
+        time_limit_secs=seconds or 0,
+        verbose=False,
+        # The program is already well scaled. With its own scaling, SCS converges more slowly on large graphs.
+        normalize=False,
+        adaptive_scale=False,
+        scale=10.0,
+    )
 
 
 class _Program:
@@ -92,8 +126,11 @@ class _Program:
         # When Clarabel stalls, it often has six or more correct digits. Accept the result; the certificate rates it.
         if hasattr(interface.CLARABEL, "ACCEPT_UNKNOWN"):  # cvxpy 1.6 lacks it
             options["accept_unknown"] = True
-        with warnings.catch_warnings(action="ignore"):
-            self.program.solve(solver="CLARABEL", time_limit=seconds or np.inf, **options)
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                self.program.solve(solver="CLARABEL", time_limit=seconds or np.inf, **options)
+        except import_module("cvxpy").SolverError as error:
+            raise ConvergenceError(f"cvxpy's solver Clarabel failed on this graph; {WITHOUT_CVXPY}") from error
         if self.weights.value is None or not np.isfinite(self.weights.value).all():
             raise ConvergenceError(f"the solver CLARABEL found no weights: the program is {self.program.status}")
         return self._certified()
@@ -101,19 +138,18 @@ class _Program:
     def scs(self, search: Search[Iterate]) -> Iterator[Iterate]:
         """Run SCS in parts, so that the certificate decides when to stop. Its own tolerance ignores the gap's size."""
         data, chain, inverse = self.program.get_problem_data("SCS")
-        options = {"eps_abs": 1e-12, "eps_rel": 1e-12, "max_iters": SCS_ITERATIONS}
-        # The program is already well scaled. With its own scaling, SCS converges more slowly on large graphs.
-        options |= {"normalize": False, "adaptive_scale": False, "scale": 10.0}
-        start: dict[str, Any] = {}  # `Problem.solve` would not continue from an unfinished run
+        solver = None
+        start: dict[str, Any] = {}
         for _ in range(SCS_RUNS):
-            options["time_limit_secs"] = search.time_left or 0
+            if solver is None or search.time_left is not None:  # a solver's time limit cannot be changed
+                solver = _scs_solver(data, search.time_left)
             with redirect_stdout(io.StringIO()):  # SCS prints its failures even if it is not verbose
-                result = chain.solver.solve_via_data(data, True, False, dict(options), start)
+                result = solver.solve(warm_start=bool(start), **start)
             if result["info"]["status_val"] == SCS_INTERRUPTED:
                 raise KeyboardInterrupt
             if result["info"]["status_val"] < 0:
                 return
-            start["SCS"] = result
+            start = {name: result[name] for name in ("x", "y", "s")}
             with warnings.catch_warnings(action="ignore"):
                 self.program.unpack_results(result, chain, inverse)
             yield self._certified()
