@@ -68,8 +68,9 @@ def test_variables_reach_the_command(arguments, expected):
 
 
 def test_a_platform_without_the_pinned_pytorch_keeps_the_other_pins(tmp_path):
-    for name in ("Makefile", "constraints.txt", "pyproject.toml"):
-        shutil.copy(ROOT / name, tmp_path)
+    (tmp_path / "tests").mkdir()
+    for name in ("Makefile", "tests/old-targets.mk", "constraints.txt", "pyproject.toml"):
+        shutil.copy(ROOT / name, tmp_path / name)
     python = tmp_path / ".venv" / "bin" / "python"
     python.parent.mkdir(parents=True)
     # It stands for pip, whose sixth argument is the file of constraints.
