@@ -27,6 +27,7 @@ NEEDS = {  # options that require another option
         "frozen_size",
         "jitter",
         "pass_time",
+        "device",
         "script",
         "train_options",
         "invite",
@@ -190,6 +191,9 @@ class DesignOptions:
         "SIZE",
     )
     jitter: float = option(0.0, "--jitter", "Standard deviation of the step time, divided by its mean.", "X", min=0)
+    device: str = option(
+        "cpu", "--device", "The device that trains, cpu or cuda; it sets the cost of compression.", "NAME"
+    )
     pass_time: str | None = option(
         None,
         "--pass-time",

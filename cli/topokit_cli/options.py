@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import fields, is_dataclass
+from contextlib import suppress
+from dataclasses import dataclass, fields, is_dataclass
 from typing import Any, NoReturn, get_type_hints
 
 import typer
@@ -82,6 +83,38 @@ TIME_LIMIT = option(
     "SECONDS",
     min=0.001,
 )
+DIRECTED = option(
+    None,
+    "--directed/--undirected",
+    "Whether the links of an edge list are one-way; default: only below the header sender,receiver.",
+    show_default=False,
+)
+LINK_FAILURES = option(None, "--link-failures", "Probability that a link fails in a round, such as 0.1.", "P")
+NODE_FAILURES = option(None, "--node-failures", "Probability that a node cannot communicate in a round.", "P")
+
+
+@dataclass(frozen=True)
+class LinkOptions:
+    """The options on the links of a command's schedules: their direction, and how often they fail."""
+
+    directed: bool | None = DIRECTED
+    link_failures: str | None = LINK_FAILURES
+    node_failures: str | None = NODE_FAILURES
+
+    @property
+    def failures(self) -> dict[str, list[float]]:
+        """The probabilities that were passed, by the name of their argument in `topokit.with_failures`."""
+        texts = {"link_failures": self.link_failures, "node_failures": self.node_failures}
+        return {name: parse_probabilities(name, text) for name, text in texts.items() if text is not None}
+
+
+def parse_probabilities(name: str, text: str) -> list[float]:
+    """Parse the comma-separated values of ``link_failures`` or ``node_failures``, and drop duplicates."""
+    with suppress(ValueError):
+        values = [float(word) for word in text.split(",")]
+        if all(0 <= value < 1 for value in values):
+            return list(dict.fromkeys(values))
+    refuse(f"--{name.replace('_', '-')}", f"expected probabilities from 0 to below 1, as in 0,0.1,0.3; got {text!r}")
 
 
 def refuse(name: str, why: str) -> NoReturn:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import topokit
 from topokit.errors import GraphError, InputError, count
 from topokit.tables import distinct
-from topokit_cli.options import refuse
+from topokit_cli.options import LinkOptions, refuse
 from topokit_cli.output import Ticker, out, spinner
 
 if TYPE_CHECKING:
@@ -125,7 +125,12 @@ def weight_rules(weights: Sequence[str]) -> list[str]:
 
 
 def resolve_all(
-    sources: Sequence[str], graph: str | None, nodes: int | None, weights: Sequence[str], seed: int
+    sources: Sequence[str],
+    graph: str | None,
+    nodes: int | None,
+    weights: Sequence[str],
+    seed: int,
+    links: LinkOptions | None = None,
 ) -> tuple[list[topokit.Schedule], list[str]]:
     """Return the schedules of the sources and of ``--graph``, and for each the word that tells it from its namesakes.
 
