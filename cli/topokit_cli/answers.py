@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from dataclasses import replace
-from math import isclose, isfinite
+from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 import topokit
+from topokit.answers import answer, gap_sentence, main_lines, pace, winner
 from topokit.errors import count, listed
 from topokit.tables import is_number
 from topokit_cli.output import out
@@ -25,11 +26,6 @@ SMALL = 32  # up to this many nodes, --all shows the mixing matrix
 ROUNDING = 1e-6  # a solver can return a weight of 0 with this error
 LEADERS = 4  # rows of a ranking, not counting the baselines
 BASELINES = ("one-peer-exponential", "ring")
-GOAL = "reduce the consensus error 1000-fold"
-MAIN_LINES = (
-    *("exact averaging", "push-pull", "trees", "peers per node", "messages", "weights", "optimal weights"),
-    *("seconds", "disagreement", "note"),
-)
 MAIN_COLUMNS = {
     "name": "schedule",
     "gap_per_round": "spectral gap",
@@ -46,9 +42,9 @@ def show_ranking(ranking: Recommendation, everything: bool) -> None:
     """Print the best topology, its closest rivals and the usual baselines."""
     ranked = [candidate for candidate in ranking.candidates if candidate.ranked]
     best = ranked[0]
-    pace = _pace(best.rounds or 0, exact=bool(best.exact), random=best.period is None)
+    speed = pace(best.rounds or 0, exact=bool(best.exact), random=best.period is None)
     time = "" if best.seconds is None else f" ({best.seconds:.4g} s)"
-    out.answer(f"Best for {ranking.nodes} nodes: {best.label}. It {pace}{time}.\n")
+    out.answer(f"Best for {ranking.nodes} nodes: {best.label}. It {speed}{time}.\n")
     shown = [each for place, each in enumerate(ranked) if place < LEADERS or each.name in BASELINES]
     if everything:
         headings, cells = ranking.table()
@@ -94,16 +90,6 @@ def _gap(schedule: Schedule | None) -> float | None:
     gap = report.gap_per_round
     out.notes(schedule.name, () if gap is None else report.notes)  # for example, that only a bound was computed
     return gap
-
-
-def _pace(rounds: int, *, exact: bool, random: bool = False) -> str:
-    if exact:
-        return f"averages exactly in {count(rounds, 'round')}"
-    return f"needs {'about ' if random else ''}{count(rounds, 'round')} to {GOAL}"
-
-
-def _gap_words(gap: float, period: int | None) -> str:
-    return f"{gap:.4g}{'' if period == 1 or gap == 1 else ' per round'}"
 
 
 def show_schedule(schedule: Schedule, details: dict[str, str]) -> None:
@@ -170,11 +156,11 @@ def _schedule_sentence(schedule: Schedule) -> str:
     if schedule.trees is not None:
         return schedule.sentence()
     if schedule.claims.exact_averaging and schedule.period:
-        return f"{schedule.name} {_pace(schedule.period, exact=True)} (spectral gap 1)"
+        return f"{schedule.name} {pace(schedule.period, exact=True)} (spectral gap 1)"
     gap = _gap(schedule)
     if gap is None:
         return schedule.sentence()
-    sentence = _gap_sentence(schedule.name, gap, schedule.period)
+    sentence = gap_sentence(schedule.name, gap, schedule.period)
     if _has_searched_weights(schedule):
         rivals = re.search(r"no ([^;]*) is better", schedule.provenance["search"]["summary"])
         return f"{sentence}, the best of any {rivals[1]}" if rivals else sentence
@@ -186,39 +172,10 @@ def _has_searched_weights(schedule: Schedule) -> bool:
     return bool(schedule.provenance.get("search", {}).get("objective") == schedule.provenance.get("weights", ""))
 
 
-def _gap_sentence(name: str, gap: float, period: int | None) -> str:
-    sentence = f"{name} has a spectral gap of {_gap_words(gap, period)}"
-    return sentence if gap > 0 else f"{sentence}: its nodes may never agree"
-
-
 def show_report(report: Report, everything: bool) -> None:
     """Print how fast a schedule mixes, and its main metrics."""
-    out.answer(f"{_report_sentence(report)}\n")
-    if everything:
-        out.facts(report.lines())
-        return
-    lines = [line for label in MAIN_LINES for line in report.lines() if line[0] == label]
-    if report.gap_per_round is not None:
-        is_exact = report.gap_per_round == 1 and report.period
-        scale = "as for every schedule that averages exactly" if is_exact else "0 never mixes, 1 is best"
-        lines.insert(0, ("spectral gap", f"{_gap_words(report.gap_per_round, report.period)} ({scale})"))
-    out.facts(lines)
-
-
-def _report_sentence(report: Report) -> str:
-    from topokit.analysis.report import verdict
-
-    proof = report.exact_averaging
-    if report.exact_after is not None:
-        return f"{report.name} {_pace(report.exact_after, exact=True)} (proved)."
-    if proof is not None and proof.status != "false":
-        how = "proved" if proof.status == "proved" else "up to rounding"
-        return f"{report.name} {_pace(proof.period, exact=True)} ({how})."
-    if report.worst_case_rounds is not None:
-        return f"{report.name} {_pace(report.worst_case_rounds, exact=False)}."
-    if report.gap_per_round is not None:
-        return f"{_gap_sentence(report.name, report.gap_per_round, report.period)}."
-    return f"{report.name}: {verdict(report)}"
+    out.answer(f"{answer(report)}\n")
+    out.facts(report.lines() if everything else main_lines(report))
 
 
 def show_comparison(table: Comparison, everything: bool, swept: bool) -> None:
@@ -248,9 +205,9 @@ def _comparison_sentence(table: Comparison) -> str | None:
     rows = [row for row in rows if row["name"] not in partial]
     if seconds := _means_by_name(rows, "seconds_to_shrink"):
         aside = " (TELEPORTATION averages only its active nodes)" if partial else ""
-        return where + _winner(seconds, "time to a 1000-fold smaller error", "lowest") + f" s{aside}."
+        return where + winner(seconds, "time to a 1000-fold smaller error", "lowest") + f" s{aside}."
     if gaps := _means_by_name(rows, "gap_per_round"):
-        return where + _winner(gaps, "spectral gap", "largest") + "."
+        return where + winner(gaps, "spectral gap", "largest") + "."
     return None
 
 
@@ -270,14 +227,6 @@ def _means(values: dict[str, list[Any]]) -> dict[str, float]:
     return {name: mean for name, mean in means.items() if isfinite(mean)}
 
 
-def _winner(values: dict[str, float], metric: str, superlative: str) -> str:
-    best = min(values.values()) if superlative == "lowest" else max(values.values())
-    names = [name for name, value in values.items() if isclose(value, best, rel_tol=1e-4)]  # as far as a table shows
-    if len(values) == 1:
-        return f"{names[0]} has a {metric} of {best:.4g}"
-    return f"{listed(names, most=3)} {'share' if names[1:] else 'has'} the {superlative} {metric}: {best:.4g}"
-
-
 def show_runs(runs: Runs, everything: bool, columns: list[str] | None = None) -> None:
     """Print the table of training runs. A terminal gets the best run first, and then the main columns."""
     from topokit_trainer.runner.record.telemetry import quality_of
@@ -288,7 +237,7 @@ def show_runs(runs: Runs, everything: bool, columns: list[str] | None = None) ->
         return
     quality = quality_of(run.rows[-1] for run in runs.records)
     if scores := _means({name: [run.rows[-1].get(quality) for run in own] for name, own in runs.methods.items()}):
-        out.answer(_winner(scores, f"test {quality}", "highest" if quality == "accuracy" else "lowest") + ".\n")
+        out.answer(winner(scores, f"test {quality}", "highest" if quality == "accuracy" else "lowest") + ".\n")
     if everything or columns:
         out.table(headings, rows)
         return
