@@ -83,8 +83,13 @@ def to_csv(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> str:
     text = io.StringIO()
     writer = csv.DictWriter(text, fieldnames=list(columns), lineterminator="\n")
     writer.writeheader()
-    writer.writerows({column: row[column] for column in columns} for row in rows)
+    writer.writerows({column: csv_text(row[column]) for column in columns} for row in rows)
     return text.getvalue()
+
+
+def csv_text(cell: object) -> object:
+    """Put an apostrophe before text that a spreadsheet would run as a formula. Other cells stay as they are."""
+    return f"'{cell}" if isinstance(cell, str) and re.match(r"\s*[-+=@].", cell) else cell
 
 
 def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:

@@ -16,7 +16,7 @@ def export(
     source: str = argument("Topology name or schedule file; '-' reads standard input.", "NAME|FILE"),
     nodes: int | None = NODES,
     weights: str | None = WEIGHTS,
-    to: Literal["graphml", "node-link", "npz", "sendrecv", "schedule"] = option(..., "--to", "Format to write."),
+    to: Literal["csv", "graphml", "node-link", "npz", "sendrecv", "schedule"] = option(..., "--to", "Format to write."),
     output: str = option(..., "--out -o", "File to write; '-' for stdout.", "FILE"),
     rounds: str | None = option(
         None,
@@ -26,16 +26,18 @@ def export(
     ),
     seed: int = SEED,
 ) -> None:
-    """Convert a schedule for use in other programs.
+    """Save the weights as CSV, or in other formats.
 
     \b
     Examples:
+      topokit export grid -n 12 --weights fdla --to csv -o weights.csv
       topokit export schedule.json --to sendrecv -o lists.json
       topokit export schedule.json --to graphml -o round.graphml --rounds 2:3
-      topokit export random.json --to schedule --rounds 0:200 -o fixed.json
 
     \b
     Formats:
+      csv                 the mixing matrices, one below the other, under a row
+                          of node names if there are any; topokit reads it back
       graphml, node-link  the weighted graph of a round, with node names. Edges
                           point from sender to receiver, or are undirected if the
                           matrix is symmetric. node-link is networkx's JSON.
@@ -48,6 +50,7 @@ def export(
 
     \b
     More examples:
+      topokit export random.json --to schedule --rounds 0:200 -o fixed.json
       topokit export schedule.json --to sendrecv -o - | jq '.rounds[0].nodes[0]'
     """
     from topokit.schedule.export import export as export_schedule

@@ -1,12 +1,12 @@
-"""Export schedules for other programs: node-link JSON, GraphML, SciPy matrices, and send/receive lists.
+"""Export schedules for other programs: CSV, node-link JSON, GraphML, SciPy matrices, and send/receive lists.
 
-These formats are for export only: they do not preserve exact fractions, the order of rounds, or the claims. Rounds of
-any kind can also be exported as a cyclic schedule, which preserves the fractions. If `rounds` is not given, one period
-is exported.
+These formats do not preserve exact fractions or the claims. Rounds of any kind can also be exported as a cyclic
+schedule, which preserves the fractions. If `rounds` is not given, one period is exported.
 """
 
 from __future__ import annotations
 
+import csv
 import io
 import json
 from collections.abc import Callable, Iterable
@@ -17,12 +17,24 @@ import networkx as nx
 from scipy import sparse
 
 from topokit.errors import InputError
-from topokit.files import write_bytes
+from topokit.files import read_number, write_bytes
 from topokit.kinds import Kind, Teleport
 from topokit.matrix import MixingMatrix
 from topokit.schedule.model import Schedule
+from topokit.sizes import DENSE
+from topokit.tables import csv_text
 
-__all__ = ["FORMATS", "export", "materialise", "render", "to_graphml", "to_node_link", "to_npz", "to_send_receive"]
+__all__ = [
+    "FORMATS",
+    "export",
+    "materialise",
+    "render",
+    "to_csv",
+    "to_graphml",
+    "to_node_link",
+    "to_npz",
+    "to_send_receive",
+]
 
 
 def to_node_link(W: MixingMatrix, *, directed: Literal[True] | None = True) -> dict[str, Any]:
@@ -57,6 +69,37 @@ def to_npz(W: MixingMatrix) -> bytes:
     buffer = io.BytesIO()
     sparse.save_npz(buffer, W.to_csr())
     return buffer.getvalue()
+
+
+def to_csv(schedule: Schedule, rounds: Iterable[int] | None = None) -> str:
+    """Return the mixing matrices one below the other, at full precision. `topokit.as_schedule` reads them back.
+
+    If the nodes have names, the first row lists them. A name such as 17, which would look like a weight, is written as
+    ``node 17``.
+
+    Examples
+    --------
+    >>> from topokit.designer import design
+    >>> print(to_csv(design("complete", 2)), end="")
+    0.5,0.5
+    0.5,0.5
+    """
+    chosen = _chosen(schedule, rounds)
+    if schedule.copies > 1:
+        raise InputError(f"{schedule.name} keeps two copies, which csv cannot represent: export it as 'sendrecv'")
+    if (cells := len(chosen) * schedule.nodes**2) > DENSE.most:
+        raise InputError(
+            f"{schedule.name} needs {cells:,} cells, but csv holds at most {DENSE.most:,}: export it as 'npz' or "
+            "'sendrecv', which omit the zeros"
+        )
+    text = io.StringIO()
+    if schedule.labels is not None:
+        names = [csv_text(name) if read_number(name) is None else f"node {name}" for name in map(str, schedule.labels)]
+        csv.writer(text, lineterminator="\n", quoting=csv.QUOTE_ALL).writerow(names)
+    writer = csv.writer(text, lineterminator="\n")
+    for t in chosen:
+        writer.writerows(row.tolist() for row in schedule.round(t).to_dense())
+    return text.getvalue()
 
 
 def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> dict[str, Any]:
@@ -126,14 +169,13 @@ def _json(value: Any) -> bytes:
     return (json.dumps(value, sort_keys=True, allow_nan=False) + "\n").encode("ascii")
 
 
-# The function that serializes one round, for each format. "sendrecv" is absent because it stores all rounds in one
-# file.
+# The function that serializes one round, for each format that needs a file per round.
 _ONE_ROUND: dict[str, Callable[[MixingMatrix], bytes]] = {
     "node-link": lambda W: _json(to_node_link(W, directed=None)),
     "graphml": lambda W: to_graphml(W, directed=None),
     "npz": to_npz,
 }
-FORMATS = (*_ONE_ROUND, "sendrecv", "schedule")
+FORMATS = (*_ONE_ROUND, "csv", "sendrecv", "schedule")
 
 
 def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
@@ -170,6 +212,8 @@ def render(schedule: Schedule, to: str, rounds: Iterable[int] | None = None) -> 
         raise InputError(
             f"{schedule.name} hands models over between nodes, which {to} cannot represent: export it as 'sendrecv'"
         )
+    if to == "csv":
+        return {None: to_csv(schedule, chosen).encode("utf-8", "replace")}
     if to == "sendrecv":
         return {None: _json(to_send_receive(schedule, chosen))}
     if to == "schedule":

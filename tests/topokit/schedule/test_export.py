@@ -12,6 +12,7 @@ from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import InputError, ScheduleError
 from topokit.graphs.files import read_graph, relabel
 from topokit.kinds import Teleport
+from topokit.names import as_schedule
 from topokit.schedule import Schedule
 from topokit.schedule.export import (
     FORMATS,
@@ -80,7 +81,7 @@ def test_zero_self_weights_and_negative_weights_survive():
 def test_files_are_named_by_round_where_there_are_several(to, tmp_path):
     schedule = design("one-peer-exponential", 4)
     many = [file.name for file in export(schedule, to, tmp_path / "s.out")]
-    assert many == (["s.out"] if to in ("sendrecv", "schedule") else ["s.0.out", "s.1.out"])
+    assert many == (["s.out"] if to in ("csv", "sendrecv", "schedule") else ["s.0.out", "s.1.out"])
     chosen = [2, 3] if to == "schedule" else [3]  # of a schedule, enough to connect the nodes
     (one,) = export(schedule, to, tmp_path / "one.out", rounds=chosen)
     assert one.read_bytes() == next(iter(render(schedule, to, chosen).values()))
@@ -90,7 +91,7 @@ def test_refusals(tmp_path):
     ring, drawn = design("ring", 5), design("random-matching", 7)
     teleport = Schedule.of(Teleport(6, [design("ring", 3).rounds], seed=1))
     for arguments, message in (
-        ((ring, "gexf"), "cannot export to 'gexf'; known: node-link, graphml, npz, sendrecv, schedule"),
+        ((ring, "gexf"), "cannot export to 'gexf'; known: node-link, graphml, npz, csv, sendrecv, schedule"),
         ((ring, "npz", []), "numbered from 0"),
         ((ring, "npz", [-1]), "numbered from 0"),
         ((drawn, "npz"), "no period; specify the rounds"),
@@ -136,3 +137,30 @@ def test_names_stay_with_rounds_that_are_drawn_and_with_survivors():
     assert schedule.round(3).to_graph().nodes[1] == {"label": "w"}
     assert Survivors(schedule, [0, 2]).sentence().startswith("without nodes v and x the survivors are no longer")
     assert survivors(schedule, [1]).labels == ("v", "x", "y", "z")
+
+
+@pytest.mark.parametrize(
+    ("name", "nodes"), [("complete", 2), ("path", 3), ("base-2", 3), ("base-2", 7), ("exponential", 6), ("grid", 12)]
+)
+def test_numpy_and_topokit_read_csv_back(tmp_path, name, nodes):
+    schedule = design(name, nodes)
+    [file] = export(schedule, "csv", tmp_path / "weights.csv")
+    matrices = [W.to_dense() for W in schedule.rounds]
+    np.testing.assert_array_equal(np.loadtxt(file, delimiter=",").reshape(-1, nodes, nodes), matrices)
+    again = as_schedule(file)
+    np.testing.assert_array_equal([W.to_dense() for W in again.rounds], matrices)
+    assert again.claims == schedule.claims
+
+
+@pytest.mark.parametrize("period", [1, 2])
+def test_names_in_csv_stay_text(tmp_path, period):
+    names = {"#a": "#a", 'b, "c"; d': 'b, "c"; d', "Zürich": "Zürich", "=1+1": "'=1+1", 17: "node 17"}
+    schedule = Schedule.cyclic(design("star", 5).rounds * period, provenance={"labels": list(names)})
+    again = as_schedule(*export(schedule, "csv", tmp_path / "weights.csv"))
+    assert (again.labels, again.period) == (tuple(names.values()), period)
+
+
+@pytest.mark.parametrize(("name", "nodes", "why"), [("ceca-2p", 6, "two copies"), ("ring", 20_000, "omit the zeros")])
+def test_csv_refuses_what_would_not_read_back(tmp_path, name, nodes, why):
+    with pytest.raises(InputError, match=why):
+        export(design(name, nodes), "csv", tmp_path / "weights.csv")
