@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 import topokit
 from topokit.errors import listed
 from topokit_cli.active_search import run_trials, show_trials
-from topokit_cli.options import ALL, JSON, SEED, argument, option, refuse
+from topokit_cli.options import ALL, JSON, argument, option, refuse
 from topokit_cli.output import out
 from topokit_cli.sources import check_schedule, topologies, write_schedule
+from topokit_cli.sweep_values import values_of
 from topokit_cli.train import settings_options
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_groups import DataSettings, OptimizerSettings
@@ -44,7 +45,7 @@ class Request:
         "NAME",
     )
     file: str | None = option(None, "--out -o", "Write the best schedule to this file; '-' prints it.", "FILE")
-    seed: int = SEED
+    seed: str = option("0", "--seed", "Random seed; --search accepts several, such as 0,1,2.", "S")
     json: bool = JSON
     everything: bool = ALL
 
@@ -54,9 +55,17 @@ class Request:
         return [*(self.names or ()), *self.inner]
 
     @property
+    def seeds(self) -> list[int]:
+        """The seeds. The first is that of the saved schedule."""
+        seeds = values_of("seed", self.seed)
+        if min(seeds) < 0:
+            refuse("--seed", f"expected at least 0, got {min(seeds)}")
+        return seeds
+
+    @property
     def run(self) -> dict[str, Any]:
         """The steps and the seed, as options of `topokit train`."""
-        return {"steps": self.iterations} | ({"seed": self.seed} if self.seed else {})
+        return {"steps": self.iterations} | ({"seed": self.seeds[0]} if self.seeds[0] else {})
 
 
 @dataclass(frozen=True)
@@ -92,11 +101,12 @@ def active_nodes(
     \b
     Examples:
       topokit active-nodes -n 100 -T 300 --search -o t.json
-      topokit active-nodes ring -n 24 -T 100 --search --partition dirichlet
+      topokit active-nodes ring -n 24 -T 100 --search --seed 0,1,2
       topokit active-nodes -n 256 -T 100000 --sigma 5 --zeta 3
 
     With --search, the command trains with 1, 2, 4, ... and N active nodes, in at most three runs, and picks the lowest
-    validation loss. The default batch size is reduced if the nodes have fewer samples.
+    validation loss. With several seeds, it compares the means, and says which numbers do not differ beyond their
+    standard deviations. The default batch size is reduced if the nodes have fewer samples.
 
     Otherwise, it minimizes a bound on the gradient after T steps. Unless you pass L, R, SIGMA and ZETA, the result is
     only a starting point. The bound's number can be far smaller than the measured one.
@@ -106,6 +116,8 @@ def active_nodes(
         refuse(flag(next(iter(known))), "it is a constant of the bound, which --search does not use")
     if options and not request.search:
         refuse(flag(next(iter(options))), "it only applies with --search")
+    if len(request.seeds) > 1 and not request.search:
+        refuse("--seed", "several seeds only apply with --search")
     if request.json and request.file == "-":
         refuse("--json", "it cannot share standard output with the schedule; pass -o FILE")
     check_schedule(request.file)
@@ -123,23 +135,23 @@ def _given(options: Mapping[str, Any]) -> dict[str, Any]:
 def _by_search(request: Request, options: Mapping[str, Any]) -> None:
     for name in request.named:
         topologies().resolve(name)  # reject a misspelt name before any training
-    trials = run_trials(request.nodes, request.named or SEARCHED, {**request.run, **options})
+    trials = run_trials(request.nodes, request.named or SEARCHED, {**request.run, **options}, request.seeds)
     best = trials[0]
     if request.json:
         out.json([trial.to_dict() for trial in trials], indent=2)
     else:
         show_trials(trials, as_note=request.file == "-")
     if request.file is None:
-        out.advise("Save it", _design_command(request, best.inner, best.result.best.active))
+        out.advise("Save it", _design_command(request, best.inner, best.best))
         return
-    write_schedule(best.result.schedule, request.file)
+    write_schedule(_schedule(request, best.inner, best.best), request.file)
     _advise_training(request.file, best.options)
 
 
 def _by_bound(request: Request, known: Mapping[str, float]) -> None:
     from topokit.topologies.active_nodes import best_of, optimal_active_nodes
 
-    nodes, seed = request.nodes, request.seed
+    nodes, seed = request.nodes, request.seeds[0]
     names = request.named or INNER
     found = [optimal_active_nodes(nodes, name, iterations=request.iterations, seed=seed, **known) for name in names]
     missing = [flag(f.name) for f in fields(Constants) if f.name not in known]
@@ -163,13 +175,13 @@ def _by_bound(request: Request, known: Mapping[str, float]) -> None:
 
 def _schedule(request: Request, inner: str, active: int | None) -> topokit.Schedule:
     if active is None:
-        return topokit.design(inner, request.nodes, seed=request.seed)
-    return topokit.design("teleportation", request.nodes, active=[active], inner=inner, seed=request.seed)
+        return topokit.design(inner, request.nodes, seed=request.seeds[0])
+    return topokit.design("teleportation", request.nodes, active=[active], inner=inner, seed=request.seeds[0])
 
 
 def _design_command(request: Request, inner: str, active: int | None) -> str:
     topology = inner if active is None else f"teleportation --active {active} -p inner={inner}"
-    seeded = f" --seed {request.seed}" if request.seed else ""
+    seeded = f" --seed {request.seeds[0]}" if request.seeds[0] else ""
     return f"topokit design --nodes {request.nodes} --topology {topology}{seeded} -o schedule.json"
 
 

@@ -6,11 +6,13 @@ import shlex
 import subprocess
 import sys
 
+import numpy as np
 import pytest
 
-from topokit import Schedule
+from topokit import Schedule, design
 from topokit.topologies.active_nodes import optimal_active_nodes
 from topokit_cli.active_nodes import DEFAULT_SAMPLES
+from topokit_cli.active_search import Trial, show_trials
 
 CONSTANTS = "--smoothness 1 --initial-gap 2 --sigma 5 --zeta 3"
 
@@ -52,6 +54,37 @@ def test_the_training_advice_reproduces_the_loss_of_the_search(run):
     assert again["validation_loss"] == pytest.approx(losses[best["active"]], rel=1e-4)
 
 
+def test_several_seeds_average_the_searches_of_single_seeds(run):
+    def losses(seeds):
+        [found] = json.loads(run(*f"active-nodes ring -n 3 -T 2 --search --json --seed {seeds}".split()).stdout)
+        return np.array([one["validation_loss"] for one in found["candidates"]])
+
+    first, second = losses("1"), losses("4")
+    assert (first != second).all()
+    np.testing.assert_allclose(losses("1,4"), (first + second) / 2, rtol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("losses_of_two", "sentence"),
+    [
+        ((1.05, 1.15, 1.25), "2 and 4 of 4 nodes active on ring do not differ beyond their spread over 3 seeds; 4 had"),
+        ((1.15, 1.25, 1.35), "4 of 4 nodes active on ring gave the lowest"),
+        ((0.1, None, 0.1), "4 of 4 nodes active on ring gave the lowest"),
+    ],
+)
+def test_numbers_within_their_spread_are_called_so_and_a_diverged_seed_disqualifies(capsys, losses_of_two, sentence):
+    from topokit_trainer.runner.search import Candidate, SearchResult
+
+    results = {}
+    for seed, losses in enumerate(zip(losses_of_two, (0.9, 1.0, 1.1), strict=True)):
+        candidates = [Candidate(k, loss, 0.5, 0.0, loss) for k, loss in zip((2, 4), losses, strict=True)]
+        results[seed] = SearchResult(candidates, candidates[1], design("ring", 4), [])
+    show_trials([Trial("ring", {"steps": 2}, results)], as_note=False)
+    shown = capsys.readouterr().out
+    assert shown.startswith(f"Measured: {sentence}")
+    assert "1 ± 0.1" in shown
+
+
 def test_missing_constants_are_1_and_are_named(run):
     outcome = run("active-nodes", "ring", "-n", 100, "-T", 500, "--sigma", 3, "--zeta", 1, "--json")
     [found] = json.loads(outcome.stdout)
@@ -72,7 +105,10 @@ def test_no_training_is_advised_for_more_nodes_than_samples(run):
     [
         ("--lr 0.1", "only applies with --search"),
         ("--search --sigma 1", "which --search does not use"),
-        ("--search --model mlp,cnn", "only --lr accepts several"),
+        ("--search --model mlp,cnn", "only --lr and --seed accept several"),
+        ("--seed 0,1", "several seeds only apply with --search"),
+        ("--search --seed 0,-1", "expected at least 0"),
+        ("--search --seed 1,1", "lists a value twice"),
         ("--search ring rings", "did you mean 'ring'"),
         ("--search --batch-size 500", "fewer than --batch-size 500"),
         ("--search -o nowhere/t.json", "does not exist"),

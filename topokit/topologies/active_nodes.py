@@ -194,7 +194,8 @@ def optimal_active_nodes(
     Parameters
     ----------
     inner : str, default "ring"
-        Topology among the active nodes, as in `topokit.topologies.teleportation`.
+        Topology among the active nodes, as in `topokit.topologies.teleportation`. The result holds for this topology
+        only, as with ``topokit active-nodes ring``. Without a name, that command compares six topologies.
     iterations, smoothness, initial_gap
         T, L and r0 = f(x0) - f*.
     noise, heterogeneity : float, default 1.0
