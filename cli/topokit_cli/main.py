@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import warnings
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 
 import typer
 
 from topokit import __version__
 from topokit.errors import EdgeWeightsWarning
+from topokit.pipes import discard_output, ignoring_closed_pipes
 from topokit_cli.active_nodes import active_nodes
 from topokit_cli.analyze import analyze
 from topokit_cli.command import Command
@@ -112,6 +111,12 @@ def root(
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the application and return its exit status."""
+    with ignoring_closed_pipes() as stdout:
+        status = _run(arguments)
+    return status or (BAD_INPUT if stdout.reader_left else 0)
+
+
+def _run(arguments: Sequence[str] | None) -> int:
     try:
         with warnings.catch_warnings(action="ignore", category=EdgeWeightsWarning):  # commands print a note instead
             status = app(arguments, prog_name="topokit", standalone_mode=False)
@@ -119,8 +124,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         status = INTERRUPTED
     except BrokenPipeError:
-        status = BAD_INPUT  # the reader has closed the pipe, as `head` does; that needs no message
-        _discard_output()
+        status = BAD_INPUT  # the reader of a binary result has left; that needs no message
+        discard_output(sys.stdout)
     except Exception as error:
         explanation = explain(error)
         if explanation is None:
@@ -128,13 +133,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         status, message = explanation
         out.error(message)
         if isinstance(error, OSError):
-            _discard_output()
+            discard_output(sys.stdout)
     if status == INTERRUPTED:
         out.error("interrupted")
     return status or 0
-
-
-def _discard_output() -> None:
-    """Discard buffered output. Otherwise the interpreter would try to flush it at exit, and print an error."""
-    with suppress(OSError, ValueError):
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -55,6 +55,8 @@ def sites(
                 out.text("\n")
             show(overview)
             sys.stdout.flush()
+            if save_links is None and getattr(sys.stdout, "reader_left", False):
+                return  # nobody watches, and there is no file to write
     else:
         for entry in read_log(log):
             overview.add(entry)

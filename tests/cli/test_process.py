@@ -2,11 +2,14 @@
 
 import os
 import subprocess
+from contextlib import redirect_stderr, redirect_stdout
 
 import pytest
 
 from topokit.designer import design
 from topokit.schedule import Schedule
+
+from support.commands.quick_commands import leave_unpainted
 
 HEAVY = {"cvxpy", "matplotlib", "networkx", "numpy", "pandas", "scipy", "sklearn", "torch"}
 
@@ -27,6 +30,38 @@ def test_a_reader_that_leaves_is_not_an_error_message(start):
     process = start("list", "models", stdout=writer)
     os.close(writer)
     assert (process.communicate(timeout=60)[1], process.returncode) == ("", 1)
+
+
+def closed_pipe():
+    reader, writer = os.pipe()
+    os.close(reader)
+    return open(writer, "w", buffering=1)
+
+
+@pytest.mark.parametrize(
+    ("command", "file"),
+    [
+        ("design -n 4 -o best.json", "best.json"),
+        ("analyze ring -n 4 --plot a.png --html a.html", "a.html"),
+        ("compare ring star -n 4 --plot c.png", "c.png"),
+        ("active-nodes ring -n 4 -T 9 -o t.json", "t.json"),
+    ],
+)
+def test_closed_pipes_lose_no_file(screen, monkeypatch, command, file):
+    leave_unpainted(monkeypatch)
+    with closed_pipe() as stdout, closed_pipe() as stderr, redirect_stdout(stdout), redirect_stderr(stderr):
+        screen(*command.split())
+    assert os.path.exists(file)
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+def test_ranks_finish_training_after_the_reader_has_left(start, tmp_path):
+    command = "train ring -n 4 --steps 4 --processes 2 --out run --plot curves.png"
+    with closed_pipe() as pipe:
+        start(*command.split(), stdout=pipe, stderr=pipe).wait(timeout=300)
+    assert (tmp_path / "run" / "averaged-model.pt").exists()
+    assert (tmp_path / "curves.png").exists()
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="the system has no /dev/full")

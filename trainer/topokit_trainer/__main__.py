@@ -7,13 +7,15 @@ import sys
 # out, which is normal for idle ranks.
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 try:
+    from topokit.pipes import ignoring_closed_pipes
     from topokit_trainer.runner.launch.command import main
 
-    status = main()
+    with ignoring_closed_pipes():
+        status = main()
+        sys.stdout.flush()
+        sys.stderr.flush()
 except KeyboardInterrupt:  # Ctrl-C was pressed during the imports
     status = 130
-sys.stdout.flush()
-sys.stderr.flush()
 # `sys.exit` is avoided: during interpreter shutdown, a PyTorch thread can abort the process, which would make a
 # finished run look failed. Everything is already on disk.
 os._exit(status)

@@ -1,0 +1,57 @@
+"""Let a command finish its files after the reader of its output has left, as ``head`` does."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
+from typing import IO, Any
+
+
+class PipedStream:
+    """A stream that discards its output once its pipe is closed, instead of raising `BrokenPipeError`."""
+
+    def __init__(self, stream: IO[Any]) -> None:
+        self._stream = stream
+        self.reader_left = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def write(self, text: str) -> int:
+        """Write to the stream."""
+        with self._until_closed():
+            self._stream.write(text)
+        return len(text)
+
+    def flush(self) -> None:
+        """Flush the stream."""
+        with self._until_closed():
+            self._stream.flush()
+
+    @contextmanager
+    def _until_closed(self) -> Iterator[None]:
+        try:
+            yield
+        except BrokenPipeError:
+            self.reader_left = True
+            discard_output(self._stream)
+
+
+@contextmanager
+def ignoring_closed_pipes() -> Iterator[PipedStream]:
+    """Wrap standard output and standard error during the block, and yield the former.
+
+    The streams themselves are replaced, because libraries and the user's own code print too.
+    """
+    stdout: Any = PipedStream(sys.stdout)
+    stderr: Any = PipedStream(sys.stderr)
+    with redirect_stdout(stdout), redirect_stderr(stderr):
+        yield stdout
+
+
+def discard_output(stream: IO[Any]) -> None:
+    """Point a stream at the null device. Otherwise the interpreter would flush it at exit, and print an error."""
+    with suppress(OSError, ValueError), open(os.devnull, "wb") as null:
+        os.dup2(null.fileno(), stream.fileno())
