@@ -129,7 +129,8 @@ def _rendered(renderable: Any, stream: TextIO) -> str:
     from rich.console import Console
 
     # rich ignores the width of a dumb terminal, so that one is treated as a file.
-    console = Console(file=stream, width=width(), force_terminal=os.environ.get("TERM") != "dumb")
+    is_dumb = os.environ.get("TERM", "").lower() in ("dumb", "unknown")
+    console = Console(file=stream, width=width(), force_terminal=not is_dumb)
     with console.capture() as captured:
         console.print(renderable)
     return "\n".join(line.rstrip() for line in captured.get().splitlines())

@@ -191,3 +191,12 @@ def test_a_plot_names_a_file_and_its_weights(run, monkeypatch):
     topokit.design("star", 4, weights="laplacian").save("a.json")
     run("plot", "a.json", "ring", "-n", 4, "--spectra", "-o", "a.png")
     assert [label.get_text() for label in figures[0].axes[0].get_yticklabels()] == ["a.json (laplacian)", "ring-4"]
+
+
+def test_an_unknown_terminal_gets_the_tables_of_a_dumb_one(run, monkeypatch):
+    monkeypatch.setenv("TTY_COMPATIBLE", "1")
+    monkeypatch.setenv("COLUMNS", "160")
+    words = ("compare", "ring", "star", "-n", 4, "--all")
+    dumb = run(*words).stdout
+    monkeypatch.setenv("TERM", "unknown")
+    assert run(*words).stdout == dumb
