@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from topokit.schedule import Schedule
 
 MAX_RUNS = 10_000
+CURVE_POINTS = 20
 FIRST = ("schedule", "nodes", "weights", "algorithm")  # runs are sorted and named by these options first
 LAST = ("lr", "seed")  # runs that differ only in these options share one row of the results table
 
@@ -134,8 +135,11 @@ def _in_pairs(source: str, schedule: Schedule) -> Schedule:
     return design("pairwise", schedule.nodes, graph=graph)
 
 
-def plan(methods: Sequence[MethodSweep]) -> list[Run]:
-    """Expand the methods into runs, with one run per distinct combination of option values."""
+def plan(methods: Sequence[MethodSweep], *, plotted: bool = False) -> list[Run]:
+    """Expand the methods into runs, with one run per distinct combination of option values.
+
+    Runs that will be `plotted` are evaluated often enough for a curve, unless they set their own interval.
+    """
     schedules = Schedules()
     combinations = [(method, options) for method in methods for options in method.combinations()]
     # If any method is tuned, all runs hold out validation data, so that they train on the same data.
@@ -146,6 +150,8 @@ def plan(methods: Sequence[MethodSweep]) -> list[Run]:
     runs: dict[str, Run] = {}
     for method, options in combinations:
         config = config_from_arguments(options | ({"validate": True} if validate else {}))
+        if plotted and "eval_every" not in options:
+            config = replace(config, eval_every=_interval_for_curves(config))
         row = _row(method, options)
         words = [row, f"lr{config.lr:g}"] if method.varies("lr") else [row]
         name = re.sub(r"[^\w.=+-]+", "-", "-".join([*words, f"seed{config.seed}"]))
@@ -156,6 +162,13 @@ def plan(methods: Sequence[MethodSweep]) -> list[Run]:
     if len(runs) == 1:
         return list(runs.values())
     return _in_folders(_with_searches(list(runs.values())))
+
+
+def _interval_for_curves(config: TrainConfig) -> int:
+    """Return a shorter interval between evaluations. It spans whole rounds, or the curves would zigzag."""
+    per_round = config.canonical().outer_every or config.canonical().local_steps
+    rounds = max(1, config.steps // (CURVE_POINTS * per_round))
+    return min(config.eval_every, rounds * per_round)
 
 
 def _with_searches(runs: Sequence[Run]) -> list[Run]:

@@ -23,7 +23,9 @@ LAUNCHED = "TOPOKIT_LAUNCHED"  # this environment variable tells a rank that the
 SILENCE = 2.0  # seconds that a launcher needs to notice that a rank has exited, and to stop the others
 
 
-def run_schedule(source: str | Schedule, config: TrainConfig, report: Reporter | None) -> list[Metrics]:
+def run_schedule(
+    source: str | Schedule, config: TrainConfig, report: Reporter | None, *, brief: bool = False
+) -> list[Metrics]:
     """Train with a schedule or a schedule file, and return the evaluations. The environment sets the rank."""
     from topokit_trainer.common.ranks.default_group import count_ranks
     from topokit_trainer.runner.assembly import Overrides
@@ -37,7 +39,7 @@ def run_schedule(source: str | Schedule, config: TrainConfig, report: Reporter |
     early: Schedule | None = None
     with suppress(TopokitError):  # the schedule is loaded again below, where all ranks raise the error together
         early = as_schedule(source)
-    with closing(ProgressLine(report, config.steps)) as line:
+    with closing(ProgressLine(report, config.steps, brief=brief)) as line:
         if early is not None and on_real_clock(early, config, count_ranks()):
             with open_world(config, grouped=False) as world:
                 worker = Worker(early, config, world, Overrides(on_step=line.show), line.say)
@@ -70,6 +72,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--nodes", type=int, help="number of nodes; required with a topology name")
     parser.add_argument("--weights", help="edge weights of a named graph")
     parser.add_argument("--quiet", action="store_true", help="report errors only")
+    parser.add_argument("--brief", action="store_true", help=argparse.SUPPRESS)  # the launcher sets it in a sweep
     add_arguments(parser)
     parsed = parser.parse_args(arguments)
     under_torchrun = "TORCHELASTIC_RUN_ID" in os.environ
@@ -85,7 +88,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 typed = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}
                 parsed = argparse.Namespace(**{"nodes": None, "weights": None} | overridden(settings, typed))
             config = config_from_arguments(parsed)
-            run_schedule(_named(schedule, parsed.nodes, parsed.weights), config, None if parsed.quiet else _report)
+            report = None if parsed.quiet else _report
+            run_schedule(_named(schedule, parsed.nodes, parsed.weights), config, report, brief=parsed.brief)
         except (TopokitError, RuntimeError) as error:
             return _explain(error)
     except KeyboardInterrupt:

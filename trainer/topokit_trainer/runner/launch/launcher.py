@@ -55,11 +55,14 @@ def start_ranks(
     *,
     survive: bool = False,
     restarts: int | None = None,
+    brief: bool = False,
 ) -> int:
     """Run ranks on this machine and return the exit status. Without ``report``, the ranks are quiet."""
     schedule, say = Schedule.load(schedule_path), report or (lambda line: None)
     survival = check_launch(schedule, config, processes, survive, restarts)
     words = ["-m", "topokit_trainer", schedule_path, *arguments_from_config(config), *([] if report else ["--quiet"])]
+    if brief:
+        words.append("--brief")
     status = Launcher(words, processes, config, survival, say).run()
     # On a real clock, rank 0 prints this advice itself.
     if status == INTERRUPTED and not on_real_clock(schedule, config, processes):

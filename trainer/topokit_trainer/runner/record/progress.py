@@ -12,14 +12,19 @@ from topokit.tables import is_terminal
 from topokit_trainer.runner.record.telemetry import Reporter
 
 EVERY = 0.5  # seconds between two updates
+ROUTINE = ("step ", "gradients: ", "messages: ")  # how the lines that every run prints begin
 # The parts of an evaluation's line that a narrow terminal leaves out, in this order. metrics.csv has them all.
 OPTIONAL = (r" \(nodes [^)]*\)", r"  consensus \S+", r" +[\d.]+ s\b", r"  train loss .{8}")
 
 
 class ProgressLine:
-    """A progress line on standard error. Permanent lines go to ``report``; if that is None, nothing is shown."""
+    """A progress line on standard error. Permanent lines go to ``report``; if that is None, nothing is shown.
 
-    def __init__(self, report: Reporter | None, steps: int) -> None:
+    With ``brief``, the lines that every run prints are left out. Notes, warnings and interruptions remain.
+    """
+
+    def __init__(self, report: Reporter | None, steps: int, *, brief: bool = False) -> None:
+        self.brief = brief
         self.report, self.steps = report, steps
         self._shown = report is not None and sys.stderr.isatty()
         self._first, self._since, self._next, self._width = steps, 0.0, 0.0, 0
@@ -46,7 +51,7 @@ class ProgressLine:
 
     def say(self, line: str) -> None:
         """Clear the progress line and report a permanent line."""
-        if self.report is not None:
+        if self.report is not None and not (self.brief and line.startswith(ROUTINE)):
             self.close()
             self.report(_shortened(line) if line.startswith("step ") and is_terminal(sys.stderr) else line)
 
