@@ -41,6 +41,7 @@ if TYPE_CHECKING:
         ScheduleError,
         TopokitError,
     )
+    from topokit.failures import with_failures
     from topokit.graphs.files import read_graph
     from topokit.matrix import MixingMatrix
     from topokit.names import as_schedule
@@ -90,6 +91,7 @@ __all__ = [
     "simulate_consensus",
     "slem",
     "spectral_gap",
+    "with_failures",
     "worst_case_rounds",
 ]
 
@@ -109,6 +111,7 @@ _HOMES = {
     "convergence.averaging": ("AveragingProof",),
     "designer": ("design", "design_graph", "design_matrix"),
     "errors": ("CheckError", "ConvergenceError", "GraphError", "InputError", "ScheduleError", "TopokitError"),
+    "failures": ("with_failures",),
     "graphs.files": ("read_graph",),
     "matrix": ("MixingMatrix",),
     "names": ("as_schedule",),

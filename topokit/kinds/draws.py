@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from topokit.errors import InputError
-from topokit.matrix import IntArray
+from topokit.matrix import BoolArray, IntArray
 
 __all__ = ["MAX_SEED", "Words", "check_seed", "thresholds"]
 
@@ -63,7 +63,7 @@ def thresholds(probabilities: Sequence[Fraction]) -> list[int]:
 class Words:
     """The random 64-bit words of (seed, t), and the integer rules that turn them into draws.
 
-    Seed and t are from 0 to 2^64 - 1.
+    Seed and t are from 0 to 2^64 - 1. Another `stream`, the second word of the counter, gives independent words.
 
     Examples
     --------
@@ -74,8 +74,8 @@ class Words:
     (5, True, [1, 0, 3, 2])
     """
 
-    def __init__(self, seed: int, t: int) -> None:
-        self._generator = np.random.Philox(key=np.array([seed, t], dtype=np.uint64))
+    def __init__(self, seed: int, t: int, stream: int = 0) -> None:
+        self._generator = np.random.Philox(key=np.array([seed, t], dtype=np.uint64), counter=stream * WORD)
         self._words: list[int] = []  # prefetched words in reverse order, so that `pop` returns the next one
 
     def word(self) -> int:
@@ -107,6 +107,12 @@ class Words:
         One word is consumed even if p is 0 or 1, so that later draws do not depend on p.
         """
         return self.word() < int(probability * WORD)
+
+    def happen(self, probability: float, count: int) -> BoolArray:
+        """Return the results of `count` calls of `happens`, for a probability below 1."""
+        fetched = np.array([self._words.pop() for _ in range(min(count, len(self._words)))], dtype=np.uint64)
+        words = np.concatenate((fetched, self._generator.random_raw(count - fetched.size)))
+        return words < np.uint64(int(probability * WORD))
 
     def pick(self, bounds: Sequence[int]) -> int:
         """Draw an index from a discrete distribution, given its cumulative integer bounds from `thresholds`.

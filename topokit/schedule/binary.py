@@ -94,7 +94,7 @@ def _rounds_of(document: Any) -> list[dict[str, Any]]:
     if not isinstance(document, dict):
         return []
     teams = document.get("teams")
-    holders = [document, *(teams if isinstance(teams, list) else [])]
+    holders = [document, document.get("base"), *(teams if isinstance(teams, list) else [])]
     lists = [holder.get("rounds") for holder in holders if isinstance(holder, dict)]
     return [entries for rounds in lists if isinstance(rounds, list) for entries in rounds if isinstance(entries, dict)]
 

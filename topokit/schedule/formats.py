@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, ValidationError
 
-from topokit.errors import ScheduleError
+from topokit.errors import ScheduleError, located
 from topokit.kinds.kind import shortened
 
 # Maximum number of nodes: far more than any training run has, and a product of two such numbers fits into 64 bits.
@@ -271,6 +271,18 @@ class TreesFile(ScheduleFile):
     )
 
 
+class FailuresFile(ScheduleFile):
+    """The rounds of another schedule, in which links and nodes fail independently."""
+
+    kind: Literal["failures"] = Field(description="Kind of schedule: links and nodes fail at random.")
+    seed: Seed = Field(description=SEED)
+    link_failures: float = Field(default=0.0, ge=0, lt=1, description="Probability that a link fails in a round.")
+    node_failures: float = Field(default=0.0, ge=0, lt=1, description="Probability that a node fails in a round.")
+    base: CyclicFile | SampledFile | MatchingsFile = Field(
+        description="The schedule without failures. Its provenance, claims, placement and hash are not used."
+    )
+
+
 PARTS: tuple[type[BaseModel], ...] = (ClaimsFile, DrawFile, FilterFile, PlaceFile, RoundFile, TeamFile, TreeFile)
 KINDS: dict[str, type[ScheduleFile]] = {
     "cyclic": CyclicFile,
@@ -279,6 +291,7 @@ KINDS: dict[str, type[ScheduleFile]] = {
     "teleport": TeleportFile,
     "pairwise": PairwiseFile,
     "trees": TreesFile,
+    "failures": FailuresFile,
 }
 
 # All valid keys of a file, for suggesting corrections of misspelt keys.
@@ -299,10 +312,24 @@ def parse(document: Any) -> ScheduleFile:
     kind = document.get("kind")
     if not isinstance(kind, str) or kind not in KINDS:
         raise ScheduleError(f"kind is {_shown(kind)}; expected one of {', '.join(map(_shown, KINDS))}")
+    if kind == "failures" and "base" in document:
+        document = document | {"base": _base_of(document)}
     try:
         return KINDS[kind].model_validate(document)
     except ValidationError as error:
         raise ScheduleError(_sentence(error, document)) from None
+
+
+def _base_of(document: dict[str, Any]) -> ScheduleFile:
+    """Parse the base of a schedule with failures on its own, so that errors refer to its kind only."""
+    base = document["base"]
+    with located("base", ScheduleError):
+        if isinstance(base, dict) and base.get("kind") not in ("cyclic", "sampled", "matchings"):
+            raise ScheduleError(f'kind is {_shown(base.get("kind"))}; expected "cyclic", "sampled" or "matchings"')
+        file = parse(base)
+        if file.nodes != document.get("nodes", file.nodes):
+            raise ScheduleError(f"nodes is {file.nodes}; expected {_shown(document['nodes'])}, as in the schedule")
+    return file
 
 
 def _sentence(error: ValidationError, document: Any) -> str:

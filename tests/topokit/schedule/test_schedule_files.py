@@ -138,6 +138,7 @@ def test_the_schema_is_up_to_date_and_describes_every_field():
         "teleport",
         "pairwise",
         "trees",
+        "failures",
     }
     for part in (part for part in schema["$defs"].values() if "properties" in part):
         assert part["description"]

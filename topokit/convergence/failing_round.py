@@ -1,0 +1,71 @@
+"""The second moments of one round in which links and nodes fail.
+
+A round whose rows sum to 1 is W = I + sum_l b_l a_l d_l^T. For the link l between u and v, d_l = e_u - e_v takes the
+difference of their values, a_l = W[v, u] e_v - W[u, v] e_u applies it, and b_l is 1 if the link works. Therefore
+
+    E[W X W^T] = E[W] X E[W]^T + sum_lm cov(b_l, b_m) (d_l^T X d_m) a_l a_m^T,
+
+where only links that share a node are correlated.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from scipy import sparse
+
+from topokit.kinds.failing import Failing, links_of
+from topokit.matrix import FloatArray, IntArray
+
+DIFFERENCES = np.array([[1.0], [-1.0], [-1.0], [1.0]])  # the four entries of d_l d_m^T
+
+
+class FailingRound:
+    """The maps X -> E[W X W^T] and X -> E[W^T X W] of round t, for symmetric X."""
+
+    def __init__(self, rule: Failing, t: int) -> None:
+        W = rule.base.round(t)
+        entries, link, ends = links_of(W)
+        works = (1 - rule.link_failures) * (1 - rule.node_failures) ** 2
+        self._mean = works * W.to_csr() + (1 - works) * sparse.eye_array(W.nodes, format="csr")
+        applied = np.zeros(ends.shape)
+        side = (W.target[entries] > W.source[entries]).astype(np.int64)
+        applied[link, side] = (2 * side - 1) * W.weight[entries]
+
+        one, other = _correlated(rule, ends)
+        both_work = np.where(one == other, works, works**2 / (1 - rule.node_failures))
+        # Each pair of links reads and changes the same four entries of X.
+        corners = [(0, 0), (0, 1), (1, 0), (1, 1)]
+        self._places = np.array([ends[one, i] * W.nodes + ends[other, j] for i, j in corners])
+        self._applied = (both_work - works**2) * np.array([applied[one, i] * applied[other, j] for i, j in corners])
+
+    def forward(self, X: FloatArray) -> FloatArray:
+        """Return E[W X W^T]."""
+        return self._with_variance(self._mean @ (self._mean @ X).T, X, DIFFERENCES, self._applied)
+
+    def backward(self, X: FloatArray) -> FloatArray:
+        """Return E[W^T X W]."""
+        transposed = self._mean.T
+        return self._with_variance(transposed @ (transposed @ X).T, X, self._applied, DIFFERENCES)
+
+    def _with_variance(self, mean: FloatArray, X: FloatArray, read: FloatArray, write: FloatArray) -> FloatArray:
+        changes = write * (read * X.take(self._places)).sum(axis=0)
+        result = mean.ravel()
+        np.add.at(result, self._places.ravel(), changes.ravel())
+        return result.reshape(X.shape)
+
+
+def _correlated(rule: Failing, ends: IntArray) -> tuple[IntArray, IntArray]:
+    """Return the pairs of links that can fail for the same reason, including each link with itself."""
+    links = np.arange(len(ends))
+    if not rule.node_failures:
+        return links, links
+    touches = sparse.csr_array((np.ones(ends.size), (links.repeat(2), ends.ravel())), shape=(len(ends), rule.nodes))
+    one, other = (touches @ touches.T).nonzero()
+    return one.astype(np.int64), other.astype(np.int64)
+
+
+def work_of(rule: Failing, t: int) -> float:
+    """Estimate the operations of one map of round t, including a constant for Python's overhead."""
+    W = rule.base.round(t)
+    pairs = float(((W.in_degree + W.out_degree) ** 2).sum()) / 2 if rule.node_failures else W.nonzeros
+    return 5e4 + W.nodes * (W.nonzeros + 8 * W.nodes) + 40 * pairs

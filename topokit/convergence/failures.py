@@ -1,0 +1,238 @@
+"""How fast nodes agree if links and nodes fail: the expected squared consensus error, round by round.
+
+The nodes start with independent values of equal variance. For a period, the covariance of their values follows a linear
+recursion, which gives the expectation exactly. Random bases, push-sum and large schedules are simulated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from itertools import count, cycle, islice
+from math import ceil, exp, log, sqrt
+from typing import Literal
+
+import numpy as np
+
+from topokit.convergence.failing_round import FailingRound, work_of
+from topokit.kinds.failing import Failing, failure_words
+from topokit.matrix import FloatArray, MixingMatrix
+
+FACTOR = 1000  # the reduction of the error for which rounds are counted
+GOAL = (1 + 1e-9) / FACTOR**2
+DIVERGED = 1e30
+MAX_WORK = 3e9  # operations that each method may use, which take a few seconds
+LEAST_ROUNDS = 100  # the exact method is skipped if it cannot afford these rounds, and a simulation always may
+GROUPS = 8  # independent groups of simulated runs; their spread gives the error
+STUDENT = 2.365  # the half-width of a 95% interval from that many groups, in standard errors
+COORDINATES = 8  # of each node's value in a simulated run
+APART = 1 << 24  # periods between the first rounds of two simulated runs, so that they share no draws
+
+
+@dataclass(frozen=True)
+class UnderFailures:
+    """How a schedule averages if links and nodes fail.
+
+    Attributes
+    ----------
+    link_failures, node_failures
+        The probabilities per round.
+    method
+        Whether the expected squared error was computed exactly, or simulated.
+    rounds
+        Rounds until the root of the expected squared error is 1000 times smaller, from random initial values. None if
+        the error `diverges`, or if that takes more rounds than were followed (`more_than`).
+    margin
+        For a simulation, the half-width of a 95% confidence interval of `rounds`.
+    drift
+        Root mean square change of the nodes' mean in those rounds, relative to the initial consensus error.
+    """
+
+    link_failures: float
+    node_failures: float
+    method: Literal["exact", "simulated"]
+    rounds: int | None = None
+    margin: int | None = None
+    drift: float | None = None
+    more_than: int | None = None
+    diverges: bool = False
+
+    @property
+    def rounds_text(self) -> str:
+        """The rounds with their margin, or what is known instead."""
+        if self.rounds is None:
+            return "diverges" if self.diverges else f"over {self.more_than}"
+        return f"{self.rounds} ± {self.margin}" if self.margin else str(self.rounds)
+
+    def pace(self) -> str:
+        """Return the end of a sentence that begins with the schedule's name."""
+        if self.diverges:
+            return "diverges: its negative weights make the expected error grow"
+        rounds = "1 round" if self.rounds == 1 else f"{self.rounds_text} rounds"
+        return f"needs {rounds} to reduce the consensus error {FACTOR}-fold"
+
+    def sentence(self) -> str:
+        """Describe the result and how it was computed."""
+        how = "computed exactly" if self.method == "exact" else "simulated, 95% confidence"
+        what = failure_words(self.link_failures, self.node_failures)
+        return f"{self.rounds_text} from random values, if {what} fail in each round ({how})"
+
+    def drift_sentence(self) -> str | None:
+        """Say how far the mean moves, if that is known."""
+        if not self.drift:
+            return None if self.drift is None else "none, the mean is preserved"
+        about = "" if self.method == "exact" else "about "
+        return f"the mean moves by {about}{self.drift:.2g} times the initial consensus error"
+
+
+def under_failures(rule: Failing) -> UnderFailures:
+    """Compute how many rounds a schedule with failures needs, and how far its mean drifts.
+
+    Examples
+    --------
+    >>> from topokit import with_failures
+    >>> found = under_failures(with_failures("complete", 2, link_failures=0.1).rule)
+    >>> found.rounds, found.method, found.drift
+    (6, 'exact', 0.0)
+    """
+    exact, simulated = _exact_limit(rule), _simulated_limit(rule)
+    if exact:
+        found = _computed(rule, exact)
+        if found.more_than is None or simulated < 2 * exact:
+            return found
+    return _simulated(rule, simulated)
+
+
+def gap_under_failures(rule: Failing, found: UnderFailures) -> float | None:
+    """Return the spectral gap per round, or None if it cannot be computed exactly.
+
+    It is 1 - ||E[P^T (I - J) P]||^(1 / 2T), for the product P of the T rounds of the whole periods that cover
+    ``found.rounds``. As without failures, it holds for the worst initial values.
+    """
+    period = rule.base.period
+    if found.rounds is None or period is None:
+        return None
+    rounds = period * ceil(found.rounds / period)
+    if rounds > _exact_limit(rule):
+        return None
+    square = np.eye(rule.nodes) - 1 / rule.nodes
+    logarithm = 0.0
+    for step in reversed(list(islice(_steps(rule), rounds))):
+        square = step.backward(square)
+        # Rounding errors along the constant vector never shrink, and a long period would underflow.
+        square -= square.mean(axis=0)
+        square -= square.mean(axis=1, keepdims=True)
+        size = float(np.trace(square))
+        if size <= 0:
+            return 1.0
+        square /= size
+        logarithm += log(size)
+    return 1 - exp((logarithm + log(np.linalg.eigvalsh(square)[-1])) / (2 * rounds))
+
+
+def _exact_limit(rule: Failing) -> int:
+    """Return how many rounds can be followed exactly; 0 if the method does not apply."""
+    if rule.base.period is None or rule.mixing == "column-stochastic":  # push-sum divides, which is not linear
+        return 0
+    limit = int(MAX_WORK / np.mean([work_of(rule, t) for t in range(rule.base.period)]))
+    return limit if limit >= LEAST_ROUNDS else 0
+
+
+def _steps(rule: Failing) -> Iterator[FailingRound]:
+    """Yield the rounds without end. Each round of the period is prepared once, when it is reached."""
+    return cycle(FailingRound(rule, t) for t in range(rule.base.period or 0))
+
+
+def expected_errors(rule: Failing) -> Iterator[tuple[float, float]]:
+    """Yield the expected squared consensus error and drift after each round, relative to the initial error."""
+    covariance = (np.eye(rule.nodes) - 1 / rule.nodes) / max(rule.nodes - 1, 1)  # of the values minus their first mean
+    for step in _steps(rule):
+        covariance = step.forward(covariance)
+        drift = max(float(covariance.sum()) / rule.nodes, 0.0)
+        yield float(np.trace(covariance)) - drift, drift
+
+
+def _computed(rule: Failing, limit: int) -> UnderFailures:
+    found = UnderFailures(rule.link_failures, rule.node_failures, "exact")
+    for rounds, (error, drift) in enumerate(islice(expected_errors(rule), limit), start=1):
+        if error <= GOAL:
+            return replace(found, rounds=rounds, drift=sqrt(drift) if rule.mixing == "row-stochastic" else 0.0)
+        if error > DIVERGED:
+            return replace(found, diverges=True)
+    return replace(found, more_than=limit)
+
+
+def _runs_per_group(rule: Failing) -> int:
+    """Return the size of a group of runs. The more nodes, the less a single run fluctuates."""
+    return min(32, ceil(200 / rule.nodes))
+
+
+def _simulated_limit(rule: Failing) -> int:
+    """Return how many rounds can be simulated."""
+    work = 1.5e5 + 100 * np.mean([rule.base.round(t).nonzeros for t in range(rule.base.period or 4)])
+    return max(LEAST_ROUNDS, int(MAX_WORK / (work * GROUPS * _runs_per_group(rule))))
+
+
+def _simulated(rule: Failing, limit: int) -> UnderFailures:
+    found = UnderFailures(rule.link_failures, rule.node_failures, "simulated")
+    groups = [_group_errors(rule, group) for group in range(GROUPS)]
+    for rounds, estimates in enumerate(islice(zip(*groups, strict=True), limit), start=1):
+        error = float(np.mean(estimates))
+        if error > DIVERGED:
+            return replace(found, diverges=True)
+        if error <= GOAL:
+            spread = STUDENT * float(np.std(estimates, ddof=1)) / sqrt(GROUPS) / GOAL
+            # The error falls about geometrically, which converts its relative uncertainty to rounds.
+            margin = ceil(rounds * spread / -log(GOAL))
+            return replace(found, rounds=rounds, margin=margin, drift=_simulated_drift(rule, rounds))
+    return replace(found, more_than=limit)
+
+
+def _group_errors(rule: Failing, group: int) -> Iterator[float]:
+    """Yield an unbiased estimate of the expected squared error after each round, from one group of runs.
+
+    Rare runs with many failures dominate the expectation, and independent runs would miss them. After each round, the
+    runs are therefore resampled in proportion to their errors, as in a particle filter.
+    """
+    size = _runs_per_group(rule)
+    random = np.random.default_rng([rule.seed, group])
+    # The last column holds the weights of push-sum, which stay 1 if the rows sum to 1.
+    states = np.ones((size, rule.nodes, COORDINATES + 1))
+    states[..., :-1] = [_initial_values(rule.nodes, random) for _ in range(size)]
+    shares = np.full(size, 1 / size)
+    for t in count():
+        states = np.array([_round_of_run(rule, group * size + run, t) @ state for run, state in enumerate(states)])
+        sums, weights = states[..., :-1], states[..., -1:]
+        values = np.divide(sums, weights, out=np.zeros_like(sums), where=weights != 0)
+        squares = rule.nodes * values.var(axis=1).sum(axis=1)
+        estimate = float(shares @ squares)
+        yield estimate
+        if estimate > 0:
+            chosen = random.choice(size, size, p=shares * squares / estimate)
+            states = states[chosen]
+            shares = estimate / size / squares[chosen]
+
+
+def _simulated_drift(rule: Failing, rounds: int) -> float:
+    """Estimate the drift from independent runs."""
+    if rule.mixing != "row-stochastic":
+        return 0.0
+    squares = []
+    for run in range(GROUPS * ceil(_runs_per_group(rule) / 4)):
+        influence = np.full(rule.nodes, 1 / rule.nodes)  # of each node's value on the final mean
+        for t in reversed(range(rounds)):
+            W = _round_of_run(rule, run, t)
+            influence = np.bincount(W.source, W.weight * influence[W.target], rule.nodes)
+        squares.append(rule.nodes * influence.var(ddof=1))
+    return sqrt(np.mean(squares))
+
+
+def _round_of_run(rule: Failing, run: int, t: int) -> MixingMatrix:
+    return rule.round(run * APART * (rule.base.period or 1) + t)
+
+
+def _initial_values(nodes: int, random: np.random.Generator) -> FloatArray:
+    """Draw values with the mean 0 and the squared error 1."""
+    values = random.standard_normal((nodes, COORDINATES))
+    values -= values.mean(axis=0)
+    return values / float(np.linalg.norm(values))

@@ -1,0 +1,138 @@
+"""The rounds of another schedule, in which links and nodes fail at random."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from numbers import Real
+from typing import Any, ClassVar
+
+import numpy as np
+
+from topokit.errors import InputError
+from topokit.kinds.draws import Words, check_seed
+from topokit.kinds.edges import Pairwise
+from topokit.kinds.faults import first_fault
+from topokit.kinds.kind import Encoder, Kind, found_value, round_content
+from topokit.kinds.sequences import Drawn
+from topokit.kinds.teleport import Teleport
+from topokit.kinds.trees import Trees
+from topokit.matrix import IntArray, MixingMatrix
+from topokit.matrix.traffic import MessageList, Traffic
+
+STREAM = 1  # failures have their own random words, so that they are independent of a base with the same seed
+
+
+class Failing(Kind):
+    """Rounds of `base` in which each link and each node fails independently; see `topokit.with_failures`.
+
+    Examples
+    --------
+    >>> from topokit.kinds import Cyclic
+    >>> kind = Failing(Cyclic([np.full((2, 2), 0.5)]), 0.5, 0, seed=0)
+    >>> sorted({float(kind.round(t).to_dense()[0, 0]) for t in range(10)})
+    [0.5, 1.0]
+    """
+
+    name: ClassVar[str] = "failures"
+    copies = 1
+
+    def __init__(self, base: Kind, link_failures: float, node_failures: float, seed: int) -> None:
+        self.link_failures = check_probability(link_failures, "link")
+        self.node_failures = check_probability(node_failures, "node")
+        if (obstacle := _obstacle(base)) is not None:
+            raise InputError(f"failures cannot be added to {obstacle}")
+        self.base = base
+        self.nodes = base.nodes
+        self.seed = check_seed(seed)
+        self.mixing = base.mixing
+        if base.mixing == "doubly-stochastic" and (link_failures or node_failures) and not _is_symmetric(base):
+            self.mixing = "row-stochastic"
+
+    def round(self, t: int) -> MixingMatrix:
+        """Draw round t."""
+        W = self.base.round(t)
+        entries, link, ends = links_of(W)
+        words = Words(self.seed, t, STREAM)
+        down = words.happen(self.node_failures, self.nodes)
+        failed = words.happen(self.link_failures, len(ends)) | down[ends].any(axis=1)
+        arrived = entries[~failed[link]]
+        # Push-sum needs columns that sum to 1, so there the sender keeps the share that it could not deliver.
+        keeper = W.source if self.mixing == "column-stochastic" else W.target
+        kept = W.weight.copy()
+        kept[arrived] = 0
+        own = np.arange(self.nodes)
+        return MixingMatrix.from_entries(
+            self.nodes,
+            np.concatenate((W.target[arrived], own)),
+            np.concatenate((W.source[arrived], own)),
+            np.concatenate((W.weight[arrived], np.bincount(keeper, kept, self.nodes))),
+        )
+
+    def traffic(self, t: int) -> Traffic:
+        """Count the peers and messages of round t. A lost message costs as much as one that arrives."""
+        return self.base.traffic(t)
+
+    def phases(self, t: int) -> list[MessageList]:
+        """Return the messages of round t, including those that are lost."""
+        return self.base.phases(t)
+
+    def content(self, encode: Encoder = round_content) -> dict[str, Any]:
+        """Return the base, the probabilities and the seed as JSON values."""
+        base = {"format": "topokit-schedule", "version": 1, "kind": self.base.name, "nodes": self.nodes}
+        return {
+            "base": base | self.base.content(encode),
+            "link_failures": self.link_failures,
+            "node_failures": self.node_failures,
+            "seed": self.seed,
+        }
+
+    def connections(self) -> Sequence[MixingMatrix] | None:
+        """Return the connections of the base, because every link works at times."""
+        return self.base.connections()
+
+
+def links_of(W: MixingMatrix) -> tuple[IntArray, IntArray, IntArray]:
+    """Return the indices of the entries that are messages, the link of each, and the links as sorted pairs u < v."""
+    entries = np.flatnonzero((W.target != W.source) & (W.weight != 0))
+    target, source = W.target[entries], W.source[entries]
+    keys, link = np.unique(np.minimum(target, source) * W.nodes + np.maximum(target, source), return_inverse=True)
+    return entries, link, np.column_stack(np.divmod(keys, W.nodes))
+
+
+def check_probability(value: Any, what: str) -> float:
+    """Validate and return the probability that a "link" or a "node" fails."""
+    if isinstance(value, Real) and 0 <= float(value) < 1:
+        return abs(float(value))  # -0.0 would change the hash
+    never = ", with which no message would ever arrive" if isinstance(value, Real) and float(value) == 1 else ""
+    raise InputError(
+        f"the probability of {what} failures must be at least 0 and below 1, such as 0.1 for 10%; got "
+        f"{found_value(value)}{never}"
+    )
+
+
+def failure_words(link_failures: float, node_failures: float) -> str:
+    """Say what fails, such as "10% of the links"."""
+    shares = {"links": link_failures, "nodes": node_failures}
+    return " and ".join(f"{100 * p:g}% of the {what}" for what, p in shares.items() if p) or "no links"
+
+
+def _obstacle(base: Kind) -> str | None:
+    """Name a kind of schedule for which failures are not defined, with the reason."""
+    gossip = "use a gossip topology, such as 'base-2'"
+    if isinstance(base, Trees):
+        return f"trees, where a lost message takes the sum of a whole subtree with it; {gossip}"
+    if isinstance(base, Teleport):
+        return f"TELEPORTATION, where a lost message takes a model with it; {gossip}"
+    if isinstance(base, Pairwise):
+        return "asynchronous pairs, which have no common rounds; lower their rates instead"
+    if isinstance(base, Failing):
+        return "a schedule that already has failures; pass the original schedule"
+    if base.copies > 1:
+        return f"a schedule with two copies per node, where no own value can replace a lost message; {gossip}"
+    return None
+
+
+def _is_symmetric(base: Kind) -> bool:
+    if isinstance(base, Drawn):
+        return base.sampler.symmetric
+    return first_fault(base.connections() or (), "symmetric") is None

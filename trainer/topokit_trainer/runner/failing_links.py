@@ -1,0 +1,32 @@
+"""Which runs can simulate failing links and nodes."""
+
+from __future__ import annotations
+
+from topokit.errors import InputError
+from topokit.kinds.failing import Failing
+from topokit.schedule import Schedule
+from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config import TrainConfig
+
+
+def check_failures(schedule: Schedule, config: TrainConfig) -> list[str]:
+    """Raise `InputError` if the run cannot use the schedule's failures. Return notes on what they do not affect."""
+    if not isinstance(schedule.rule, Failing):
+        return []
+    facts = ALGORITHMS.get(config.algorithm)
+    if facts is not None and facts.averaging != "round":
+        raise InputError(
+            f"{config.algorithm} needs every message to compute the exact mean, so it cannot train on {schedule.name}; "
+            "omit the failures, or use a gossip algorithm such as dsgd or gossip-diloco"
+        )
+    if config.for_data != "no":
+        raise InputError(
+            "--for-data cannot redesign a schedule with failures; design it first with `topokit design "
+            "--label-counts`, and train on that file"
+        )
+    notes = []
+    if config.outer_every:
+        notes.append("links and nodes fail only in gossip rounds, and never in the all-reduce of --outer-every")
+    if schedule.claims.nonnegative is False:
+        notes.append("with failures, negative weights can make the nodes diverge; check this with `topokit analyze`")
+    return notes
