@@ -1,4 +1,4 @@
-"""Plots of mixing schedules: rounds, spectra, consensus curves.
+"""Plots of mixing schedules: rounds, weights, spectra, consensus curves.
 
 Every ``plot`` function returns a matplotlib Figure, for a notebook or for `save_figure`. If ``ax`` is passed, the
 function draws into those axes and returns them. matplotlib is imported on first use, and its global state is not
@@ -13,6 +13,7 @@ from typing import Any
 from topokit.pictures.comparison import plot_comparison, plot_sweep
 from topokit.pictures.consensus import plot_consensus
 from topokit.pictures.figures import caption
+from topokit.pictures.heat_maps import plot_weights
 from topokit.pictures.rounds import plot_graph
 from topokit.pictures.spectra import plot_spectra
 from topokit.pictures.style import save_figure
@@ -25,7 +26,13 @@ __all__ = [
     "plot_graph",
     "plot_spectra",
     "plot_sweep",
+    "plot_weights",
     "save_figure",
 ]
 
-PLOTS: dict[str, Callable[..., Any]] = {"graph": plot_graph, "spectrum": plot_spectra, "consensus": plot_consensus}
+PLOTS: dict[str, Callable[..., Any]] = {
+    "graph": plot_graph,
+    "weights": plot_weights,
+    "spectrum": plot_spectra,
+    "consensus": plot_consensus,
+}

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 ROUNDING = 1e-13  # a relative consensus distance below this counts as exact averaging
 MAX_WORK = 4e9  # limit on the multiplications for the worst case of every round
+MAX_ROUNDS = 100_000
 RING: dict[str, Any] = {"marker": "o", "fillstyle": "none", "linestyle": "none"}
 
 
@@ -61,7 +62,7 @@ def plot_consensus(
     nodes: int | None = None,
     *,
     weights: Weights = None,
-    rounds: int | None = None,
+    rounds: int | range | None = None,
     seed: int = 0,
     width: float = 7.2,
     ax: Axes | None = None,
@@ -71,15 +72,15 @@ def plot_consensus(
     Parameters
     ----------
     schedules : Schedule, str, Path or graph, a list of them, a mapping from label to them, or a Comparison
-        Each is anything that `topokit.as_schedule` accepts. A list of matrices is one period; to compare matrices,
-        give them labels.
+        Each is anything that `topokit.as_schedule` accepts. A list of matrices is one period, with a warning; to
+        compare matrices, give them labels.
     nodes : int, optional
         Number of nodes. Required for names of topologies.
     weights : str or sequence of str, optional
         Rules for the weights of topologies and graphs. Each rule gives one schedule.
-    rounds : int, optional
-        Number of rounds to show. Default: enough for the fastest schedules to converge, and to show the trend of slower
-        ones.
+    rounds : int or range, optional
+        The rounds to show, or their number; at most 100,000. Default: enough for the fastest schedules to converge,
+        and to show the trend of slower ones.
     seed : int, default 0
         Seed of the random initial values (standard normal, 64 coordinates per node).
     width : float, default 7.2
@@ -102,7 +103,7 @@ def plot_consensus(
 
 
 def draw_consensus(
-    axes: Axes, named: Mapping[str, Schedule], *, own: bool, rounds: int | None = None, seed: int = 0
+    axes: Axes, named: Mapping[str, Schedule], *, own: bool, rounds: int | range | None = None, seed: int = 0
 ) -> None:
     """Draw consensus curves. `own` is True if topokit created the axes; see `plot_consensus` for the rest."""
     from matplotlib.lines import Line2D
@@ -114,13 +115,13 @@ def draw_consensus(
                 f"{label} is a push-pull schedule, whose mixing alone does not average; plot its rounds instead"
             )
     measured = {label: Report.of(schedule.rule) for label, schedule in named.items()}
-    horizon = rounds if rounds is not None else _horizon(named, measured)
+    first, horizon = _span(_horizon(named, measured) if rounds is None else rounds)
     curves = [_distances(schedule, horizon, seed) for schedule in named.values()]
     curves = [curve / curve[0] for curve in curves]
     # Place the bottom of the y-axis below the curves that do not reach exact averaging.
     lowest = min((float(curve[-1]) for curve in curves if curve[-1] > ROUNDING), default=1e-6)
     floor = float(10 ** np.clip(np.floor(np.log10(lowest)) - 1, -8, -4))
-    lines, every = {}, max(1, ceil(horizon / 16))
+    lines, every = {}, max(1, ceil((horizon - first) / 16))
     scale = 1 if font_size(axes) > 9 else 0.55
     rings = Counter[int]()
     bounds: dict[PredictedCurve, None] = {}
@@ -133,18 +134,18 @@ def draw_consensus(
         style = style | {"markersize": 4 * scale**0.5}
         (lines[label],) = axes.plot(shown, label=label, linewidth=width, markevery=(k % every, every), **style)
         rate, exact_after = _prediction(measured[label])
-        if exact_after is not None:
+        if exact_after is not None and first <= exact_after <= horizon:
             size = 8 + 4 * rings[exact_after]  # rings at the same round are drawn concentrically
             axes.plot([exact_after], [floor], markersize=size, clip_on=False, color=style["color"], **RING)
             rings[exact_after] += 1
-        elif rate is not None and named[label].mixing != "column-stochastic":
+        elif exact_after is None and rate is not None and named[label].mixing != "column-stochastic":
             bound, heights = _worst_case(named[label], rate, horizon)
             axes.plot(np.maximum(heights, 1e-300), color=style["color"], dashes=bound.dashes, linewidth=thin)
             bounds[bound] = None
     axes.set_yscale("log")
     axes.yaxis.set_minor_locator(NullLocator())  # ticks at powers of ten are enough
     axes.set_ylim(floor, 2 * max(1.0, *(min(float(curve.max()), 1e6) for curve in curves)))
-    axes.set_xlim(0, horizon * 1.01)
+    axes.set_xlim(first, horizon + 0.01 * (horizon - first))
     axes.xaxis.set_major_locator(MaxNLocator(nbins="auto", steps=[1, 2, 5, 10], integer=True))
     axes.set(xlabel="round", ylabel="consensus distance")
     CAPTIONS[axes] = "Simulated consensus distance, relative to its initial value."
@@ -155,6 +156,13 @@ def draw_consensus(
         lines.setdefault("exact", Line2D([], [], color=MUTED, markersize=8, **RING))
         CAPTIONS[axes] += " A ring on the axis marks exact averaging."
     add_legend(axes, lines, own)
+
+
+def _span(rounds: int | range) -> tuple[int, int]:
+    first, last = (rounds.start, rounds.stop) if isinstance(rounds, range) else (0, rounds)
+    if not 0 <= first < last <= MAX_ROUNDS:
+        raise InputError(f"cannot draw the rounds from {first} to {last}; expected 0 <= start < stop <= {MAX_ROUNDS}")
+    return first, last
 
 
 def _distances(schedule: Schedule, horizon: int, seed: int) -> FloatArray:

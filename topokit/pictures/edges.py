@@ -11,6 +11,7 @@ from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.pictures.layouts import GraphLayout
 
 HEAD = 0.8  # width of an arrowhead, as a fraction of its length
+ARCH = 0.15  # the highest arch that stays inside the panel
 MAX_BENT = 4e5  # edges are not bent if edges times nodes exceeds this, because they are too dense to distinguish
 # Candidate control points of a curve: offsets along the edge and perpendicular to it, as fractions of its length.
 BENDS = ((0.5, 0.0), *((along, side * k / 16) for k in range(1, 25) for along in (0.5, 0.2, 0.8) for side in (1, -1)))
@@ -51,8 +52,13 @@ def curves_of(pairs: IntArray, layout: GraphLayout, point: float, disc: float) -
         bend = np.where(beside, 0.0, 0.45 * half * np.clip(1 - depth / max(clear, 1e-12), 0, 1))
         # A quadratic curve's control point is twice as far from the chord as the curve's midpoint.
         middle = middle - 2 * bend[:, None] * middle / np.maximum(np.linalg.norm(middle, axis=1), 1e-12)[:, None]
+    elif layout.name == "grid":
+        # The edges that wrap around a torus arch above their row, or to the right of their column.
+        spacing = float(np.linalg.norm(layout.at[1] - layout.at[0]))
+        span = np.abs(end - start)
+        middle = middle + (span > 1.5 * spacing)[:, ::-1] * 2 * min(0.7 * spacing, ARCH)
     curves = np.stack((start, middle, end), axis=1)
-    if layout.name != "circle" and len(curves) * len(layout.at) <= MAX_BENT:
+    if layout.name not in ("circle", "grid") and len(curves) * len(layout.at) <= MAX_BENT:
         _bend_around(curves, pairs, layout.at, (disc / 2 + 1) * point)
     return curves
 

@@ -17,6 +17,7 @@ import numpy as np
 from topokit.analysis.shortcuts import is_several
 from topokit.analysis.table import Comparison
 from topokit.errors import InputError
+from topokit.matrix import MixingMatrix
 from topokit.names import ScheduleLike, as_schedule
 from topokit.pictures.style import COLOURS, line_styles, new_figure, styled
 from topokit.registry import TOPOLOGIES
@@ -72,6 +73,12 @@ def _items(schedules: Any) -> list[tuple[str | None, ScheduleLike]]:
         schedules = list(schedules)
         if not schedules or is_several(schedules):
             return [(None, item) for item in schedules]
+        if len(schedules) > 1 and (isinstance(schedules[0], MixingMatrix) or np.ndim(schedules[0]) == 2):
+            warnings.warn(
+                f"the {len(schedules)} matrices are drawn as the rounds of one period. To compare them, pass a dict "
+                "such as {'a': W1, 'b': W2}; to silence this warning, pass topokit.as_schedule(matrices)",
+                stacklevel=4,  # the caller of the plot function
+            )
     return [(None, schedules)]
 
 

@@ -7,18 +7,22 @@ from typing import Any, NamedTuple
 
 import networkx as nx
 import numpy as np
-from scipy.spatial.distance import pdist
+from scipy.linalg import eigh
+from scipy.sparse.csgraph import shortest_path
+from scipy.spatial import KDTree
 
 from topokit.errors import InputError
 from topokit.kinds import Matchings, Pairwise
+from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
 from topokit.topologies.common import rectangle
 
 LAYOUTS = ("auto", "circle", "spring", "spectral")
-STRESS_LIMIT = 150  # up to this many nodes, the Kamada-Kawai layout takes less than a second
-SPRING_LIMIT = 450  # above this many nodes, a spring layout takes many seconds
-NEAR = 0.5  # minimum distance between nodes, in units of 1/sqrt(n); closer nodes would overlap
+STRESS_LIMIT = 400  # above this many nodes, the Kamada-Kawai layout takes many seconds
+GRID_SHARE = 0.75  # a graph is drawn as a grid only if it has more than this share of its edges
+PUSHES = 100  # the most iterations that separate nodes
+NEAR = 0.8  # minimum distance between nodes, in units of 1/sqrt(n); closer nodes would overlap
 
 
 class GraphLayout(NamedTuple):
@@ -30,16 +34,18 @@ class GraphLayout(NamedTuple):
 
 
 def lay_out(schedule: Schedule, layout: str = "auto") -> GraphLayout:
-    """Choose node positions. ``auto`` detects hosts and stars, and otherwise uses a spring layout or a circle."""
+    """Choose node positions. ``auto`` detects hosts, grids and stars, or else uses a spring layout or a circle."""
     if layout not in LAYOUTS:
         raise InputError(f"there is no layout {layout!r}; expected one of {', '.join(LAYOUTS)}")
     n, edges = schedule.nodes, union_edges(schedule)
     if layout == "auto":
         if (hosts := _hosts(schedule)) is not None:
             return GraphLayout("hosts", grouped(n, hosts), hosts)
+        if (cells := _grid_cells(n, edges)) is not None:
+            return GraphLayout("grid", _normalised(dict(enumerate(cells))))
         layout = _suiting(schedule, edges)
     graph: nx.Graph[int] = nx.Graph()
-    graph.add_edges_from(edges.tolist())  # orders neighbours next to each other, a good start for the spring layout
+    graph.add_edges_from(edges.tolist())
     graph.add_nodes_from(range(n))
     if layout == "star":
         hub = int(np.bincount(edges.ravel()).argmax())
@@ -47,9 +53,9 @@ def lay_out(schedule: Schedule, layout: str = "auto") -> GraphLayout:
             "star", _normalised(nx.shell_layout(graph, [[hub], [node for node in graph if node != hub]]))
         )
     if layout != "circle" and n > 2 and len(edges):
-        at = _normalised(nx.spectral_layout(graph) if layout == "spectral" else _spring(graph))
-        if layout == "spectral" or pdist(at).min() > NEAR / n**0.5:
-            return GraphLayout(layout, at)
+        if layout == "spectral":
+            return GraphLayout(layout, _normalised(nx.spectral_layout(graph)))
+        return GraphLayout(layout, _separated(_normalised(_spring(graph))))
     return GraphLayout("circle", _circle(n))
 
 
@@ -60,11 +66,28 @@ def _suiting(schedule: Schedule, edges: IntArray) -> str:
         return "circle"
     if len(edges) == n - 1 == np.bincount(edges.ravel()).max():
         return "star"
-    one_graph = schedule.period == 1 or isinstance(schedule.rule, (Matchings, Pairwise))
+    rule = schedule.rule.base if isinstance(schedule.rule, Failing) else schedule.rule
+    one_graph = rule.period == 1 or isinstance(rule, (Matchings, Pairwise))
     # A spring layout turns a dense graph into a ball, in which edges cannot avoid the nodes.
     if not one_graph or 2 * len(edges) > n * max(n / 4, 8):
         return "circle"
-    return "spectral" if n > SPRING_LIMIT else "spring"
+    return "spring"
+
+
+def _grid_cells(n: int, edges: IntArray) -> IntArray | None:
+    """Return each node's (x, y) if the graph is a grid or a torus that is numbered row by row, and otherwise None.
+
+    The edges decide and not the name, so that files, and grids that have lost a few links, are recognised too.
+    """
+    for columns in (side for side in range(n // 2, 1, -1) if n % side == 0):
+        rows = n // columns
+        if not GRID_SHARE * (2 * n - rows - columns) < len(edges) <= 2 * n:
+            continue
+        cells = np.column_stack((np.arange(n) % columns, -(np.arange(n) // columns)))
+        apart = np.abs(cells[edges[:, 0]] - cells[edges[:, 1]])
+        if (np.minimum(apart, np.array((columns, rows)) - apart).sum(axis=1) == 1).all():
+            return cells
+    return None
 
 
 def union_edges(schedule: Schedule) -> IntArray:
@@ -124,10 +147,36 @@ def grouped(n: int, hosts: Sequence[IntArray]) -> FloatArray:
 
 
 def _spring(graph: nx.Graph[int]) -> dict[int, Any]:
-    """Return a Kamada-Kawai layout, or a force-directed layout if the graph is large or disconnected."""
-    if len(graph) <= STRESS_LIMIT and nx.is_connected(graph):
-        return dict(nx.kamada_kawai_layout(graph))
-    return dict(nx.spring_layout(graph, pos=nx.spectral_layout(graph), iterations=100, seed=0))
+    """Return positions whose distances resemble those in the graph.
+
+    Classical multidimensional scaling gives them quickly, and Kamada and Kawai's springs refine them in small graphs.
+    """
+    n = len(graph)
+    hops = shortest_path(nx.to_scipy_sparse_array(graph, range(n)), directed=False, unweighted=True)
+    hops[np.isinf(hops)] = hops[np.isfinite(hops)].max() + 1  # components lie next to each other
+    squares = hops**2 - (hops**2).mean(axis=0)
+    values, vectors = eigh((squares.mean(axis=1, keepdims=True) - squares) / 2, subset_by_index=(n - 2, n - 1))
+    # The springs cannot part nodes that start at one place.
+    places = dict(enumerate(vectors * np.sqrt(values.clip(0)) + np.random.default_rng(0).normal(0, 0.05, (n, 2))))
+    if n > STRESS_LIMIT:
+        return places
+    distances: Any = {node: dict(enumerate(row)) for node, row in enumerate(hops.tolist())}
+    return dict(nx.kamada_kawai_layout(graph, dist=distances, pos=places))
+
+
+def _separated(at: FloatArray) -> FloatArray:
+    """Push apart the nodes that would overlap, such as the leaves of one hub."""
+    least = NEAR / len(at) ** 0.5
+    at = at.copy()
+    for _ in range(PUSHES):
+        first, second = KDTree(at).query_pairs(least, output_type="ndarray").T
+        if not len(first):
+            break
+        apart = at[first] - at[second]
+        push = apart * (0.55 * least / np.linalg.norm(apart, axis=1, keepdims=True) - 0.5)
+        np.add.at(at, first, push)
+        np.add.at(at, second, -push)
+    return _normalised(dict(enumerate(at)))
 
 
 def _normalised(places: dict[int, Any]) -> FloatArray:

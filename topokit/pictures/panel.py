@@ -21,6 +21,7 @@ from topokit.pictures.style import COLOURS, FAINT, INK, MUTED
 
 EXTENT = 1.16  # half the side of a panel, where nodes are at -1 to 1
 HANDOVER = COLOURS[1]
+THINNEST = 0.25  # points; thinner lines would be invisible
 LONGEST_NAME = 1.0  # inches
 READABLE = 5.5  # smallest readable font size, in points
 # Candidate intervals between the nodes that get a number, if not all numbers fit.
@@ -36,6 +37,8 @@ class Panel:
         nearest = np.asarray(KDTree(at).query(at, k=2)[0])[:, 1].clip(max=4 * EXTENT) / self.point
         # The diameter of nodes in points. The quantile keeps a few close nodes from shrinking all nodes.
         disc = min(0.6 * float(np.quantile(nearest, 0.1)), 17.0)
+        if layout.name == "grid":
+            disc = min(disc, 0.4 * float(nearest.min()), 0.2 / self.point)  # the arches of a torus need room
         self.number_size = disc * (0.56 if len(at) <= 100 else 0.44 if len(at) <= 1000 else 0.34)
         # If the node numbers do not fit, draw smaller dots, which hide less of the edges.
         self.disc = disc if self.number_size >= READABLE else max(0.75 * disc, 2.0)
@@ -48,17 +51,28 @@ class Panel:
             axes.add_artist(Circle(tuple(centre), reach, facecolor=FAINT, alpha=0.5, linewidth=0, zorder=0.5))
 
     def draw_unused(self, pairs: IntArray) -> None:
-        """Draw edges that other rounds use, in grey."""
+        """Draw edges that other rounds use, or that have failed, in grey."""
         paths = paths_of(curves_of(pairs, self.layout, self.point, self.disc))
         self.axes.add_collection(LineCollection(paths, colors=FAINT, linewidths=0.8, zorder=0.7))
 
-    def draw_edges(self, edges: Edges, strongest: float) -> None:
-        """Draw exchanges as lines and one-way messages as arrows. Width shows weight; negative weights are dashed."""
-        point, disc, count = self.point, self.disc, max(len(edges.pairs), 1)
+    def widest_line(self, edges: Edges, strongest: float) -> float:
+        """Return the largest width, in points, that the weight `strongest` can have without crowding this panel."""
+        if not len(edges.pairs):
+            return np.inf
+        room = np.clip(12 / len(edges.pairs) ** 0.5, 2 * THINNEST, 0.4 + 0.085 * self.disc)
+        return float(room * strongest / np.abs(edges.weight).max())
+
+    def draw_edges(self, edges: Edges, strongest: float, widest: float) -> None:
+        """Draw exchanges as lines and one-way messages as arrows. Negative weights are dashed.
+
+        Widths are proportional to the weights, and the weight `strongest` is `widest` points wide.
+        """
+        point, disc = self.point, self.disc
         curves = curves_of(edges.pairs, self.layout, point, disc)
-        widest = float(np.clip(12 / count**0.5, 0.25, 0.4 + 0.085 * disc))
-        widths = widest * (0.35 + 0.65 * np.abs(edges.weight) / max(strongest, 1e-300))
-        look: dict[str, Any] = {"alpha": float(np.clip(900 / count, 0.04, 1.0)), "zorder": 1}
+        widths = np.maximum(THINNEST, widest * np.abs(edges.weight) / max(strongest, 1e-300))
+        # Lines that would fill the panel are translucent. Many short ones do not.
+        ink = max(float(widths @ np.linalg.norm(curves[:, 2] - curves[:, 0], axis=1)), 1.0)
+        look: dict[str, Any] = {"alpha": float(np.clip(300 / ink, 0.04, 1.0)), "zorder": 1}
         for chosen, dashes in ((edges.weight >= 0, "solid"), (edges.weight < 0, (0, (2.5, 1.5)))):
             if chosen.any():
                 own = widths[chosen]

@@ -27,11 +27,12 @@ INK, MUTED, FAINT = "#222222", "#6E6E6E", "#DDDDDD"
 MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*", "<", ">", "p", "d")
 DASHES = ("-", (0, (4, 1.5)), (0, (1, 1)), (0, (5, 1.5, 1, 1.5)))
 
+PRINT_DPI = 300  # what journals ask of figures
+SCREEN_DPI = 160  # for notebooks and HTML reports
 UNDATED: dict[str, Any] = {"png": {"Software": None}, "svg": {"Date": None}, "pdf": {"CreationDate": None}}
 
 RC: Any = {
     "figure.dpi": 100,
-    "savefig.dpi": 160,
     "figure.facecolor": "white",
     "figure.constrained_layout.use": True,
     "font.family": "DejaVu Sans",
@@ -105,14 +106,14 @@ def check_suffix(path: str | Path) -> str:
 
 def save_figure(figure: Figure, path: str | Path) -> None:
     """Write a figure atomically, as PNG, SVG or PDF by suffix; the same figure gives the same bytes."""
-    write_bytes(path, figure_bytes(figure, check_suffix(path)[1:]))
+    write_bytes(path, figure_bytes(figure, check_suffix(path)[1:], PRINT_DPI))
 
 
-def figure_bytes(figure: Figure, kind: str) -> bytes:
+def figure_bytes(figure: Figure, kind: str, dpi: int = SCREEN_DPI) -> bytes:
     """Render a figure as "png", "svg" or "pdf", and return the bytes. The output is deterministic."""
     buffer = BytesIO()
     with styled(), warnings.catch_warnings():
         # Names may contain characters that the font lacks. These are drawn as boxes, so no warning is needed.
         warnings.filterwarnings("ignore", message="Glyph .* missing from font")
-        figure.savefig(buffer, format=kind, metadata=UNDATED[kind])
+        figure.savefig(buffer, format=kind, dpi=dpi, metadata=UNDATED[kind])
     return buffer.getvalue()

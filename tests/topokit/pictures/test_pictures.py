@@ -351,3 +351,24 @@ def test_labels_lose_only_what_all_share():
     )
     for kept in ({"ring-8": ring, "ring-6": design("ring", 6)}, {"ring-8": ring, "ours": ring}):
         assert short_labels(kept) == ("", kept)
+
+
+def test_a_list_of_matrices_is_one_period_and_a_warning_says_so():
+    both = [design(name, 4).round(0).to_dense() for name in ("ring", "star")]
+    with pytest.warns(UserWarning, match="the 2 matrices are drawn as the rounds of one period") as caught:
+        assert len(plot_spectra(both).axes[0].get_yticks()) == 1
+    assert caught[0].filename == __file__
+    assert len(plot_spectra(dict(zip("ab", both, strict=True))).axes[0].get_yticks()) == 2
+
+
+def test_consensus_is_drawn_for_a_range_of_rounds():
+    figure = plot_consensus("one-peer-exponential", 64, rounds=range(2, 4))
+    assert figure.axes[0].get_xlim() == pytest.approx((2, 4), abs=0.1)
+    assert "exact" not in caption(figure)  # that takes six rounds
+    with pytest.raises(InputError, match="stop <= 100000"):
+        plot_consensus("ring", 4, rounds=10**9)
+
+
+def test_a_png_of_one_column_has_300_pixels_per_inch(tmp_path):
+    save_figure(plot_graph("ring", 3, width=3.3), tmp_path / "a.png")
+    assert int.from_bytes((tmp_path / "a.png").read_bytes()[16:20]) == 990

@@ -5,12 +5,13 @@ import numpy as np
 import pytest
 from matplotlib.collections import EllipseCollection, LineCollection, PolyCollection
 from matplotlib.colors import to_hex
+from scipy.spatial.distance import pdist
 
 from topokit import pictures
 from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import InputError
 from topokit.graphs.files import relabel
-from topokit.pictures import caption, plot_graph
+from topokit.pictures import caption, plot_graph, plot_weights
 from topokit.pictures.edges import edges_of
 from topokit.pictures.layouts import LAYOUTS, lay_out
 from topokit.pictures.style import FAINT, INK
@@ -103,7 +104,9 @@ def test_too_many_edges_are_refused(monkeypatch):
         ("star", 64, "star"),
         ("two-level", 16, "hosts"),
         ("inner-outer-exponential", 12, "hosts"),
-        ("torus", 64, "spring"),
+        ("torus", 64, "grid"),
+        ("ring", 6, "circle"),
+        ("path", 6, "circle"),
         ("hypercube", 16, "spring"),
         ("tree", 15, "spring"),
         ("matcha", 16, "spring"),
@@ -246,3 +249,43 @@ def test_teleportation_shows_its_active_nodes_and_hand_overs(active):
         assert [np.linalg.norm(at - head[0], axis=1).argmin() for head in heads] == [new for _, new in arrows]
     assert [text.get_text() for text in figure.legends[0].get_texts()] == ["active", "hand-over", "mixing"]
     assert "dark nodes are active; orange arrows hand a model over" in caption(figure)
+
+
+@pytest.mark.parametrize("periodic", [False, True])
+@pytest.mark.parametrize(("rows", "columns"), [(2, 3), (3, 3), (3, 8), (8, 3)])
+def test_grids_and_tori_are_drawn_in_rows_and_columns(rows, columns, periodic):
+    graph = nx.grid_2d_graph(rows, columns, periodic=periodic)
+    at = lay_out(design_graph(nx.convert_node_labels_to_integers(graph))).at
+    spacing = 2 / (max(rows, columns) - 1)
+    np.testing.assert_allclose((at - at[0]) / spacing, [(column, -row) for row, column in graph], atol=1e-9)
+
+
+@pytest.mark.parametrize("nodes", [60, 500])
+def test_sparse_graphs_have_short_edges_and_no_overlapping_nodes(nodes):
+    graph = nx.barabasi_albert_graph(nodes, 1, seed=1)
+    at = lay_out(design_graph(graph)).at
+    assert np.mean([np.linalg.norm(at[u] - at[v]) for u, v in graph.edges]) < 0.4 * pdist(at).mean()
+    assert pdist(at).min() > 0.4 / nodes**0.5
+
+
+def test_widths_are_proportional_to_weights_across_panels():
+    ring, complete = (axes.collections[-1].get_linewidths()[0] for axes in plot_graph(["ring", "complete"], 16).axes)
+    assert ring / complete == pytest.approx(16 / 3)
+
+
+def test_heat_maps_have_a_row_for_each_receiver_and_one_scale():
+    named = {"directed": design("exponential", 6), "negative": design("star", 5, weights="laplacian")}
+    figure = plot_weights(named, width=3.3)
+    images = [axes.images[0] for axes in figure.axes[:2]]
+    for image, schedule in zip(images, named.values(), strict=True):
+        np.testing.assert_array_equal(image.get_array().filled(0), schedule.round(0).to_dense())
+    assert images[0].get_clim() == images[1].get_clim()
+    assert "Orange is negative" in caption(figure)
+    figure.draw_without_rendering()
+    assert all(figure.bbox_inches.padded(0.01).contains(*corner) for corner in figure.get_tightbbox().corners())
+
+
+def test_a_large_heat_map_loses_no_link():
+    schedule = design("ring", 600)
+    cells = plot_weights(schedule).axes[0].images[0].get_array().filled(0)
+    np.testing.assert_array_equal(cells, schedule.round(0).to_dense().reshape(200, 3, 200, 3).max(axis=(1, 3)))

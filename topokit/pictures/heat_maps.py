@@ -1,0 +1,119 @@
+"""Mixing matrices as heat maps."""
+
+from __future__ import annotations
+
+import re
+from math import ceil
+from typing import Any
+
+import numpy as np
+
+from topokit.matrix import FloatArray, MixingMatrix
+from topokit.pictures.figures import CAPTIONS, Schedules, Weights, fitted, labelled, require_few, require_nodes
+from topokit.pictures.round_panels import RoundPanel, round_panels, rounds_to_draw
+from topokit.pictures.style import COLOURS, INK
+from topokit.schedule import Schedule
+
+CELLS_PER_INCH = 60  # smaller cells would vanish between the pixels, so they are merged
+NUMBER_ROOM = 0.28  # inches per cell at which its weight is printed
+NAME_ROOM = 0.14  # inches per cell at which every node is labelled
+ZERO = 1e-9  # a solver can return a weight of 0 with this error
+PALE = "#E3E9EE"  # the colour of tiny weights, which must differ from the white of a missing link
+
+
+def plot_weights(
+    schedules: Schedules,
+    nodes: int | None = None,
+    *,
+    weights: Weights = None,
+    rounds: range | None = None,
+    width: float | None = None,
+    ax: Any = None,
+) -> Any:
+    """Draw the mixing matrix of each round as a heat map, with one colour scale for the whole figure.
+
+    Parameters
+    ----------
+    schedules, nodes, weights, rounds, width, ax
+        As in `plot_graph`.
+
+    Returns
+    -------
+    matplotlib.figure.Figure
+        Row i, column j is the weight that node i gives to the value from node j. White is 0, and orange is negative.
+
+    Examples
+    --------
+    >>> plot_weights("complete", 2).axes[0].images[0].get_array().tolist()
+    [[0.5, 0.5], [0.5, 0.5]]
+    """
+    named = labelled(schedules, nodes, weights)
+    require_few(len(named), "schedules")
+    for label, schedule in named.items():
+        require_nodes(label, schedule.nodes, "weights")
+    shown = {label: rounds_to_draw(schedule, rounds, len(named)) for label, schedule in named.items()}
+    with round_panels(named, shown, width, ax) as panels:
+        cells = {each: _cells(named[each.label].round(shown[each.label][each.position]), each.side) for each in panels}
+        lowest = min(0.0, *(values.min() for values, _ in cells.values()))
+        strongest = max(np.abs(values).max() for values, _ in cells.values())
+        for panel, (values, block) in cells.items():
+            image = _draw_cells(panel, values, block, strongest)
+            _label_nodes(panel, named[panel.label])
+        first = panels[0].axes
+        bar = first.figure.colorbar(image, ax=[panel.axes for panel in panels], label="weight", shrink=0.6, pad=0.02)
+        bar.ax.set_ylim(lowest, strongest)
+        if ax is None:
+            first.figure.set_layout_engine("compressed")  # the default cuts off labels of square panels
+            first.figure.set_figheight(0.85 * first.figure.get_figheight())  # the bar has made the panels smaller
+    occurs = {
+        "Row i, column j is the weight that node i gives to the value from node j. White is 0.": True,
+        "Orange is negative.": lowest < 0,
+        "A cell shows the strongest weight in a block of nodes.": any(block > 1 for _, block in cells.values()),
+        "Of n nodes with two copies, node i has the rows i and n + i.": any(s.copies > 1 for s in named.values()),
+    }
+    CAPTIONS[first] = " ".join(words for words, found in occurs.items() if found)
+    return first.figure if ax is None else ax
+
+
+def _cells(W: MixingMatrix, side: float) -> tuple[FloatArray, int]:
+    """Return the weight with the largest modulus in each block of a matrix, and the side of a block in nodes."""
+    block = ceil(W.nodes / (CELLS_PER_INCH * side))
+    size = ceil(W.nodes / block)
+    high, low = np.zeros((2, size, size))
+    np.maximum.at(high, (W.target // block, W.source // block), W.weight)
+    np.minimum.at(low, (W.target // block, W.source // block), W.weight)
+    values = np.where(high >= -low, high, low)
+    return np.where(np.abs(values) < ZERO, 0, values), block
+
+
+def _draw_cells(panel: RoundPanel, values: FloatArray, block: int, strongest: float) -> Any:
+    from matplotlib.colors import LinearSegmentedColormap
+
+    colours = LinearSegmentedColormap.from_list("weights", [COLOURS[1], PALE, COLOURS[0]])
+    end = len(values) * block - 0.5
+    look = {"cmap": colours, "vmin": -strongest, "vmax": strongest, "interpolation": "none"}
+    image = panel.axes.imshow(np.ma.masked_equal(values, 0), extent=(-0.5, end, end, -0.5), **look)
+    panel.axes.grid(visible=False)
+    panel.axes.spines[:].set_visible(True)
+    if panel.side / len(values) >= NUMBER_ROOM:
+        size = min(9, 21 * panel.side / len(values))
+        for i, j in np.argwhere(values):
+            colour = "white" if abs(values[i, j]) > 0.7 * strongest else INK
+            number = re.sub(r"\b0\.", ".", f"{values[i, j]:.2f}")
+            panel.axes.text(j, i, number, ha="center", va="center", size=size, color=colour, in_layout=False)
+    return image
+
+
+def _label_nodes(panel: RoundPanel, schedule: Schedule) -> None:
+    axes, rows = panel.axes, schedule.nodes * schedule.copies
+    axes.tick_params(length=0, labelsize=7)
+    if schedule.labels is not None and panel.side / rows >= NAME_ROOM:
+        names = [fitted(str(name), panel.side / 5, 7, 1) for name in schedule.labels] * schedule.copies
+        axes.set_xticks(range(rows), names, rotation=90)
+        axes.set_yticks(range(rows), names)
+    else:
+        axes.locator_params(integer=True, nbins=ceil(2 * panel.side))
+    if schedule.period == 1:
+        axes.set_xlabel("sender")
+    if panel.position == 0:
+        axes.set_ylabel("receiver")

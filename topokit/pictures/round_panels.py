@@ -1,0 +1,92 @@
+"""Figures with one square panel per round: which rounds they show, and how the panels are arranged and labelled."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from math import ceil
+from typing import Any, NamedTuple
+
+from topokit.errors import InputError
+from topokit.pictures.figures import canvas, fitted, font_size
+from topokit.schedule import Schedule
+
+MAX_ROUNDS_DRAWN = 24  # default maximum number of rounds per schedule
+MAX_RANDOM_DRAWN = 4  # default number of rounds for a schedule without a period
+MAX_ROUNDS_ASKED = 60
+MAX_TOGETHER = 96  # default maximum number of rounds for all schedules together
+
+
+class RoundPanel(NamedTuple):
+    """The axes for one round of the schedule `label`."""
+
+    axes: Any
+    label: str
+    position: int  # among the rounds that are shown
+    side: float  # in inches
+
+
+def rounds_to_draw(schedule: Schedule, rounds: range | None, together: int) -> range:
+    """Check the requested rounds, or choose them for one of `together` schedules."""
+    if rounds is None:
+        most = min(MAX_ROUNDS_DRAWN, max(MAX_TOGETHER // together, MAX_RANDOM_DRAWN))
+        rounds = range(MAX_RANDOM_DRAWN if schedule.period is None else min(schedule.period, most))
+    if not len(rounds) or min(rounds) < 0:
+        raise InputError(f"there is no round to draw from {rounds.start} to {rounds.stop}; expected 0 <= start < stop")
+    if len(rounds) > MAX_ROUNDS_ASKED:
+        raise InputError(f"{len(rounds)} rounds do not fit in one figure; draw at most {MAX_ROUNDS_ASKED}")
+    return rounds
+
+
+@contextmanager
+def round_panels(
+    named: Mapping[str, Schedule], shown: Mapping[str, range], width: float | None, ax: Any
+) -> Iterator[list[RoundPanel]]:
+    """Yield a labelled panel for each round that is `shown`. A schedule with several rounds begins a new row."""
+    longest = max(map(len, shown.values()))
+    flat = longest == 1  # single-round schedules can share a row
+    nodes = max(schedule.nodes for schedule in named.values())
+    columns, side = _grid(len(shown) if flat else longest, 4 if flat else 5, nodes, width)
+    row_length = 1 if flat or ax is not None else columns
+    cells = _cells(shown, row_length)
+    with canvas(ax, columns * side, ceil(len(cells) / columns) * (side + 0.5), len(cells), columns) as all_axes:
+        panels = []
+        for axes, cell in zip(all_axes, cells, strict=True):
+            if cell is None:
+                axes.remove()
+                continue
+            panel = RoundPanel(axes, *cell, side if ax is None else min(axes.bbox.size) / axes.figure.dpi)
+            _label(panel, shown[panel.label], named[panel.label].period, row_length)
+            panels.append(panel)
+        yield panels
+
+
+def _label(panel: RoundPanel, rounds: range, period: int | None, row_length: int) -> None:
+    size = font_size(panel.axes)
+    if panel.position == 0:
+        panel.axes.set_title(fitted(panel.label, row_length * panel.side - 0.15, size + 1), pad=2)
+    if period != 1:
+        part = f" of {period}" if period is not None and period > len(rounds) else ""
+        panel.axes.set_xlabel(f"round {rounds[panel.position]}{part}", fontsize=size - 1, labelpad=1)
+
+
+def _grid(panels: int, most: int, nodes: int, width: float | None) -> tuple[int, float]:
+    """Return the number of columns, which is at most `most`, and the side of a panel in inches."""
+    if width is not None:
+        most = min(most, max(1, int(width)))  # at least one inch per panel
+    columns = ceil(panels / ceil(panels / most))  # fills the last row best
+    if width:
+        return columns, width / columns
+    if columns == 1:
+        return columns, 4.6
+    small, large = (3.2, 3.4) if columns <= 3 else (2.4, 2.8)
+    return columns, small if nodes <= 40 else large
+
+
+def _cells(shown: Mapping[str, range], row_length: int) -> list[tuple[str, int] | None]:
+    """Return (label, index of the round) for each panel. None pads the last row of each schedule."""
+    cells: list[tuple[str, int] | None] = []
+    for label, rounds in shown.items():
+        cells += [(label, position) for position in range(len(rounds))]
+        cells += [None] * (-len(cells) % row_length)
+    return cells
