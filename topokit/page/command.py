@@ -17,6 +17,8 @@ def design_command(schedule: Schedule) -> str | None:
 
     A command is returned only for a named topology that was not optimised, searched or modified.
     """
+    if schedule.kind == "failures":
+        return None
     told = schedule.provenance
     name, given, seed = (told.get(key) for key in ("topology", "parameters", "seed"))
     if not isinstance(name, str) or not isinstance(given, dict) or told.keys() & CHANGED or not TOPOLOGIES.knows(name):

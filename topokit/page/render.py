@@ -17,11 +17,12 @@ from typing import TYPE_CHECKING, Any
 from topokit import __version__
 from topokit.analysis.comparison import incomparable
 from topokit.analysis.figures import FIGURES
-from topokit.analysis.report import Report, key_figures, verdict
+from topokit.analysis.report import Report, key_figures
+from topokit.answers import answer, main_lines, winner
 from topokit.errors import InputError, count
 from topokit.files import write_text
 from topokit.page.command import design_command
-from topokit.pictures import caption, plot_consensus, plot_graph, plot_spectra
+from topokit.pictures import caption, plot_consensus, plot_graph, plot_spectra, plot_weights
 from topokit.pictures.style import figure_bytes
 from topokit.schedule import Schedule
 from topokit.tables import distinct, show
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 MAX_ENTRIES = 12
+ROUNDS_DRAWN = 10  # the pictures show at most this many rounds
 OPEN_ROUNDS = 16  # the table of rounds is initially expanded if it has at most this many rounds
 MAX_ROUNDS_LISTED = 500
 MAX_TEXT = 600  # longer values are truncated to this many characters
@@ -82,12 +84,12 @@ def render_page(entries: Sequence[PageEntry], *, title: str | None = None) -> st
     parts = [] if alone else [_overview(dict(zip(names, entries, strict=True)))]
     for k, (name, entry) in enumerate(zip(names, entries, strict=True)):
         parts.append(_section(name, entry, f"schedule-{k}", headed=not alone or heading != name))
-    labels = {label for entry in entries for label, _ in entry.report.lines()}
+    labels = {label for entry in entries for label, _ in (*entry.report.lines(), *main_lines(entry.report))}
     folder = files("topokit.page")
     return Template((folder / "page.html").read_text(encoding="utf-8")).substitute(
         title=text(heading),
         style=(folder / "page.css").read_text(encoding="utf-8").strip(),
-        lead=f'<p class="lead">{text(verdict(entries[0].report))}</p>' if alone else "",
+        lead=_lead(answer(entries[0].report) if alone else _best(names, entries)),
         parts="\n".join(parts),
         glossary=_glossary(labels),
         version=text(__version__),
@@ -99,45 +101,60 @@ def save_page(path: str | Path, entries: Sequence[PageEntry], *, title: str | No
     write_text(path, render_page(entries, title=title))
 
 
+def _lead(sentence: str) -> str:
+    return f'<p class="lead">{text(sentence)}</p>' if sentence else ""
+
+
+def _best(names: Sequence[str], entries: Sequence[PageEntry]) -> str:
+    """Name the schedule with the largest gap. That of TELEPORTATION concerns only its active nodes."""
+    reports = {name: entry.report for name, entry in zip(names, entries, strict=True)}
+    gaps = {
+        name: r.gap_per_round for name, r in reports.items() if r.gap_per_round is not None and r.kind != "teleport"
+    }
+    return f"{winner(gaps, 'spectral gap', 'largest')}." if gaps else ""
+
+
 def _overview(entries: Mapping[str, PageEntry]) -> str:
     figures = {name: key_figures(entry.report) for name, entry in entries.items()}
     for name in incomparable((name, entry.report) for name, entry in entries.items()):
         figures[name] = key_figures(entries[name].report.having(transient=None))
-    columns = list(dict.fromkeys(column for each in figures.values() for column in each))
-    rows = [
-        [f'<a href="#schedule-{k}">{text(name)}</a>', *(text(each.get(column, "–")) for column in columns)]
-        for k, (name, each) in enumerate(figures.items())
-    ]
     mixing = {name: entry.schedule for name, entry in entries.items() if entry.schedule.mixing != "push-pull"}
     draw = partial(plot_consensus, mixing, seed=next(iter(entries.values())).report.seed, width=WIDTH)
     return (
         '<section aria-labelledby="overview"><h2 id="overview">Side by side</h2>\n'
-        f"{table(['schedule', *map(text, columns)], rows, 'Key metrics of all schedules')}\n"
+        f"{_metrics(figures)}\n"
         f"{_picture(draw, 'Consensus distance by round of all schedules')}</section>"
     )
+
+
+def _metrics(figures: Mapping[str, Mapping[str, str]]) -> str:
+    """Return a table with a column for each schedule, because there are more metrics than schedules."""
+    metrics = dict.fromkeys(metric for each in figures.values() for metric in each)
+    gap_first = sorted(metrics, key=lambda metric: "spectral gap" not in metric)
+    links = [f'<a href="#schedule-{k}">{text(name)}</a>' for k, name in enumerate(figures)]
+    rows = [[text(metric), *(text(each.get(metric, "–")) for each in figures.values())] for metric in gap_first]
+    return table(["metric", *links], rows, "Key metrics of all schedules")
 
 
 def _section(name: str, entry: PageEntry, anchor: str, *, headed: bool) -> str:
     schedule, report = entry.schedule, entry.report
     level = "h3" if headed else "h2"
-    head = f'<h2 id="{anchor}-name">{text(name)}</h2><p class="lead">{text(verdict(report))}</p>' if headed else ""
+    head = f'<h2 id="{anchor}-name">{text(name)}</h2>{_lead(answer(report))}' if headed else ""
     named = {name: schedule}
     consensus = partial(plot_consensus, named, seed=report.seed, width=WIDTH)
-    kind = "wide" if schedule.period == 1 else "rounds"
-    cards = "".join(
-        f"<div><dt>{text(key)}</dt><dd>{text(cell)}</dd></div>\n" for key, cell in key_figures(report).items()
-    )
-    notes = "".join(f"<li>{text(note)}</li>" for note in report.notes)
+    kind = "wide" if schedule.period == 1 and schedule.trees is None else "rounds"
+    rounds = range(ROUNDS_DRAWN) if (schedule.period or 0) > ROUNDS_DRAWN else None
     parts = [
-        f'<dl class="cards">{cards}</dl>',
-        f'<div class="together"><{level}>Who sends to whom</{level}>'
-        f"{_picture(partial(plot_graph, named), f'Rounds of {name}: who sends to whom', kind)}</div>",
+        fact_table(_linked(main_lines(report)), f"Main metrics of {name}"),
+        f'<div class="together"><{level}>Who sends to whom</{level}><div class="pictures">'
+        + _picture(partial(plot_graph, named, rounds=rounds), f"Rounds of {name}: who sends to whom", kind)
+        + _picture(partial(plot_weights, named, rounds=rounds), f"Mixing weights of {name} as a heat map", kind)
+        + "</div></div>",
         f'<div class="together"><{level}>How fast it averages</{level}><div class="pictures">'
         + _picture(consensus, f"Consensus distance of {name} by round")
         + _picture(partial(plot_spectra, named, width=WIDTH), f"Eigenvalues of a period of {name}")
         + "</div></div>",
-        f"<{level}>Analysis</{level}>{_lines(report)}",
-        f"<{level}>Notes</{level}><ul>{notes}</ul>" if notes else "",
+        f"<{level}>All metrics</{level}>{_lines(report)}",
         _rounds(report),
         f"<{level}>The schedule</{level}>{_origin(schedule, report)}",
     ]
@@ -160,9 +177,14 @@ def _picture(draw: Callable[[], Figure], what: str, kind: str = "wide") -> str:
     return f'<figure class="{kind}">{image}<figcaption>{text(caption(figure))}</figcaption></figure>'
 
 
+def _linked(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Escape the lines of a report, and link their labels to the glossary."""
+    links = {figure.label: f'<a href="#{identifier(figure.label)}">{text(figure.label)}</a>' for figure in FIGURES}
+    return [(links.get(label, text(label)), text(words)) for label, words in lines]
+
+
 def _lines(report: Report) -> str:
-    lines = [(label, words) for label, words in report.lines() if label != "note"]
-    facts = [(f'<a href="#{identifier(label)}">{text(label)}</a>', text(words)) for label, words in lines]
+    facts = _linked(line for line in report.lines() if line[0] != "note")
     faults = [(f"not {text(what.replace('_', ' '))}", text(where)) for what, where in report.faults.items()]
     return fact_table([*facts, *faults], f"Analysis of {report.name}")
 

@@ -14,6 +14,7 @@ import pytest
 
 from topokit import analyze
 from topokit.analysis.report import verdict
+from topokit.answers import answer
 from topokit.designer import design, design_graph
 from topokit.errors import InputError
 from topokit.page import PageEntry, render_page, save_page
@@ -85,7 +86,7 @@ def test_the_page_is_whole_and_says_what_the_report_says(pages, name):
         for _, words in reported.report.lines():
             assert " ".join(words.split()) in page.text
         assert reported.report.hash in page.text
-        assert verdict(reported.report) in page.text
+        assert answer(reported.report) in page.text
         assert json.dumps(reported.report.name)[1:-1] in page.text
     # Nothing from elsewhere: every address is inside.
     for attributes in page.all("img", "a", "link"):
@@ -107,16 +108,26 @@ def test_the_page_is_whole_and_says_what_the_report_says(pages, name):
         assert b64decode(data).startswith({"data:image/svg+xml": b"<?xml", "data:image/png": b"\x89PNG"}[kind])
 
 
-def test_tiles_are_labelled_in_full(pages):
-    _, html = pages["one-peer-exponential"]
-    assert "<dt>transient iterations, non-i.i.d. data</dt>" in html
-    assert "<dt>spectral gap per round</dt>" in html
+def test_the_page_opens_with_the_answer_of_the_terminal(pages, monkeypatch, capsys):
+    for name, value in {"TTY_COMPATIBLE": "1", "TERM": "dumb", "COLUMNS": "300"}.items():
+        monkeypatch.setenv(name, value)
+    assert main(["analyze", "one-peer-exponential", "-n", "4"]) == 0
+    sentence, lines, _ = (" ".join(part.split()) for part in capsys.readouterr().out.split("\n\n"))
+    assert lines.startswith("spectral gap 1 ")
+    opening, _, _ = Document(pages["one-peer-exponential"][1]).text.partition(" Who sends to whom")
+    assert opening.endswith(f"{sentence} Main metrics of one-peer-exponential-4 {lines}")
+
+
+def test_the_overview_has_a_row_for_each_metric_with_its_full_name(pages):
+    rows = re.findall('<th scope="row">(.*?)</th>', pages["two"][1])
+    assert rows[0] == "spectral gap per round"
+    assert "transient iterations, non-i.i.d. data" in rows
 
 
 def test_pictures_are_those_that_exist(pages):
     counts = {name: len(Document(html).all("img")) for name, (_, html) in pages.items()}
-    # The rounds, a consensus curve and a spectrum; no spectrum where rounds are drawn or there are two copies.
-    assert counts == {"one-peer-exponential": 3, "ceca-2p": 2, "tree-push-pull": 1, "two": 1 + 2 + 1}
+    # The rounds, their weights, a consensus curve and a spectrum; no spectrum for random rounds or two copies.
+    assert counts == {"one-peer-exponential": 4, "ceca-2p": 3, "tree-push-pull": 2, "two": 1 + 3 + 2}
     for name, words in {
         "two": "No picture: random-matching-6 has random rounds",
         "ceca-2p": "No picture: ceca-2p-6 keeps two copies",
@@ -170,7 +181,7 @@ def test_names_and_notes_cannot_break_out(monkeypatch):
     report = replace(analyze(schedule, HOSTILE), notes=(HOSTILE,), faults={HOSTILE: HOSTILE})
     page = Document(render_page([PageEntry(schedule, report)], title=HOSTILE))
     assert not page.all("script")
-    assert len(page.all("img")) == 3
+    assert len(page.all("img")) == 4
     assert not any(key.startswith("on") for _, attributes in page.elements for key in attributes)
     assert page.text.count("</title></style><script>alert(1)</script><img src=x onerror='alert(2)'>\"&amp;") > 5
     assert "\x00" not in page.text
@@ -181,7 +192,7 @@ def test_names_and_notes_cannot_break_out(monkeypatch):
 def test_pages_of_large_schedules_stay_small():
     html = render_page([entry("complete", 57)])
     assert len(html) < 1_500_000
-    assert len(Document(html).all("img")) == 3
+    assert len(Document(html).all("img")) == 4
 
 
 def test_large_pictures_are_pixels_or_left_out(monkeypatch):
