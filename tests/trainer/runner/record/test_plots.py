@@ -10,11 +10,12 @@ import pytest
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit.network import Network
-from topokit.pictures import plot_comparison
+from topokit.pictures import caption, plot_comparison
 from topokit.pictures.style import figure_bytes, line_styles, new_figure, save_figure
 from topokit_cli.main import main
 from topokit_trainer import compare_runs, train
 from topokit_trainer.runner.record.plots import plot_run, plot_runs
+from topokit_trainer.runner.record.runs import Record, Runs
 
 from support.cases.problems import blobs, linear, settings
 
@@ -149,3 +150,16 @@ def test_the_limits_of_the_axes_can_be_set(runs, tmp_path, monkeypatch):
     accuracy, loss = drawn[0].axes
     assert (accuracy.get_ylim(), loss.get_ylim()[1], loss.get_xlim()) == ((0.8, 1), 7, (2, 5))
     assert [main([*command, "--ylim", bad]) for bad in ("1:0", "1", "nan:")] == [2] * 3
+
+
+def test_rounding_errors_do_not_stretch_the_consensus_axis():
+    def record(name, distances):
+        rows = [
+            {"step": step, "loss": 1.0, "accuracy": 0.5, "consensus_distance": d} for step, d in enumerate(distances)
+        ]
+        return Record(name, settings(), design(name, 4), rows)
+
+    both = Runs([record("ring", [0, 0.5, 0.01]), record("complete", [0, 1e-7, 2e-7])])
+    figure = plot_runs(both, "consensus_distance")
+    assert 0.005 < figure.axes[0].get_ylim()[0] < 0.01
+    assert "rounding errors" in caption(figure)

@@ -32,6 +32,7 @@ ACROSS = {
     "seconds": "seconds",
     "predicted": "predicted seconds",
 }
+ROUNDING = 1e-5  # float32 leaves a consensus distance below this after exact averaging
 BASELINES = ("dsgd", "allreduce")
 
 
@@ -146,7 +147,8 @@ def plot_runs(
             axes.set(xlabel=ACROSS[against], ylabel=_axis_label(key, last))
         add_legend(panels[0], lines, ax is None, title)
     if against == "predicted":
-        CAPTIONS[panels[0]] = "Seconds are predicted as computation plus communication, without overlap."
+        predicted = "Seconds are predicted as computation plus communication, without overlap."
+        CAPTIONS[panels[0]] = f"{predicted} {CAPTIONS.get(panels[0], '')}".strip()
     return panels[0].figure if ax is None else ax
 
 
@@ -222,7 +224,13 @@ def _fit_axes(axes: Any, key: str, against: str, last: Sequence[Metrics], points
         scale_to(axes.xaxis, x.tolist())
         axes.dataLim.intervalx = x[x > 0].min(), x.max()
     if key == "consensus_distance":
+        is_noise = heights[:, 0] < min(ROUNDING, 1e-3 * heights[:, 0].max())
+        heights = heights[~is_noise]
         scale_to(axes.yaxis, heights[:, 0].tolist())
+        if is_noise.any() and axes.get_yscale() == "log":
+            CAPTIONS[axes] = f"Consensus distances below {ROUNDING:g} are rounding errors, and lie below the axis."
+        elif is_noise.any():
+            heights = np.append(heights, 0)  # a linear axis can show them
     if axes.get_yscale() == "log":
         heights = heights[heights > 0]
     axes.dataLim.intervaly = heights.min(), heights.max()
