@@ -80,10 +80,11 @@ def _candidate_gap(candidate: Candidate) -> float | None:
     if not candidate.ranked:
         return None
     out.status(f"computing the spectral gap of {candidate.label}")
-    return 1.0 if candidate.exact else _gap(candidate.schedule)
+    return 1.0 if candidate.exact else gap_of(candidate.schedule)
 
 
-def _gap(schedule: Schedule | None) -> float | None:
+def gap_of(schedule: Schedule | None) -> float | None:
+    """Return the spectral gap per round, or None if there is none or the schedule is too large."""
     if schedule is None or schedule.nodes > LARGE:
         return None
     report = topokit.Report.of(schedule.rule)
@@ -157,7 +158,7 @@ def _schedule_sentence(schedule: Schedule) -> str:
         return schedule.sentence()
     if schedule.claims.exact_averaging and schedule.period:
         return f"{schedule.name} {pace(schedule.period, exact=True)} (spectral gap 1)"
-    gap = _gap(schedule)
+    gap = gap_of(schedule)
     if gap is None:
         return schedule.sentence()
     sentence = gap_sentence(schedule.name, gap, schedule.period)

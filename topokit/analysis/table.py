@@ -20,6 +20,10 @@ VARIED = (  # the columns that can differ between schedules of the same topology
     Column("weights", "weights", "weights", of_row=True),
     Column("seed", "seed", "seed", of_row=True),
 )
+FAILURES = (
+    Column("link_failures", "link failures", "link failures", of_row=True),
+    Column("node_failures", "node failures", "node failures", of_row=True),
+)
 EIGENVALUES = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
 # The columns of a LaTeX table if the user selects none. Together, they fit the width of a page.
 MAIN = ("name", "max_degree", "period", "gap_per_round", "exact_averaging", "worst_case_rounds", "seconds_to_shrink")
@@ -50,7 +54,7 @@ class Compared:
 
 def columns_named(keys: Sequence[str]) -> tuple[Column, ...]:
     """Find columns by key or heading. An exact match is tried first, then a prefix, then a substring."""
-    known = {column.key: column for column in (NAME, *all_columns(), *VARIED, EIGENVALUES)}
+    known = {column.key: column for column in (NAME, *all_columns(), *VARIED, *FAILURES, EIGENVALUES)}
     headings = {key: column.heading for key, column in known.items()}
     return tuple(known[find_column(key, headings)] for key in keys)
 
@@ -111,16 +115,28 @@ class Comparison:
     def _repr_html_(self) -> str:
         return to_html(*self.table())
 
+    def _names_for_paper(self) -> list[str]:
+        """Return the names of the rows without a number of nodes that all share: ``base-2`` for ``base-2-24``."""
+        sizes = {row.schedule.nodes for row in self.compared if row.schedule is not None}
+        names = []
+        for row in self.compared:
+            name = row.name
+            if len(sizes) == 1 and row.schedule is not None and name.partition(" (")[0] == row.schedule.name:
+                name = row.schedule.name.removesuffix(f"-{row.schedule.nodes}") + name.removeprefix(row.schedule.name)
+            names.append(name)
+        return names
+
     def _over_seeds(self, shown: Sequence[Column], *, latex: bool = False) -> tuple[list[str], list[list[Cell | Mean]]]:
         """Return the headings and rows of the table, with rows that differ only in their seed merged."""
         columns = [column for column in shown if column.key != "seed"]
         groups: dict[Any, list[dict[str, Cell]]] = {}
-        for place, compared in enumerate(self.compared):
-            row = self.rows[place]
+        for place, (compared, name) in enumerate(zip(self.compared, self._names_for_paper(), strict=True)):
+            row = self.rows[place] | ({"name": name} if latex else {})
             if not compared.shows_transient:
                 row = row | {column.key: None for column in columns if is_transient(column)}
             drawn = row.get("seed") is not None
-            groups.setdefault((row["name"], row.get("nodes"), row.get("weights")) if drawn else place, []).append(row)
+            same = tuple(row.get(column.key) for column in (NAME, *VARIED, *FAILURES) if column.key != "seed")
+            groups.setdefault(same if drawn else place, []).append(row)
         table = [[_summary([row[column.key] for row in rows]) for column in columns] for rows in groups.values()]
         return [column.latex if latex else column.heading for column in columns], table
 

@@ -18,12 +18,14 @@ import numpy as np
 from topokit.errors import InputError, ScheduleError, located
 from topokit.files import as_text, read_json, write_bytes
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport, Tree, Trees
+from topokit.kinds.failing import Failing
 from topokit.kinds.kind import FIELDS, round_content
 from topokit.matrix import MixingMatrix
 from topokit.matrix.null_filter import NullFilter
 from topokit.schedule.binary import Content, Stored, decode, encode
 from topokit.schedule.formats import (
     CyclicFile,
+    FailuresFile,
     MatchingsFile,
     PairwiseFile,
     RoundFile,
@@ -102,6 +104,10 @@ def from_text(text: str | bytes) -> tuple[ScheduleFile, Kind]:
 
 
 def _rule(file: ScheduleFile, stored: Stored | None) -> Kind:
+    if isinstance(file, FailuresFile):
+        with located("base"):
+            base = _rule(file.base, stored)
+        return Failing(base, file.link_failures, file.node_failures, file.seed)
     if isinstance(file, CyclicFile):
         rounds = _rounds(file.nodes * file.copies, file.rounds, stored)
         return Cyclic(rounds, copies=file.copies, mixing=file.mixing)

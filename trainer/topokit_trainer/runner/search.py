@@ -114,6 +114,10 @@ def plan_search(schedule: Schedule, *, all_powers: bool = False) -> SearchPlan:
     >>> [team.active for team in plan.together.rule.teams], plan.everyone.rule.active
     ([1, 2, 4], 12)
     """
+    if schedule.kind == "failures":
+        raise InputError(
+            "--search-active trains with TELEPORTATION, where a lost message loses a model; omit the failures"
+        )
     name, parameters = schedule.provenance.get("topology"), dict(schedule.provenance.get("parameters") or {})
     usual: dict[str, Any] = {}
     if name and TOPOLOGIES.knows(name):
