@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import TYPE_CHECKING
 
 import topokit
-from topokit.errors import CheckError, InputError
+from topokit.errors import CheckError, InputError, listed
 from topokit_cli.answers import LARGE, has_small_matrix, show_matrix, show_report
 from topokit_cli.for_data import read_label_counts
 from topokit_cli.network_options import NetworkOptions
@@ -19,11 +20,15 @@ from topokit_cli.options import (
     SEED,
     SEVERAL_WEIGHTS,
     SOURCES,
+    LinkOptions,
     option,
     refuse,
 )
 from topokit_cli.output import out
 from topokit_cli.sources import check_figure, check_folder, is_name, labelled, resolve_all, write_figure
+
+if TYPE_CHECKING:
+    from topokit.analysis.node_loss import NodeLoss
 
 
 class Property(StrEnum):
@@ -41,6 +46,7 @@ def analyze(
     nodes: int | None = NODES,
     graph: str | None = GRAPH,
     weights: list[str] = SEVERAL_WEIGHTS,
+    links: LinkOptions = ...,  # type: ignore[assignment]
     require: list[Property] = option(
         [], "--require", "Exit with status 3 unless this property holds; may be repeated."
     ),
@@ -51,7 +57,10 @@ def analyze(
         None, "--max-contraction", "Exit with status 3 if the contraction per period is above X.", "X", min=0
     ),
     without: str | None = option(
-        None, "--without", "Analyse the schedule after losing the nodes with these numbers, such as '3,5'.", "NODES"
+        None,
+        "--without",
+        "Lose these nodes (names or numbers, such as '3,5'), and reweight as the trainer does, which may add links.",
+        "NODES",
     ),
     label_counts: str | None = LABEL_COUNTS,
     seed: int = SEED,
@@ -94,9 +103,11 @@ def analyze(
         counts.of_nodes(nodes)  # fail before a large schedule is designed
     elif counts is not None and any(map(is_name, sources)):
         nodes = counts.nodes
-    schedules, origins = resolve_all(sources, graph, nodes, weights, seed)
-    if without is not None:
-        schedules = [_survivors(schedule, without) for schedule in schedules]
+    elif nodes is None and any(map(is_name, sources)):
+        nodes = _nodes_of_links(network, without)
+    schedules, origins = resolve_all(sources, graph, nodes, weights, seed, links)
+    outcomes = [_survivors(schedule, without, require) for schedule in schedules]
+    schedules = [schedule for schedule, _ in outcomes]
     if (most := max(schedule.nodes for schedule in schedules)) > LARGE:
         out.note(f"analysing {most} nodes, which may take minutes")
     named = labelled(schedules, origins)
@@ -104,12 +115,12 @@ def analyze(
     if network.model_size is not None and network.given is None:
         refuse("--model-size", "it requires a network: pass --bandwidth or --links")
     reports = []
-    for (label, schedule), hosts in zip(named.items(), networks, strict=True):
+    for (label, schedule), hosts, (_, loss) in zip(named.items(), networks, outcomes, strict=True):
         out.status(f"analysing {label}")
         report = topokit.analyze(schedule, label, seed=seed, label_counts=counts)
         if hosts is not None:
             report = report.having(prediction=predict(schedule, hosts, network.model_size or "", report=report))
-        reports.append(report)
+        reports.append(_with_loss(report, loss))
     _print(reports, schedules, json, everything)
     if plot is not None:
         write_figure(topokit.plot_spectra(named), plot)
@@ -155,20 +166,51 @@ def _check(
         raise CheckError("\n".join(unmet))
 
 
-def _survivors(schedule: topokit.Schedule, lost: str) -> topokit.Schedule:
+def _nodes_of_links(network: NetworkOptions, without: str | None) -> int | None:
+    """Return the number of nodes in a links file. With lost nodes, the file describes only the survivors."""
+    hosts = network.read(None) if network.links and without is None else None
+    return None if hosts is None else hosts.nodes
+
+
+def _survivors(
+    schedule: topokit.Schedule, without: str | None, required: list[Property]
+) -> tuple[topokit.Schedule, NodeLoss | None]:
+    """Return the schedule with which the trainer continues after losing nodes, and how its links differ."""
+    from topokit.analysis.node_loss import NodeLoss
     from topokit.schedule.survivors import Survivors, survivors
+    from topokit.trees import trees_among
 
-    try:
-        nodes = [int(word) for word in lost.split(",")]
-    except ValueError:
-        raise InputError(f"--without expects comma-separated node numbers, got {lost!r}") from None
+    if without is None:
+        return schedule, None
+    left = Survivors(schedule, [_node_number(schedule, word.strip()) for word in without.split(",")])
     if schedule.trees is not None:  # trees are redesigned for the remaining nodes
-        from topokit.trees import trees_among
+        after = trees_among(schedule, list(left.living))
+    elif Property.connected in required and len(left.parts()) > 1:
+        raise CheckError(f"{schedule.name}: {left.sentence()}")
+    else:
+        after = survivors(schedule, left.lost)
+    return after, NodeLoss.between(schedule, after, left.lost)
 
-        return trees_among(schedule, list(Survivors(schedule, nodes).living))
-    left = survivors(schedule, nodes)
-    out.note(Survivors(schedule, nodes).sentence())
-    return left
+
+def _node_number(schedule: topokit.Schedule, word: str) -> int:
+    """Find a node by its name, or else by its number."""
+    names = [str(label) for label in schedule.labels or ()]
+    if word in names:
+        if word.isdecimal() and word != str(names.index(word)):
+            out.note(f"--without {word} was read as a node's name; its rank is {names.index(word)}")
+        return names.index(word)
+    try:
+        return int(word)
+    except ValueError:
+        known = f" or names ({listed(names, most=8)})" if names else ""
+        raise InputError(f"--without expects comma-separated node numbers{known}, got {word!r}") from None
+
+
+def _with_loss(report: topokit.Report, loss: NodeLoss | None) -> topokit.Report:
+    """Add the lost nodes to a report. Survivors that only added links connect do not count as connected."""
+    if loss is None or loss.connected:
+        return report.having(without=loss)
+    return report.having(without=loss, connected=False, faults={**report.faults, "connected": loss.sentence()})
 
 
 def _unmet(
@@ -192,11 +234,9 @@ def _missing(report: topokit.Report, what: Property) -> str | None:
         words = what.replace("-", " ")
         if (holds := getattr(report, what.name)) is None:
             return f"whether the schedule is {words} depends on the random draw"
-        return (
-            None
-            if holds
-            else f"not {words}: {report.faults.get(what.name, 'its random rounds do not guarantee this property')}"
-        )
+        fault = report.faults.get(what.name, "its random rounds do not guarantee this property")
+        verdict = "a weight is negative" if what is Property.nonnegative else f"not {words}"
+        return None if holds else f"{verdict}: {fault}"
     if report.exact_after is not None:
         return None
     if report.push_pull is not None:

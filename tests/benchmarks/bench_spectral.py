@@ -1,8 +1,11 @@
 """CPU seconds and gaps of large mixing matrices, beside SciPy's eigvalsh and eigsh; building the matrix is not timed.
 
 OMP_NUM_THREADS=1 python tests/benchmarks/bench_spectral.py [NODES ...]
+
+It first times `analyze` on two long sequences of arrays, which should each take at most 10 s and 1 GB.
 """
 
+import resource
 import sys
 import time
 from collections.abc import Iterator
@@ -11,9 +14,11 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.linalg import LinearOperator, eigsh
 
+from topokit import analyze
 from topokit.spectral import spectrum
 
 MOST = {"eigvalsh": 4000, "eigsh": 20_000}  # nodes that the peers are tried with
+SEQUENCES = ((10_000, 10), (1000, 100))  # rounds and nodes
 
 
 def _metropolis_hastings(nodes: int, A: sparse.csr_array) -> sparse.csr_array:
@@ -57,7 +62,33 @@ def measure(nodes: int) -> Iterator[tuple[str, str, float, float]]:
                 yield build.__name__, method, time.process_time() - start, gap
 
 
+def failing_links(rounds: int, nodes: int) -> list[np.ndarray]:
+    """Metropolis-Hastings weights of a graph of degree 4 that loses 30 % of its links in each round."""
+    links, rng = np.triu(random_regular(nodes).toarray() > 0, 1), np.random.default_rng(0)
+    sequence = []
+    for _ in range(rounds):
+        up = links & (rng.random(links.shape) >= 0.3)
+        up = up | up.T
+        weights = up / (1 + np.maximum.outer(up.sum(1), up.sum(1)))
+        sequence.append(weights + np.diag(1 - weights.sum(1)))
+    return sequence
+
+
+def measure_sequence(rounds: int, nodes: int) -> tuple[float, float]:
+    """Return the seconds of a whole analysis, and the spectral gap."""
+    sequence = failing_links(rounds, nodes)
+    start = time.process_time()
+    gap = analyze(sequence).spectral_gap
+    return time.process_time() - start, gap
+
+
 if __name__ == "__main__":
+    for rounds, nodes in SEQUENCES:
+        seconds, gap = measure_sequence(rounds, nodes)
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (2**20 if sys.platform == "darwin" else 2**10)
+        print(
+            f"{rounds:6,} rounds  {nodes:9,} analyze   {seconds:8.2f} s  gap {gap:.6g}, peak {peak:.0f} MiB", flush=True
+        )
     for nodes in map(int, sys.argv[1:] or ["2000", "1000000"]):
         for graph, method, seconds, gap in measure(nodes):
             print(f"{graph:14} {nodes:9,} {method:9} {seconds:8.2f} s  gap {gap:.6g}", flush=True)

@@ -9,7 +9,7 @@ import numpy as np
 
 from topokit.analysis.rates import LOWER_BOUND
 from topokit.analysis.report import Report
-from topokit.analysis.shortcuts import NOT_MATRICES, is_several
+from topokit.analysis.shortcuts import NOT_MATRICES
 from topokit.convergence.averaging import AveragingProof
 from topokit.errors import InputError, ScheduleError, located
 from topokit.kinds import Cyclic
@@ -89,6 +89,8 @@ def analyze(
     counts = None if label_counts is None else as_label_counts(label_counts)
     disagreement = None if counts is None else data_disagreement(what, counts)
     figures = Report.of(what.rule, name=name, seed=seed, hash=digest, optimality=optimality, trees=trees).figures()
+    if isinstance(rule := what.provenance.get("weights"), str) and rule != "given":
+        figures["weighting"] = rule
     figures["disagreement"] = disagreement
     figures["notes"] = (*what.notes, *figures["notes"], *_advice_on_proof(what, figures["exact_averaging"]))
     if counts is not None and counts is not label_counts:  # the caller has not seen how they were read
@@ -106,7 +108,7 @@ def analyze(
 
 def _schedule_of(what: ScheduleLike, nodes: int | None, weights: str | None) -> Schedule:
     """Like `as_schedule`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
-    if is_several(what) or not isinstance(nodes, int | np.integer | None):
+    if not isinstance(nodes, int | np.integer | None):
         raise InputError("expected one schedule and one number of nodes; for several, use topokit.compare")
     try:
         return as_schedule(what, nodes, weights=weights)

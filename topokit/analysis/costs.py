@@ -1,4 +1,4 @@
-"""The second half of a report: communication costs, and metrics that matter for training."""
+"""The third part of a report: communication costs, and metrics that matter for training."""
 
 from __future__ import annotations
 
@@ -106,7 +106,9 @@ class Costs(Rates):
     @cached_property
     def simulated_rounds(self) -> int | None:
         """Rounds needed to reduce the consensus error 1000-fold from random initial values."""
-        if not (self._averages or self._random):
+        if self.failures is not None:
+            return self.failures.rounds
+        if not (self._averages or self._random) or (self._plain and not self.connected):
             return None
         if self.kind == "teleport":
             self._note(
@@ -142,7 +144,7 @@ class Costs(Rates):
         The worst case holds for all initial values; the simulation starts from random values.
         """
         worst, simulated = self.worst_case_rounds, self.simulated_rounds
-        if worst is None and simulated is None:
+        if self.failures is not None or (worst is None and simulated is None):
             return None
         counts = [] if self.period is None else [f"{'unknown' if worst is None else worst} in the worst case"]
         return ", ".join(counts + ([] if simulated is None else [f"{simulated} simulated"]))
@@ -168,6 +170,8 @@ class Costs(Rates):
         rounds = self.worst_case_rounds if self._averages else None
         if self._random and self.expectation is not None:
             rounds = expected_rounds(self.expectation.value, FACTOR)
+        if self.failures is not None:
+            rounds = self.failures.rounds
         return None if rounds is None else busiest_messages(self._rule, rounds)
 
     @property

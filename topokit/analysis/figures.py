@@ -1,4 +1,4 @@
-"""Declare the metrics of a report. Each is a property of `Rates` or `Costs` with the decorator `figure`.
+"""Declare the metrics of a report. Each is a property of a base class of `Report` with the decorator `figure`.
 
 The property computes the metric, its docstring is the glossary entry on the HTML page, and the decorator holds its
 label and columns. Text, JSON, CSV, LaTeX and HTML output are generated from these entries, in the order of their

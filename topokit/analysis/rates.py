@@ -1,53 +1,41 @@
-"""The first half of a report: the structure of the rounds, and how fast they converge."""
+"""The second part of a report: how fast the rounds converge."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from decimal import Decimal
 from functools import cached_property, partial
 from math import ceil, sqrt
-from typing import Any, ParamSpec, Self, TypeVar
 
 import numpy as np
 
 from topokit.analysis.figures import FACTOR, Column, figure
+from topokit.analysis.structure import Structure
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, worst_case_rounds
 from topokit.convergence.expectation import Expectation, expectation_or_reason
-from topokit.convergence.messages import DRAWN
+from topokit.convergence.failures import UnderFailures, gap_under_failures, under_failures
 from topokit.convergence.perron import perron_vector
-from topokit.convergence.proofs.numerical import run_contraction
+from topokit.convergence.proofs.numerical import Contraction, contraction_of
 from topokit.convergence.proofs.push_pull import PushPullProof, prove_push_pull
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.convergence.push_sum import asymptotic_rate, dense_product, rounds_to_agree
-from topokit.convergence.sustained import sustained_contraction
-from topokit.errors import ConvergenceError, GraphError, ScheduleError, count, factor
-from topokit.kinds import Cyclic, Kind
-from topokit.kinds.faults import EXPECTED, check_connected, first_fault
-from topokit.matrix import FloatArray, IntArray, MixingMatrix
-from topokit.matrix.traffic import Traffic
-from topokit.schedule.claims import averages, compute_claims
+from topokit.convergence.sustained import rate_over, sustained_contraction
+from topokit.errors import GraphError, count, factor
+from topokit.kinds.failing import Failing
+from topokit.matrix import EPS, FloatArray, MixingMatrix
 from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, is_normal, period_product, spectrum
-from topokit.spectral.periods import contraction_over, squared_symbols
+from topokit.spectral.one_matrix import SYMMETRIC
+from topokit.spectral.periods import FEW_NODES, common_group
+from topokit.spectral.products import LARGE, reversible_eigenvalues
 from topokit.weights.optimal.recheck import Optimality
 
 MAX_PROOF_WORK = 2e10  # limit on the multiplications of a proof; more would take minutes
 MAX_NODES_SEARCH = 1000  # limit for the worst case of two copies, which has no shortcut
-IMAGINARY = 1e-12  # imaginary parts up to this size are treated as 0
+IMAGINARY = 1e-12  # imaginary parts up to this fraction of the SLEM are treated as 0
 ROUNDING = 1e-13  # approximate rounding error of a computed norm near 1
 CLOSE = 1e-5  # bounds that are closer than this, relative to the spectral gap, are not printed
 LISTED = 8  # maximum number of rounds whose values are printed one by one
-LOWER_BOUND = f"the spectral gap may be larger: following the error until it is {FACTOR} times smaller takes too long"
-
-P = ParamSpec("P")
-ValueT = TypeVar("ValueT")
-
-
-@dataclass(frozen=True)
-class Degree:
-    """Number of peers of a node, excluding itself: the maximum and the mean over all nodes and rounds."""
-
-    max: int
-    mean: float
+LOWER_BOUND = "the spectral gap may be larger: following the error far enough, with enough digits, takes too long"
 
 
 @dataclass(frozen=True)
@@ -62,149 +50,26 @@ class RoundReport:
     max_out_degree: int
 
 
-class Rates:
-    """The metrics of a `Report` that concern the structure of the rounds and their convergence."""
+RoundRates = tuple[float | None, float | None, float | None]  # SLEM, spectral gap and beta
 
-    # The inputs of the metrics. `Report` documents them and defines their defaults.
-    nodes: int
-    kind: str
-    copies: int
-    mixing: str
-    period: int | None
-    symmetric: bool | None
-    doubly_stochastic: bool | None
-    nonnegative: bool | None
-    connected: bool
-    optimality: Optimality | None
-    seed: int
-    notes: tuple[str, ...]
 
-    _rule: Kind
-    _cycle: Sequence[MixingMatrix] = ()  # the rounds of a period
-    _random = False  # whether rounds are random
-    _plain = False  # whether rounds are x <- W x with doubly stochastic W, as all convergence rates assume
-    _averages = False  # whether the period is `_plain`, or has two copies per node and averages the first
+class Rates(Structure):
+    """The metrics of a `Report` that concern convergence."""
 
-    @classmethod
-    def of(cls, rule: Kind, **known: Any) -> Self:
-        """Create a lazy report for a rule, which computes each metric on first access.
+    def _spectrum_of(self, W: MixingMatrix) -> Spectrum | None:
+        return self._attempt("the spectrum of a round", spectrum, W) if self._plain else None
 
-        Keyword arguments set attributes of the report directly.
-        """
-        r = object.__new__(cls)
-        vars(r).update(known, _rule=rule, nodes=rule.nodes, kind=rule.name, copies=rule.copies, mixing=rule.mixing)
-        if not isinstance(rule, Cyclic):
-            claims = compute_claims(rule)
-            plain = r.mixing == "doubly-stochastic" and r.kind != "teleport"
-            vars(r).update({what: getattr(claims, what) for what in EXPECTED}, _random=True, _plain=plain)
-            return r
-        vars(r).update(_cycle=rule.rounds, period=rule.period)
-        vars(r).update({what: what not in r.faults for what in (*EXPECTED, "connected")})
-        plain = r.copies == 1 and r.doubly_stochastic is True
-        vars(r).update(_plain=plain, _averages=plain or (r.copies == 2 and averages(rule)))
-        if not r._averages and not r._one_sided and r.mixing != "push-pull":
-            r._note("a row or column does not sum to 1, so the convergence rates of plain averaging do not apply")
-        elif r._one_sided and r.mixing == "row-stochastic":
-            r._note("the columns do not sum to 1, so the nodes agree on a weighted mean, and not on the mean")
-        return r
-
-    @property
-    def _one_sided(self) -> bool:
-        """Whether the weights of a period are nonnegative, and only their columns or only their rows sum to 1."""
-        declared = self.copies == 1 and self.mixing in ("column-stochastic", "row-stochastic")
-        return bool(declared and self.period and self.nonnegative and not self.doubly_stochastic)
-
-    def _note(self, text: str) -> None:
-        if text not in self.notes:
-            vars(self)["notes"] = (*self.notes, text)
-
-    def _attempt(self, what: str, find: Callable[P, ValueT], *values: P.args, **named: P.kwargs) -> ValueT | None:
-        """Call `find`. If it raises `ConvergenceError`, add a note that `what` is not known, and return None."""
-        try:
-            return find(*values, **named)
-        except ConvergenceError as error:
-            self._note(f"{what} is not known: {error}")
-            return None
-
-    @property
-    @figure("nodes")
-    def _nodes_text(self) -> str:
-        """Number n of workers that mix their parameters."""
-        return str(self.nodes)
-
-    @cached_property
-    def faults(self) -> Mapping[str, str]:
-        """A description of the first violation of each property that does not hold, by the property's name.
-
-        The properties are ``symmetric``, ``doubly_stochastic``, ``nonnegative`` and ``connected``.
-        """
-        found = {what: fault for what in EXPECTED if (fault := first_fault(self._cycle, what)) is not None}
-        try:
-            if self._cycle:
-                check_connected(self._cycle, self.copies)
-        except ScheduleError as error:
-            found["connected"] = str(error)
-        return found
-
-    @property
-    @figure("weights", Column("symmetric", "symmetric", "symmetric", last=True))
-    def _weights_text(self) -> str:
-        """W[i, j] is the weight that node i gives to the value from node j. Symmetric means W[i, j] = W[j, i].
-
-        Doubly stochastic means that all rows and columns of W sum to one, so mixing preserves the average of the nodes.
-        """
-        sums = self.doubly_stochastic if self.mixing == "doubly-stochastic" else True
-        facts = {self.mixing.replace("-stochastic", " stochastic"): sums, "nonnegative": self.nonnegative}
-        facts |= {"symmetric": self.symmetric, "connected": None if self.connected else False}
-        return ", ".join(what if holds else f"not {what}" for what, holds in facts.items() if holds is not None)
-
-    @property
-    @figure("copies")
-    def _copies_text(self) -> str | None:
-        """Number of state vectors that every node keeps and mixes. The first one holds the result."""
-        return f"{self.copies} states per node" if self.copies > 1 else None
-
-    @cached_property
-    def _flows(self) -> list[Traffic]:
-        if self._random:
-            self._note(f"peers and messages are counted in rounds 0 to {DRAWN - 1}")
-        return [self._rule.traffic(t) for t in range(self.period or DRAWN)]
-
-    @cached_property
-    def in_degree(self) -> Degree:
-        """Number of peers that a node receives from. Random schedules are measured on their first 100 rounds."""
-        return _degrees([flow.in_degree for flow in self._flows])
-
-    @cached_property
-    def out_degree(self) -> Degree:
-        """Number of peers that a node sends to."""
-        return _degrees([flow.out_degree for flow in self._flows])
-
-    @property
-    @figure("peers per node", Column("max_degree", "degree", "degree", "out_degree.max"))
-    def _peers_text(self) -> str:
-        """Largest in-degree and out-degree in a round, without self-loops."""
-        return f"at most {_most(self.in_degree)} in, {_most(self.out_degree)} out"
-
-    @property
-    @figure("period", Column("period", "period", r"$\tau$"))
-    def _period_text(self) -> str | None:
-        """Number τ of rounds after which the schedule repeats."""
-        return None if self.period is None else count(self.period, "round")
-
-    @property
-    @figure("rounds")
-    def _kind_text(self) -> str | None:
-        """Rounds are sampled from a seed that all nodes share."""
-        return f"random ({self.kind})" if self.period is None else None
-
-    @cached_property
-    def _spectra(self) -> list[Spectrum | None]:
-        return [self._attempt("the spectrum of a round", spectrum, W) if self._plain else None for W in self._cycle]
+    def _rates_of(self, W: MixingMatrix) -> RoundRates:
+        if self._plain and len(self._cycle) > LISTED and self.nodes <= FEW_NODES:
+            return _dense_rates(W)
+        found = self._spectrum_of(W)
+        return (None, None, None) if found is None else (found.slem, found.gap, found.beta)
 
     @cached_property
     def slem(self) -> float | None:
-        """Spectral radius of W - J, if the period is one round. For longer periods, see `rounds`."""
+        """Second largest eigenvalue modulus of W, if the period is one round. For longer periods, see `rounds`."""
+        if self._one_sided and self.eigenvalues is not None:
+            return max(abs(value) for value in self.eigenvalues[1:])
         return None if self.spectrum is None else self.spectrum.slem
 
     @cached_property
@@ -220,7 +85,7 @@ class Rates:
     @cached_property
     def spectrum(self) -> Spectrum | None:
         """The SLEM and beta with their bounds, if the period is one round; otherwise None."""
-        found = self._spectra[0] if len(self._cycle) == 1 else None
+        found = self._spectrum_of(self._cycle[0]) if len(self._cycle) == 1 else None
         if found is not None and found.slem is None:
             self._note(
                 "the SLEM is not reported: the matrix is not normal, so its eigenvalues cannot be computed reliably"
@@ -231,12 +96,17 @@ class Rates:
     def eigenvalues(self) -> tuple[float | complex, ...] | None:
         """The eigenvalues of the product of a period, starting with 1.
 
-        None if the product is not normal, or if there are more than 1,000 nodes.
+        None if the product is neither normal nor like the plain mean over neighbours, or above 1,000 nodes.
         """
-        values = eigenvalues(self._cycle) if self._cycle and self._plain and self.nodes <= DENSE_LIMIT else None
+        if not (self._cycle and (self._plain or self._one_sided)) or self.nodes > DENSE_LIMIT:
+            return None
+        if self._plain and self.exact_averaging:
+            return (1.0, *[0.0] * (self.nodes - 1))
+        values = eigenvalues(self._cycle) if self._plain else reversible_eigenvalues(self._cycle)
         if values is None:
             return None
-        return tuple(value if abs(value.imag) > IMAGINARY else value.real for value in values.tolist())
+        noise = IMAGINARY * np.abs(values[1:]).max(initial=0)
+        return tuple(value if abs(value.imag) > noise else value.real for value in values.tolist())
 
     @property
     def _eigenvalues_text(self) -> str | None:
@@ -251,13 +121,15 @@ class Rates:
         """
         if (gap := self.gap_per_round) is None:
             return None
+        if self._random:
+            return f"{gap:.4g} per round, in expectation"
         if self.slem is not None and self.beta is not None:
             return f"{gap:.4g} (SLEM {factor(self.slem)}, beta {factor(self.beta)})"
         if self._one_sided:
             return f"{gap:.4g} per round, in the long run"
         if gap > 1 - (self.contraction_per_round or 0) + CLOSE and LOWER_BOUND not in self.notes:
             return f"{gap:.4g} per round, on average until the error is {FACTOR} times smaller"
-        return f"{gap:.4g} per round, in expectation" if self._random else f"{gap:.4g} per round"
+        return f"{gap:.4g} per round"
 
     @property
     @figure("beta")
@@ -270,7 +142,12 @@ class Rates:
     @cached_property
     def rounds(self) -> tuple[RoundReport, ...]:
         """The metrics of each round of the period. Empty for random schedules."""
-        return tuple(map(_round_report, self._flows, self._spectra, map(self._rule.messages, range(self.period or 0))))
+        return tuple(
+            RoundReport(
+                *self._rates_of(W), self._rule.messages(t), int(flow.in_degree.max()), int(flow.out_degree.max())
+            )
+            for t, (W, flow) in enumerate(zip(self._cycle, self._flows, strict=False))
+        )
 
     @property
     @figure("beta of each round")
@@ -305,9 +182,13 @@ class Rates:
         """
         if self.expectation is not None:
             return sqrt(self.expectation.value)
-        found = None if self.exact_averaging is None else self.exact_averaging.contraction
+        return None if self._norm is None else self._norm.value
+
+    @cached_property
+    def _norm(self) -> Contraction | None:
+        found = None if self.exact_averaging is None else self.exact_averaging.norm
         if found is None and self._cycle and self._plain:
-            found = run_contraction(self._cycle)
+            found = contraction_of(self._cycle)
             if found is None:
                 self._note("the contraction of the period is not known: computing its norm would take too long")
         return found
@@ -319,17 +200,20 @@ class Rates:
         If only the columns or only the rows sum to 1, it is the factor in the long run, ``|lambda_2| ** (1 / period)``.
         """
         if self._one_sided:
-            return self._attempt("the rate", asymptotic_rate, self._cycle)
-        if self.contraction is None or self.period is None:
+            return self._attempt("the rate", asymptotic_rate, self._cycle) if self.slem is None else self.slem
+        if self._norm is None:
             return self.contraction
-        status = None if self.exact_averaging is None else self.exact_averaging.status
-        if status == "proved" or (status == "numerical" and self.period > 1):
-            return 0.0  # the root of a rounding error would be meaningless
-        return float(self.contraction ** (1 / self.period))
+        if self.exact_averaging:
+            return self._norm.value if self.period == 1 else 0.0  # the root of a rounding error would be meaningless
+        if not self._norm.accurate:
+            self._note(LOWER_BOUND)
+        return self._norm.per_round
 
     @cached_property
     def worst_case_rounds(self) -> int | None:
         """Rounds needed to reduce the consensus error 1000-fold in the worst case."""
+        if self._plain and not self.connected:
+            return None
         if self._one_sided:
             push_sum = self.mixing == "column-stochastic"
             return self._attempt("the worst case", rounds_to_agree, self._cycle, FACTOR, push_sum=push_sum)
@@ -352,19 +236,25 @@ class Rates:
         T covers the whole periods that reduce the error 1000-fold. If the product of a period is normal, any number of
         periods gives the same gap. Random rounds, two copies and push-sum have 1 - `contraction_per_round`.
         """
+        if isinstance(self._rule, Failing) and self.failures is not None:
+            return self._attempt("the spectral gap", gap_under_failures, self._rule, self.failures)
         if self.spectrum is not None and self.spectrum.gap is not None:
             gap = self.spectrum.gap  # more accurate than a subtraction, if it is small
         elif (rate := self._sustained_rate()) is not None:
             gap = 1 - rate
         else:
             return None
+        if gap > 1 - ROUNDING and self._averages and not self.exact_averaging and self._sustained_rate():
+            return min(gap, 1 - EPS)  # the gap 1 means exact averaging
         return float(round(gap)) if abs(gap - round(gap)) < ROUNDING else gap
 
     def _sustained_rate(self) -> float | None:
         """Return the contraction per round over the periods that reduce the error 1000-fold."""
         rounds, rate = self._cycle, self.contraction_per_round
-        if rate == 0 or not (rounds and self._plain) or squared_symbols(rounds) is not None:
+        if not (rounds and self._plain and self.connected) or common_group(rounds) is not None:
             return rate
+        if self.contraction is not None and not 1 / FACTOR < self.contraction < LARGE:
+            return rate  # one period decides
         if self.nodes > DENSE_LIMIT:
             found = self._attempt("the contraction of several periods", sustained_contraction, rounds, FACTOR)
             if found is None or not found[1]:
@@ -372,7 +262,9 @@ class Rates:
             return rate if found is None else found[0]
         if is_normal(product := period_product(rounds)) or self.worst_case_rounds is None:
             return rate
-        return float(contraction_over(product, ceil(self.worst_case_rounds / len(rounds))) ** (1 / len(rounds)))
+        periods = ceil(self.worst_case_rounds / len(rounds))
+        norm = float(np.linalg.norm(np.linalg.matrix_power(product - 1 / self.nodes, periods), 2))
+        return self._attempt("the contraction of several periods", rate_over, rounds, periods, norm)
 
     @property
     @figure("contraction", Column("contraction", "contraction", "contraction"))
@@ -384,6 +276,8 @@ class Rates:
         if self.period is None or self.contraction is None or self.contraction_per_round is None:
             return None
         per_period = "" if self.period == 1 else f"{factor(self.contraction)} per period, "
+        if self.contraction_per_round and not 1e-299 < self.contraction < 1e299:  # beyond the range of floats
+            per_period = f"{Decimal(self.contraction_per_round) ** self.period:.4g} per period, "
         return f"{per_period}{factor(self.contraction_per_round)} per round"
 
     @cached_property
@@ -393,7 +287,7 @@ class Rates:
 
         A random round multiplies the expected squared consensus error by at most this factor.
         """
-        found = expectation_or_reason(self._rule) if self._random else None
+        found = expectation_or_reason(self._rule) if self._random and self.kind != "failures" else None
         if isinstance(found, str):
             self._note(f"the expected contraction {found}")
             return None
@@ -403,6 +297,22 @@ class Rates:
     def expected_contraction(self) -> float | None:
         """Worst-case factor by which a random round multiplies the expected squared consensus error."""
         return None if self.expectation is None else self.expectation.value
+
+    @cached_property
+    @figure(
+        "expected rounds",
+        Column("expected_rounds", "1000x, expected", "expected rounds", "failures.rounds", title="expected rounds"),
+        Column("rounds_margin", "margin", "margin", "failures.margin", title="95% margin of the simulated rounds"),
+    )
+    def failures(self) -> UnderFailures | None:
+        """Rounds until the root of the expected squared error is 1000 times smaller, if links or nodes fail."""
+        return under_failures(self._rule) if isinstance(self._rule, Failing) else None
+
+    @property
+    @figure("drift", Column("drift", "drift", "drift of the mean", "failures.drift"))
+    def _drift_text(self) -> str | None:
+        """How far lost messages move the mean of the nodes (root mean square). Symmetric rounds preserve it."""
+        return None if self.failures is None else self.failures.drift_sentence()
 
     @cached_property
     def exact_averaging(self) -> AveragingProof | None:
@@ -430,7 +340,7 @@ class Rates:
             return None
         if proof.status == "false" and self.exact_after is not None:
             return f"exact after {count(self.exact_after, 'round')}, proved (not after a period: {proof.sentence()})"
-        return proof.sentence()
+        return replace(proof, period=self.exact_after or proof.period).sentence()
 
     @property
     def _exactness(self) -> str | None:
@@ -465,7 +375,10 @@ class Rates:
         return None if weights is None else (float(self.nodes * weights.min()), float(self.nodes * weights.max()))
 
     def _perron_vector(self) -> FloatArray | None:
-        W = self._cycle[0] if self.period == 1 else MixingMatrix.from_matrix(dense_product(self._cycle))
+        W = self._cycle[0]
+        if self.period != 1:
+            product = dense_product(self._cycle)
+            W = MixingMatrix.from_matrix(product / product.sum(axis=0))  # the errors of the sums grow with the length
         if not (W.weight[W.target == W.source] > 0).any():
             self._note("no node has a self-loop, so the push-sum weights may not converge")
             return None
@@ -476,14 +389,10 @@ class Rates:
             return None
 
 
-def _degrees(degrees: Sequence[IntArray]) -> Degree:
-    return Degree(max(int(d.max()) for d in degrees), float(np.mean([d.mean() for d in degrees])))
-
-
-def _most(degree: Degree) -> str:
-    return str(degree.max) if degree.mean == degree.max else f"{degree.max} (mean {degree.mean:.4g})"
-
-
-def _round_report(flow: Traffic, found: Spectrum | None, messages: int) -> RoundReport:
-    slem, gap, beta = (None, None, None) if found is None else (found.slem, found.gap, found.beta)
-    return RoundReport(slem, gap, beta, messages, int(flow.in_degree.max()), int(flow.out_degree.max()))
+def _dense_rates(W: MixingMatrix) -> RoundRates:
+    """Return the rates of a small round. Without the bounds of `spectrum`, this is fast enough for long periods."""
+    error = W.to_dense() - 1 / W.nodes
+    square = error.T @ error
+    beta = round(float(np.sqrt(np.linalg.eigvalsh(square)[-1])), 14)  # a disconnected round has exactly 1
+    is_normal = np.abs(square - error @ error.T).max() <= SYMMETRIC
+    return (beta, 1 - beta, beta) if is_normal else (None, None, beta)

@@ -12,10 +12,13 @@ from typing import Any, Self
 
 from topokit.analysis.costs import Costs
 from topokit.analysis.figures import FACTOR, FIGURES, columns
-from topokit.analysis.rates import Degree, RoundReport
+from topokit.analysis.node_loss import NodeLoss
+from topokit.analysis.rates import RoundReport
+from topokit.analysis.structure import Degree
 from topokit.convergence.acid import AcidConstants, Resistances
 from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.expectation import Expectation
+from topokit.convergence.failures import UnderFailures
 from topokit.convergence.neighbours import EffectiveNeighbours
 from topokit.convergence.proofs.push_pull import PushPullProof
 from topokit.convergence.proofs.windows import Windows
@@ -43,8 +46,7 @@ def _computed() -> Any:
 class Report(Costs):
     """The result of `analyze`. A metric is None if it does not exist or was skipped; `notes` gives the reason.
 
-    This is a frozen dataclass. Its base classes `Rates` and `Costs` compute and describe the fields that are not listed
-    here.
+    This is a frozen dataclass. Its base classes compute and describe the fields that are not listed here.
 
     Attributes
     ----------
@@ -53,6 +55,8 @@ class Report(Costs):
     symmetric, doubly_stochastic, nonnegative, connected : bool or None
         Whether every round is symmetric, doubly stochastic and nonnegative (None if that depends on the random draw),
         and whether the union of all rounds is strongly connected.
+    weighting : str or None
+        The rule that computed the weights, if there is one.
     optimality : Optimality or None
         What the certificate of optimal weights proves.
     seed : int
@@ -63,6 +67,8 @@ class Report(Costs):
         For a schedule of trees: their number and depth, the lower bounds on their time, and the bottleneck.
     disagreement : DataDisagreement or None
         The predicted disagreement of D-SGD, if label counts were passed.
+    without : NodeLoss or None
+        With ``analyze --without``: the lost nodes, and the added links on which the metrics depend.
     """
 
     name: str = "matrix"
@@ -76,6 +82,7 @@ class Report(Costs):
     doubly_stochastic: bool | None
     nonnegative: bool | None
     connected: bool = True
+    weighting: str | None = None
     optimality: Optimality | None = None
     seed: int = 0
     notes: tuple[str, ...] = ()
@@ -92,6 +99,7 @@ class Report(Costs):
     contraction_per_round: float | None = _computed()
     gap_per_round: float | None = _computed()
     expectation: Expectation | None = _computed()
+    failures: UnderFailures | None = _computed()
     exact_averaging: AveragingProof | None = _computed()
     exact_after: int | None = _computed()
     windows: Windows | None = _computed()
@@ -112,6 +120,7 @@ class Report(Costs):
     resistance: Resistances | None = _computed()
     acid: AcidConstants | None = _computed()
     disagreement: DataDisagreement | None = None
+    without: NodeLoss | None = None
 
     def figures(self) -> dict[str, Any]:
         """Compute all metrics, and return them by name. Afterwards, `notes` is complete."""
@@ -170,8 +179,9 @@ class Report(Costs):
         values |= {f"expectation_{key}": expectation.get(key) for key in ("method", "interval", "confidence")}
         if (prediction := values.pop("prediction")) is not None:
             values["prediction"] = prediction.to_dict()
-        if values["disagreement"] is None:
-            del values["disagreement"]
+        for key in ("disagreement", "without", "failures"):
+            if values[key] is None:
+                del values[key]
         for key in ("faults", "notes", "rounds", "eigenvalues"):  # put the long lists last, for readability
             values[key] = values.pop(key)
         return {name: _plain(value) for name, value in values.items()}
@@ -203,6 +213,8 @@ def verdict(r: Report) -> str:
 
 
 def _quality(r: Report) -> str:
+    if r.failures is not None:
+        return f"It {r.failures.pace()}."
     proof = r.exact_averaging
     if proof is not None and proof.status == "numerical":
         return f"Exact up to rounding: after {count(proof.period, 'round')} every node holds the average."
@@ -211,6 +223,10 @@ def _quality(r: Report) -> str:
         return f"Exact: every node provably holds the average after {count(rounds, 'round')}."
     if r.push_pull is not None:
         return f"For push-pull methods: {r.push_pull.sentence()}."
+    if r.gap_per_round == 0 and not r.connected:
+        return (
+            f"The nodes never agree, because they {'are not connected' if r.out_degree.max else 'do not communicate'}."
+        )
     if r.period is not None and r.gap_per_round is not None:
         rate = f"Not exact: the consensus error is multiplied by {1 - r.gap_per_round:.4g} per round"
         worst = r.worst_case_rounds

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
+from decimal import Decimal
 from fractions import Fraction
 from typing import Any, Literal
 
@@ -11,13 +13,21 @@ import numpy as np
 
 from topokit.convergence.consensus import consensus_distance, simulate_consensus, simulated_rounds, worst_case_rounds
 from topokit.convergence.proofs.exact import CirculantProducts, ExactProducts, exact_rounds
-from topokit.convergence.proofs.numerical import TOLERANCE, rounds_to_zero, run_contraction, wrong_float_column
+from topokit.convergence.proofs.numerical import (
+    TOLERANCE,
+    Contraction,
+    contraction_of,
+    error_vanishes,
+    rounds_to_zero,
+    wrong_float_column,
+)
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.errors import ConvergenceError, InputError, by_name, count, factor
 from topokit.kinds import Cyclic
 from topokit.kinds.rounding import given_rounds
 from topokit.matrix import MixingMatrix
-from topokit.spectral.periods import mixed
+from topokit.spectral.periods import mixed, transposed_rounds
+from topokit.spectral.products import bounded_exp, scaled_errors, sums_are_one
 
 __all__ = [
     "AveragingProof",
@@ -34,6 +44,7 @@ __all__ = [
 ]
 
 PROBED_COLUMNS = 32
+MAX_WITNESS_BITS = 14_000  # Python does not print integers of more than 4,300 digits
 
 
 @dataclass(frozen=True)
@@ -59,6 +70,26 @@ class Witness:
     expected: Fraction
     copy: int = 0
 
+    def sentence(self) -> str:
+        """Say what the target holds, in a way that shows even a tiny difference from the expected weight."""
+        whose = f"of node {self.source}'s {'second value' if self.copy else 'value'}"
+        is_exact, difference = isinstance(self.value, Fraction), Fraction(self.value) - self.expected
+        if not is_exact and abs(difference) < 1e-14:
+            return f"node {self.target} holds almost, but not exactly, {self.expected} {whose}"
+        if is_exact and len(str(self.value)) <= 40:  # a longer fraction would make the sentence unreadable
+            value = str(self.value)
+        elif abs(difference) < 1e-5 * self.expected:
+            value = f"{self.expected} {'+' if difference > 0 else '-'} {_digits(abs(difference), 2)}"
+        else:
+            value = _digits(Fraction(self.value), 6)
+        return f"node {self.target} holds {value} {whose} instead of {self.expected}"
+
+
+def _digits(value: Fraction, digits: int) -> str:
+    """Format a fraction, which may be beyond the range of floats."""
+    number = float(value) if 1e-300 < abs(value) < 1e300 else Decimal(value.numerator) / value.denominator
+    return f"{number:.{digits}g}"
+
 
 @dataclass(frozen=True)
 class AveragingProof:
@@ -81,6 +112,8 @@ class AveragingProof:
         The contraction from the closed form r(n), if the rounds are those of the one-peer exponential.
     labels : tuple of int and str, or None
         Names of the nodes, if the rounds have them.
+    norm : Contraction or None
+        The contraction with its value per round, which stays accurate where `contraction` stops at 1e-300.
     """
 
     status: Literal["proved", "numerical", "false"]
@@ -90,6 +123,7 @@ class AveragingProof:
     contraction: float | None
     closed_form: float | None = None
     labels: tuple[int | str, ...] | None = None
+    norm: Contraction | None = field(default=None, repr=False, compare=False)
 
     def __bool__(self) -> bool:
         """Return whether a period averages exactly, by proof or up to rounding."""
@@ -113,14 +147,7 @@ class AveragingProof:
         if self.status == "numerical":
             return f"exact {after} up to rounding (numerical: the weights are not fractions, so there is no proof)"
         assert self.witness is not None
-        w = self.witness
-        close = abs(float(w.value) - float(w.expected)) < 1e-5 * float(w.expected)
-        value = str(w.value)
-        if not isinstance(w.value, Fraction) or len(value) > 40:  # a longer fraction would make the sentence unreadable
-            value = repr(float(w.value)) if close else f"{float(w.value):.6g}"
-        which = "value" if w.copy == 0 else "second value"
-        text = f"node {w.target} holds {value} of node {w.source}'s {which} instead of {w.expected}"
-        text = f"not exact {after}: {by_name(text, self.labels)}"
+        text = f"not exact {after}: {by_name(self.witness.sentence(), self.labels)}"
         return text if self.contraction is None else f"{text}; {contraction_words(self.contraction)}"
 
 
@@ -172,36 +199,38 @@ def prove_exact_averaging(
     """
     rounds = given_rounds(rounds)
     nodes = Cyclic(rounds, copies=copies).nodes
-    wrong: tuple[int, Sequence[Fraction | float]] | None
     if (exact := exact_rounds(rounds)) is not None:
-        wrong = _wrong_column(exact, copies, max_work)
-        proved = wrong is None
+        witness = _exact_witness(exact, copies, max_work)
+        proved = witness is None
     elif copies == 1 and (circulant := CirculantProducts.of(rounds)) is not None:
         proved = circulant.averages()
-        wrong = None if proved else (0, mixed(rounds, np.eye(1, nodes)[0]).tolist())
+        witness = None if proved else _float_witness(rounds, copies, 0)
     else:
-        proved = False
-        found = wrong_float_column(rounds, TOLERANCE / nodes, copies=copies)
-        if found is None and not _ends_abruptly(rounds, copies):
-            found = wrong_float_column(rounds, 0.0, copies=copies)
-        wrong = None if found is None else (found[0], found[1].tolist())
-    witness = None if wrong is None else _witness(nodes, *wrong)
+        proved, witness = False, None
+        if (found := wrong_float_column(rounds, TOLERANCE / nodes, copies=copies)) is not None:
+            witness = _float_witness(rounds, copies, found)
+        elif not _ends_abruptly(rounds, copies):
+            witness = _float_witness(rounds, copies, _slowest_column(rounds, copies))
     closed_form = _closed_form(rounds)
     if proved:
-        return AveragingProof("proved", nodes, len(rounds), None, 0.0, closed_form)
+        return AveragingProof("proved", nodes, len(rounds), None, 0.0, closed_form, norm=Contraction(0.0, 0.0))
+    norm = contraction_of(exact or rounds, copies=copies, max_work=max_work)
     return AveragingProof(
         "numerical" if witness is None else "false",
         nodes,
         len(rounds),
         witness,
-        run_contraction(rounds, copies=copies, max_work=max_work),
+        None if norm is None else norm.value,
         closed_form,
         rounds[0].labels,
+        norm,
     )
 
 
 def _ends_abruptly(rounds: Sequence[MixingMatrix], copies: int) -> bool:
     """Return whether the error of some probed columns drops to zero in one round, instead of decaying gradually."""
+    if copies == 1 and sums_are_one(rounds):
+        return error_vanishes(rounds)
     nodes = rounds[0].nodes // copies
     state, errors = np.eye(nodes * copies, min(nodes, PROBED_COLUMNS)), []
     for matrix in rounds:
@@ -210,21 +239,35 @@ def _ends_abruptly(rounds: Sequence[MixingMatrix], copies: int) -> bool:
     return rounds_to_zero(errors) is not None
 
 
-def _wrong_column(
-    rounds: Sequence[MixingMatrix], copies: int, max_work: float | None
-) -> tuple[int, Sequence[Fraction | float]] | None:
-    """Return a column in which the exact product differs from J, with its values.
+def _slowest_column(rounds: Sequence[MixingMatrix], copies: int) -> int:
+    """Return a column that differs from J, in a product that has come close to J gradually."""
+    if copies > 1:
+        return wrong_float_column(rounds, 0.0, copies=copies) or 0
+    probe = np.random.default_rng(0).standard_normal(rounds[0].nodes)
+    return int(np.abs(scaled_errors(transposed_rounds(rounds), probe).values).argmax())
 
-    The values are floats if fractions would take too long.
-    """
+
+def _exact_witness(rounds: Sequence[MixingMatrix], copies: int, max_work: float | None) -> Witness | None:
+    """Return an entry in which the exact product differs from J. Its value is a float if a fraction is too long."""
     products, period = ExactProducts(rounds, copies, max_work), range(len(rounds))
     column = products.wrong_column(period)
     if column is None:
         return None
-    try:
-        return column, products.column(period, column)[: products.nodes]
-    except ConvergenceError:
-        return column, mixed(rounds, np.eye(1, products.rows, column)[0])[: products.nodes].tolist()
+    if sum(products.bits) <= MAX_WITNESS_BITS:
+        with suppress(ConvergenceError):
+            return _witness(products.nodes, column, products.column(period, column)[: products.nodes])
+    return _float_witness(rounds, copies, column)
+
+
+def _float_witness(rounds: Sequence[MixingMatrix], copies: int, column: int) -> Witness:
+    """Return a wrong entry of a column that is known to differ from J."""
+    nodes, unit = rounds[0].nodes // copies, np.eye(1, rounds[0].nodes, column)[0]
+    values = mixed(rounds, unit)[:nodes]
+    if TOLERANCE / nodes < np.abs(values - 1 / nodes).max() < np.inf or copies > 1 or not sums_are_one(rounds):
+        return _witness(nodes, column, np.nan_to_num(values, nan=1e300).tolist())
+    errors, scale, _ = scaled_errors(rounds, unit)
+    target = int(np.abs(errors).argmax())
+    return Witness(target, column, 1 / nodes + float(errors[target, 0]) * bounded_exp(scale), Fraction(1, nodes))
 
 
 def _witness(nodes: int, column: int, values: Sequence[Fraction | float]) -> Witness:

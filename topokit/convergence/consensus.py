@@ -11,6 +11,7 @@ from itertools import count, cycle, islice
 
 import numpy as np
 from numpy.typing import ArrayLike
+from scipy.linalg import norm
 
 from topokit.convergence.lower_bounds import stays_above
 from topokit.convergence.proofs.numerical import product_norm
@@ -20,6 +21,7 @@ from topokit.kinds.rounding import given_rounds, repaired
 from topokit.matrix import FloatArray
 from topokit.spectral import DENSE_LIMIT, centred, is_symmetric, iterative_norm, period_product, spectrum
 from topokit.spectral.periods import Rounds, squared_symbols
+from topokit.spectral.products import sums_are_one
 
 SLACK = 1 + 1e-9  # tolerance for rounding errors when a norm is compared with its target
 MAX_PERIODS = 1 << 40  # the search gives up beyond this many rounds or periods
@@ -138,10 +140,15 @@ def _errors(kind: Kind, X: FloatArray) -> Iterator[float]:
     # Two copies may converge to a value other than the initial mean, so the error is measured from the initial mean.
     mean = X.mean(axis=0) if kind.copies > 1 else None
     state = np.concatenate([X] * kind.copies)
+    # If rows sum to 1, the mean does not affect the error. Without it, rounding errors shrink with the error.
+    rows_sum = (
+        sums_are_one(kind.rounds, columns=False) if isinstance(kind, Cyclic) else kind.mixing != "column-stochastic"
+    )
     for t in count():
         first = state[: kind.nodes]
-        yield float(np.linalg.norm(first - (first.mean(axis=0) if mean is None else mean)))
-        state = kind.round(t) @ state
+        error = first - (first.mean(axis=0) if mean is None else mean)
+        yield float(norm(error.ravel(), check_finite=False))  # NumPy's norm underflows below 1e-154
+        state = kind.round(t) @ (error if rows_sum and mean is None else state)
 
 
 def simulated_rounds(
@@ -157,7 +164,7 @@ def simulated_rounds(
     -------
     int or None
         The number of rounds, or None if the factor is never reached. If each round has to be simulated, the search
-        stops after 20,000 rounds.
+        stops after 20,000 rounds or two periods, whichever is more.
 
     Examples
     --------
@@ -176,7 +183,7 @@ def simulated_rounds(
         if modes is not None and modes[0].max() <= SLACK**2:
             squares, shares = modes
             return _by_modes(squares, lambda left: (shares * left).sum(), limit)
-    for t, distance in enumerate(islice(_errors(kind, X), MAX_SIMULATED + 1)):
+    for t, distance in enumerate(islice(_errors(kind, X), max(MAX_SIMULATED, 2 * (kind.period or 0)) + 1)):
         if distance <= limit:
             return t
         if distance > DIVERGED * limit:
@@ -202,6 +209,8 @@ def _require_factor(factor: float) -> None:
 
 
 def _require_sums(rounds: Rounds) -> None:
+    if sums_are_one(rounds):
+        return
     for t, matrix in enumerate(rounds):
         for what, ids in (("row", matrix.target), ("column", matrix.source)):
             sums = np.bincount(ids, weights=matrix.weight, minlength=matrix.nodes)
@@ -290,7 +299,7 @@ def _by_steps(rounds: Rounds, limit: float, copies: int = 1) -> int | None:
     # Doubly stochastic rounds preserve J, so J is subtracted at the start. Rounding errors then shrink with the error.
     early, late = (1 / nodes, 0.0) if copies == 1 else (0.0, 1 / nodes)
     state = np.tile(np.eye(nodes) - early, (copies, 1))
-    for t in range(MAX_APPLIED):
+    for t in range(max(MAX_APPLIED, 2 * len(rounds))):
         state = rounds[t % len(rounds)] @ state
         size = product_norm(state[:nodes] - late)
         if size <= limit:

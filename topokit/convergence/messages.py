@@ -10,6 +10,7 @@ from math import ceil, log
 import numpy as np
 
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled, Trees
+from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray
 from topokit.matrix.traffic import traffic
 
@@ -23,6 +24,8 @@ def rounds_looked_at(kind: Kind) -> range:
 
 def busiest_messages(kind: Kind, rounds: int) -> float:
     """Count the messages that the busiest node sends in the first `rounds` rounds (in expectation, if random)."""
+    if isinstance(kind, Failing):
+        return busiest_messages(kind.base, rounds)  # lost messages count
     if isinstance(kind, Trees):
         return rounds * float(kind.vectors_sent().max())
     if not isinstance(kind, Cyclic):

@@ -175,6 +175,8 @@ def _kind(what: HasRule | Kind | MatrixLike) -> Kind:
     why = None
     if isinstance(kind, Teleport):
         why = "the models move between nodes; pass Cyclic(team.rounds) of one team instead"
+    elif kind.name == "failures":
+        why = "its rounds have failures"
     elif kind.copies != 1:
         why = "every node keeps two values, and only the first value of each node is averaged"
     elif kind.mixing not in ("doubly-stochastic", "row-stochastic"):
@@ -261,7 +263,8 @@ def _require_stationary(stationary: bool, decay: float) -> None:
 
 def _by_modes(squares: FloatArray, decay: float) -> float:
     """Return the excess variance of a period in which round t multiplies the modes' variances by squares[t]."""
-    growth = decay ** len(squares) * squares.prod(axis=0)
+    with np.errstate(over="ignore", invalid="ignore"):
+        growth = (decay * squares).prod(axis=0)
     _require_stationary(bool(growth.max() < 1), decay)
     variance = np.zeros_like(growth)
     for row in squares:
@@ -283,8 +286,11 @@ def _by_covariance(rounds: Sequence[Round], nodes: int, decay: float) -> float:
             X = decay * expected(X) + noise
         return X.ravel()
 
+    with np.errstate(over="ignore", invalid="ignore"):
+        noise = period(0 * centre, centre)
+    _require_stationary(bool(np.abs(noise).max() < 1e100), decay)
     operator = LinearOperator((nodes**2,) * 2, lambda x: x - period(x.reshape(nodes, nodes), 0.0), dtype=np.float64)
-    found, failed = lgmres(operator, period(0 * centre, centre), rtol=ROUNDING / (1 - decay), maxiter=200)
+    found, failed = lgmres(operator, noise, rtol=ROUNDING / (1 - decay), maxiter=200)
     if failed:
         raise ConvergenceError(
             "the effective number of neighbours could not be computed: the solver did not converge for decay "
@@ -307,7 +313,7 @@ def _expected_rounds(kind: Kind) -> list[Round] | None:
     Return None if there is no formula for this kind of schedule.
     """
     if isinstance(kind, Cyclic):
-        return [_of_terms([(1.0, W.to_csr())]) for W in kind.rounds]
+        return [_of_terms([(1.0, W)]) for W in kind.rounds]
     if isinstance(kind, Sampled | Matchings):
         return [_of_terms(second_moment(kind))]
     return [_of_pairs(kind)] if isinstance(kind, Pairwise) else None

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from itertools import cycle, islice
+from math import exp
+from typing import Any
 
 import numpy as np
 from scipy.sparse.linalg import ArpackError, LinearOperator, eigs
 
 from topokit.convergence.consensus import MAX_APPLIED, SLACK
+from topokit.convergence.proofs.numerical import error_vanishes
 from topokit.errors import ConvergenceError
-from topokit.matrix import FloatArray, MixingMatrix
+from topokit.matrix import FloatArray
 from topokit.spectral import DENSE_LIMIT, period_product
-from topokit.spectral.periods import ROUNDING, Rounds, mixed
+from topokit.spectral.periods import Rounds, transposed_rounds
+from topokit.spectral.products import error_matrix, error_operator, log_of, scaled_errors
 
 MAX_WORK = 3e9  # limit on the multiplications of the search for the worst case, which then takes seconds
 BASIS = 40  # number of vectors that the iterative eigensolver keeps
@@ -30,33 +34,42 @@ def asymptotic_rate(rounds: Rounds) -> float:
 
     Examples
     --------
+    >>> from topokit import MixingMatrix
     >>> round(asymptotic_rate([MixingMatrix.from_matrix([[0.5, 0.25], [0.5, 0.75]])]), 12)
     0.25
     """
     # Rounding can move the eigenvalues of a matrix that is not normal far, and does so differently for its transpose.
-    transposed = [MixingMatrix.from_matrix(W.to_csr().T) for W in reversed(rounds)]
-    one, other = (_second_modulus(period) ** (1 / len(rounds)) for period in (rounds, transposed))
+    one, other = _rate(rounds), _rate(transposed_rounds(rounds))
     if abs(one - other) > max(AGREEMENT * abs(1 - one), 1e-12):
         raise ConvergenceError("rounding errors make the eigenvalues of this matrix unreliable")
     return float(one)
 
 
-def _second_modulus(rounds: Rounds) -> float:
-    """Return |lambda_2| of a period's product. It is exactly 0 for rank 1, since roots magnify rounding errors."""
+def _rate(rounds: Rounds) -> float:
+    """Return |lambda_2| ** (1 / period), which is exactly 0 if the product has rank 1."""
     nodes = rounds[0].nodes
-    if nodes <= DENSE_LIMIT:
-        product = period_product(rounds)
-        return 0.0 if np.linalg.matrix_rank(product) == 1 else float(np.sort(np.abs(np.linalg.eigvals(product)))[-2])
-    operator = LinearOperator((nodes, nodes), matvec=lambda x: mixed(rounds, x), dtype=np.float64)
-    restarts = int(MAX_WORK / BASIS / (BASIS * nodes + sum(W.nonzeros for W in rounds))) + 1
+    if not all(W.is_exact for W in rounds) and error_vanishes(rounds):
+        return 0.0
     start = np.random.default_rng(0).standard_normal(nodes)
+    error = error_matrix(rounds) if nodes <= DENSE_LIMIT else scaled_errors(rounds, start)
+    if not error.accurate:
+        if error_vanishes(rounds):
+            return 0.0
+        raise ConvergenceError("the product of the period is lost in rounding errors")
+    values = np.linalg.eigvals(error.values) if nodes <= DENSE_LIMIT else _largest(rounds, error.log_scale, start)
+    return exp((error.log_scale + log_of(float(np.abs(values).max()))) / len(rounds))
+
+
+def _largest(rounds: Rounds, log_scale: float, start: FloatArray) -> Any:
+    """Return the largest eigenvalues of the error matrix, divided by ``exp(log_scale)``, without forming it."""
+    nodes = rounds[0].nodes
+    operator = LinearOperator((nodes, nodes), matvec=error_operator(rounds, log_scale), dtype=np.float64)
+    restarts = int(MAX_WORK / BASIS / (BASIS * nodes + sum(W.nonzeros for W in rounds))) + 1
     try:
-        # With only two eigenvalues requested, the solver can miss the largest of a cluster.
-        values = eigs(operator, k=8, ncv=BASIS, v0=start, tol=1e-10, maxiter=restarts, return_eigenvectors=False)
+        # With only one eigenvalue requested, the solver can miss the largest of a cluster.
+        return eigs(operator, k=8, ncv=BASIS, v0=start, tol=1e-10, maxiter=restarts, return_eigenvectors=False)
     except ArpackError as error:
         raise ConvergenceError(f"the eigensolver did not converge on {nodes:,} nodes") from error
-    second = float(np.sort(np.abs(values))[-2])
-    return 0.0 if second < ROUNDING else second
 
 
 def rounds_to_agree(rounds: Rounds, factor: float, *, push_sum: bool) -> int | None:
@@ -66,7 +79,9 @@ def rounds_to_agree(rounds: Rounds, factor: float, *, push_sum: bool) -> int | N
     agree on a weighted mean, and the error is their distance from each other, P - J P.
     """
     nodes, limit = len(dense_product(rounds)), SLACK / factor
-    steps = min(MAX_APPLIED, int(MAX_WORK / nodes / (max(W.nonzeros for W in rounds) + 4 * nodes)))
+    steps = min(
+        max(MAX_APPLIED, 2 * len(rounds)), int(MAX_WORK / nodes / (max(W.nonzeros for W in rounds) + 4 * nodes))
+    )
     product, probe = np.eye(nodes), np.random.default_rng(0).standard_normal(nodes)
     for t, W in enumerate(islice(cycle(rounds), steps), 1):
         product = W @ product

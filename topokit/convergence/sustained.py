@@ -10,11 +10,13 @@ from functools import cache
 
 import numpy as np
 
+from topokit.convergence.averaging import prove_exact_averaging
 from topokit.convergence.consensus import DIVERGED, SLACK, first_true
 from topokit.convergence.lower_bounds import POWER_STEPS
 from topokit.convergence.proofs.numerical import run_contraction
 from topokit.errors import ConvergenceError
 from topokit.spectral.periods import ROUNDING, Rounds, centred
+from topokit.spectral.products import SMALL
 
 MAX_WORK = 3e7  # limit on the multiplications of one pass through the periods
 PASSES = 200  # limit on the passes for one norm, which usually takes half as many
@@ -48,7 +50,20 @@ def sustained_contraction(rounds: Rounds, factor: float) -> tuple[float, bool]:
     more = first_true(lambda k: too_few + k >= most or not limit < norm(too_few + k) < DIVERGED, 2 * most)
     periods = most if more is None else too_few + more
     left = norm(periods)
-    return 0.0 if left < ROUNDING else left ** (1 / periods / len(rounds)), left <= limit
+    return rate_over(rounds, periods, left), left <= limit
+
+
+def rate_over(rounds: Rounds, periods: int, norm: float) -> float:
+    """Return the contraction per round over several periods, given their norm as a plain product computes it."""
+    if norm > SMALL:
+        return float(norm ** (1 / periods / len(rounds)))
+    # The last period has either removed the error, or made it so small that `norm` may be a rounding error.
+    proof = prove_exact_averaging(list(rounds) * periods, max_work=PASSES * MAX_WORK)
+    if proof:
+        return 0.0
+    if proof.norm is None or not proof.norm.accurate:
+        raise ConvergenceError(f"the norm of {periods} periods is lost in rounding errors")
+    return proof.norm.per_round
 
 
 def _periods_at_least(rounds: Rounds, limit: float, most: int) -> int:

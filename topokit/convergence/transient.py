@@ -25,6 +25,8 @@ from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds import Cyclic, Kind, Teleport
 from topokit.kinds.kind import HasRule
 from topokit.matrix import MixingMatrix
+from topokit.spectral import DENSE_LIMIT, period_product
+from topokit.spectral.products import LARGE
 
 __all__ = ["MixingTime", "Transient", "effective_mixing_time", "transient_iterations"]
 
@@ -175,12 +177,14 @@ def _expected_square(kind: Kind) -> float:
 
 
 def _of_norm(kind: Cyclic, contraction: float) -> MixingTime:
-    periods = 1
+    periods, rounds = 1, kind.rounds
+    if 1 - ROUNDING <= contraction < LARGE and kind.nodes < min(kind.period, DENSE_LIMIT):
+        rounds = (MixingMatrix.from_matrix(period_product(rounds)),)  # cheaper to repeat than a long period
     while contraction >= 1 - ROUNDING:
         periods *= 2
-        if periods > MAX_PERIODS:
-            return MixingTime(inf, kind.period, 0.0, f"no contraction in {count(MAX_PERIODS, 'period')}")
-        left = run_contraction(kind.rounds * periods, max_work=MAX_WORK)
+        if periods > MAX_PERIODS or contraction >= LARGE:
+            return MixingTime(inf, kind.period, 0.0, f"no contraction in {count(periods // 2, 'period')}")
+        left = run_contraction(rounds * periods, max_work=MAX_WORK)
         if left is None:
             raise ConvergenceError(
                 f"the effective mixing time is unknown: with {kind.nodes} nodes, the contraction over {periods} "

@@ -217,6 +217,9 @@ class MixingMatrix:
             return cls._from_objects(entries)
         if entries.dtype.kind not in "buif":
             raise InputError(f"a mixing matrix must contain real numbers, got {entries.dtype}")
+        if not sparse.issparse(entries):
+            target, source = np.nonzero(entries)
+            return cls.from_entries(len(entries), target, source, entries[target, source])
         coo = sparse.coo_array(entries.astype(np.float64))
         # Converting to CSR sums duplicate entries without sorting.
         entries = (coo.data.astype(np.float64), coo.coords)
@@ -263,6 +266,13 @@ class MixingMatrix:
         parts = {"numerator": self.numerator, "denominator": self.denominator}
         exact = {name: values[entries] for name, values in parts.items() if values is not None}
         return MixingMatrix.from_entries(nodes, target, source, self.weight[entries], **exact)
+
+    def transposed(self) -> MixingMatrix:
+        """Return the transpose, in which every message goes the other way."""
+        order = np.argsort(self.source, kind="stable")
+        numerator, denominator = (None if part is None else part[order] for part in (self.numerator, self.denominator))
+        target, source = self.source[order], self.target[order]
+        return MixingMatrix(self.nodes, target, source, self.weight[order], numerator, denominator)
 
     def fractions(self) -> list[Fraction] | None:
         """Return the exact weights in entry order, or None if only floating-point values are known."""

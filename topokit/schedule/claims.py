@@ -13,6 +13,7 @@ from topokit.convergence.averaging import AveragingProof, prove_exact_averaging
 from topokit.convergence.expectation import expected_contraction
 from topokit.errors import ConvergenceError, ScheduleError
 from topokit.kinds import Cyclic, Drawn, Kind, Pairwise, Sampled, Teleport
+from topokit.kinds.failing import Failing
 from topokit.kinds.faults import EXPECTED, first_fault
 from topokit.matrix import MixingMatrix
 from topokit.spectral.periods import squared_symbols
@@ -84,6 +85,9 @@ def compute_claims(kind: Kind) -> Claims:
 
 
 def _properties(kind: Kind) -> dict[str, Any]:
+    if isinstance(kind, Failing):  # failures keep symmetry and signs, but not the column sums of directed rounds
+        found = _properties(kind.base)
+        return found | {"doubly_stochastic": kind.mixing == "doubly-stochastic" or found["symmetric"] is True}
     if isinstance(kind, Drawn):
         # These properties follow from the sampler's definition, so no rounds need to be drawn.
         return {

@@ -160,14 +160,14 @@ class Survivors:
         return both[(both >= 0).all(axis=1)]
 
     def sentence(self) -> str:
-        """Return a sentence that states whether the survivors are still connected."""
+        """Return a sentence that states whether the new weights, which may add links, connect the survivors."""
         if not self.lost:
             return "no node is lost"
         names = self.schedule.labels or range(self.schedule.nodes)
         parts = [[names[node] for node in part] for part in self.parts()]
         who = f"{'nodes' if len(self.lost) > 1 else 'node'} {_shown([names[node] for node in self.lost])}"
         if len(parts) == 1:
-            return f"without {who} the survivors are still connected"
+            return f"without {who} the new weights connect the survivors"
         return f"without {who} the survivors are no longer connected: {' | '.join(map(_shown, parts))}"
 
 

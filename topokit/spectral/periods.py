@@ -1,24 +1,22 @@
-"""Products of rounds, as dense matrices or as operators, and their eigenvalues and norms."""
+"""Products of rounds, as dense matrices or as operators, and their norms. For tiny norms, see `products`."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import reduce
+from functools import cache, reduce
 from operator import add
-from typing import Any
 
 import numpy as np
-from scipy import sparse
 from scipy.sparse.linalg import ArpackError, LinearOperator, eigsh
 
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import as_csr
 from topokit.matrix import FloatArray, MixingMatrix
-from topokit.spectral.groups import group_shape, group_symbol
+from topokit.spectral.groups import group_shape
 from topokit.spectral.lanczos import Apply
-from topokit.spectral.one_matrix import is_normal, is_symmetric
 
 PRODUCT_LIMIT = 2000  # default limit on the nodes for which a period's product is formed as a dense matrix
+FEW_NODES = 128  # up to this size, a dense matrix costs less than the overhead of a sparse one
 MAX_RESTARTS = 1000  # maximum number of restarts of ARPACK
 ROUNDING = 1e-13  # a smaller norm is a rounding error, whose root would be meaningless
 
@@ -57,57 +55,9 @@ def mixed(rounds: Rounds, state: FloatArray) -> FloatArray:
     return state
 
 
-def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
-    """Return the eigenvalues of a period's product W^(tau-1) ... W^(0), for at most 2,000 nodes.
-
-    Parameters
-    ----------
-    rounds : sequence of MixingMatrix
-        One or more rounds, starting with round 0, whose rows and columns sum to 1.
-
-    Returns
-    -------
-    ndarray of shape (n,), or None
-        The eigenvalue 1 comes first. For a symmetric product, the others are real and in descending order. For any
-        other normal product, they are complex and sorted by descending modulus. None if the product is not normal,
-        because rounding errors then make the eigenvalues unreliable.
-
-    Examples
-    --------
-    >>> from topokit import design
-    >>> eigenvalues(design("ring", 4).rounds).round(6).tolist()
-    [1.0, 0.333333, 0.333333, -0.333333]
-    """
-    product = period_product(rounds)
-    symmetric = is_symmetric(product)
-    if (shape := _common_group([W.to_csr() for W in rounds])) is not None:
-        # A Fourier transform gives all eigenvalues quickly, and exactly up to rounding.
-        values: np.ndarray[Any, Any] = np.fft.fftn(product[0].reshape(shape)).ravel()
-    elif symmetric:
-        values = np.linalg.eigvalsh(product)
-    elif is_normal(product):
-        values = np.linalg.eigvals(product)
-    else:
-        return None
-    mean = np.abs(values - 1).argmin()
-    others = np.delete(values.real if symmetric else values, mean)
-    return np.concatenate(([1.0], others[np.argsort(-(others if symmetric else np.abs(others)), kind="stable")]))
-
-
-def contraction_over(product: FloatArray, periods: int) -> float:
-    """Return the worst-case contraction per period over several periods, ||(P - J)^k||_2^(1/k).
-
-    It lies between the SLEM and ||P - J||_2. Unlike eigenvalues, it is accurate for matrices that are not normal.
-
-    Examples
-    --------
-    >>> from topokit import design
-    >>> product = period_product(design("de-bruijn", 8).rounds)
-    >>> round(contraction_over(product, 1), 6), contraction_over(product, 3)
-    (1.0, 0.0)
-    """
-    norm = float(np.linalg.norm(np.linalg.matrix_power(product - 1 / len(product), periods), 2))
-    return 0.0 if norm < ROUNDING else float(norm ** (1 / periods))
+def transposed_rounds(rounds: Rounds) -> list[MixingMatrix]:
+    """Return the rounds whose product is the transpose of the product of `rounds`."""
+    return [W.transposed() for W in reversed(rounds)]
 
 
 def squared_symbols(rounds: Rounds) -> FloatArray | None:
@@ -116,23 +66,31 @@ def squared_symbols(rounds: Rounds) -> FloatArray | None:
     Return None unless all rounds are translation-invariant under the same group. The entry of the constant mode is set
     to 0.
     """
-    matrices = [W.to_csr() for W in rounds]
-    if (shape := _common_group(matrices)) is None:
+    if (shape := common_group(rounds)) is None:
         return None
-    squares = np.array([np.abs(group_symbol(W, shape)) ** 2 for W in matrices])
+    first_rows = np.zeros((len(rounds), rounds[0].nodes))
+    for row, W in zip(first_rows, rounds, strict=True):
+        entries = W.target.searchsorted(1)
+        row[W.source[:entries]] = W.weight[:entries]
+    squares = np.abs(np.fft.fftn(first_rows.reshape(-1, *shape), axes=range(1, len(shape) + 1))) ** 2
     squares.reshape(len(rounds), -1)[:, 0] = 0
-    return squares
+    return np.asarray(squares)
 
 
-def _common_group(matrices: Sequence[sparse.csr_array]) -> tuple[int, ...] | None:
-    cycle = (matrices[0].shape[0],)
-    # Checked round by round, because the sum of a long period's matrices is dense.
-    if len(matrices) > 1 and all(group_shape(W) == cycle for W in matrices):
-        return cycle
+def common_group(rounds: Rounds) -> tuple[int, ...] | None:
+    """Return the shape of a group under which all rounds are translation-invariant, or None; see `group_shape`."""
+    nodes = rounds[0].nodes
+    if any(np.count_nonzero(W.weight) % nodes for W in rounds):
+        return None
+    # Large rounds are checked one by one, because the sum of a long period's matrices is dense.
+    if 1 < len(rounds) < nodes and all(group_shape(W.to_csr()) == (nodes,) for W in rounds):
+        return (nodes,)
     # If two entries of a random combination are equal, they are equal in every round, except with a probability of
     # about 2^-50.
-    coefficients = np.random.default_rng(0).uniform(1, 2, len(matrices))
-    return group_shape(as_csr(reduce(add, (c * W for c, W in zip(coefficients, matrices, strict=True)))))
+    terms = zip(np.random.default_rng(0).uniform(1, 2, len(rounds)), rounds, strict=True)
+    return group_shape(
+        as_csr(reduce(add, (c * (W.to_dense() if nodes <= FEW_NODES else W.to_csr()) for c, W in terms)))
+    )
 
 
 def require_rounds(rounds: Rounds) -> int:
@@ -154,14 +112,14 @@ def centred(rounds: Rounds, copies: int = 1) -> tuple[Apply, Apply]:
     With two copies, the operator is the first block row of the product minus [J, 0].
     """
     nodes = rounds[0].nodes // copies
-    backward = [W.to_csr().T for W in reversed(rounds)]
+    backward = cache(lambda: [W.to_csr().T for W in reversed(rounds)])  # many callers need no transpose
 
     def apply(x: FloatArray) -> FloatArray:
         return np.asarray(mixed(rounds, x)[:nodes] - x[:nodes].mean(axis=0))
 
     def transposed(x: FloatArray) -> FloatArray:
         y = np.concatenate([x, *[np.zeros_like(x)] * (copies - 1)])
-        for W in backward:
+        for W in backward():
             y = W @ y
         y[:nodes] -= x.mean(axis=0)
         return y

@@ -35,7 +35,7 @@ def test_floats():
     proof = prove_exact_averaging([rounded])
     assert (proof.status, proof.witness.target, proof.witness.source) == ("false", 0, 0)
     assert proof.witness.value == pytest.approx(1 / 3 + 1e-7, abs=1e-15)
-    assert "node 0 holds 0.3333334333333333 of node 0's value instead of 1/3" in proof.sentence()
+    assert "node 0 holds 1/3 + 1e-07 of node 0's value instead of 1/3" in proof.sentence()
 
 
 def test_a_witness_from_the_second_copy():

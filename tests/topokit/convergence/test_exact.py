@@ -168,9 +168,10 @@ def test_floating_point_products_are_probed(copies):
     rounds[2] = MixingMatrix.from_entries(W.nodes, W.target, W.source, W.weight + 1e-7 * (np.arange(W.nonzeros) == 7))
     P = dense_product(rounds)[:45]
     J = np.hstack([np.full((45, 45), 1 / 45), np.zeros((45, P.shape[1] - 45))])
-    column, values = wrong_float_column(rounds, 1e-9 / 45, copies=copies)
+    column = wrong_float_column(rounds, 1e-9 / 45, copies=copies)
     assert column == (abs(P - J) > 1e-9 / 45).any(axis=0).argmax()
-    assert values == pytest.approx(P[:, column], abs=1e-15)
+    witness = prove_exact_averaging(rounds, copies=copies).witness
+    assert witness.value == pytest.approx(P[witness.target, column], abs=1e-15)
 
 
 @pytest.mark.parametrize("block", [1, 7, 1000])

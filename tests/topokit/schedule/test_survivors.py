@@ -107,7 +107,7 @@ def test_random_rounds_go_on_as_they_are_drawn():
 def test_whether_the_living_are_connected():
     around = Survivors(design("ring", 6), [1, 4])
     assert around.parts() == [(0, 2, 3, 5)]
-    assert around.sentence() == "without nodes 1 and 4 the survivors are still connected"
+    assert around.sentence() == "without nodes 1 and 4 the new weights connect the survivors"
     pairs = [pair_averages(5, np.array(edges), HALF) for edges in ([[0, 1], [2, 3]], [[1, 2], [3, 4]])]
     left = Survivors(Schedule.cyclic(pairs), [2])
     assert left.parts() == [(0, 1), (3, 4)]  # 2 met 1 and 3 in different rounds: nothing joins them now

@@ -13,12 +13,24 @@ from topokit.convergence.proofs.numerical import run_contraction
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import as_csr
 from topokit.matrix import MixingMatrix
-from topokit.spectral import beta, fiedler_value, laplacians, one_matrix, periods, slem, spectral_gap, spectrum
+from topokit.spectral import (
+    beta,
+    centred,
+    eigenvalues,
+    fiedler_value,
+    iterative_norm,
+    laplacians,
+    one_matrix,
+    period_product,
+    periods,
+    slem,
+    spectral_gap,
+    spectrum,
+)
 from topokit.spectral.bounds import Interval
 from topokit.spectral.groups import group_shape
 from topokit.spectral.inertia import proved_floor
 from topokit.spectral.lanczos import Goal, lanczos
-from topokit.spectral.periods import centred, eigenvalues, iterative_norm, period_product
 from topokit.topologies import one_peer_exponential, one_peer_hypercube
 from topokit.weights import max_degree_weights, metropolis_hastings_weights, uniform_weights
 

@@ -19,7 +19,7 @@ mean is removed by some round.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from fractions import Fraction
 from functools import cached_property
 from math import lcm, prod
@@ -38,6 +38,9 @@ DYADIC = 1 << 20  # floating-point weights that are multiples of 1 / DYADIC (0.5
 LARGEST_PRIME = 1 << 20  # small enough that a sum of 2^23 products of two residues fits into 64 bits
 PROBES = 4  # number of random test vectors; together they miss a difference with a probability of about 2^-80
 SMALL = 50_000  # up to this many multiplications, Python's integers are no slower than merging duplicate rows
+DENSE_ROWS = 32  # up to this size, the overhead of sparse matrices would dominate the time of a long period
+LONG = 64  # a longer run is proved by an exact part of it, because the work grows with the square of the length
+OVERHEAD, PROOF_OVERHEAD = 25_000, 200_000  # fixed costs of a round in a test and in a proof, in multiplications
 BLOCK = 1 << 19  # maximum number of entries of a dense product that are in memory at once
 
 IntMatrix: TypeAlias = Any  # sparse.csr_array of int64; SciPy's type stubs work well only for float matrices
@@ -87,8 +90,7 @@ class ExactProducts:
     copies
         Number of copies per node. Row c * n + i is copy c of node i, and only the rows of copy 0 are checked.
     max_work
-        Approximate maximum number of multiplications over all calls, beyond which ConvergenceError is raised. Tests
-        with random vectors do not count.
+        Approximate maximum number of multiplications over all calls, beyond which ConvergenceError is raised.
     """
 
     def __init__(self, rounds: Sequence[MixingMatrix], copies: int = 1, max_work: float | None = None) -> None:
@@ -104,8 +106,8 @@ class ExactProducts:
         for W in self.rounds:
             assert W.numerator is not None
             assert W.denominator is not None
-            denominators, which = np.unique(W.denominator, return_inverse=True)
-            result.append((W.numerator, denominators.tolist(), which))
+            denominators = np.unique(W.denominator)
+            result.append((W.numerator, denominators.tolist(), denominators.searchsorted(W.denominator)))
         return result
 
     def _primes(self) -> Iterator[int]:
@@ -122,19 +124,23 @@ class ExactProducts:
 
     @cached_property
     def residues(self) -> list[IntMatrix]:
-        """The mixing matrices of the rounds modulo `prime`, as sparse integer matrices."""
-        return [self._modulo(t, self.prime) for t in range(len(self.rounds))]
+        """The rounds modulo `prime`, as integer matrices that are sparse unless they are tiny."""
+        return [self._modulo(t, self.prime, dense=self.rows <= DENSE_ROWS) for t in range(len(self.rounds))]
 
-    def _modulo(self, t: int, prime: int) -> IntMatrix:
+    def _modulo(self, t: int, prime: int, *, dense: bool = False) -> IntMatrix:
         W, (numerator, denominators, which) = self.rounds[t], self._weights[t]
         inverse = np.array([pow(q, -1, prime) for q in denominators], dtype=np.int64)
         values = numerator % prime * inverse[which] % prime
-        return sparse.csr_array((values, (W.target, W.source)), (self.rows, self.rows))
+        if not dense:
+            return sparse.csr_array((values, (W.target, W.source)), (self.rows, self.rows))
+        matrix = np.zeros((self.rows, self.rows), dtype=np.int64)
+        matrix[W.target, W.source] = values
+        return matrix
 
     @cached_property
-    def _bits(self) -> list[int]:
+    def bits(self) -> list[int]:
         """For each round, a bound on the bit length of the largest absolute row sum of its integer matrix N."""
-        sizes = [float((abs(W.to_csr()) @ np.ones(self.rows)).max(initial=0.0)) for W in self.rounds]
+        sizes = [float(np.bincount(W.target, np.abs(W.weight)).max(initial=0.0)) for W in self.rounds]
         return [
             lcm(*denominators).bit_length() + int(size).bit_length() + 1
             for size, (_, denominators, _) in zip(sizes, self._weights, strict=True)
@@ -181,7 +187,31 @@ class ExactProducts:
 
         With two copies, its first block row must equal [J, 0].
         """
+        if len(run) > LONG and self.doubly_stochastic and self.exact_part(run) is not None:
+            return True
         return self.equal_rows(run) and (self.doubly_stochastic or self.row(run, 0) == self.mean)
+
+    def candidates(self, run: Iterable[int], *, transposed: bool = False) -> Iterator[int]:
+        """Yield the numbers of rounds of a run after which random vectors, mixed modulo a prime, equal their means."""
+        nodes, prime = self.nodes, self.prime
+        state = np.random.default_rng(0).integers(prime, size=(self.rows, PROBES))
+        mean = state[:nodes].sum(axis=0) % prime
+        for length, t in enumerate(run, 1):
+            self.budget.spend(OVERHEAD + PROBES * self.rounds[t].nonzeros)
+            state = (self.residues[t].T if transposed else self.residues[t]) @ state % prime
+            if (state[:nodes] * nodes % prime == mean).all():
+                yield length
+
+    def exact_part(self, run: Sequence[int]) -> range | None:
+        """Return the positions of the first part of a run that provably averages and cannot be shortened, or None.
+
+        The rounds must be doubly stochastic, so that every run that contains this part averages too.
+        """
+        if (stop := next(self.candidates(run), None)) is None:
+            return None
+        start = stop - next(self.candidates(run[:stop][::-1], transposed=True), stop)
+        self.budget.spend(PROOF_OVERHEAD * (stop - start))
+        return range(start, stop) if self.equal_rows(run[start:stop]) else None
 
     def wrong_column(self, run: Sequence[int]) -> int | None:
         """Return the index of a column in which the product of `run` differs from exact averaging, or None.
@@ -215,10 +245,10 @@ class ExactProducts:
         whole = None if any(N is None for N in integers) else self._deduplicated(integers)
         if whole is not None and whole[-1].shape[0] == 1:
             return True
-        bits = 1 + sum(self._bits[t] for t in run)
+        bits = 1 + sum(self.bits[t] for t in run)
         for prime in self._primes():
             factors = self._deduplicated([self._modulo(t, prime) for t in run], prime) if whole is None else whole
-            self.budget.spend(sum(N.nnz for N in factors) * factors[0].shape[1])
+            self.budget.spend(sum(N.nnz for N in factors) * factors[0].shape[1] + PROOF_OVERHEAD * len(run))
             if not _equal_rows_modulo(factors, prime):
                 return False
             bits -= prime.bit_length() - 1
@@ -230,7 +260,7 @@ class ExactProducts:
     def _integers(self) -> list[IntMatrix | None]:
         """The integer matrix N of each round, or None if sums of its entries could overflow 64 bits."""
         result: list[IntMatrix | None] = []
-        for W, bits, (numerator, denominators, which) in zip(self.rounds, self._bits, self._weights, strict=True):
+        for W, bits, (numerator, denominators, which) in zip(self.rounds, self.bits, self._weights, strict=True):
             if bits + self.rows.bit_length() > 62:
                 result.append(None)
                 continue

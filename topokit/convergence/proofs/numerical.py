@@ -8,14 +8,30 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from math import inf, prod
+from math import exp, inf, log, prod
+from typing import NamedTuple
 
 import numpy as np
 
 from topokit.errors import ConvergenceError
-from topokit.matrix import FloatArray
+from topokit.matrix import EPS, FloatArray
 from topokit.spectral import DENSE_LIMIT, beta, centred, iterative_norm, require_rounds
-from topokit.spectral.periods import Rounds, mixed, squared_symbols
+from topokit.spectral.lanczos import Apply
+from topokit.spectral.periods import Rounds, mixed, squared_symbols, transposed_rounds
+from topokit.spectral.products import (
+    EXACT_WORK,
+    LARGE,
+    SMALL,
+    Scaled,
+    bounded_exp,
+    error_matrix,
+    error_operator,
+    exact_error,
+    log_of,
+    rescaled,
+    scaled_errors,
+    sums_are_one,
+)
 
 TOLERANCE = 1e-9  # far above rounding errors, far below any wrong weight
 # An error that was below DROP * TOLERANCE one round earlier has decayed gradually, and does not count as exact.
@@ -24,6 +40,20 @@ PROBES = 16  # number of random row combinations that select the columns of a pr
 SUSPECT = 0.1  # a column is checked if its error in a combination exceeds this fraction of the tolerance
 MAX_SVD = 200  # up to this many rows, a singular value decomposition is cheap
 MAX_WORK = 5e9  # default limit on the multiplications for computing a norm iteratively
+ZERO_SYMBOL = 1e-14  # a Fourier transform returns up to this much for a mode that a round removes
+
+
+class Contraction(NamedTuple):
+    """The norm of a product minus J. Unless it is `accurate`, it is an upper bound that rounding errors determine."""
+
+    value: float  # 0, or limited to the range of `bounded_exp`
+    per_round: float
+    accurate: bool = True
+
+    @classmethod
+    def of_log(cls, logarithm: float, rounds: int, accurate: bool = True) -> Contraction:
+        """Create the contraction of a number of rounds from its natural logarithm."""
+        return cls(bounded_exp(logarithm), exp(logarithm / rounds), accurate)
 
 
 def rounds_to_zero(errors: Iterable[float]) -> int | None:
@@ -39,8 +69,23 @@ def rounds_to_zero(errors: Iterable[float]) -> int | None:
     return None
 
 
-def wrong_float_column(rounds: Rounds, tolerance: float, *, copies: int = 1) -> tuple[int, FloatArray] | None:
-    """Return the index and values of the first column in which the rounds' product differs from exact averaging.
+def error_vanishes(rounds: Rounds) -> bool:
+    """Return whether stochastic rounds remove the consensus error up to rounding, and do not merely make it tiny.
+
+    One round must then remove all that is left. The product has rank 1, so the rounds must also lose n - 1 dimensions.
+    """
+    nodes = rounds[0].nodes
+    state = rescaled(np.random.default_rng(0).standard_normal((nodes, PROBES)))
+    for W in rounds:
+        state = rescaled(W @ state.values)
+        if state.log_scale <= log(TOLERANCE):
+            lost = (nodes - np.linalg.matrix_rank(each.to_dense(), tol=1 / DROP) for each in rounds)
+            return nodes > MAX_SVD or bool(sum(lost) >= nodes - 1)
+    return False
+
+
+def wrong_float_column(rounds: Rounds, tolerance: float, *, copies: int = 1) -> int | None:
+    """Return the first column in which the rounds' product differs from exact averaging.
 
     Exact averaging is J, or [J, 0] with two copies. Return None if all differences are within `tolerance`.
     """
@@ -49,15 +94,12 @@ def wrong_float_column(rounds: Rounds, tolerance: float, *, copies: int = 1) -> 
     # Random combinations of the rows show which columns to look at.
     _, transposed = centred(rounds, copies)
     state = transposed(np.random.default_rng(0).standard_normal((nodes, PROBES)))
-    suspects = np.flatnonzero(np.abs(state).max(axis=1) > SUSPECT * tolerance)[:64]  # check at most 64 columns
+    suspects = np.flatnonzero(~(np.abs(state).max(axis=1) <= SUSPECT * tolerance))[:64]  # an overflow gives NaN
     unit = np.zeros((rows, suspects.size))
     unit[suspects, np.arange(suspects.size)] = 1
     columns = mixed(rounds, unit)[:nodes]
-    wrong = (np.abs(columns - np.where(suspects < nodes, 1 / nodes, 0.0)) > tolerance).any(axis=0)
-    if not wrong.any():
-        return None
-    k = int(wrong.argmax())
-    return int(suspects[k]), columns[:, k]
+    wrong = ~(np.abs(columns - np.where(suspects < nodes, 1 / nodes, 0.0)) <= tolerance).all(axis=0)
+    return int(suspects[wrong.argmax()]) if wrong.any() else None
 
 
 def run_contraction(rounds: Rounds, *, copies: int = 1, max_work: float | None = None) -> float | None:
@@ -65,15 +107,67 @@ def run_contraction(rounds: Rounds, *, copies: int = 1, max_work: float | None =
 
     With two copies it is the norm of the first block row of the product minus [J, 0].
     """
-    rows = require_rounds(rounds)
+    found = contraction_of(rounds, copies=copies, max_work=max_work)
+    return None if found is None else found.value
+
+
+def contraction_of(rounds: Rounds, *, copies: int = 1, max_work: float | None = None) -> Contraction | None:
+    """Like `run_contraction`, but also return the contraction per round, which is accurate at any length."""
+    rows, work = require_rounds(rounds), MAX_WORK if max_work is None else max_work
     squares = squared_symbols(rounds) if copies == 1 else None
+    probe = np.random.default_rng(0).standard_normal(rows)
+    with np.errstate(over="ignore", invalid="ignore"):
+        size = float(np.abs(centred(rounds, copies)[0](probe)).max())
+    try:
+        if SMALL < size < LARGE:
+            norm = _plain_norm(rounds, squares, copies, work)
+            return Contraction(norm, norm ** (1 / len(rounds)))
+        if copies == 1 and sums_are_one(rounds):
+            return _rescaled_norm(rounds, squares, probe, work)
+        # These rounds do not preserve the mean, so it cannot be removed along the way.
+        if all(W.is_exact for W in rounds) and (
+            error := exact_error(rounds, copies=copies, centre=False, max_work=work)
+        ):
+            return _dense_norm(error, len(rounds))
+        if size <= SMALL:
+            norm = max(_plain_norm(rounds, squares, copies, work), EPS)
+            return Contraction(norm, norm ** (1 / len(rounds)), norm > TOLERANCE / DROP)
+    except ConvergenceError:
+        pass
+    return None
+
+
+def _plain_norm(rounds: Rounds, squares: FloatArray | None, copies: int, max_work: float) -> float:
+    rows = rounds[0].nodes
     if squares is not None:
         of_mean = abs(prod(float(W.weight.sum()) / rows for W in rounds) - 1)
         return max(of_mean, float(np.sqrt(squares.prod(axis=0).max())))
     apply, transposed = centred(rounds, copies)
     if rows <= DENSE_LIMIT:
         return product_norm(apply(np.eye(rows)))
-    left = MAX_WORK if max_work is None else max_work
+    return beta(rounds[0]) if len(rounds) == copies == 1 else _limited_norm(apply, transposed, rounds, max_work)
+
+
+def _rescaled_norm(rounds: Rounds, squares: FloatArray | None, probe: FloatArray, max_work: float) -> Contraction:
+    """Compute a contraction of doubly stochastic rounds that is too small or too large for a plain product."""
+    if squares is not None and (kept := (squares > ZERO_SYMBOL**2).all(axis=0)).any():
+        return Contraction.of_log(float(np.log(squares[:, kept]).sum(axis=0).max()) / 2, len(rounds))
+    if rounds[0].nodes <= DENSE_LIMIT:
+        return _dense_norm(error_matrix(rounds, EXACT_WORK * min(max_work / MAX_WORK, 1)), len(rounds))
+    _, scale, accurate = scaled_errors(rounds, probe)
+    if accurate:
+        apply, transposed = error_operator(rounds, scale), error_operator(transposed_rounds(rounds), scale)
+        scale += log_of(_limited_norm(apply, transposed, rounds, max_work))
+    return Contraction.of_log(scale, len(rounds), accurate)
+
+
+def _dense_norm(error: Scaled, rounds: int) -> Contraction:
+    norm = product_norm(error.values) if error.accurate else 1.0
+    return Contraction.of_log(error.log_scale + log_of(norm), rounds, error.accurate)
+
+
+def _limited_norm(apply: Apply, transposed: Apply, rounds: Rounds, left: float) -> float:
+    """Compute the norm of an operator that applies the rounds. Raise `ConvergenceError` if no work is `left`."""
 
     def counted(x: FloatArray) -> FloatArray:
         nonlocal left
@@ -82,10 +176,7 @@ def run_contraction(rounds: Rounds, *, copies: int = 1, max_work: float | None =
             raise ConvergenceError("computing the norm of the product of the mixing matrices takes too long")
         return apply(x)
 
-    try:
-        return beta(rounds[0]) if len(rounds) == copies == 1 else iterative_norm(counted, transposed, rows)[0]
-    except ConvergenceError:
-        return None
+    return iterative_norm(counted, transposed, rounds[0].nodes)[0]
 
 
 def product_norm(matrix: FloatArray) -> float:

@@ -9,18 +9,24 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from fractions import Fraction
+from math import exp, isclose
+from typing import Any
 
 import numpy as np
 
-from topokit.convergence.proofs.exact import PROBES, Budget, CirculantProducts, ExactProducts, exact_rounds
-from topokit.convergence.proofs.numerical import run_contraction
+from topokit.convergence.proofs.exact import LONG, OVERHEAD, Budget, CirculantProducts, ExactProducts, exact_rounds
+from topokit.convergence.proofs.numerical import Contraction, contraction_of, product_norm
 from topokit.errors import count, factor
 from topokit.kinds import Cyclic
+from topokit.matrix import EPS
 from topokit.spectral.periods import Rounds
+from topokit.spectral.products import log_of, rescaled, sums_are_one
 
 MIN_SEARCHED = 64  # minimum number of rounds to search, because a power of a static matrix may equal J
 WINDOW_WORK = 5e9  # limit on the multiplications for all start rounds of a period, which take a few seconds
-OVERHEAD = 25_000  # fixed cost of a round, in multiplications
+NORM_OVERHEAD = 200_000  # fixed cost of a round in a norm, in multiplications
+MAX_STORED = 4e7  # limit on the entries of the partial products of a period, which take 8 bytes each
+FEW_STARTS = 16  # for this many start rounds, each product is formed separately
 
 
 @dataclass(frozen=True)
@@ -124,6 +130,10 @@ def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WO
     Windows(period=3, rounds_to_exact=3, start=0, contraction=0.0, contraction_start=0)
     """
     period = len(rounds)
+    if period > LONG and (fractions := exact_rounds(rounds)) is not None:
+        products = ExactProducts(fractions, copies, max_work)
+        if products.doubly_stochastic:
+            return _long_window(products, max_work)
     runs = _Runs(rounds, copies, max_work)
     exact = _candidates_by_start(runs, period)
     common = sorted(set.intersection(*exact.values()))
@@ -142,6 +152,21 @@ def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WO
     return Windows(period, length, worst, *_largest_norm(rounds, starts, copies, max_work))
 
 
+def _long_window(products: ExactProducts, max_work: float) -> Windows:
+    """Do the work of `worst_window` for doubly stochastic rounds. One exact part serves all start rounds before it."""
+    period = len(products.rounds)
+    order: Any = np.tile(np.arange(period), 3)
+    lengths: list[int] = []  # of the shortest exact run from each start round
+    while (start := len(lengths)) < period:
+        part = products.exact_part(order[start : start + 2 * period - 1])
+        if part is None:
+            return Windows(period, None, None, *_largest_norm(products.rounds, list(range(period)), 1, max_work))
+        lengths += range(part.stop, len(part) - 1, -1)
+    inexact = [start for start in range(period) if lengths[start] > period]
+    norm = _largest_norm(products.rounds, inexact, 1, max_work) if inexact else (0.0, 0)
+    return Windows(period, max(lengths), lengths.index(max(lengths)), *norm)
+
+
 def _candidates_by_start(runs: _Runs, period: int) -> dict[int, set[int]]:
     """Map each start round to the run lengths that may average exactly. Stop at the first start without any."""
     exact: dict[int, set[int]] = {start: set() for start in range(period)}
@@ -158,16 +183,45 @@ def _largest_norm(rounds: Rounds, starts: list[int], copies: int, max_work: floa
     Return (None, None) if computing the contractions would take too long.
     """
     period = len(rounds)
-    if period * sum(OVERHEAD + W.nonzeros for W in rounds) > max_work:
+
+    def norm_from(start: int) -> Contraction | None:
+        return contraction_of([*rounds[start:], *rounds[:start]], copies=copies, max_work=max_work / len(starts))
+
+    if (
+        len(starts) > FEW_STARTS
+        and copies == 1
+        and period * rounds[0].nodes ** 2 <= MAX_STORED
+        and sums_are_one(rounds)
+    ):
+        rates = _rates_by_start(rounds)
+        worst = max(starts, key=rates.__getitem__)
+        # Rounding errors can only have inflated a rate, so it is enough to confirm the largest.
+        if (found := norm_from(worst)) and found.accurate and isclose(found.per_round, rates[worst]):
+            return found.value, worst
+    if len(starts) * sum(NORM_OVERHEAD + W.nonzeros for W in rounds) > max_work:
         return None, None
     norms: dict[int, float] = {}
     for start in starts:
-        norm = run_contraction([*rounds[start:], *rounds[:start]], copies=copies, max_work=max_work / period)
-        if norm is None:
+        if (found := norm_from(start)) is None:
             return None, None
-        norms[start] = norm
+        norms[start] = found.value
     largest = max(norms, key=lambda start: norms[start])
     return norms[largest], largest
+
+
+def _rates_by_start(rounds: Rounds) -> list[float]:
+    """Return the contraction per round from each start round, from the products before and after it, in linear time."""
+    before = rescaled(np.eye(rounds[0].nodes))
+    transposes = [before]  # of the products of the last 0, 1, 2, ... rounds
+    for W in reversed(rounds):
+        transposes.append(rescaled(W.to_dense().T @ transposes[-1].values, transposes[-1].log_scale))
+    rates = []
+    for W in rounds:
+        after = transposes.pop()
+        norm = max(product_norm(before.values @ after.values.T), EPS)
+        rates.append(exp((before.log_scale + after.log_scale + log_of(norm)) / len(rounds)))
+        before = rescaled(W @ before.values, before.log_scale)
+    return rates
 
 
 class _Runs:
@@ -176,7 +230,9 @@ class _Runs:
     def __init__(self, rounds: Rounds, copies: int, max_work: float | None) -> None:
         # Constructing `Cyclic` validates the sizes of the rounds.
         self._period, self._budget = Cyclic(rounds, copies=copies).period, Budget(max_work)
-        self.circulant = CirculantProducts.of(rounds) if copies == 1 else None
+        # Finding the modes of a round pays only if it is large, or if its weights are irrational.
+        by_modes = len(rounds) <= max(LONG, rounds[0].nodes) or not all(W.is_exact for W in rounds)
+        self.circulant = CirculantProducts.of(rounds) if copies == 1 and by_modes else None
         exact = exact_rounds(rounds) if self.circulant is None else None
         self._products = None if exact is None else ExactProducts(exact, copies, max_work)
         self._proofs: set[tuple[int, int]] = set()
@@ -189,7 +245,7 @@ class _Runs:
         if self.circulant is not None:
             yield from self._by_modes(self.circulant, start, limit)
         elif self._products is not None:
-            yield from self._by_vectors(self._products, start, limit)
+            yield from self._products.candidates(t % self._period for t in range(start, start + limit))
 
     def proved_everywhere(self, length: int) -> bool:
         """Return whether `length` consecutive rounds provably average exactly, from every start round."""
@@ -204,19 +260,6 @@ class _Runs:
             removed |= circulant.removed[t]
             total *= circulant.sums[t]
             if total == 1 and removed[1:].all():
-                yield length
-
-    @staticmethod
-    def _by_vectors(products: ExactProducts, start: int, limit: int) -> Iterator[int]:
-        """Yield the run lengths after which random vectors, mixed modulo a prime, equal their means."""
-        nodes, prime = products.nodes, products.prime
-        state = np.random.default_rng(0).integers(prime, size=(products.rows, PROBES))
-        mean = state[:nodes].sum(axis=0) % prime
-        for length in range(1, limit + 1):
-            factor = products.residues[(start + length - 1) % len(products.rounds)]
-            products.budget.spend(OVERHEAD + PROBES * factor.nnz)
-            state = factor @ state % prime
-            if (state[:nodes] * nodes % prime == mean).all():
                 yield length
 
     def proved(self, start: int, length: int) -> bool:

@@ -1,0 +1,252 @@
+"""Products of any number of rounds, whose consensus error may be far below rounding errors, or overflow.
+
+Subtracting J from a finished product leaves only rounding errors once the difference is below 1e-16. Here the mean is
+removed and the scale is set aside after every round, so rounding errors shrink with the product. With C = I - J, this
+computes the *error matrix* C W^(T-1) C ... C W^(0) C. It equals P - J if the rounds are doubly stochastic. If only rows
+or only columns sum to 1, it still has the eigenvalues of P, with 0 in place of 1.
+"""
+
+from __future__ import annotations
+
+from fractions import Fraction
+from math import exp, inf, lcm, log
+from typing import Any, NamedTuple
+
+import numpy as np
+from scipy.sparse.csgraph import breadth_first_order
+
+from topokit.matrix import EPS, FloatArray
+from topokit.spectral.lanczos import Apply
+from topokit.spectral.one_matrix import SUMS, is_normal, is_symmetric
+from topokit.spectral.periods import PRODUCT_LIMIT, Rounds, common_group, period_product
+
+SMALL, LARGE = 1e-6, 1e50  # between these sizes of the error, a plain product is accurate
+LOG_RANGE = log(1e300)
+ACCURACY = 1e-7  # the largest relative error of a result that counts as accurate
+EXACT_WORK = 2e10  # limit on the bits that exact arithmetic multiplies, which takes about two seconds
+INTEGER_OVERHEAD = 1000  # fixed cost of multiplying two Python integers, in bits
+RESOLUTION = 1e-12  # eigenvalues below this fraction of the largest are rounding errors
+NEAR_ZERO = 0.1  # a modulus per round that is only known to be below this is shown as 0
+
+
+class Scaled(NamedTuple):
+    """The array ``exp(log_scale) * values``. Unless it is `accurate`, it only shows the size of rounding errors."""
+
+    values: FloatArray
+    log_scale: float
+    accurate: bool = True
+
+
+def log_of(size: float) -> float:
+    """Return the natural logarithm, which is -inf for 0."""
+    return log(size) if size else -inf
+
+
+def bounded_exp(logarithm: float) -> float:
+    """Invert `log_of`, within 1e-300 to 1e300. A tiny number must not become 0, which means exact averaging."""
+    return 0.0 if logarithm == -inf else exp(min(max(logarithm, -LOG_RANGE), LOG_RANGE))
+
+
+def sums_are_one(rounds: Rounds, *, columns: bool = True) -> bool:
+    """Return whether all rows, and by default all columns, sum to 1 up to rounding."""
+    sums = [np.bincount(W.target, W.weight, W.nodes) for W in rounds]
+    if columns:
+        sums += [np.bincount(W.source, W.weight, W.nodes) for W in rounds]
+    return bool(np.abs(np.array(sums) - 1).max() <= SUMS)
+
+
+def rescaled(values: FloatArray, log_scale: float = 0.0) -> Scaled:
+    """Remove the mean of each column, and move the norm of the rest into the scale."""
+    values = values - values.sum(axis=0) / len(values)
+    size = float(np.linalg.norm(values))
+    return Scaled(values / (size or 1.0), log_scale + log_of(size))
+
+
+def scaled_errors(rounds: Rounds, start: FloatArray) -> Scaled:
+    """Multiply the columns of `start` by the error matrix.
+
+    Rescaling fails if later rounds cancel what earlier ones have left, as when a torus mixes only its rows for a long
+    time, and then only its columns. To detect that, one more column collects simulated rounding errors.
+    """
+    random = np.random.default_rng(0)
+    state = rescaled(np.column_stack((start, np.zeros(len(start)))))
+    for W in rounds:
+        values = W @ state.values
+        values[:, -1] += random.normal(0, EPS, W.nodes)
+        state = rescaled(values, state.log_scale)
+    accurate = bool(np.linalg.norm(state.values[:, -1]) < ACCURACY)
+    return Scaled(state.values[:, :-1], state.log_scale, accurate)
+
+
+def error_operator(rounds: Rounds, log_scale: float) -> Apply:
+    """Return a function that multiplies a vector by the error matrix, divided by ``exp(log_scale)``."""
+
+    def apply(x: FloatArray) -> FloatArray:
+        state = rescaled(x)
+        for W in rounds:
+            state = rescaled(W @ state.values, state.log_scale)
+        return state.values * bounded_exp(state.log_scale - log_scale)
+
+    return apply
+
+
+def error_matrix(rounds: Rounds, max_work: float = EXACT_WORK) -> Scaled:
+    """Return the dense error matrix. If floats are not accurate, use exact arithmetic within `max_work`.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> error = error_matrix(design("ring", 4).rounds * 1000)
+    >>> round(exp((error.log_scale + log(np.linalg.norm(error.values, 2))) / 1000), 12)
+    0.333333333333
+    """
+    found = scaled_errors(rounds, np.eye(rounds[0].nodes))
+    return found if found.accurate else exact_error(rounds, max_work=max_work) or found
+
+
+def exact_error(rounds: Rounds, *, copies: int = 1, centre: bool = True, max_work: float = EXACT_WORK) -> Scaled | None:
+    """Compute the error matrix in integers, or return None if that exceeds `max_work`.
+
+    Without `centre`, compute P - J for any sums, or with two copies the first block row of P minus [J, 0].
+    """
+    rows, nodes = rounds[0].nodes, rounds[0].nodes // copies
+    if (factors := _integer_rounds(rounds, max_work / rows)) is None:
+        return None
+    state: Any = np.eye(rows, dtype=object)
+    denominator = 1
+    if centre:
+        state, denominator = nodes * state - 1, nodes
+    for W, (numerators, common) in zip(rounds, factors, strict=True):
+        terms = numerators[:, None] * state[W.source]
+        state = np.zeros_like(state)
+        np.add.at(state, W.target, terms)
+        denominator *= common
+        if centre and (sums := state.sum(axis=0)).any():
+            state, denominator = nodes * state - sums, nodes * denominator
+    if not centre:
+        state = nodes * state[:nodes]
+        state[:, :nodes] -= denominator
+        denominator *= nodes
+    largest = np.abs(state).max()
+    return Scaled((state / (largest or 1)).astype(np.float64), log_of(largest) - log(denominator))
+
+
+def _integer_rounds(rounds: Rounds, max_work: float) -> list[tuple[Any, int]] | None:
+    """Return each round's numerators and common denominator; None if mixing one column would exceed `max_work`."""
+    if INTEGER_OVERHEAD * sum(W.nonzeros for W in rounds) > max_work:
+        return None
+    factors, bits = [], INTEGER_OVERHEAD
+    for W in rounds:
+        weights = W.fractions() or [Fraction(weight) for weight in W.weight.tolist()]
+        common = lcm(*(weight.denominator for weight in weights))
+        bits += common.bit_length()
+        max_work -= bits * W.nonzeros
+        if max_work < 0:
+            return None
+        factors.append((np.array([w.numerator * (common // w.denominator) for w in weights], dtype=object), common))
+    return factors
+
+
+def eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any] | None:
+    """Return the eigenvalues of a period's product W^(tau-1) ... W^(0), for at most 2,000 nodes.
+
+    Parameters
+    ----------
+    rounds : sequence of MixingMatrix
+        One or more rounds, starting with round 0, whose rows and columns sum to 1.
+
+    Returns
+    -------
+    ndarray of shape (n,), or None
+        The eigenvalue 1 comes first. For a symmetric product, the others are real and in descending order. For any
+        other normal product, they are complex and sorted by descending modulus. None if the product is not normal,
+        because rounding errors then make the eigenvalues unreliable.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> eigenvalues(design("ring", 4).rounds).round(6).tolist()
+    [1.0, 0.333333, 0.333333, -0.333333]
+    """
+    error = _period_error(rounds)
+    values = _normal_eigenvalues(rounds, error.values)
+    return None if values is None else np.concatenate(([1.0], values * bounded_exp(error.log_scale)))
+
+
+def _period_error(rounds: Rounds) -> Scaled:
+    """Return P - J, which is rescaled only if necessary, and 0 if it is lost in rounding errors."""
+    plain = period_product(rounds) - 1 / rounds[0].nodes
+    if SMALL < np.abs(plain).max() < LARGE:
+        return Scaled(plain, 0.0)
+    # Exact arithmetic on floats would show the rounding of the weights as a spectrum.
+    error = error_matrix(rounds, EXACT_WORK / 10 if all(W.is_exact for W in rounds) else 0)
+    return error if error.accurate else Scaled(np.zeros_like(plain), error.log_scale - log(RESOLUTION), False)
+
+
+def _normal_eigenvalues(rounds: Rounds, error: FloatArray) -> np.ndarray[Any, Any] | None:
+    """Return the sorted eigenvalues of a multiple of P - J without that of the mean, or None if it is not normal."""
+    symmetric = is_symmetric(error)
+    if (shape := common_group(rounds)) is not None:
+        # A Fourier transform gives all eigenvalues quickly, and exactly up to rounding.
+        values: np.ndarray[Any, Any] = np.fft.fftn(error[0].reshape(shape)).ravel()
+    elif symmetric:
+        values = np.linalg.eigvalsh(error)
+    elif is_normal(error / np.linalg.norm(error, 1)):
+        values = np.linalg.eigvals(error)
+    else:
+        return None
+    others = np.delete(values.real if symmetric else values, np.abs(values).argmin())
+    return np.asarray(others[np.argsort(-(others if symmetric else np.abs(others)), kind="stable")])
+
+
+def reversible_eigenvalues(rounds: Rounds) -> FloatArray | None:
+    """Return the eigenvalues of a single round in descending order, if scaling its rows makes it symmetric.
+
+    The plain mean over neighbours is such a matrix. It is not normal, but similar to the symmetric matrix with the
+    entries sqrt(W[i, j] W[j, i]), so its eigenvalues are real and reliable.
+
+    Examples
+    --------
+    >>> from topokit import MixingMatrix
+    >>> reversible_eigenvalues([MixingMatrix.from_matrix([[0.5, 0.5], [0.25, 0.75]])]).round(12).tolist()
+    [1.0, 0.25]
+    """
+    if len(rounds) > 1 or rounds[0].nodes > PRODUCT_LIMIT:
+        return None
+    W = rounds[0].to_dense()
+    links = W > 0
+    if W.min() < 0 or (links != links.T).any():
+        return None
+    # A spanning tree determines the scales. They are logarithms, because they can grow exponentially along a path.
+    logs = np.log(np.where(links, W, 1.0))
+    order, parents = breadth_first_order(links, 0)
+    scales = np.zeros(len(W))
+    for node in order[1:]:
+        scales[node] = scales[parents[node]] + logs[parents[node], node] - logs[node, parents[node]]
+    logs += scales[:, None]
+    if np.abs(logs - logs.T)[links].max() > SUMS:
+        return None
+    return np.asarray(np.linalg.eigvalsh(np.sqrt(W * W.T))[::-1], dtype=np.float64)
+
+
+def spectrum_per_round(rounds: Rounds) -> tuple[bool, np.ndarray[Any, Any]]:
+    """Return whether a period has reliable eigenvalues, and those or else the singular values of P - J, per round.
+
+    Each modulus is replaced by its tau-th root. The value of the mean is omitted. So are values that are lost in the
+    rounding errors of a long product, because their roots could be anything.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> spectrum_per_round(design("hypercube", 8).rounds * 2000)[1].round(9).tolist()
+    [0.5, 0.5, 0.5, 0.5]
+    """
+    if not sums_are_one(rounds) and (real := reversible_eigenvalues(rounds)) is not None:
+        return True, real[1:]
+    error, root = _period_error(rounds), 1 / len(rounds)
+    found = _normal_eigenvalues(rounds, error.values)
+    values = np.linalg.svd(error.values, compute_uv=False)[:-1] if found is None else found
+    scale = exp(error.log_scale * root)
+    is_known = np.abs(values) > RESOLUTION
+    roots = is_known * scale * values * np.maximum(np.abs(values), RESOLUTION) ** (root - 1)
+    return found is not None, roots if scale * RESOLUTION**root < NEAR_ZERO else roots[is_known]
