@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
@@ -96,8 +97,9 @@ def analyze(
     check_folder(html)
     if html is not None:
         require_matplotlib()
-    if label_counts is not None and without is not None:
-        refuse("--label-counts", "it cannot be combined with --without")
+    if without is not None and (label_counts is not None or links.failures):
+        flag = next(iter(links.failures), "label_counts").replace("_", "-")
+        refuse(f"--{flag}", "it cannot be combined with --without")
     counts = read_label_counts(label_counts)
     if counts is not None and nodes is not None:
         counts.of_nodes(nodes)  # fail before a large schedule is designed
@@ -189,6 +191,8 @@ def _survivors(
         raise CheckError(f"{schedule.name}: {left.sentence()}")
     else:
         after = survivors(schedule, left.lost)
+    # The survivors keep their numbers as names, or the report would seem to speak of a lost node.
+    after = replace(after, provenance={"labels": list(left.living), **after.provenance})
     return after, NodeLoss.between(schedule, after, left.lost)
 
 

@@ -152,7 +152,7 @@ class Structure:
         """
         sums = self.doubly_stochastic if self.mixing == "doubly-stochastic" else True
         facts = {self.mixing.replace("-stochastic", " stochastic"): sums, "nonnegative": self.nonnegative}
-        facts |= {"symmetric": self.symmetric, "connected": None if self.connected else False}
+        facts |= {"symmetric": self.symmetric, "connected": None if self.connected or self.without else False}
         words = (what if holds else f"not {what}" for what, holds in facts.items() if holds is not None)
         rule = f"{self.weighting}: " if self.weighting else ""
         return rule + ", ".join(words).replace("not nonnegative", "some negative")
