@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any, Literal
 
+from topokit.convergence.failures import UnderFailures
 from topokit.designer import design
 from topokit.errors import count
+from topokit.kinds.failing import failure_words
 from topokit.schedule import Schedule
 from topokit.tables import to_html
 from topokit.topologies.tree_packing import TREE_PACKING
@@ -41,6 +43,9 @@ class Candidate:
         The cost of reducing the consensus error 1000-fold (in the worst case, or in expectation for random schedules):
         the number of rounds, which is the period if averaging is exact; the messages that the busiest node sends; and
         the predicted seconds, if a network was given.
+    failures
+        The result with failing links or nodes, if the ranking has any. The costs then follow from it, while
+        `schedule` and its claims are without failures.
     """
 
     name: str
@@ -56,6 +61,7 @@ class Candidate:
     exact: bool | None = None
     contraction: float | None = None
     symmetric: bool | None = None
+    failures: UnderFailures | None = None
 
     def _release_schedule(self) -> None:
         """Free the memory of the schedule; `__getattribute__` builds it again on demand."""
@@ -79,6 +85,8 @@ class Candidate:
     def to_dict(self) -> dict[str, Any]:
         """Return all attributes except the schedule as a JSON-serializable dict."""
         found = {part.name: getattr(self, part.name) for part in fields(self) if part.name != "schedule"}
+        if (failures := found.pop("failures")) is not None:
+            found["failures"] = asdict(failures)
         return found | {"parameters": dict(self.parameters)}
 
 
@@ -104,6 +112,17 @@ class Recommendation:
         """The best candidate, or None if no topology fits the limits."""
         return next((c for c in self.candidates if c.ranked), None)
 
+    @property
+    def condition(self) -> str:
+        """The failures that the ranking assumes, such as " if 10% of the links fail"; usually empty."""
+        failures = None if self.best is None else self.best.failures
+        return "" if failures is None else f" if {failure_words(failures.link_failures, failures.node_failures)} fail"
+
+    def with_round_time(self, seconds: float) -> Recommendation:
+        """Return the ranking with other seconds per round for its first candidate, such as those after placing it."""
+        first, *others = self.candidates
+        return replace(self, candidates=(replace(first, seconds=seconds * (first.rounds or 0)), *others))
+
     def sentence(self) -> str:
         """Return one sentence that names the best topology and its cost.
 
@@ -126,8 +145,8 @@ class Recommendation:
             "seconds": f"in the least time{aside}: {amount:.4g} s",
         }
         text = f"{best.label} reduces the consensus error {FACTOR}-fold {cost[self.fewest]}"
-        if best.period is None:
-            text += " in expectation"
+        if best.period is None or self.condition:
+            text += f" in expectation{self.condition}"
         if self.all_reduce is None:
             return text
         per_round = (best.seconds or 0) / (best.rounds or 1)

@@ -18,10 +18,12 @@ from typing import Any, NamedTuple, get_args
 
 from topokit.convergence.averaging import worst_case_rounds
 from topokit.convergence.consensus import MAX_APPLIED
+from topokit.convergence.failures import under_failures
 from topokit.convergence.lower_bounds import least_mean_degree, stays_above
 from topokit.convergence.messages import busiest_messages, expected_rounds
 from topokit.designer import design  # which fills the registry
 from topokit.errors import ConvergenceError, GraphError, InputError, LinkError, count
+from topokit.kinds.failing import Failing, check_probability
 from topokit.learned.schedules import sequence_schedule
 from topokit.learned.sequences.sequences import learn_sequence
 from topokit.network import Network, round_seconds
@@ -46,6 +48,8 @@ SEARCHED = 10  # sequences are searched only up to this many nodes, where a sear
 STEPS = 50  # number of moves in each chain of that sequence search
 MAX_COMPLETE = 300  # above this many nodes, the complete graph is not built, because all its metrics are known
 MAX_KEPT = 1000  # above this many nodes, a ranking keeps only the schedule of its best candidate in memory
+MAX_ALL_FAILING = 64  # up to this many nodes, every periodic topology is measured with failures
+HOPELESS = 1.25  # the others are skipped if they cost this many times the leader's cost even without failures
 MAX_ITERATED = 10_000  # above this many weights in a period, counting rounds with an eigensolver can take minutes
 
 
@@ -60,6 +64,9 @@ def recommend(
     fewest: Fewest | None = None,
     trees: bool = True,
     progress: Tell | None = None,
+    link_failures: float = 0.0,
+    node_failures: float = 0.0,
+    round_time: Callable[[Schedule], float] | None = None,
 ) -> Recommendation:
     """Rank every topology that exists for a number of nodes (at least 2) and fits the limits.
 
@@ -80,6 +87,10 @@ def recommend(
         topologies are ranked.
     progress : callable, optional
         Called with the progress before each family of topologies is evaluated.
+    link_failures, node_failures : float, default 0
+        As in `topokit.with_failures`. The ranking then uses the expected squared error from random initial values.
+    round_time : callable, optional
+        Returns the seconds of a schedule's round on the network. By default, node k runs on the network's node k.
 
     Returns
     -------
@@ -113,12 +124,13 @@ def recommend(
     if by == "seconds" and network is None:
         raise InputError("ranking by seconds requires a network: pass one, or rank by 'messages' or 'rounds'")
     RANKING.check(nodes)
-    asked = _Request(nodes, max_degree, undirected, seed, by, network, message_bytes)
+    failures = check_probability(link_failures, "link"), check_probability(node_failures, "node")
+    asked = _Request(nodes, max_degree, undirected, seed, by, network, message_bytes, failures, round_time)
     families: dict[str, Family] = {e.name: partial(asked.of_family, e) for e in TOPOLOGIES.values() if e.ranked}
     families[LEARNED] = lambda _: asked.searched()
     all_reduce = None
     if network is not None and message_bytes is not None:
-        if trees and by == "seconds":
+        if trees and by == "seconds" and not any(failures):
             families[TREE_PACKING] = lambda _: [asked.packed_trees()]
         all_reduce = linked_allreduce_seconds(network, message_bytes)
     return Recommendation(nodes, _best_of_each(families, asked, progress), all_reduce, by)
@@ -131,7 +143,7 @@ def _best_of_each(families: Mapping[str, Family], asked: _Request, progress: Tel
     for number, (name, family) in enumerate(families.items(), start=1):
         search.say(f"ranking {number} of {len(families)}: {name}")
         leader = next((c for c in candidates if c.ranked and not asked.all_to_all(c)), None)
-        best = min(map(asked.timed, family(leader)), key=asked.place, default=None)
+        best = asked.best_of(map(asked.timed, family(leader)), leader)
         if best is None:
             continue
         candidates.append(best)
@@ -152,6 +164,31 @@ class _Request(NamedTuple):
     fewest: Fewest
     network: Network | None
     message_bytes: str | float | None
+    failures: tuple[float, float]  # of links and of nodes
+    round_time: Callable[[Schedule], float] | None
+
+    def best_of(self, variants: Iterable[Candidate], leader: Candidate | None) -> Candidate | None:
+        """Return the best candidate of a family, with failures if there are any."""
+        if any(self.failures):
+            variants = (self.failing(each, leader) if each.ranked else each for each in variants)
+        return min(variants, key=self.place, default=None)
+
+    def failing(self, found: Candidate, leader: Candidate | None) -> Candidate:
+        """Return a candidate with the costs that it has if links and nodes fail."""
+        unranked = replace(found, ranked=False, rounds=None, score=None, seconds=None)
+        if found.schedule is None or found.rounds is None:
+            return replace(unranked, why="not measured with failures: it has too many links")
+        cost = cost_of(found, self.fewest)
+        is_cheap = found.period is not None and self.nodes <= MAX_ALL_FAILING
+        if not is_cheap and leader is not None and cost > HOPELESS * cost_of(leader, self.fewest):
+            return replace(unranked, why=f"not measured: it needs {cost:.4g} {self.fewest} even without failures")
+        result = under_failures(Failing(found.schedule.rule, *self.failures, self.seed))
+        why = f"{result.pace()}; {result.drift_sentence()}" if result.drift else result.pace()
+        if result.rounds is None:
+            return replace(unranked, why=why, failures=result)
+        score = busiest_messages(found.schedule.rule, result.rounds)
+        seconds = None if found.seconds is None else found.seconds * result.rounds / found.rounds
+        return replace(found, why=why, failures=result, rounds=result.rounds, score=score, seconds=seconds)
 
     def place(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key of a candidate in the ranking; smaller is better."""
@@ -174,7 +211,8 @@ class _Request(NamedTuple):
         """Return whether every node sends to all others in a single round."""
         if candidate.name == TREE_PACKING:
             return False  # tree packing sends only shares of the vector, as an all-reduce does
-        return candidate.max_degree == self.nodes - 1 > 2 and candidate.rounds == 1
+        one_round = candidate.rounds == 1 or (candidate.period == 1 and bool(candidate.exact))  # failures add rounds
+        return candidate.max_degree == self.nodes - 1 > 2 and one_round
 
     def of_family(self, entry: Topology, leader: Candidate | None) -> Iterator[Candidate]:
         """Yield the candidates of one topology family, one for each number of peers that is worth trying.
@@ -196,7 +234,7 @@ class _Request(NamedTuple):
         to_beat = inf
         for peers in sorted(tried):
             variant = {**parameters, "peers": peers}
-            if to_beat < inf and self.least_messages(entry, variant) > to_beat:
+            if to_beat < inf and not any(self.failures) and self.least_messages(entry, variant) > to_beat:
                 continue  # a ranking shows only the best candidate of a family
             found = self.candidate(entry, variant, leader)
             # On a network, a candidate can still turn out to need a missing link.
@@ -305,6 +343,8 @@ class _Request(NamedTuple):
         """Predict the seconds of a round, if there is a network. Raise `LinkError` if a link is missing."""
         if self.network is None or self.message_bytes is None:
             return None
+        if self.round_time is not None:
+            return self.round_time(schedule)
         return round_seconds(schedule, self.network, self.message_bytes).seconds
 
     def timed(self, candidate: Candidate) -> Candidate:

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import shlex
-import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import topokit
 from topokit.errors import InputError
-from topokit.tables import is_terminal
-from topokit_cli.answers import has_small_matrix, show_matrix, show_ranking, show_schedule
+from topokit_cli.answers import has_small_matrix, show_matrix, show_schedule
 from topokit_cli.design_options import DesignOptions
 from topokit_cli.for_data import placed_for_data, read_label_counts
 from topokit_cli.options import refuse
-from topokit_cli.output import Ticker, out
-from topokit_cli.places import on_machines, pinned_nodes, placed
+from topokit_cli.output import out
+from topokit_cli.places import advise_placing, on_machines, pinned_nodes, placed
 from topokit_cli.plans import numbered, show_plans
+from topokit_cli.rankings import print_ranking, ranked, show_ranking
 from topokit_cli.sources import check_schedule, noted, read_own_graph, topologies, write_schedule
 
 if TYPE_CHECKING:
@@ -40,7 +39,8 @@ def design(options: DesignOptions) -> None:
 
     Without --topology, --graph and --learn, the command ranks all topologies that fit N nodes and your limits, and
     picks the best. It counts the messages that the busiest node sends to reduce the consensus error 1000-fold. With a
-    network, it predicts the seconds instead. No file is written unless you pass -o.
+    network, it predicts the seconds instead. The fastest agreement need not give the lowest training loss. With
+    --link-failures, the ranking uses the expected error. No file is written unless you pass -o.
 
     With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
     weights sdp, fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. After Ctrl-C or
@@ -71,18 +71,24 @@ def design(options: DesignOptions) -> None:
         names = None if graph is None else [graph.nodes[node].get("label", node) for node in sorted(graph)]
         counts = counts.of_nodes(nodes, names)
     pinned = pinned_nodes(options.pin, nodes, network, None if counts is None else counts.names)
-    schedule, ranking = _schedule(nodes, options, graph, network, counts)
+    ranking = ranked(nodes, options, network, pinned) if options.ranks else None
+    schedule = _schedule(nodes, options, graph, network, counts) if ranking is None else ranking.candidates[0].schedule
+    assert schedule is not None
     if options.place and counts is not None and not was_interrupted(schedule):
         schedule = placed_for_data(schedule, counts, options, pinned)
     interrupted = was_interrupted(schedule)
     if options.place and network is not None and not interrupted:
-        schedule, interrupted = placed(schedule, network, options, pinned)
+        schedule, placement = placed(schedule, network, options, pinned)
+        interrupted = placement.stopped == "interrupt"
+        ranking = None if ranking is None else ranking.with_round_time(placement.seconds)
     schedule = on_machines(schedule, network, options, pinned)
     if schedule.labels and not _for_terminal(options):
         out.note(f"nodes were numbered: {numbered(schedule.labels)} (all in provenance.labels)")
     _check_limits(schedule, options)
     report = _report_on_terminal if _for_terminal(options) else _report
-    report(schedule, options, ranking)
+    report(_with_failures(schedule, options), options, ranking)
+    if ranking is not None and network is not None:
+        advise_placing(schedule, network, options)
     if interrupted:
         raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
 
@@ -108,8 +114,8 @@ def _nodes_and_network(
 
 def _schedule(
     nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None, counts: LabelCounts | None
-) -> tuple[Schedule, Recommendation | None]:
-    """Search, build or rank, as the options ask. Return the schedule, and the ranking if it came from one."""
+) -> Schedule:
+    """Search for a schedule or build one, as the options ask."""
     if graph is not None and network is not None:
         from topokit.network.names import graph_by_name
 
@@ -117,13 +123,8 @@ def _schedule(
     if options.learn:
         from topokit_cli.learn import learned
 
-        return learned(nodes, options, graph, network, counts), None
-    if not options.ranks:
-        return noted(_made(nodes, options, graph, network), options.graph or str(options.topology)), None
-    ranking = _ranked(nodes, options, network)
-    best = ranking.candidates[0]
-    assert best.schedule is not None
-    return best.schedule, ranking
+        return learned(nodes, options, graph, network, counts)
+    return noted(_made(nodes, options, graph, network), options.graph or str(options.topology))
 
 
 def _for_terminal(options: DesignOptions) -> bool:
@@ -158,6 +159,9 @@ def _report_on_terminal(schedule: Schedule, options: DesignOptions, ranking: Rec
 
 def _report(schedule: Schedule, options: DesignOptions, ranking: Recommendation | None) -> None:
     """Print the result, and write the schedule."""
+    if ranking is not None:
+        print_ranking(ranking, options)
+        _note_best_gossip(ranking)
     if options.json:
         out.json(_facts(schedule, options.out, ranking), indent=2)
     elif ranking is None:
@@ -209,39 +213,15 @@ def _active(nodes: int, options: DesignOptions) -> list[str]:
     return [f"active={best.active}"]
 
 
-def _ranked(nodes: int, options: DesignOptions, network: Network | None) -> Recommendation:
-    """Rank the topologies, and print them unless a terminal gets the short form later."""
-    from topokit.recommender import recommend
-
-    explains = options.out is None and not _for_terminal(options)
-    if explains and network is None:
-        out.note(
-            "this ranking assumes that all links are equally fast; to plan training on your network, pass --step-time"
-        )
-    elif explains:
-        out.note("this ranking covers averaging only; to rank complete training plans by time, pass --step-time")
-    found = recommend(
-        nodes,
-        max_degree=options.max_degree,
-        undirected=options.undirected,
-        network=network,
-        message_bytes=None if network is None else options.network.model_size,
-        seed=options.seed,
-        fewest=options.fewest,
-        # These options renumber the nodes, but trees are already designed for specific hosts.
-        trees=not (options.place or options.keep),
-        progress=Ticker() if is_terminal(sys.stderr) else None,
-    )
-    if _for_terminal(options) and found.best is not None:
-        return found
-    if not options.json:
-        out.table(*found.table(), as_note=options.out == "-" or found.best is None, keys=2)
-    if found.best is None:
-        raise InputError(found.sentence())
-    if not options.json:
-        (out.note if options.out == "-" else out.text)(found.sentence())
-    _note_best_gossip(found)
-    return found
+def _with_failures(schedule: Schedule, options: DesignOptions) -> Schedule:
+    """Add the failures to a schedule that the user chose. The winner of a ranking is meant for real links."""
+    if not any(options.failures.values()):
+        return schedule
+    if not options.ranks:
+        return topokit.with_failures(schedule, seed=options.seed, **options.failures)
+    if options.out is not None:
+        out.note("the saved schedule has no failures; to simulate them, pass the same options to `topokit train`")
+    return schedule
 
 
 def _note_best_gossip(ranking: Recommendation) -> None:

@@ -8,7 +8,22 @@ from typing import Any, Literal
 
 from topokit import sizes
 from topokit_cli.network_options import NetworkOptions
-from topokit_cli.options import ALL, GRAPH, JSON, LABEL_COUNTS, RULES, SEED, TIME_LIMIT, WIDTH, argument, option, refuse
+from topokit_cli.options import (
+    ALL,
+    GRAPH,
+    JSON,
+    LABEL_COUNTS,
+    LINK_FAILURES,
+    NODE_FAILURES,
+    RULES,
+    SEED,
+    TIME_LIMIT,
+    WIDTH,
+    LinkOptions,
+    argument,
+    option,
+    refuse,
+)
 from topokit_cli.sources import is_name, topologies, weight_options
 from topokit_trainer.runner.settings import flag
 
@@ -82,6 +97,8 @@ class DesignOptions:
         "otherwise 'messages'.",
         "WHAT",
     )
+    link_failures: str | None = LINK_FAILURES
+    node_failures: str | None = NODE_FAILURES
 
     weights: str | None = option(None, "--weights", f"Edge weights: {RULES}.", "NAME", "Weights")
     method: str | None = option(
@@ -263,6 +280,15 @@ class DesignOptions:
         return self.topology is None and self.graph is None and not self.learn
 
     @property
+    def failures(self) -> dict[str, Any]:
+        """The probabilities that were passed, as arguments of `topokit.with_failures`."""
+        given = LinkOptions(None, self.link_failures, self.node_failures).failures
+        for name, values in given.items():
+            if len(values) > 1:
+                refuse(flag(name), "a design is for one probability; `topokit compare` accepts several")
+        return {name: value for name, (value,) in given.items()}
+
+    @property
     def packs_trees(self) -> bool:
         """Whether the topology is tree-packing, which is designed for a network."""
         return self.topology == "tree-packing"
@@ -284,6 +310,9 @@ class DesignOptions:
         self._check_label_counts()
         self._check_network()
         self._check_places()
+        for name in self.failures:
+            if self.step_time or self.learn:
+                refuse(flag(name), "--learn and --step-time assume reliable links; use `topokit analyze` on the result")
 
     def _check_plans(self) -> None:
         if self.invite is not None and (self.out or self.train_options):
@@ -416,6 +445,6 @@ class DesignOptions:
     @property
     def shares(self) -> tuple[float | None, float | None]:
         """The split of ``--time-limit``: the seconds for the search, and the seconds for the placement after it."""
-        if self.time_limit is not None and self.place and (self.learn or self.weight_options):
+        if self.time_limit is not None and self.place and (self.learn or self.ranks or self.weight_options):
             return SEARCH_SHARE * self.time_limit, (1 - SEARCH_SHARE) * self.time_limit
         return self.time_limit, self.time_limit

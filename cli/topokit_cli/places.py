@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from topokit.errors import InputError
 from topokit_cli.options import refuse
 from topokit_cli.output import Ticker, out
 from topokit_cli.sources import read_schedule
 
 if TYPE_CHECKING:
+    from topokit.learned import Placement
     from topokit.network import Network
     from topokit.schedule import Schedule
     from topokit_cli.design_options import DesignOptions
@@ -32,10 +35,36 @@ def pinned_nodes(pins: Sequence[str], nodes: int, network: Network | None, names
     return [node for pin in pins for node in named[pin]]
 
 
+def placed_seconds(network: Network, options: DesignOptions, pinned: Sequence[int]) -> Callable[[Schedule], float]:
+    """Return a function that predicts the seconds of a schedule's round after a short search for its placement."""
+    from topokit.learned import place
+    from topokit.network import round_seconds
+    from topokit.search import deadline_of
+
+    size = options.network.model_size or ""
+    deadline = deadline_of(options.shares[0])
+
+    def seconds(schedule: Schedule) -> float:
+        with suppress(InputError):  # rounds that are drawn by node number cannot be placed
+            found = place(schedule, network, size, seed=options.seed, restarts=1, deadline=deadline, pinned=pinned)
+            if found.stopped == "interrupt":
+                raise KeyboardInterrupt
+            return found.seconds
+        return round_seconds(schedule, network, size).seconds
+
+    return seconds
+
+
+def advise_placing(schedule: Schedule, network: Network, options: DesignOptions) -> None:
+    """Suggest --place if the winner of a ranking depends on the order of the hosts in a links file."""
+    if options.network.links and schedule.trees is None and network.nodes > 2 and not (options.place or options.keep):
+        out.note("These seconds depend on the order of the hosts. To find the best order, pass --place.")
+
+
 def placed(
     schedule: Schedule, network: Network, options: DesignOptions, pinned: Sequence[int]
-) -> tuple[Schedule, bool]:
-    """Renumber the nodes so that rounds take the least time. Also return whether Ctrl-C stopped the search."""
+) -> tuple[Schedule, Placement]:
+    """Renumber the nodes so that rounds take the least time. Also return the result of the search."""
     from topokit.learned import place
     from topokit.search import deadline_of
 
@@ -55,7 +84,7 @@ def placed(
             "--place moved machines to other positions in the graph, so its edges now connect different machines; "
             "omit --place to keep the original edges"
         )
-    return found.relabelled(schedule), found.stopped == "interrupt"
+    return found.relabelled(schedule), found
 
 
 def on_machines(schedule: Schedule, network: Network | None, options: DesignOptions, pinned: Sequence[int]) -> Schedule:

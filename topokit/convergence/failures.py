@@ -15,6 +15,7 @@ from typing import Literal
 import numpy as np
 
 from topokit.convergence.failing_round import FailingRound, work_of
+from topokit.errors import ConvergenceError
 from topokit.kinds.failing import Failing, failure_words
 from topokit.matrix import FloatArray, MixingMatrix
 
@@ -103,18 +104,18 @@ def under_failures(rule: Failing) -> UnderFailures:
     return _simulated(rule, simulated)
 
 
-def gap_under_failures(rule: Failing, found: UnderFailures) -> float | None:
-    """Return the spectral gap per round, or None if it cannot be computed exactly.
+def gap_under_failures(rule: Failing, found: UnderFailures) -> float:
+    """Return the spectral gap per round, or raise `ConvergenceError` if it cannot be computed exactly.
 
     It is 1 - ||E[P^T (I - J) P]||^(1 / 2T), for the product P of the T rounds of the whole periods that cover
     ``found.rounds``. As without failures, it holds for the worst initial values.
     """
-    period = rule.base.period
-    if found.rounds is None or period is None:
-        return None
+    if found.rounds is None:
+        raise ConvergenceError(f"the schedule {found.pace()}")
+    period = rule.base.period or 1
     rounds = period * ceil(found.rounds / period)
     if rounds > _exact_limit(rule):
-        return None
+        raise ConvergenceError("with failures, it needs a period that is small enough to compute, and no push-sum")
     square = np.eye(rule.nodes) - 1 / rule.nodes
     logarithm = 0.0
     for step in reversed(list(islice(_steps(rule), rounds))):

@@ -90,7 +90,9 @@ class LearnedGraph:
         """Describe the graph and its distance from the bound in one line."""
         low, high = int(self.degree.min()), int(self.degree.max())
         degrees = f"{low}-regular" if low == high else f"degrees {low} to {high}"
-        text = f"{self.objective} {self.value:.6g} by {self.method}; {count(len(self.edges), 'edge')}, {degrees}"
+        # Few users know the names of symmetries, such as lifts; `method` keeps them.
+        how = "a search among symmetric graphs" if "lift" in self.method or "Z_" in self.method else self.method
+        text = f"{self.objective} {self.value:.6g} by {how}; {count(len(self.edges), 'edge')}, {degrees}"
         nodes, regular = self.limits.nodes, self.limits.regular
         rival = f"{regular}-regular graph of {nodes} nodes" if regular else f"graph of {nodes} nodes within the limits"
         if self.stopped == "bound":

@@ -10,6 +10,7 @@ from typing import Literal, cast
 
 from topokit.errors import GraphError, InputError
 from topokit.kinds import Teleport
+from topokit.kinds.failing import Failing
 from topokit.names import Name, ScheduleLike, as_schedule, is_name
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
@@ -230,7 +231,15 @@ def require_schedule(schedule: Schedule, way: Way) -> None:
         )
     if schedule.kind == "pairwise":
         raise InputError(ONLY_IN_A_LOOP)
-    if schedule.copies != 1 or schedule.mixing != "doubly-stochastic":
+    rule = schedule.rule
+    if isinstance(rule, Failing):
+        if way not in ("round", "compressed round"):
+            raise InputError(
+                f"this outer step needs every message to compute the exact mean, so it cannot use {schedule.name}; "
+                "omit the failures, or pass outer='gossip-diloco'"
+            )
+        rule = rule.base  # that lost messages move the mean is what the user wants to simulate
+    if rule.copies != 1 or rule.mixing != "doubly-stochastic":
         raise InputError(
             f"{schedule.name} ({schedule.kind}, {schedule.mixing}) needs an algorithm of its own, which only `topokit "
             "train` provides; a mixer needs rounds that preserve the mean, such as those of 'one-peer-exponential'"

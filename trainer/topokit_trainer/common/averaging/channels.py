@@ -16,6 +16,7 @@ import numpy as np
 
 from topokit.errors import InputError
 from topokit.kinds import Matchings
+from topokit.kinds.failing import Failing
 from topokit.kinds.kind import pair_averages
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.schedule import Schedule
@@ -191,7 +192,12 @@ class LinkEnds:
 
 
 def require_channels(schedule: Schedule, algorithm: str) -> None:
-    """Raise `InputError` if the schedule has an asymmetric round, or can connect any pair of nodes at random."""
+    """Raise `InputError` if the schedule has failures or an asymmetric round, or can connect any pair at random."""
+    if isinstance(schedule.rule, Failing):
+        raise InputError(
+            f"{algorithm} keeps state that all neighbours must update alike, so it cannot use {schedule.name}; omit "
+            "the failures, or use plain gossip"
+        )
     if schedule.rule.connections() is None:
         raise InputError(
             f"{algorithm} keeps state for every possible neighbour, and in {schedule.name} any two nodes can be "
