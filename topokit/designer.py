@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,17 +15,22 @@ from scipy import sparse
 
 from topokit import __version__
 from topokit.compat import moved_names
-from topokit.errors import GraphError, InputError, by_name
+from topokit.errors import GraphError, InputError, by_name, count
 from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
 from topokit.graphs.edge_weights import is_weighted, warn
 from topokit.graphs.files import relabel
-from topokit.kinds import Cyclic, Kind, Trees
+from topokit.graphs.links import Links
+from topokit.graphs.messages import require_connected
+from topokit.kinds import Cyclic, Kind, Mixing, Trees
+from topokit.kinds.rounding import mixing_of
 from topokit.matrix import MatrixLike, MixingMatrix
 from topokit.network import Network
-from topokit.registry import WEIGHTS, Weighting
+from topokit.registry import WEIGHTS, Topology, Weighting
 from topokit.schedule import Schedule
+from topokit.schedule.given import read_input
 from topokit.search import in_words
-from topokit.topologies.own import find_topology
+from topokit.topologies.own import find_topology, is_name
+from topokit.weights.by_round import weighted_rounds
 from topokit.weights.optimal.period import period_weights
 from topokit.weights.smallest_slem import check_option_names, refuse_unknown_options
 
@@ -35,7 +42,7 @@ __getattr__ = moved_names(__name__, {"ScheduleLike": "topokit.names", "as_schedu
 
 
 def design(
-    topology: str | GraphLike,
+    topology: str | Path | GraphLike | MatrixLike | Sequence[Any],
     nodes: int | None = None,
     *,
     weights: str | None = None,
@@ -49,8 +56,8 @@ def design(
     ----------
     topology : str or graph
         A name from `topokit.registry.TOPOLOGIES`, one with a number such as ``"base-3"``, or your own
-        ``"package.module:function"``. A registered name may include parameters, as in ``"ring-lattice:degree=4"``. A
-        graph is passed to `design_graph`.
+        ``"package.module:function"``. A registered name may include parameters, as in ``"ring-lattice:degree=4"``. Or
+        your own links, in any form that `topokit.as_schedule` accepts.
     nodes : int
         Number of nodes. It is optional for a graph.
     weights : str, optional
@@ -80,9 +87,8 @@ def design(
     >>> design("ring", 5, weights="uniform").round(0).fractions()[0]
     Fraction(1, 3)
     """
-    if not isinstance(topology, str):
-        _check_graph(topology, nodes, parameters)
-        return design_graph(topology, weights, weight_options=weight_options)
+    if not is_name(topology):
+        return design_links(_links(topology, nodes, weights, parameters), weights, weight_options)
     entry, preset = find_topology(topology)
     if nodes is None:
         raise InputError(f"{topology} is a topology: specify the number of nodes, for instance nodes=8")
@@ -103,6 +109,21 @@ def design(
         provenance["seed"] = None if isinstance(arguments["seed"], np.random.Generator) else arguments["seed"]
     provenance |= _labels(arguments.get("graph"))
     built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)
+    return _of_built(built, entry, arguments, weights, weight_options, provenance)
+
+
+def _of_built(
+    built: Any,
+    entry: Topology,
+    arguments: Mapping[str, Any],
+    weights: str | None,
+    weight_options: Mapping[str, Any] | None,
+    provenance: dict[str, Any],
+) -> Schedule:
+    """Create the schedule of what a topology's function returned: links, a graph, matrices or a kind of rounds."""
+    if isinstance(built, Links):
+        schedule = design_links(built, weights, weight_options)
+        return replace(schedule, provenance={**schedule.provenance, **provenance})
     if isinstance(built, (nx.Graph, sparse.sparray)):
         default = entry.weights or "metropolis-hastings"
         if default == "metropolis-hastings" and isinstance(built, nx.DiGraph):
@@ -116,22 +137,79 @@ def design(
         built = [built]
     kind = built if isinstance(built, Kind) else Cyclic(built)
     if weights is not None:
-        kind = _reweighted(kind, topology, WEIGHTS[weights], weight_options, provenance)
+        kind = _reweighted(kind, provenance["topology"], WEIGHTS[weights], weight_options, provenance)
     return Schedule.of(kind, provenance=_signed({**provenance, **kind.remarks}))
 
 
-def _check_graph(graph: Any, nodes: int | None, parameters: Mapping[str, Any]) -> None:
-    """Check the arguments of `design` if the first one is not a name."""
-    if not isinstance(graph, nx.Graph) and not isinstance(graph, sparse.sparray | sparse.spmatrix):
+def _links(what: Any, nodes: int | None, weights: str | None, parameters: Mapping[str, Any]) -> Links:
+    """Read the arguments of `design` if the first one is not a name."""
+    links: Links | Schedule | None = None
+    if sparse.issparse(what):  # as in `design_graph`, its values are ignored
+        links = Links(what)
+    elif not isinstance(what, int | None):
+        links = read_input(what, directed=parameters.get("directed"), weights=weights)
+    if not isinstance(links, Links):
         raise InputError(
-            f"expected the name of a topology or a graph, as in design('ring', 8), got {type(graph).__name__}; "
-            "topokit.as_schedule converts matrices and files, and topokit.recommend chooses a topology"
+            f"expected the name of a topology or a graph, as in design('ring', 8), got {type(what).__name__}; "
+            "topokit.as_schedule converts mixing matrices and their files, and topokit.recommend chooses a topology"
         )
-    if parameters:
-        raise InputError(f"a graph has no parameters, got {next(iter(parameters))!r}")
-    size = len(graph) if isinstance(graph, nx.Graph) else pattern_of(graph).shape[0]
-    if nodes not in (None, size):
-        raise InputError(f"the graph has {size} nodes, but the argument nodes is {nodes!r}; omit it")
+    if unknown := [name for name in parameters if name != "directed"]:
+        raise InputError(f"a graph has no parameters, got {unknown[0]!r}")
+    if nodes not in (None, links.nodes):
+        raise InputError(f"the graph has {links.nodes} nodes, but the argument nodes is {nodes!r}; omit it")
+    return links
+
+
+def design_links(links: Links, weights: str | None = None, weight_options: Mapping[str, Any] | None = None) -> Schedule:
+    """Give a user's links their weights. The schedule's first note says how they were read, and names the rule."""
+    try:
+        if links.rounds:
+            schedule = _design_rounds(links, weights, weight_options)
+        else:
+            schedule = design_graph(links.graph, weights, weight_options=weight_options, name=links.name)
+    except GraphError as error:  # how the input was read may be the cause
+        raise GraphError("; ".join([str(error), *links.notes])) from None
+    if not links.form:
+        return schedule
+    form = f"a directed {links.form}" if _is_directed(links.graph) else f"an undirected {links.form}"
+    rounds = f" and {count(len(links.rounds), 'round')}" if links.rounds else ""
+    reading = f"read as {form} of {count(links.nodes, 'node')}{rounds}, with {schedule.provenance['weights']} weights"
+    if form == "an undirected edge list":
+        reading += "; for one-way links, pass --directed"
+    return replace(schedule, provenance={**schedule.provenance, "notes": [reading, *links.notes, *schedule.notes]})
+
+
+def _design_rounds(links: Links, weights: str | None, options: Mapping[str, Any] | None) -> Schedule:
+    """Create the schedule that repeats the rounds of links that change."""
+    provenance = {"topology": links.name, **_labels(links.graph)}
+    chosen = None if weights is None else WEIGHTS[weights]
+    # Optimal weights start from the default ones.
+    optimal = chosen if chosen is not None and chosen.name in ("fmmc", "fdla", "auto") else None
+    try:
+        require_connected(links.graph)
+        rule, rounds = _rule_and_rounds(links, None if optimal else chosen)
+    except GraphError as error:
+        raise GraphError(by_name(str(error), provenance.get("labels"))) from None
+    provenance["weights"] = rule
+    kind = Cyclic(rounds, mixing=_mixing(rule, rounds))
+    if optimal:
+        kind = _reweighted(kind, links.name, optimal, options, provenance)
+    elif options:
+        raise InputError(f"{next(iter(options))} applies only to optimal weights ('fdla', 'fmmc'), not to {rule}")
+    if rule != "given" and any(weight not in (None, 1) for edges in links.rounds for _, _, weight in edges):
+        provenance |= _ignored(links.graph, provenance["weights"], is_chosen=chosen is not None)
+    return Schedule.cyclic(kind.rounds, mixing=kind.mixing, provenance=_signed(provenance))
+
+
+def _rule_and_rounds(links: Links, chosen: Weighting | None) -> tuple[str, list[MixingMatrix]]:
+    """Apply the chosen rule to each round, or else the default rule."""
+    directed = _is_directed(links.graph)
+    if chosen is None and directed:
+        with suppress(GraphError):  # these weights exist only if every link lies on a cycle within its round
+            return "balanced", weighted_rounds(links.nodes, links.rounds, "balanced", directed=True)
+    default = "push-sum" if directed else "metropolis-hastings"
+    rule = default if chosen is None else chosen.name
+    return rule, weighted_rounds(links.nodes, links.rounds, rule, directed=directed)
 
 
 def _reweighted(
@@ -222,7 +300,7 @@ def _weighted(
             provenance["optimality"] = found.provenance()
     except GraphError as error:
         raise GraphError(by_name(str(error), provenance.get("labels"))) from None
-    schedule = Schedule.cyclic([matrix], mixing=rule.mixing, provenance=_signed(provenance))
+    schedule = Schedule.cyclic([matrix], mixing=_mixing(rule.name, [matrix]), provenance=_signed(provenance))
     if schedule.claims.symmetric and (schedule.claims.period_contraction or 0) > 1 + 1e-9:
         raise GraphError(
             f"with the weights {rule.name}, every round multiplies errors by "
@@ -268,6 +346,12 @@ def finished(schedule: Schedule) -> Schedule:
     return schedule
 
 
+def _mixing(rule: str, rounds: Sequence[MixingMatrix]) -> Mixing:
+    """Return which sums are 1. On regular graphs, a rule for the rows also preserves the mean."""
+    mixing = WEIGHTS[rule].mixing
+    return (mixing_of(rounds) or mixing) if mixing == "row-stochastic" else mixing
+
+
 def _is_directed(graph: GraphLike) -> bool:
     if isinstance(graph, nx.Graph):
         return graph.is_directed()
@@ -287,6 +371,10 @@ def _notes(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
     """Return a provenance entry if `rule` replaces a graph's edge weights. Also warn, unless the caller chose it."""
     if rule == "given" or not is_weighted(graph):
         return {}
+    return _ignored(graph, rule, is_chosen=is_chosen)
+
+
+def _ignored(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
     note = f"the values on the graph's edges were ignored, and {rule} weights were computed"
     if not isinstance(graph, nx.Graph):
         note += "; to use the values as mixing weights, pass the matrix to topokit.design_matrix"

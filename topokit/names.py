@@ -2,30 +2,66 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard
+from typing import TYPE_CHECKING, Any, TypeAlias
 
-import networkx as nx
-
-from topokit.designer import design, design_graph, was_interrupted
+from topokit.designer import design, design_links, was_interrupted
 from topokit.errors import InputError
-from topokit.graphs.files import holds_edges, read_graph, relabel
+from topokit.graphs.links import Links
 from topokit.matrix import Graph, MatrixLike
 from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
-from topokit.schedule.given import schedule_of_file, schedule_of_matrices
-from topokit.topologies.own import find_topology, own_path
+from topokit.schedule.given import read_input
+from topokit.topologies.own import LEARNED, find_topology, is_name, own_path
 
 if TYPE_CHECKING:
     from topokit.learned import LearnedGraph
 
-LEARNED = "learned"  # the name for the best regular graph that a search finds
+__all__ = ["LEARNED", "Name", "ScheduleLike", "as_schedule", "is_name"]
 
 ScheduleLike: TypeAlias = "Schedule | str | Path | Graph | MatrixLike | Sequence[Any]"
+
+
+def as_schedule(
+    what: ScheduleLike, nodes: int | None = None, *, weights: str | None = None, directed: bool | None = None
+) -> Schedule:
+    """Turn anything that describes a schedule into a `Schedule`. Every function that takes a schedule calls this.
+
+    Parameters
+    ----------
+    what : Schedule, str, Path, networkx graph, matrix, or sequence of graphs or matrices
+        The name of a topology, optionally with parameters (``"ring-lattice:degree=4"``); your own
+        ``"package.module:function"``; a file of a schedule, of matrices or of edges; or a graph or a matrix, or one for
+        each round of a period. A matrix of 0 and 1 is an adjacency matrix. In other matrices, W[i, j] is the weight
+        that node i gives to the value from node j. `Schedule.notes` says how the input was read and repaired.
+    nodes : int, optional
+        Number of nodes. Required for the name of a topology, and otherwise ignored.
+    weights : str, optional
+        The rule for the weights of a named topology or a graph, as in `topokit.design`.
+    directed : bool, optional
+        Whether the links of an edge list are one-way. Default: only below the header ``sender,receiver``.
+
+    Examples
+    --------
+    >>> as_schedule("random-regular:degree=3", 6).name, as_schedule("learned:degree=3", 6).name
+    ('random-regular-6', 'learned-6')
+    >>> as_schedule([[0.333] * 3] * 3).claims.exact_averaging
+    True
+    """
+    if is_name(what):
+        name = Name.read(what)
+        if nodes is None:
+            raise InputError(f"{what} is a topology: specify the number of nodes, for instance nodes=8")
+        return name.schedule(nodes, weights=weights)
+    found = read_input(what, directed=directed, weights=weights)
+    if isinstance(found, Links):
+        return design_links(found, weights)
+    if weights not in (None, "given"):
+        raise InputError("weights= applies only to graphs and named topologies; schedules and matrices have their own")
+    return found
 
 
 @dataclass(frozen=True)
@@ -95,67 +131,3 @@ def _learned_graph(nodes: int, degree: int | None, edges: int | None, seed: int)
     from topokit.learned import Limits, learn
 
     return learn(Limits(nodes, max_degree=degree, edges=edges), seed=seed, searches=1)
-
-
-def is_name(what: object) -> TypeGuard[str]:
-    """Return whether `what` is meant as the name of a topology, and not as a file or as matrices.
-
-    Examples
-    --------
-    >>> is_name("erdos-renyi:probability=0.5"), is_name("my.module:ladder"), is_name("ring.json")
-    (True, True, False)
-    """
-    if not isinstance(what, str):
-        return False
-    head = what.partition(":")[0]
-    if head == LEARNED or TOPOLOGIES.knows(head) or own_path(what):
-        return True
-    return not ({".", "/", "\\"} & set(head) or os.path.exists(what))
-
-
-def as_schedule(what: ScheduleLike, nodes: int | None = None, *, weights: str | None = None) -> Schedule:
-    """Turn anything that describes a schedule into a `Schedule`. Every function that takes a schedule calls this.
-
-    Parameters
-    ----------
-    what : Schedule, str, Path, networkx graph, matrix, or sequence of matrices
-        The name of a topology, optionally with parameters (``"ring-lattice:degree=4"``); your own
-        ``"package.module:function"``; a schedule file; a file of mixing matrices or of edges; a graph; or one mixing
-        matrix for each round of a period. W[i, j] is the weight that node i gives to the value from node j. Weights
-        such as 1/3 are recognised as fractions, and sums that are off by rounding are repaired; see `Schedule.notes`.
-    nodes : int, optional
-        Number of nodes. Required for the name of a topology, and otherwise ignored.
-    weights : str, optional
-        The rule for the weights of a named topology or a graph, as in `topokit.design`.
-
-    Examples
-    --------
-    >>> as_schedule("random-regular:degree=3", 6).name, as_schedule("learned:degree=3", 6).name
-    ('random-regular-6', 'learned-6')
-    >>> as_schedule([[0.333] * 3] * 3).claims.exact_averaging
-    True
-    """
-    if is_name(what):
-        name = Name.read(what)
-        if nodes is None:
-            raise InputError(f"{what} is a topology: specify the number of nodes, for instance nodes=8")
-        return name.schedule(nodes, weights=weights)
-    if isinstance(what, str | os.PathLike) and holds_edges(os.fspath(what)):
-        return schedule_of_edges(os.fspath(what), weights)
-    if isinstance(what, nx.Graph):
-        return design_graph(relabel(what), weights)
-    if weights is not None:
-        raise InputError("weights= applies only to graphs and named topologies; schedules and matrices have their own")
-    if isinstance(what, Schedule):
-        return what
-    if isinstance(what, str | os.PathLike):
-        return schedule_of_file(os.fspath(what))
-    return schedule_of_matrices(what)
-
-
-def schedule_of_edges(path: str, weights: str | None, weight_options: Mapping[str, Any] | None = None) -> Schedule:
-    """Design the schedule of a graph file, and keep the notes on how the file was read."""
-    graph = read_graph(path)
-    schedule = design_graph(graph, weights, weight_options=weight_options, name=Path(path.removesuffix(".gz")).stem)
-    notes = [*graph.graph["notes"], *schedule.notes]
-    return replace(schedule, provenance={**schedule.provenance, "notes": notes}) if notes else schedule

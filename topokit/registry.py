@@ -324,8 +324,8 @@ class Weighting:
         ``build(graph, **parameters)``, which returns a `MixingMatrix`.
     exact : bool
         Whether the weights are exact fractions.
-    mixing : {"doubly-stochastic", "column-stochastic"}
-        Whether both rows and columns sum to one, or only columns (push-sum).
+    mixing : {"doubly-stochastic", "column-stochastic", "row-stochastic"}
+        Whether both rows and columns sum to one, only columns (push-sum), or only rows.
     optimise : callable or None
         ``optimise(graph, **options)`` returns the same matrix as `build` together with a proof, and accepts options
         such as a time limit. None for rules that do not optimise.
@@ -338,7 +338,7 @@ class Weighting:
     source: str
     build: Callable[..., MixingMatrix]
     exact: bool = True
-    mixing: Literal["doubly-stochastic", "column-stochastic"] = "doubly-stochastic"
+    mixing: Literal["doubly-stochastic", "column-stochastic", "row-stochastic"] = "doubly-stochastic"
     optimise: Callable[..., Optimised] | None = None
     sparse: bool = False
 

@@ -15,6 +15,7 @@ from topokit_cli.network_options import NetworkOptions
 from topokit_cli.options import (
     ALL,
     CSV,
+    DIRECTED,
     FIGURE_WIDTH,
     GRAPH,
     JSON,
@@ -32,11 +33,11 @@ from topokit_cli.options import (
 )
 from topokit_cli.output import Ticker, out
 from topokit_cli.sources import (
+    check_direction,
     check_figure,
     check_labels,
-    is_graph_file,
     name_or_file,
-    read_own_graph,
+    read_links,
     weight_options,
     weight_rules,
     weightings,
@@ -46,7 +47,6 @@ from topokit_cli.sources import (
 if TYPE_CHECKING:
     from topokit.analysis.table import Comparison
     from topokit.pictures.bands import Band
-    from topokit.schedule import Schedule
 
 PAGE = 8  # the most columns of a LaTeX table that fit on a page
 
@@ -61,6 +61,7 @@ def compare(
     ),
     graph: str | None = GRAPH,
     weights: list[str] = SEVERAL_WEIGHTS,
+    directed: bool | None = DIRECTED,
     width: float | None = WIDTH,
     time_limit: float | None = TIME_LIMIT,
     seed: int = SEED,
@@ -132,11 +133,12 @@ def compare(
     check_figure(plot)
     sizes = parse_sizes(nodes)
     SWEEP.check(max(len(sizes), 1) * seeds)
-    items, sizes = _items(names, graph, sizes)
+    items = _items(names, graph, sizes, directed)
     names = names if graph is None else [*names, graph]
+    check_direction(names, directed)
     check_labels(labels, len(items))
     rules = weight_rules(weights) or None
-    size = _network_size(items, sizes, network)
+    size = _network_size(items, sizes, network, rules)
     sigma, zeta = _gradient_spread(sigma, zeta, run)
     swept = len(sizes) > 1 or seeds > 1
     table = topokit.compare(
@@ -144,6 +146,7 @@ def compare(
         sizes,
         weights=rules,
         weight_options=weight_options(_optimal(rules), time_limit=time_limit, width=width),
+        directed=directed,
         seeds=seeds,
         seed=seed,
         columns=None if columns is None else columns.split(","),
@@ -176,20 +179,16 @@ def _check_formats(json: bool, csv: bool, latex: bool, eigenvalues: bool) -> Non
         refuse("--eigenvalues", "it only applies with --csv; --json always includes the eigenvalues")
 
 
-def _items(names: list[str], graph: str | None, sizes: list[int]) -> tuple[list[Any], list[int]]:
-    """Return the items to compare, and the node counts. Without --nodes, the size of the first graph is used."""
-    import networkx as nx
-
-    items: list[Any] = [read_own_graph(name) if is_graph_file(name) else name_or_file(name) for name in names]
+def _items(names: list[str], graph: str | None, sizes: list[int], directed: bool | None) -> list[Any]:
+    """Return the items to compare."""
+    items: list[Any] = list(map(name_or_file, names))
     if graph is not None:
-        items.append(read_own_graph(graph))
-    sizes = sizes or [item.number_of_nodes() for item in items if isinstance(item, nx.Graph)][:1]
+        items.append(read_links(graph, directed=directed))
     if not items:
         refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
-    topologies = [item for item in items if isinstance(item, str)]
-    if topologies and not sizes:
-        refuse("--nodes' / '-n", f"pass the number of nodes for {topologies[0]}")
-    return items, sizes
+    if not sizes and all(isinstance(item, str) for item in items):
+        refuse("--nodes' / '-n", f"pass the number of nodes for {items[0]}")
+    return items
 
 
 def _optimal(rules: list[str] | None) -> str | None:
@@ -197,14 +196,16 @@ def _optimal(rules: list[str] | None) -> str | None:
     return next((rule for rule in rules or () if weightings()[rule].optimise is not None), None)
 
 
-def _network_size(items: list[Any], sizes: list[int], network: NetworkOptions) -> int | None:
+def _network_size(items: list[Any], sizes: list[int], network: NetworkOptions, rules: list[str] | None) -> int | None:
     """Return the network's number of nodes: the first value of --nodes, or else the size of the first schedule."""
+    from topokit.schedule.given import read_input
+
     if sizes:
         return sizes[0]
     if not network.given:
         return None
-    first: Schedule = topokit.as_schedule(items[0]) if isinstance(items[0], Path) else items[0]
-    return first.nodes
+    first = next(item for item in items if not isinstance(item, str))
+    return read_input(first, weights=rules[0] if rules else None).nodes
 
 
 def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) -> tuple[float, float]:

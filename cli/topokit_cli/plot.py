@@ -14,10 +14,12 @@ from topokit_cli.options import (
     SEED,
     SEVERAL_WEIGHTS,
     SOURCES,
+    LinkOptions,
     option,
     parse_rounds,
     refuse,
 )
+from topokit_cli.output import out
 from topokit_cli.sources import check_figure, labelled, resolve_all, write_figure
 
 
@@ -26,6 +28,7 @@ def plot(
     nodes: int | None = NODES,
     graph: str | None = GRAPH,
     weights: list[str] = SEVERAL_WEIGHTS,
+    links: LinkOptions = ...,  # type: ignore[assignment]
     what: Literal["graph", "spectrum", "spectra", "consensus"] = option(
         "graph", "--what -w", "What to draw: 'graph', 'spectrum' or 'consensus'.", "WHAT"
     ),
@@ -62,7 +65,10 @@ def plot(
     chosen = parse_rounds(rounds)
     if what != "graph" and (chosen is not None or layout != "auto"):
         refuse("--layout" if chosen is None else "--rounds", f"it only applies to --what graph, not to --what {what}")
-    found, origins = resolve_all(sources, graph, nodes, weights, seed)
+    found, origins = resolve_all(sources, graph, nodes, weights, seed, links)
+    notes = [f"{origin}: {note}" for schedule, origin in zip(found, origins, strict=True) for note in schedule.notes]
+    for note in dict.fromkeys(notes):
+        out.note(note)
     if what != "graph" and not labels:
         labels = list(map(_label, found, origins))
     schedules = labelled(found, origins, labels)

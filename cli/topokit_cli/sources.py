@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +19,9 @@ from topokit_cli.output import Ticker, out, spinner
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+    from topokit.graphs.links import Links
     from topokit.matrix import Graph
+    from topokit.names import Name
     from topokit.registry import TopologyRegistry, Weighting
 
 FLAGS = {"upper": "--max-weight", "self_loops": "--no-self-loops", "time_limit": "--time-limit"}
@@ -63,7 +67,7 @@ def read_schedule(source: str) -> topokit.Schedule:
 
 
 def noted(schedule: topokit.Schedule, source: str) -> topokit.Schedule:
-    """Print how the user's weights were read and repaired, and return the schedule."""
+    """Print how the user's input was read and repaired, and return the schedule."""
     out.notes(source, schedule.notes)
     return schedule
 
@@ -77,46 +81,70 @@ def is_name(source: str) -> bool:
     return isinstance(name_or_file(source), str)
 
 
-def is_graph_file(source: str) -> bool:
-    """Return whether a source is a file of edges, as opposed to a schedule or a mixing matrix."""
-    from topokit.graphs.files import holds_edges
+@dataclass(frozen=True)
+class Source:
+    """An argument that stands for a schedule, and what it was read as."""
 
-    return holds_edges(source)
+    text: str
+    content: Name | Links | topokit.Schedule
+
+    @classmethod
+    def read(cls, text: str, directed: bool | None = None, weights: str | None = None) -> Source:
+        """Read a topology name, a file or ``-``."""
+        from topokit.names import Name
+        from topokit.schedule.given import read_input
+
+        if is_name(text):
+            return cls(text, Name.read(text))
+        given = read_schedule(text) if text == "-" else Path(text)
+        return cls(text, read_input(given, directed=directed, weights=weights))
+
+    @property
+    def nodes(self) -> int | None:
+        """The number of nodes; None for a topology name."""
+        return getattr(self.content, "nodes", None)
+
+    @property
+    def takes_weights(self) -> bool:
+        """Whether ``--weights`` can choose the weights."""
+        from topokit.names import Name
+
+        if isinstance(self.content, Name):
+            return self.content.entry.leaves_weights
+        return not isinstance(self.content, topokit.Schedule)
+
+    def schedule(self, nodes: int | None, weights: str | None, seed: int = 0) -> topokit.Schedule:
+        """Return the schedule for the values of ``--nodes``, ``--weights`` and ``--seed``."""
+        from topokit.designer import design_links, finished
+        from topokit.names import Name
+
+        if isinstance(self.content, Name):
+            if nodes is None:
+                refuse("--nodes' / '-n", f"pass the number of nodes for {self.text}")
+            return self.content.schedule(nodes, seed, weights, weight_options(weights) or None)
+        _check_nodes(self.text, self.content.nodes, nodes)
+        if not isinstance(self.content, topokit.Schedule):
+            return finished(design_links(self.content, weights, weight_options(weights)))
+        if weights not in (None, "given"):
+            refuse("--weights", f"it only applies to graphs; {self.text} already has weights")
+        return self.content
 
 
-def takes_weights(source: str) -> bool:
-    """Return whether a source names a graph whose weights ``--weights`` can choose."""
-    if not is_name(source):
-        return is_graph_file(source)
-    from topokit.names import Name
+def _check_nodes(path: str, found: int, nodes: int | None) -> None:
+    if nodes not in (None, found):
+        raise GraphError(f"{path} has {found} nodes, but --nodes asks for {nodes}: omit --nodes, or pass {found}")
 
-    return Name.read(source).entry.leaves_weights
+
+def check_direction(sources: Sequence[str], directed: bool | None) -> None:
+    """Refuse ``--directed`` and ``--undirected`` if all sources are topology names."""
+    if directed is not None and all(map(is_name, sources)):
+        why = "it only applies to an edge list; topologies such as ring and directed-ring have their own direction"
+        refuse("--directed" if directed else "--undirected", why)
 
 
 def resolve(source: str, nodes: int | None = None, weights: str | None = None, seed: int = 0) -> topokit.Schedule:
-    """Return the schedule for a topology name, a file or ``-``."""
-    if is_name(source):
-        from topokit.names import Name
-
-        name = Name.read(source)
-        if nodes is None:
-            refuse("--nodes' / '-n", f"pass the number of nodes for {source}")
-        return noted(name.schedule(nodes, seed, weights, weight_options(weights) or None), source)
-    if is_graph_file(source):
-        return _weighted(read_own_graph(source, nodes), source, weights)
-    if weights is not None:
-        refuse("--weights", f"it only applies to named graphs, such as ring; {source} already has weights")
-    schedule = read_schedule(source)
-    if nodes is not None and schedule.nodes != nodes:
-        raise InputError(f"{source} has {schedule.nodes} nodes, but --nodes asks for {nodes}")
-    return schedule
-
-
-def _weighted(graph: Graph, path: str, weights: str | None) -> topokit.Schedule:
-    from topokit.designer import finished
-
-    schedule = topokit.design_graph(graph, weights, weight_options=weight_options(weights))
-    return noted(finished(schedule), path)
+    """Return the schedule for a topology name, a file or ``-``, and print how it was read."""
+    return noted(Source.read(source, weights=weights).schedule(nodes, weights, seed), source)
 
 
 def weight_rules(weights: Sequence[str]) -> list[str]:
@@ -141,15 +169,28 @@ def resolve_all(
     if sources.count("-") > 1:
         raise InputError("standard input ('-') can be read only once, but was passed more than once")
     rules: Sequence[str | None] = [*weight_rules(weights)] or [None]
-    own = []
+    links = links or LinkOptions(None, None, None)
+    read = [Source.read(text, links.directed, rules[0]) for text in sources]
     if graph is not None:
-        edges = read_own_graph(graph, nodes)
-        nodes = edges.number_of_nodes()
-        own = [(_weighted(edges, graph, rule), graph, rule) for rule in rules]
-    weighted = [source for source in sources if takes_weights(source)] or ([] if own else sources)
-    pairs = [(source, rule) for source in sources for rule in (rules if source in weighted else [None])]
-    made = [(resolve(source, nodes, rule, seed), source, rule) for source, rule in pairs] + own
-    return [schedule for schedule, _, _ in made], [rule if rule and rules[1:] else source for _, source, rule in made]
+        read.append(Source(graph, read_links(graph, nodes, links.directed)))
+    check_direction([source.text for source in read], links.directed)
+    size = next(filter(None, (source.nodes for source in read)), None)  # the default for topology names
+    has_graph = any(source.takes_weights for source in read)
+    schedules, origins = [], []
+    for source in read:
+        for rule in rules if source.takes_weights or not has_graph else [None]:
+            failing = _failing(source.schedule(nodes or source.nodes or size, rule, seed), links.failures, seed)
+            schedules += failing
+            origins += [rule if rule and rules[1:] else source.text] * len(failing)
+    return schedules, origins
+
+
+def _failing(schedule: topokit.Schedule, failures: Mapping[str, list[float]], seed: int) -> list[topokit.Schedule]:
+    """Return one schedule for each combination of failure probabilities."""
+    if not failures:
+        return [schedule]
+    pairs = product(failures.get("link_failures", [0.0]), failures.get("node_failures", [0.0]))
+    return [topokit.with_failures(schedule, link_failures=p, node_failures=q, seed=seed) for p, q in pairs]
 
 
 def name_or_file(name: str) -> str | Path | topokit.Schedule:
@@ -173,6 +214,16 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
     if colon:
         raise InputError(f"{topology} is a file, and files have no parameters; remove {name[len(topology) :]}")
     return read_schedule(name) if name == "-" else Path(name)
+
+
+def read_links(path: str, nodes: int | None = None, directed: bool | None = None) -> Links:
+    """Read the file of ``--graph``, of which only the links count."""
+    from topokit.schedule.given import read_input
+
+    links = read_input(Path(path), directed=directed, as_graph=True)
+    assert not isinstance(links, topokit.Schedule)
+    _check_nodes(path, links.nodes, nodes)
+    return links
 
 
 def read_own_graph(path: str, nodes: int | None = None, directed: bool = False) -> Graph:

@@ -10,14 +10,15 @@ from math import prod
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import topokit
 from topokit.errors import InputError, listed
 from topokit_cli.options import refuse
 from topokit_cli.output import out
-from topokit_cli.sources import is_name, resolve, takes_weights
+from topokit_cli.sources import Source, check_direction, is_name, noted
 from topokit_cli.sweep_values import values_of
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, readers
-from topokit_trainer.runner.config_file import overridden
+from topokit_trainer.runner.config_file import FAILURES, SCHEDULE, overridden
 from topokit_trainer.runner.settings import flag
 
 if TYPE_CHECKING:
@@ -96,24 +97,38 @@ class Schedules:
     """A cache of the schedules of a sweep, so that each is read or designed only once."""
 
     def __init__(self) -> None:
-        self._made: dict[tuple[str, int | None, str | None, bool], Schedule] = {}
+        self._sources: dict[tuple[str, bool | None], Source] = {}
+        self._made: dict[tuple[Any, ...], Schedule] = {}
+
+    def source(self, options: Mapping[str, Any]) -> Source:
+        """Return what the name or the file of a run was read as."""
+        key = (options["schedule"], options.get("directed"))
+        if key not in self._sources:
+            self._sources[key] = Source.read(*key, options.get("weights"))
+        return self._sources[key]
 
     def of(self, options: Mapping[str, Any]) -> Schedule:
         """Return the schedule for a run's options.
 
         For an asynchronous algorithm, a named graph becomes a pairwise schedule on that graph's edges.
         """
-        source = options["schedule"]
-        nodes = options.get("nodes")
-        weights = options.get("weights")
-        pairs = options.get("algorithm") in ASYNCHRONOUS and takes_weights(source)
-        key = (source, nodes, weights, pairs)
+        pairs = options.get("algorithm") in ASYNCHRONOUS and self.source(options).takes_weights
+        key = (pairs, *map(options.get, SCHEDULE))
         if key not in self._made:
-            if pairs and weights is not None:
-                refuse("--weights", f"{options['algorithm']} averages in pairs, and has no mixing weights")
-            schedule = resolve(source, nodes, weights)
-            self._made[key] = _in_pairs(source, schedule) if pairs else schedule
+            self._made[key] = self._make(options, pairs)
         return self._made[key]
+
+    def _make(self, options: Mapping[str, Any], pairs: bool) -> Schedule:
+        if failures := {name: options[name] for name in FAILURES if name in options}:
+            reliable = self.of({name: value for name, value in options.items() if name not in FAILURES})
+            return topokit.with_failures(reliable, **failures)
+        source = self.source(options)
+        check_direction([source.text], options.get("directed"))
+        weights = options.get("weights")
+        if pairs and weights is not None:
+            refuse("--weights", f"{options['algorithm']} averages in pairs, and has no mixing weights")
+        schedule = noted(source.schedule(options.get("nodes"), weights), source.text)
+        return _in_pairs(source.text, schedule) if pairs else schedule
 
 
 def _in_pairs(source: str, schedule: Schedule) -> Schedule:
@@ -125,6 +140,8 @@ def _in_pairs(source: str, schedule: Schedule) -> Schedule:
     name = Name.read(source) if is_name(source) else None
     if name is not None and (name.entry.directed or not (name.parameters or name.learned or ":" in name.topology)):
         return design("pairwise", schedule.nodes, graph=name.topology)  # `design` raises an error for a directed graph
+    if schedule.period != 1:
+        raise InputError(f"the links of {source} change by round, but pairwise averaging needs one fixed graph")
     matrix = schedule.round(0)
     links = {(i, j) for i, j in zip(matrix.source.tolist(), matrix.target.tolist(), strict=True) if i != j}
     if any((j, i) not in links for i, j in links):
@@ -234,7 +251,8 @@ def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
     source = options["schedule"]
     has = {
         "nodes": is_name(source),
-        "weights": takes_weights(source) and value("algorithm") not in ASYNCHRONOUS,
+        "weights": schedules.source(options).takes_weights and value("algorithm") not in ASYNCHRONOUS,
+        "directed": not is_name(source),
         "alpha": value("partition") == "dirichlet",
         "data_path": value("data") != "digits",
         "momentum": value("optimizer") == "sgd",

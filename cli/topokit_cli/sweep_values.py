@@ -6,9 +6,9 @@ import re
 from typing import Any
 
 from topokit.errors import InputError
-from topokit_cli.options import parse_sizes, refuse
+from topokit_cli.options import parse_probabilities, parse_sizes, refuse
 from topokit_trainer.runner.config import CHOICES, TYPES
-from topokit_trainer.runner.config_file import SINGLE
+from topokit_trainer.runner.config_file import FAILURES, SINGLE
 from topokit_trainer.runner.settings import flag
 
 SEPARATORS = {  # sweep separators for options whose values may contain commas; other options split at each comma
@@ -33,6 +33,8 @@ def values_of(name: str, given: Any) -> list[Any]:
     """
     if name == "nodes":
         return parse_sizes([str(each) for each in (given if isinstance(given, list) else [given])])
+    if name in FAILURES:
+        return parse_probabilities(name, ",".join(map(str, given if isinstance(given, list) else [given])))
     if isinstance(given, list):
         words = given
     elif isinstance(given, str) and name not in WHOLE:

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields, make_dataclass, replace
 from difflib import get_close_matches
+from functools import partial
 from json import loads
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,7 +18,7 @@ from topokit.errors import InputError, count
 from topokit_cli.answers import show_runs
 from topokit_cli.command import Command, show_all
 from topokit_cli.failures import BAD_INPUT
-from topokit_cli.options import ALL, FIGURE_WIDTH, JSON, LATEX, WEIGHTS, argument, option, refuse
+from topokit_cli.options import ALL, FIGURE_WIDTH, JSON, LATEX, WEIGHTS, LinkOptions, argument, option, refuse
 from topokit_cli.output import out
 from topokit_cli.several_runs import Evaluations, check_all, settled, train_missing
 from topokit_cli.sources import check_figure, write_figure
@@ -93,7 +94,7 @@ class Launch:
 
         check_run(run.schedule, run.config, self.processes, self.survive, self.restarts)
 
-    def train(self, run: Run) -> Evaluations:
+    def train(self, run: Run, *, brief: bool = False) -> Evaluations:
         """Train and return the evaluations. With --search-active, the only entry is the result of the search."""
         from topokit_trainer.runner.launch.command import run_schedule
         from topokit_trainer.runner.launch.forked import start_server
@@ -104,23 +105,25 @@ class Launch:
         out.status(f"preparing to train on {run.schedule.name}")
         here = self.processes == 1 and not self.survive
         if here and not config.search_active:
-            return run_schedule(run.schedule, config, say)
+            return run_schedule(run.schedule, config, say, brief=brief)
         with TemporaryDirectory() as scratch:
             # Ranks return their results through a folder. Without --out, it is temporary and holds no checkpoints.
             folder = config.out or Path(scratch, "run")
             config = config if config.out else replace(config, out=folder, checkpoint_every=0)
             if here:
-                run_schedule(run.schedule, config, say)
+                run_schedule(run.schedule, config, say, brief=brief)
             else:
                 start_server()  # the fork server imports PyTorch in parallel with this process
                 from topokit_trainer.runner.launch.launcher import start_ranks
 
                 file = str(Path(scratch, "schedule.json"))
                 run.schedule.save(file)
-                if out.terminal:
+                if out.terminal and not brief:
                     out.note(f"starting {count(self.processes, 'rank')}")
                 out.status("")  # rank 0 shows the progress
-                status = start_ranks(file, config, self.processes, say, survive=self.survive, restarts=self.restarts)
+                status = start_ranks(
+                    file, config, self.processes, say, survive=self.survive, restarts=self.restarts, brief=brief
+                )
                 if status:
                     raise typer.Exit(status)
             return [loads((folder / "search.json").read_text())] if config.search_active else read_metrics(folder)
@@ -164,6 +167,7 @@ class TrainCommand(Command):
 
     rare = (
         *("config_file", "weights", "vary", "survive", "restarts", "latex", "everything"),
+        *(f.name for f in fields(LinkOptions)),
         *(f.name for f in fields(Curves)),
         *(f.name for f in fields(TrainConfig) if not f.metadata["everyday"]),
     )
@@ -197,13 +201,14 @@ def _read_settings(context: typer.Context, file: str | None) -> None:
 def train(
     context: typer.Context,
     schedules: list[str] = argument(
-        "Topology names, schedule files, or a settings file (.toml).",
+        "Topology names, schedule or graph files, or a settings file (.toml).",
         "NAME|FILE...",
         callback=_read_run,
         is_eager=True,
     ),
     nodes: str | None = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", "Run"),
     weights: str | None = WEIGHTS,
+    links: LinkOptions = ...,  # type: ignore[assignment]
     vary: list[str] = option(
         [],
         "--vary",
@@ -245,6 +250,7 @@ def train(
     \b
     More examples:
       topokit train run.toml --lr 0.05
+      topokit train ring --nodes 8 --link-failures 0,0.3
       torchrun --nproc-per-node 4 -m topokit_trainer schedule.json --out run
     """
     if launch.restarts is not None and not launch.survive:
@@ -255,12 +261,12 @@ def train(
     if json and latex:
         refuse("--latex", "pass only one of --json and --latex")
     curves.check()
-    options = {"nodes": nodes, "weights": weights, **vars(settings)}
+    options = {"nodes": nodes, "weights": weights, **vars(links), **vars(settings)}
     given = {name: value for name, value in options.items() if _was_typed(context, name)}
     given |= {_switch(word): [False, True] for word in vary}
     if not is_settings_file(schedules[0]):
         given["schedule"] = schedules
-    runs = plan(methods_of(context.meta.get(FILE, {}), given))
+    runs = plan(methods_of(context.meta.get(FILE, {}), given), plotted=curves.plot is not None)
     if runs[0].config.search_active and (curves.plot or latex):
         refuse("--search-active", "it only supports --plot and --latex in a sweep, such as one over several seeds")
     if len(runs) == 1:
@@ -307,7 +313,7 @@ def _train_several(
     from topokit_trainer.runner.record.runs import Record, Runs
 
     check_all(runs, launch.check)
-    done = train_missing(runs, launch.train)
+    done = train_missing(runs, partial(launch.train, brief=True))
     table = Runs(
         [
             Record(run.name, settled(run), run.schedule, rows, method=run.method, search=run.search)

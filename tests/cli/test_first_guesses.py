@@ -71,7 +71,8 @@ def test_the_value_of_an_option_is_never_respelled(run):
 @pytest.mark.parametrize("command", ["design", "design --learn --edges 3", "analyze", "compare", "compare --csv"])
 def test_ignored_edge_weights_are_noted_once(run, tmp_path, command):
     (tmp_path / "g.csv").write_text("source,target,weight\na,b,5\nb,c,2\nc,a,1\n")
-    assert run(*command.split(), "g.csv").stderr.count("edges were ignored") == 1
+    done = run(*command.split(), "g.csv")
+    assert (done.stdout + done.stderr).count("edges were ignored") == 1
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ def test_commands_take_a_file_of_matrices_and_a_function(run, tmp_path, monkeypa
     (tmp_path / "thirds.csv").write_text("0.3333,0.3333,0.3333\n" * 3)
     for words in ("analyze thirds.csv", "compare thirds.csv", "design --graph thirds.csv --weights given"):
         done = run(*words.split())
-        assert (done.status, "0.3333 as 1/3" in done.stderr) == (0, True), words
+        assert (done.status, (done.stdout + done.stderr).count("0.3333 as 1/3")) == (0, 1), words
     for words in ("analyze", "compare ring", "design --topology"):
         done = run(*words.split(), "own_rungs:ladder", "-n", 6)
         assert (done.status, "ladder" in done.stdout) == (0, True), words

@@ -54,7 +54,7 @@ def test_every_weighting_serves_a_ring(name):
     schedule = design("ring", 6, weights=name)
     assert schedule.provenance["weights"] == name
     assert schedule.claims.symmetric is True
-    assert schedule.mixing == WEIGHTS[name].mixing
+    assert schedule.mixing == ("column-stochastic" if name == "push-sum" else "doubly-stochastic")
 
 
 def test_a_directed_graph_gets_doubly_stochastic_weights_by_default():

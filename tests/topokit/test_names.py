@@ -1,13 +1,14 @@
 """The names and arguments that a newcomer tries first work, or lead to the right ones."""
 
 import os
+from threading import Thread
 
 import networkx as nx
 import pytest
 
 from topokit import as_schedule, design
 from topokit.errors import InputError
-from topokit.graphs.files import holds_edges
+from topokit.schedule.given import holds_edges
 
 
 def test_first_guesses_give_the_same_schedules():
@@ -56,9 +57,8 @@ def test_arguments_that_cannot_apply_are_refused():
         ("", False),
     ],
 )
-def test_edges_are_told_from_matrices_and_links(tmp_path, text, is_graph):
-    (tmp_path / "file.csv").write_text(text)
-    assert holds_edges(tmp_path / "file.csv") is is_graph
+def test_edges_are_told_from_matrices_and_links(text, is_graph):
+    assert holds_edges("file.csv", text.encode()) is is_graph
 
 
 def test_a_small_matrix_with_a_header_keeps_its_weights(tmp_path):
@@ -67,6 +67,7 @@ def test_a_small_matrix_with_a_header_keeps_its_weights(tmp_path):
 
 
 @pytest.mark.timeout(10)
-def test_a_named_pipe_is_left_for_its_reader(tmp_path):
+def test_a_named_pipe_is_read_once(tmp_path):
     os.mkfifo(tmp_path / "w.csv")
-    assert not holds_edges(tmp_path / "w.csv")
+    Thread(target=(tmp_path / "w.csv").write_text, args=["0,1\n1,2\n"], daemon=True).start()
+    assert as_schedule(tmp_path / "w.csv") == design("path", 3)

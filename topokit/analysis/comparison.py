@@ -17,19 +17,20 @@ from topokit.analysis.figures import Cell, Column
 from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.rates import LOWER_BOUND
 from topokit.analysis.report import Report
+from topokit.analysis.shortcuts import are_rounds
 from topokit.analysis.table import NAME, VARIED, Compared, Comparison, columns_named, is_transient
 from topokit.convergence.transient import transient_iterations
-from topokit.designer import design_graph, finished
+from topokit.designer import design_links, finished
 from topokit.errors import GraphError, InputError, LinkError, count
-from topokit.graphs.files import holds_edges
+from topokit.graphs.links import Links
 from topokit.kinds import Trees
-from topokit.kinds.kind import is_matrix, rounds_of
-from topokit.kinds.rounding import mixing_of
-from topokit.names import Name, ScheduleLike, as_schedule, is_name, schedule_of_edges
+from topokit.kinds.kind import is_matrix
+from topokit.names import Name, ScheduleLike, is_name
 from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.allreduce import Algorithm, linked_allreduce_seconds
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
+from topokit.schedule.given import read_input
 from topokit.search import Search, Tell
 from topokit.tables import distinct
 from topokit.topologies.tree_packing import TREE_PACKING
@@ -92,6 +93,7 @@ def compare(
     *,
     weights: str | Iterable[str] | None = None,
     weight_options: Mapping[str, Any] | None = None,
+    directed: bool | None = None,
     seeds: int = 1,
     seed: int = 0,
     columns: Sequence[str] | None = None,
@@ -109,13 +111,15 @@ def compare(
         What to compare. Each item is the name of a topology, optionally with parameters
         (``"random-regular:degree=6"``); ``"learned"``, the best graph that a search finds with ``degree`` neighbours
         per node (default 4); a graph that `topokit.design_graph` accepts; or anything else that `topokit.as_schedule`
-        accepts. A list of matrices is several schedules; to pass it as one period, give it a label.
+        accepts. A list of matrices or of connected graphs is several schedules; for one period, give it a label.
     nodes : int or iterable of int, optional
-        Numbers of nodes of the topologies.
+        Numbers of nodes of the topologies. Default: the size of the first graph or schedule.
     weights : str or iterable of str, optional
         Weightings to apply to the graphs. Default: each topology's own default.
     weight_options : mapping, optional
         Options for optimal weights; see `topokit.design`.
+    directed : bool, optional
+        Whether the links of edge lists are one-way; see `topokit.as_schedule`.
     seeds, seed : int, default 1 and 0
         Number of samples of each random topology, and the seed of the first sample.
     columns : sequence of str, optional
@@ -156,7 +160,10 @@ def compare(
     size = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
     on_network: dict[str, Any] = {} if network is None or size is None else {"network": network, "message_bytes": size}
     draws = range(seed, seed + seeds)
-    families = [_family(item, label, sizes, rules, draws, on_network) for label, item in _labelled(what)]
+    items = _read_items(what, rules[0], directed)
+    own_sizes = [item.content.nodes for item in items if not isinstance(item.content, str)]
+    _check_sizes(items, sizes)
+    families = [_family(item, sizes or own_sizes[:1], rules, draws, on_network) for item in items]
     search: Search[None] = Search(tell=progress)
     total = sum(len(family.points) for family in families)
 
@@ -184,7 +191,7 @@ def _listed(given: Any, kind: type) -> list[Any]:
 
 def _labelled(what: Any) -> list[tuple[str | None, Comparable]]:
     """Return the items to compare as (label, item) pairs. The label is None unless the user passed a mapping."""
-    if isinstance(what, str | nx.Graph) or (not isinstance(what, Mapping) and is_matrix(what)):
+    if isinstance(what, str | nx.Graph) or are_rounds(what) or (not isinstance(what, Mapping) and is_matrix(what)):
         return [(None, what)]
     if isinstance(what, Mapping):
         return list(what.items())
@@ -330,6 +337,39 @@ def incomparable(reports: Iterable[tuple[str, Report | None]]) -> list[str]:
     return list(dict.fromkeys(several)) if len(several) < len(times) else []
 
 
+class _Item(NamedTuple):
+    """One of the things to compare, after it was read."""
+
+    label: str | None
+    name: str  # tells it from items whose schedules have the same name
+    content: str | Schedule | Links  # a string names a topology
+    is_file: bool = False
+
+
+def _read_items(what: Any, weights: str | None, directed: bool | None) -> list[_Item]:
+    items = []
+    for label, given in _labelled(what):
+        if is_name(given):
+            items.append(_Item(label, given, given))
+            continue
+        # As in `design_graph`, a sparse adjacency matrix may have any values.
+        rule = weights or ("balanced" if sparse.issparse(given) else None)
+        found = read_input(given, directed=directed, weights=rule)
+        is_file = isinstance(given, str | Path)
+        items.append(_Item(label, Path(str(given)).name if is_file else found.name, found, is_file))
+    names = [item.name for item in items]
+    for k, item in enumerate(items):
+        if names.count(item.name) > 1 and not (item.is_file or isinstance(item.content, str)):
+            items[k] = item._replace(name=f"item {k + 1}")
+    return items
+
+
+def _check_sizes(items: Sequence[_Item], sizes: Sequence[int]) -> None:
+    for _, name, content, is_file in items:
+        if is_file and isinstance(content, Schedule) and len(sizes) == 1 and content.nodes != sizes[0]:
+            raise InputError(f"{name} has {content.nodes} nodes, but --nodes asks for {sizes[0]}")
+
+
 class _Family(NamedTuple):
     """The schedules that are compared under one name."""
 
@@ -340,42 +380,30 @@ class _Family(NamedTuple):
 
 
 def _family(
-    item: Comparable,
-    label: str | None,
+    item: _Item,
     sizes: Sequence[int],
     rules: Sequence[str | None],
     seeds: Sequence[int],
     on_network: Mapping[str, Any],
 ) -> _Family:
-    if isinstance(item, nx.Graph) or _is_adjacency(item):
-        graph: Any = item
-        name = str(getattr(item, "name", "") or "graph")
-        return _Family(label, name, lambda *_, **how: finished(design_graph(graph, **how)), [(0, r, 0) for r in rules])
-    if not is_name(item):
-        schedule = as_schedule(item)
-        file = Path(item).name if isinstance(item, str | Path) else None
-        if file and len(sizes) == 1 and schedule.nodes != sizes[0]:
-            raise InputError(f"{item} has {schedule.nodes} nodes, but --nodes asks for {sizes[0]}")
-        if file and any(rules) and holds_edges(path := str(item)):
-            each_rule = [(schedule.nodes, rule, 0) for rule in rules]
-            return _Family(label, file, lambda *_, **how: finished(schedule_of_edges(path, **how)), each_rule)
-        return _Family(label, file or schedule.name, lambda *_, **__: schedule, [(schedule.nodes, None, 0)])
-    named = Name.read(item)
+    if not isinstance(item.content, str):
+        return _own_family(item, item.content, rules)
+    named = Name.read(item.content)
     if not sizes:
-        raise InputError(f"{item} is a topology: specify the number of nodes")
+        raise InputError(f"{item.name} is a topology: specify the number of nodes")
     if named.topology == TREE_PACKING:
         named = replace(named, parameters={**on_network, **named.parameters})
     drawn = "seed" in named.entry.parameters and not named.learned
     points = product(sizes, rules if named.entry.leaves_weights else [None], seeds if drawn else seeds[:1])
-    return _Family(label, item, named.schedule, list(points))
+    return _Family(item.label, item.name, named.schedule, list(points))
 
 
-def _is_adjacency(item: Any) -> bool:
-    """Return whether an item is a sparse matrix that is not a mixing matrix, and therefore a graph."""
-    if not sparse.issparse(item):
-        return False
-    (W,) = rounds_of(item)
-    return mixing_of([W]) is None or bool((W.weight == 1).all())
+def _own_family(item: _Item, found: Schedule | Links, rules: Sequence[str | None]) -> _Family:
+    """Return a user's schedule as it is, or a user's links with each rule for the weights."""
+    if isinstance(found, Schedule):
+        return _Family(item.label, item.name, lambda *_, **__: found, [(found.nodes, None, 0)])
+    points = [(found.nodes, rule, 0) for rule in rules]
+    return _Family(item.label, item.name, lambda *_, **how: finished(design_links(found, **how)), points)
 
 
 def _designed(

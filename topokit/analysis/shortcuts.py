@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from os import PathLike
 from typing import Any
 
@@ -18,13 +19,30 @@ from topokit.kinds import Kind
 from topokit.matrix import FloatArray
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
+from topokit.schedule.given import are_graphs, is_adjacency
 
 NOT_MATRICES = (Schedule, str, PathLike, nx.Graph)
 
 
 def is_several(what: object) -> bool:
-    """Return whether `what` is a list of schedules, names or graphs. A list of matrices is one period instead."""
-    return isinstance(what, list | tuple) and any(isinstance(item, NOT_MATRICES) for item in what)
+    """Return whether `what` is a list of schedules, names or graphs, and not the rounds of one period."""
+    if not isinstance(what, list | tuple) or are_rounds(what):
+        return False
+    return any(isinstance(item, NOT_MATRICES) or are_graphs(item) for item in what)
+
+
+def are_rounds(what: Any) -> bool:
+    """Return whether `what` is a list of graphs that cannot be several schedules, because one is disconnected."""
+    return are_graphs(what) and not all(
+        len(graph) and nx.is_strongly_connected(graph.to_directed(as_view=True)) for graph in what
+    )
+
+
+def _are_weights(what: Any) -> bool:
+    """Return whether `what` is matrices to use as they are, which allows weights that no schedule may have."""
+    if isinstance(what, NOT_MATRICES) or are_graphs(what):
+        return False
+    return isinstance(what, Kind | Iterator) or not is_adjacency(what, as_weights=True)
 
 
 def prove_exact_averaging(
@@ -91,7 +109,7 @@ def simulate_consensus(
     >>> simulate_consensus("complete", 1, nodes=2, start=[1, 3]).tolist()
     [1.0, 0.0]
     """
-    rule: Any = as_schedule(rounds, nodes).rule if isinstance(rounds, NOT_MATRICES) else rounds
+    rule: Any = rounds if _are_weights(rounds) else as_schedule(rounds, nodes).rule
     return averaging.simulate_consensus(rule, steps, dim=dim, seed=seed, start=start)
 
 
@@ -125,7 +143,7 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None) -> float:
     >>> round(fiedler_value(nx.cycle_graph(4)), 12), round(fiedler_value("ring", 4), 12)
     (2.0, 2.0)
     """
-    if not isinstance(graph, Schedule | str | PathLike):
+    if not isinstance(graph, Schedule | str | PathLike) and not are_graphs(graph):
         warn_if_weighted(graph, "fiedler_value")
         numbered: Any = nx.convert_node_labels_to_integers(graph) if isinstance(graph, nx.Graph) else graph
         return spectral.fiedler_value(numbered)
@@ -139,7 +157,7 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None) -> float:
 
 def _period(what: ScheduleLike, nodes: int | None, copies: int) -> tuple[Any, int]:
     """Return the rounds of a period and the copies per node. Matrices stay as they are, to allow any weights."""
-    if not isinstance(what, NOT_MATRICES):
+    if _are_weights(what):
         return what, copies
     schedule = as_schedule(what, nodes)
     if schedule.period is None:
@@ -148,7 +166,7 @@ def _period(what: ScheduleLike, nodes: int | None, copies: int) -> tuple[Any, in
 
 
 def _one_matrix(what: ScheduleLike, nodes: int | None) -> Any:
-    if not isinstance(what, NOT_MATRICES):
+    if _are_weights(what):
         return what
     schedule = as_schedule(what, nodes)
     if schedule.period != 1 or schedule.copies != 1:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ast
 import io
-import os
 import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
@@ -24,24 +23,23 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import GraphError, InputError, count, listed, located
-from topokit.files import MISSING, Row, Table, as_text, read_bytes, read_json, read_number
+from topokit.files import MISSING, Table, as_text, read_bytes, read_json, read_number
 from topokit.graphs import matrix_files
 from topokit.graphs.counts_line import without_counts
+from topokit.graphs.edge_tables import MEASURED, doubt_about_rounds, has_one_way_links, header_of, is_matrix
+from topokit.graphs.links import ONE_WAY_HEADER, ROWS_SEND, Edges, Links, node_order, relabel, renumbered
 from topokit.graphs.matrix_files import NUMBER, Matrices, named_numbers
 from topokit.graphs.pajek import Pajek
 from topokit.graphs.table_extras import beside_matrix, explained, refuse, totals_row, units_row
+from topokit.graphs.traces import rounds_of_table
 from topokit.matrix import Graph
 
-SOURCE_NAMES = {"source", "from", "src"}
-TARGET_NAMES = {"target", "to", "dst"}
-# A first row like these is a header, unless an edge uses one of the names as a node.
-HEADERS = {("host", "peer"), ("node1", "node2"), ("u", "v"), ("sender", "receiver")}
-MEASURED = {"bandwidth", "capacity", "delay", "latency", "rtt"}  # edge attributes that are not mixing weights
+__all__ = ["READERS", "links_of_file", "links_of_matrix", "read_graph", "relabel"]
+
 IDENTIFIERS = {"id", "index", "key", "label", "name"}  # edge attributes whose numbers are no quantities
 GENERATED = re.compile("n?[0-9]+")  # node ids that programs generate, such as "n0"; the real name is then an attribute
 # Float columns write integers as "1.0"; "07" is a name, not an integer.
 INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
-CHOOSE = "for edges, add the header source,target,weight; for a matrix, name its rows and columns, or save it as .npy"
 
 
 def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
@@ -57,7 +55,8 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
         which is known by its sums of 1, has the edge j -> i where W[i, j] is not 0.
     directed : bool, optional
         Whether the edges of an edge table are directed. Other formats specify this themselves, and a matrix is
-        undirected if it is symmetric. Default: Gephi's column ``Type`` if present, otherwise undirected.
+        undirected if it is symmetric. Default: Gephi's column ``Type`` if present, directed below the header
+        ``sender,receiver``, and otherwise undirected.
 
     Returns
     -------
@@ -77,60 +76,41 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
     >>> list(graph.edges), graph.nodes[2]
     ([(0, 1), (0, 2), (1, 2)], {'label': 'c'})
     """
+    suffix = _graph_suffix(path)
+    if directed is not None and READERS[suffix] is not _read_table:
+        raise GraphError(f"{path}: a {suffix} file already specifies whether it is directed; omit the option")
+    try:
+        data = read_bytes(path)
+    except InputError as error:
+        raise GraphError(str(error)) from None
+    return links_of_file(path, data, directed).merged()
+
+
+def _graph_suffix(path: str | Path) -> str:
     suffix = matrix_files.suffix_of(path)
     if suffix not in READERS:
         raise GraphError(
             f"{path}: the name of a graph file must end in {', '.join(READERS)}, not {suffix or 'nothing'!r}"
         )
-    if directed is not None and READERS[suffix] is not _read_table:
-        raise GraphError(f"{path}: a {suffix} file already specifies whether it is directed; omit the option")
-    draft = _Draft(asked=directed, directed=bool(directed))
-    try:
-        data = read_bytes(path)
-    except InputError as error:
-        raise GraphError(str(error)) from None
+    return suffix
+
+
+def links_of_file(path: str | Path, data: bytes, directed: bool | None, *, is_graph: bool = True) -> Links:
+    """Read the content of a graph file. Unless it `is_graph` for sure, a column that may hold rounds is an error."""
+    read = READERS[_graph_suffix(path)]
+    draft = _Draft(asked=directed, is_graph=is_graph)
     with located(str(path), GraphError):
-        READERS[suffix](draft, matrix_files.unpacked(data))
+        read(draft, matrix_files.unpacked(data))
+        if read is not _read_table and directed not in (None, draft.directed):
+            raise GraphError(f"a {_graph_suffix(path)} file already specifies whether it is directed; omit the option")
         return draft.finish()
 
 
-def holds_edges(path: str | Path) -> bool:
-    """Return whether a file can only be meant as a graph, and not as a schedule or as mixing matrices."""
-    suffix = matrix_files.suffix_of(path)
-    if not os.path.isfile(path):  # a pipe can be read only once
-        return False
-    if suffix not in matrix_files.TEXT:
-        return suffix in READERS and suffix not in (".json", *matrix_files.BINARY)
-    with suppress(InputError):  # the reader of matrices reports it
-        text = as_text(matrix_files.unpacked(read_bytes(path)))
-        return not text.lstrip().startswith("{") and _lists_edges(text)
-    return False
-
-
-def _lists_edges(text: str) -> bool:
-    rows = matrix_files.table_of("\n".join(text.split("\n", 20)[:20])).rows  # a matrix may be huge
-    names = {cell.lower() for _, cells in rows[:5] for cell in cells}
-    if names & SOURCE_NAMES and names & TARGET_NAMES:
-        return not names & MEASURED  # not a links file
-    # With only two different cells, or with a weight, the rows may be 2 x 2 matrices.
-    has_weight = any(0 < (read_number(cell) or 0) < 1 for _, cells in rows for cell in cells)
-    return min(len(names), len(rows)) > 2 and max(len(cells) for _, cells in rows) == 2 and not has_weight
-
-
-def relabel(graph: Graph) -> Graph:
-    """Renumber the nodes 0 to n - 1, keeping the old names as node attribute ``label`` if they change.
-
-    Integers keep their order, and other names keep the order in which the graph lists them.
-    """
-    names: list[Any] = list(graph.nodes)
-    if all(isinstance(name, int | np.integer) for name in names):
-        names.sort()
-    same = names == list(range(len(names)))
-    result: Graph = graph.__class__()
-    result.add_nodes_from((i, graph.nodes[name] | ({} if same else {"label": name})) for i, name in enumerate(names))
-    number = {name: i for i, name in enumerate(names)}
-    result.add_edges_from((number[u], number[v], data) for u, v, data in graph.edges(data=True))
-    return result
+def links_of_matrix(found: Matrices) -> Links:
+    """Read an adjacency matrix, or the edges of a mixing matrix."""
+    draft = _Draft()
+    draft.add_matrices(found)
+    return draft.finish()
 
 
 @dataclass
@@ -138,7 +118,10 @@ class _Draft:
     """The graph while it is being read: nodes by name, and edges with their weights and places in the file."""
 
     asked: bool | None = None
+    is_graph: bool = True
     directed: bool = False
+    form: str = "graph"
+    rounds: list[Edges] = field(default_factory=list)
     nodes: dict[Hashable, dict[str, Any]] = field(default_factory=dict)
     edges: list[tuple[Hashable, Hashable, str, Any]] = field(default_factory=list)
     unread: set[str] = field(default_factory=set)  # the edge attributes that may have been meant as weights
@@ -165,11 +148,12 @@ class _Draft:
         matrix = sparse.csr_array(found.rounds[0].astype(np.float64))
         mixes = any(np.allclose(matrix.sum(axis=axis), 1, atol=0.02) for axis in (0, 1)) and (matrix.data != 1).any()
         self.add_matrix(matrix.T if mixes else matrix, found.names)
+        self.form = "graph" if mixes else "adjacency matrix"
         self.notes += found.notes
         if self.directed and mixes:
             self.notes.append("its sums are 1, so it was read as a mixing matrix: W[i, j] is what i receives from j")
         elif self.directed:
-            self.notes.append("it was read as an adjacency matrix: A[u, v] is the edge from u to v")
+            self.notes.append(ROWS_SEND)
 
     def add_matrix(self, matrix: Any, names: Sequence[Hashable] | None = None) -> None:
         """Add the edges of a square adjacency matrix, dense or sparse."""
@@ -183,8 +167,8 @@ class _Draft:
                 place = f"entry ({names[u]}, {names[v]})"
                 self.add_edge(names[u], names[v], place, {"weight": weight} if weighted else {})
 
-    def finish(self) -> Graph:
-        """Validate the collected edges, and return the graph with its nodes numbered 0 to n - 1."""
+    def finish(self) -> Links:
+        """Validate the collected edges, and return them with the nodes numbered 0 to n - 1."""
         if not self.edges:
             raise GraphError("the file contains no edges")
         self._drop_plain_loops()
@@ -197,14 +181,16 @@ class _Draft:
         if what := " and ".join(sorted(self.unread & MEASURED)):
             self.notes.append(f"the {what} of its edges was ignored; pass latencies and bandwidths with --links")
         if what := listed(map(repr, sorted(self.unread - MEASURED - IDENTIFIERS)), most=4):
-            self.notes.append(f"the numbers in {what} were ignored; edge weights must have the name 'weight'")
+            self.notes.append(
+                f"the numbers in {what} were ignored; edge weights must have the name 'weight', and rounds 'round'"
+            )
         result = relabel(graph)
-        numbered = all(isinstance(name, int) for name in graph)
-        called = [_name_of(graph.nodes[name]) for name in (sorted(graph) if numbered else graph)]
+        order = {name: k for k, name in enumerate(node_order(graph))}
+        called = [_name_of(graph.nodes[name]) for name in order]
         if all(GENERATED.fullmatch(str(name)) for name in graph) and all(called) and len(set(called)) == len(called):
             nx.set_node_attributes(result, dict(enumerate(called)), "label")
-        result.graph["notes"] = self.notes
-        return result
+        rounds = renumbered(self.rounds, {name: order[typed] for name, typed in names.items()})
+        return Links(result, rounds, self.form, self.notes)
 
     def _drop_plain_loops(self) -> None:
         """Drop the self-loops without a weight, such as the ones on the diagonal of an adjacency matrix."""
@@ -259,7 +245,7 @@ class _Draft:
             if graph.edges[u, v] != data:
                 raise GraphError(f"{place}: the edge {one} - {other} was given with another weight before, in {before}")
             again.append(f"{one} - {other}" + (f", in {before} and {place}" if before != place else ""))
-        if again:
+        if again and not self.rounds:
             self.notes.append(
                 f"{count(len(again), 'edge')} given more than once, the first {again[0]}: duplicates were merged"
             )
@@ -289,7 +275,7 @@ def _weight(value: Any, place: str) -> Fraction | float:
 def _read_table(draft: _Draft, data: bytes) -> None:
     table = matrix_files.table_of(as_text(data))
     with explained(table.rows, units_row, totals_row, beside_matrix):
-        if _is_matrix(table):
+        if is_matrix(table):
             draft.add_matrices(matrix_files.table_matrices(table))
             return
         refuse(totals_row(table.rows))  # its label would become a node
@@ -298,39 +284,27 @@ def _read_table(draft: _Draft, data: bytes) -> None:
             _read_edges(draft, table._replace(rows=without_counts(table.rows, draft.notes)))
 
 
-def _is_matrix(table: Table) -> bool:
-    """Return whether a table is a matrix and not a list of edges. Raise `GraphError` if it could be either."""
-    if matrix_files.named_rows(table.rows):
-        return True
-    above, rows = matrix_files.split_header(table.rows)
-    if not rows or any(SOURCE_NAMES & {cell.lower() for cell in cells} for _, cells in above):
-        return False
-    return _begins_with_weights(rows) or _is_adjacency_matrix(rows, has_header=bool(above))
-
-
-def _begins_with_weights(rows: list[Row]) -> bool:
-    """Return whether the first two columns hold weights, where a list of edges has the names of nodes."""
-    ends = [read_number(cell) for cell in {cell for _, cells in rows for cell in cells[:2]}]
-    numbers = [end for end in ends if end is not None]
-    return any(0 < end < 1 for end in numbers) and 2 * len(numbers) > len(ends)
-
-
-def _is_adjacency_matrix(rows: list[Row], has_header: bool) -> bool:
-    """Return whether the rows are an adjacency matrix. Raise `GraphError` if they could also be three edges."""
-    if len(rows) < 3 or any(len(cells) != len(rows) for _, cells in rows):
-        return False
-    matrix = np.array([[read_number(cell) for cell in cells] for _, cells in rows], dtype=np.float64)
-    symmetric, hollow = (matrix == matrix.T).all(), not matrix.diagonal().any()
-    if not (symmetric or hollow or np.isin(matrix, (0, 1)).all()) or (has_header and len(rows) == 3 and not hollow):
-        return False
-    if len(rows) == 3 and not (symmetric and hollow):
-        raise GraphError(f"these numbers could be a 3 x 3 matrix or three edges; {CHOOSE}")
-    return True
-
-
 def _read_edges(draft: _Draft, table: Table) -> None:
-    first, columns = _columns(draft, table)
-    for line, cells in table.rows[first:]:
+    header = header_of(table, draft.notes)
+    rows = table.rows[header.first :]
+    columns = header.columns
+    if not header.first and "weight" in columns and (doubt := doubt_about_rounds(rows)):
+        if not draft.is_graph:
+            raise GraphError(f"{doubt}; if the file is one graph, pass a rule such as --weights metropolis")
+        draft.notes.append(doubt)
+    draft.form = "edge list"
+    draft.directed = bool(draft.asked)
+    if draft.asked is None and header.one_way and has_one_way_links(rows, header):
+        draft.directed = True
+        draft.notes.append(ONE_WAY_HEADER)
+    if header.clock is not None:
+        draft.rounds, rows = rounds_of_table(rows, header, draft.notes)
+        columns = ["" if name in ("weight", header.clock) else name for name in columns]
+    _add_rows(draft, table._replace(rows=rows), columns)
+
+
+def _add_rows(draft: _Draft, table: Table, columns: list[str]) -> None:
+    for line, cells in table.rows:
         place = f"line {line}"
         named: dict[str, Any] = {name: cell for name, cell in zip(columns, cells, strict=False) if name and cell}
         named |= {f"column {k}": cell for k, cell in enumerate(cells[len(columns) :], len(columns) + 1)}
@@ -358,42 +332,6 @@ def _read_edges(draft: _Draft, table: Table) -> None:
                 )
             draft.asked = draft.directed = directed
         draft.add_edge(source, target, place, named)
-
-
-def _columns(draft: _Draft, table: Table) -> tuple[int, list[str]]:
-    """Return the index of the first row that holds an edge, and the column names in lower case."""
-    for row, (line, cells) in enumerate(table.rows[:5]):  # a header must be within the first five rows
-        names = [cell.lower() for cell in cells]
-        ends = [next((name for name in names if name in known), "") for known in (SOURCE_NAMES, TARGET_NAMES)]
-        if all(ends):
-            if row:
-                draft.notes.append(f"the lines above the header in line {line} were skipped")
-            names[names.index(ends[0])], names[names.index(ends[1])] = "source", "target"
-            return row + 1, [name if names.index(name) == k else f"column {k + 1}" for k, name in enumerate(names)]
-    return _unnamed_columns(draft, table)
-
-
-def _unnamed_columns(draft: _Draft, table: Table) -> tuple[int, list[str]]:
-    """Return the first edge row and the column names, for a table without source and target columns."""
-    line, cells = table.rows[0]
-    nodes = {cell for _, row in table.rows[1:] for cell in row[:2]}
-    if nodes and len(cells) > 1 and nodes.isdisjoint(cells[:2]) and not any(map(NUMBER.fullmatch, cells)):
-        if len(cells) > 2:
-            raise GraphError(
-                f"line {line}: the columns are {', '.join(cells)}; name the two node columns 'source' and 'target'"
-            )
-        if tuple(cell.lower() for cell in cells) in HEADERS:
-            return 1, ["source", "target"]
-        draft.notes.append(
-            f"line {line}: if {' and '.join(cells)} are column headers and not nodes, rename them to source and target"
-        )
-    if table.separator == "|":  # in CAIDA's files, the further columns (relationship and data source) are not weights
-        return 0, ["source", "target"]
-    if len(cells) > 3 and not cells[2].startswith("{"):
-        raise GraphError(f"line {line}: {len(cells)} columns without a header; {CHOOSE}")
-    if all(row[2:] and row[2][:1].isalpha() and row[2].lower() not in MISSING for _, row in table.rows):
-        raise GraphError(f"column 3 holds text, such as {cells[2][:40]!r}; remove it, or add the header source,target")
-    return 0, ["source", "target", "weight"]
 
 
 def _read_by_networkx(draft: _Draft, what: str, read: Callable[[], Graph]) -> None:

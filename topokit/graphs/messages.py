@@ -74,18 +74,24 @@ def require_connected(graph: GraphLike) -> None:
 
 
 def messages_of(
-    graph: GraphLike, rule: str, *, directed: bool = False, loops: bool = False, disconnected: bool = False
+    graph: GraphLike | Messages, rule: str, *, directed: bool = False, loops: bool = False, disconnected: bool = False
 ) -> Messages:
     """Check that a graph is valid input for a weighting, and return its messages without self-loops.
 
     Parameters
     ----------
+    graph : graph or Messages
+        Messages are one round of several, so they need not connect the nodes.
     rule : str
         Name of the weighting, for error messages.
     directed, loops, disconnected : bool
         Whether the weighting accepts such graphs. Self-loops with a ``weight`` are the self weights of an exported
         round, and are always ignored.
     """
+    if isinstance(graph, Messages):
+        if graph.directed and not directed:
+            raise GraphError(f"{rule} weights need two-way links; for one-way links, use 'push-sum' or 'balanced'")
+        return graph
     if isinstance(graph, nx.Graph):
         pattern, one_way = _pattern_of_networkx(graph), graph.is_directed()
         remedy, where = "graph.to_undirected()", ""

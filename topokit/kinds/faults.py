@@ -19,6 +19,7 @@ from topokit.kinds import Mixing
 from topokit.matrix import MixingMatrix
 
 TOLERANCE = 1e-12
+SMALL = 2000  # below this many entries, creating SciPy matrices takes longer than sorting the entries
 
 
 def mixing_fault(W: MixingMatrix, mixing: Mixing, copies: int = 1) -> str | None:
@@ -85,6 +86,11 @@ def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None
 
 def symmetry_fault(W: MixingMatrix) -> str | None:
     """Describe the first pair with W[i, j] != W[j, i], or return None if W is symmetric."""
+    if W.nonzeros < SMALL:
+        order = np.argsort(W.source, kind="stable")  # the entries of the transpose, in their order
+        pairs = ((W.source, W.target), (W.target, W.source), (W.weight, W.weight))
+        if all(np.array_equal(one[order], other) for one, other in pairs):
+            return None
     csr = W.to_csr()
     difference = csr - csr.T
     # Equal fractions are equal floats, so exact weights get no tolerance.

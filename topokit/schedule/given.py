@@ -1,31 +1,164 @@
-"""Create a schedule from a user's mixing matrices, which are arrays or a file."""
+"""Decide what a user's file, graphs or matrices mean. All commands and functions read them with `read_input`."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import os
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import networkx as nx
+import numpy as np
+from scipy import sparse
+
 from topokit import __version__
 from topokit.errors import InputError, ScheduleError, by_name, count, located
-from topokit.files import read_bytes
-from topokit.graphs.matrix_files import holds_matrices, read_matrices, suffix_of, unpacked
-from topokit.kinds.kind import rounds_of
+from topokit.files import as_text, read_bytes
+from topokit.graphs import matrix_files
+from topokit.graphs.adjacency import graph_of_edges
+from topokit.graphs.edge_tables import lists_edges
+from topokit.graphs.files import READERS, links_of_file, links_of_matrix
+from topokit.graphs.links import ROWS_SEND, Links, relabel
+from topokit.graphs.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
+from topokit.graphs.traces import links_of_graphs
+from topokit.kinds.faults import symmetry_fault
+from topokit.kinds.kind import is_matrix, rounds_of
 from topokit.kinds.rounding import mixing_of, unrounded
+from topokit.matrix import MixingMatrix
 from topokit.schedule.model import Schedule
 
-OTHER_FILES = (
-    "expected a schedule or a mixing matrix; `topokit design` makes a schedule from a graph (--graph FILE) or for a "
-    "network (--links FILE)"
-)
+OTHER_FILES = "expected a schedule, a matrix or an edge list; pass bandwidths and latencies with --links FILE"
+NODE_LINK = re.compile(rb'"nodes"\s*:\s*\[\s*\{')  # in a schedule file, "nodes" is a number
 
 
-def schedule_of_matrices(
-    matrices: Any, name: str = "matrix", labels: Sequence[str] | None = None, notes: Sequence[str] = ()
+def read_input(
+    what: Any, *, directed: bool | None = None, weights: str | None = None, as_graph: bool = False
+) -> Schedule | Links:
+    """Read anything but the name of a topology: as a schedule if it has mixing weights, and otherwise as links.
+
+    Parameters
+    ----------
+    what, directed
+        As in `topokit.as_schedule`.
+    weights : str, optional
+        The rule that the user asked for. It is not applied here, but it shows that ambiguous input is a graph.
+    as_graph : bool
+        Whether to read only the links of a file, even if it is a mixing matrix.
+
+    Examples
+    --------
+    >>> read_input([[0, 1], [1, 0]]).form, read_input([[0.5, 0.5], [0.5, 0.5]]).period
+    ('adjacency matrix', 1)
+    """
+    if isinstance(what, Schedule | Links):
+        return what
+    if isinstance(what, nx.Graph):
+        return Links(relabel(what), name=str(what.name or "graph"))
+    if isinstance(what, str | os.PathLike):
+        found = _read_file(os.fspath(what), directed, weights, as_graph)
+        return replace(found, name=_stem(os.fspath(what))) if isinstance(found, Links) else found
+    what = list(what) if isinstance(what, Iterator) else what
+    items = [what] if is_matrix(what) else list(what)
+    if are_graphs(items):
+        return links_of_graphs(items)
+    if any(isinstance(item, Schedule | str | os.PathLike | nx.Graph) for item in items):
+        raise InputError("expected one schedule and one number of nodes; for several, use topokit.compare")
+    return _read_matrices(Matrices(items), "matrix", weights)
+
+
+def are_graphs(what: object) -> bool:
+    """Return whether `what` is a list of networkx graphs."""
+    return isinstance(what, list | tuple) and bool(what) and all(isinstance(item, nx.Graph) for item in what)
+
+
+def _stem(path: str) -> str:
+    return Path(path.removesuffix(".gz")).stem
+
+
+def _read_file(path: str, directed: bool | None, weights: str | None, as_graph: bool) -> Schedule | Links:
+    if Path(path).suffix == ".py":
+        raise InputError(f"{path} is a module: name its function, as in {Path(path).stem}:NAME")
+    data = read_bytes(path)
+    is_graph = as_graph or weights is not None
+    if holds_edges(path, data) or (as_graph and not holds_matrices(path, data)):
+        return links_of_file(path, data, directed, is_graph=is_graph)
+    if not holds_matrices(path, data):
+        return Schedule.load(path)
+    try:
+        found = read_matrices(unpacked(data), suffix_of(path))
+    except InputError as error:
+        if is_graph:
+            return links_of_file(path, data, directed)
+        raise ScheduleError(f"{path}: {error} ({OTHER_FILES})") from None
+    if as_graph and not is_adjacency(found.rounds):
+        return links_of_file(path, data, directed)
+    with located(path, ScheduleError):
+        return _read_matrices(found, _stem(path), None if as_graph else weights, is_file=True)
+
+
+def holds_edges(path: str, data: bytes) -> bool:
+    """Return whether a file can only be meant as a graph, and not as a schedule or as matrices."""
+    suffix = suffix_of(path)
+    if suffix not in (*matrix_files.TEXT, ".json"):
+        return suffix in READERS and suffix not in matrix_files.BINARY
+    if suffix == ".json" and not holds_matrices(path, data):
+        return Schedule.FORMAT.encode() not in data and bool(NODE_LINK.search(data))
+    with suppress(InputError):  # the reader of matrices reports it
+        text = as_text(unpacked(data))
+        if not matrix_files.NESTED.match(text):  # a matrix may be huge, so its first lines decide
+            text = text[:100_000].rpartition("\n")[0] if len(text) > 100_000 else text
+        return not text.lstrip().startswith("{") and lists_edges(matrix_files.table_of(text).rows)
+    return False
+
+
+def _read_matrices(found: Matrices, name: str, weights: str | None, is_file: bool = False) -> Schedule | Links:
+    rounds = rounds_of(found.rounds)
+    first = found.rounds[0]
+    is_links = is_adjacency(rounds, has_rule=weights is not None, as_weights=weights == "given")
+    if isinstance(first, MixingMatrix) or not is_links:
+        notes = list(found.notes)
+        if is_file and len(rounds) > 1:
+            notes.append(f"the matrices were read as a period of {count(len(rounds), 'round')}")
+        return _schedule_of_weights(rounds, name, found.names, notes)
+    if mixing_of(rounds) is not None:
+        found = found._replace(notes=[*found.notes, "if the ones are mixing weights, pass --weights given"])
+    if len(rounds) == 1 and sparse.issparse(first) and not is_file:  # it may be too large for networkx
+        without_loops = sparse.csr_array(sparse.triu(first, 1) + sparse.tril(first, -1))
+        return Links(without_loops, form="adjacency matrix", notes=found.notes)
+    if len(rounds) == 1:
+        return links_of_matrix(found._replace(rounds=[rounds[0].to_csr()]))
+    directed = any(map(symmetry_fault, rounds))
+    graphs = [graph_of_edges(A.nodes, np.stack((A.target, A.source), axis=1), directed=directed) for A in rounds]
+    nx.set_node_attributes(graphs[0], dict(enumerate(found.names or ())), "label")
+    notes = [*found.notes, ROWS_SEND] if directed else list(found.notes)
+    return replace(links_of_graphs(graphs), form="list of adjacency matrices", notes=notes)
+
+
+def is_adjacency(matrices: Any, *, has_rule: bool = False, as_weights: bool = False) -> bool:
+    """Return whether matrices say only which nodes are linked.
+
+    If the user `has_rule` for the weights, their values need not be 0 and 1. With `as_weights`, all matrices with sums
+    of 1 are mixing matrices.
+    """
+    rounds = rounds_of(matrices)
+    only_ones = all((W.weight == 1).all() for W in rounds)
+    if not (only_ones or has_rule) or not any(W.messages for W in rounds):
+        return False
+    if mixing_of(rounds) is None:
+        return True
+    # The sums of a directed ring and of a perfect matching are also 1, but as weights, they would never average.
+    return only_ones and not as_weights and not any((W.target == W.source).any() for W in rounds)
+
+
+def _schedule_of_weights(
+    rounds: Sequence[MixingMatrix], name: str, labels: Sequence[str] | None, notes: Sequence[str]
 ) -> Schedule:
     """Create the schedule that repeats one matrix or several. Their sums decide which kind of mixing it is."""
-    rounds = rounds_of(matrices)
-    mixing = mixing_of(rounds) or "doubly-stochastic"
+    sums = mixing_of(rounds)
+    mixing = sums or "doubly-stochastic"
     if mixing != "doubly-stochastic":
         notes = [*notes, f"only the {mixing.partition('-')[0]}s sum to 1, so the weights were read as {mixing}"]
     provenance: dict[str, Any] = {"topology": name, "weights": "given", "topokit": __version__}
@@ -33,23 +166,5 @@ def schedule_of_matrices(
     try:
         return Schedule.cyclic([unrounded(W, mixing) for W in rounds], mixing=mixing, provenance=provenance)
     except ScheduleError as error:
-        is_adjacency = all((W.weight == 1).all() and W.nonzeros > W.nodes for W in rounds)
-        advice = "; this is an adjacency matrix, so pass it as a graph to compute weights" if is_adjacency else ""
+        advice = "" if sums else "; if this is a graph, pass a rule such as --weights metropolis (in Python, weights=)"
         raise ScheduleError(by_name(str(error), labels) + advice) from None
-
-
-def schedule_of_file(path: str | Path) -> Schedule:
-    """Read a schedule file, or a file of mixing matrices."""
-    if Path(path).suffix == ".py":
-        raise InputError(f"{path} is a module: name its function, as in {Path(path).stem}:NAME")
-    data = read_bytes(path)
-    if not holds_matrices(path, data):
-        return Schedule.load(path)
-    with located(str(path), ScheduleError):
-        try:
-            rounds, names, notes = read_matrices(unpacked(data), suffix_of(path))
-            if len(rounds) > 1:
-                notes = [*notes, f"the matrices were read as a period of {count(len(rounds), 'round')}"]
-            return schedule_of_matrices(rounds, Path(Path(path).name.removesuffix(".gz")).stem, names, notes)
-        except InputError as error:
-            raise InputError(f"{error} ({OTHER_FILES})") from None

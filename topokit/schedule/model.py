@@ -22,6 +22,7 @@ from topokit.convergence.messages import most_messages
 from topokit.errors import InputError, ScheduleError, count, located
 from topokit.files import read_bytes
 from topokit.kinds import Cyclic, Kind, Mixing, Sampled, Teleport, Tree, Trees
+from topokit.kinds.failing import Failing, failure_words
 from topokit.kinds.faults import check_connected, mixing_fault
 from topokit.kinds.kind import FIELDS, Encoder, round_content, round_definition
 from topokit.kinds.rounding import given_rounds, notes_on_rounding, repaired
@@ -126,7 +127,8 @@ class Schedule:
         1.0
         """
         _check_sums(rule)
-        if (connections := rule.connections()) is not None:
+        # Nodes that never communicate are a usual baseline. Any other disconnected schedule is a mistake.
+        if _communicates(rule) and (connections := rule.connections()) is not None:
             check_connected(connections, rule.copies)
         unchecked = () if claims is None else check_claims(rule, claims)
         places = None if placement is None else tuple(placement)
@@ -221,7 +223,7 @@ class Schedule:
 
     @property
     def kind(self) -> str:
-        """The kind of schedule: cyclic, sampled, matchings, teleport, pairwise or trees."""
+        """The kind of schedule: cyclic, sampled, matchings, teleport, pairwise, trees or failures."""
         return self.rule.name
 
     @property
@@ -243,6 +245,11 @@ class Schedule:
     def period(self) -> int | None:
         """Number of rounds after which the schedule repeats, tau; None for random schedules."""
         return self.rule.period
+
+    @property
+    def communicates(self) -> bool:
+        """Whether any node ever sends a message."""
+        return _communicates(self.rule)
 
     @property
     def rounds(self) -> tuple[MixingMatrix, ...]:
@@ -273,7 +280,10 @@ class Schedule:
     @property
     def name(self) -> str:
         """Short display name: the topology and the number of nodes."""
-        return f"{self.provenance.get('topology') or 'schedule'}-{self.nodes}"
+        name = f"{self.provenance.get('topology') or 'schedule'}-{self.nodes}"
+        if isinstance(self.rule, Failing):
+            return f"{name} ({failure_words(self.rule.link_failures, self.rule.node_failures)} fail)"
+        return name
 
     def sentence(self) -> str:
         """Describe the schedule and how well it averages in one line.
@@ -314,7 +324,7 @@ class Schedule:
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """How the user's weights were read and repaired (``notes`` in the provenance)."""
+        """How the user's input was read and repaired (``notes`` in the provenance)."""
         notes = self.provenance.get("notes")
         return tuple(map(str, notes)) if isinstance(notes, list) else ()
 
@@ -359,8 +369,16 @@ class Schedule:
         return any(stored == _sha256(each.content) for each in (self, by_first))
 
 
+def _communicates(rule: Kind) -> bool:
+    if isinstance(rule, Failing):
+        rule = rule.base
+    return type(rule) is not Cyclic or any(W.messages for W in rule.rounds)
+
+
 def _check_sums(rule: Kind) -> None:
     """Check the row and column sums of stored rounds. Generated rounds are correct by construction."""
+    if isinstance(rule, Failing):
+        rule = rule.base
     for t, W in enumerate(rule.rounds if isinstance(rule, Cyclic | Sampled) else ()):
         if (fault := mixing_fault(W, rule.mixing, rule.copies)) is not None:
             raise ScheduleError(f"round {t}: {fault}")

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import inspect
+import os
 import re
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeGuard
 
 import networkx as nx
 
 from topokit.errors import GraphError, InputError
 from topokit.graphs.files import relabel
+from topokit.graphs.links import Links
 from topokit.kinds import Kind
 from topokit.own_code import import_object
 from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
-from topokit.schedule.given import schedule_of_matrices
+from topokit.schedule.given import read_input
 
+LEARNED = "learned"  # the name for the best regular graph that a search finds
 PATH = re.compile(r"([^\W\d][\w.]*):([^\W\d]\w*)(?=$|[:,])")
 
 
@@ -29,14 +32,30 @@ def own_path(text: str) -> str | None:
     ('mine:ladder', None, None)
     """
     found = PATH.match(text)
-    return None if found is None or found[1] == "learned" or TOPOLOGIES.knows(found[1]) else found[0]
+    return None if found is None or found[1] == LEARNED or TOPOLOGIES.knows(found[1]) else found[0]
+
+
+def is_name(what: object) -> TypeGuard[str]:
+    """Return whether `what` is meant as the name of a topology, and not as a file or as matrices.
+
+    Examples
+    --------
+    >>> is_name("erdos-renyi:probability=0.5"), is_name("my.module:ladder"), is_name("ring.json")
+    (True, True, False)
+    """
+    if not isinstance(what, str):
+        return False
+    head = what.partition(":")[0]
+    if head == LEARNED or TOPOLOGIES.knows(head) or own_path(what):
+        return True
+    return not ({".", "/", "\\"} & set(head) or os.path.exists(what))
 
 
 def find_topology(name: str) -> tuple[Topology, dict[str, Any]]:
     """Return the family that a name refers to, and the parameters that the name fixes. This may import a module."""
     if own_path(name) != name:
         head, *pairs = PARAMETERS.split(name)
-        if head == "learned":
+        if head == LEARNED:
             raise InputError("a learned graph comes from a search, such as topokit.as_schedule('learned:degree=3', 8)")
         entry, preset = TOPOLOGIES.resolve(head)
         given = entry.read_parameters(pairs)
@@ -67,13 +86,15 @@ def _family(path: str, function: Callable[..., Any]) -> Topology:
 
 
 def _checked(path: str, built: Any) -> Any:
-    """Convert what a user's function returned to a graph with numbered nodes, or to a `Kind` of rounds."""
+    """Convert what a user's function returned to a graph with numbered nodes, to links, or to a `Kind` of rounds."""
     if isinstance(built, nx.Graph):
         return relabel(built)
     if isinstance(built, Kind | Schedule):
         return built.rule if isinstance(built, Schedule) else built
     if built is None:
         raise InputError(f"{path} returned None; expected a networkx graph, a mixing matrix, or a list of matrices")
-    schedule = schedule_of_matrices(built)
+    schedule = read_input(built)
+    if isinstance(schedule, Links):
+        return schedule
     schedule.rule.remarks = {"notes": list(schedule.notes)} if schedule.notes else {}
     return schedule.rule

@@ -23,6 +23,7 @@ from topokit.weights.by_degree import (
     max_degree_weights,
     metropolis_boyd_weights,
     metropolis_hastings_weights,
+    neighbour_mean_weights,
     uniform_weights,
 )
 from topokit.weights.directed import balanced_weights, push_sum_weights
@@ -40,6 +41,7 @@ __all__ = [
     "max_degree_weights",
     "metropolis_boyd_weights",
     "metropolis_hastings_weights",
+    "neighbour_mean_weights",
     "push_sum_weights",
     "require_connected",
     "sdp_weights",

@@ -1,8 +1,8 @@
 """Weights based on the degrees of an edge's two ends, as exact fractions, and the best constant weight.
 
 A graph is a networkx graph or a sparse array of shape (n, n), of which only the sparsity pattern is used. It must be
-connected, with nodes 0 to n - 1 and no self-loops. Only `uniform_weights` accepts a directed graph. Other graphs raise
-`GraphError`.
+connected, with nodes 0 to n - 1 and no self-loops. Only `uniform_weights` and `neighbour_mean_weights` accept a
+directed graph. Other graphs raise `GraphError`. One round of several is passed as `Messages`, and may be disconnected.
 """
 
 from __future__ import annotations
@@ -13,44 +13,11 @@ from scipy import sparse
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.messages import Messages, messages_of
-from topokit.matrix import INT64_MAX, IntArray, MixingMatrix, quotients
+from topokit.matrix import MixingMatrix
 from topokit.registry import weighting
 from topokit.spectral import laplacian_extremes
 from topokit.spectral.laplacians import laplacian_of
-
-
-def _larger_degree(messages: Messages) -> IntArray:
-    """Return the larger degree of the two ends of every message."""
-    degree = messages.in_degree
-    return np.maximum(degree[messages.target], degree[messages.source])
-
-
-def _with_self_weights(messages: Messages, denominator: IntArray) -> MixingMatrix:
-    """Give every message the weight 1 / denominator, and choose self weights so that each row sums to 1.
-
-    The result is exact, unless a self weight needs a denominator of more than 64 bits.
-    """
-    n = messages.nodes
-    # A node has few distinct denominators, so sum its weights as one term count / denominator for each.
-    kinds, kind = np.unique(denominator, return_inverse=True)
-    pair, count = np.unique(messages.target * max(1, kinds.size) + kind, return_counts=True)
-    node, each = pair // max(1, kinds.size), kinds[pair % max(1, kinds.size)]
-    hears, start, terms = np.unique(node, return_index=True, return_counts=True)
-    if hears.size and np.add.reduceat(np.log2(each), start).max() > 62:
-        each = each.astype(object)  # use Python integers, because the common denominator may not fit into 64 bits
-    numerator, whole = np.ones(n, dtype=each.dtype), np.ones(n, dtype=each.dtype)
-    if hears.size:
-        whole[hears] = common = np.lcm.reduceat(each, start)
-        numerator[hears] = common - np.add.reduceat(count * (np.repeat(common, terms) // each), start)
-    shared = np.gcd(numerator, whole)
-    numerator, whole = numerator // shared, whole // shared
-    keep = np.flatnonzero(numerator)
-    target, source = np.concatenate((messages.target, keep)), np.concatenate((messages.source, keep))
-    weights = np.concatenate((1 / denominator, quotients(numerator, whole)[keep]))
-    if whole.max() > INT64_MAX:
-        return MixingMatrix.from_entries(n, target, source, weights)
-    parts = np.concatenate((np.ones_like(denominator), numerator[keep])), np.concatenate((denominator, whole[keep]))
-    return MixingMatrix.from_entries(n, target, source, weights, numerator=parts[0], denominator=parts[1])
+from topokit.weights.unit_fractions import one_over
 
 
 @weighting(
@@ -59,7 +26,7 @@ def _with_self_weights(messages: Messages, denominator: IntArray) -> MixingMatri
     source="folklore",
     sparse=True,
 )
-def uniform_weights(graph: GraphLike) -> MixingMatrix:
+def uniform_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give a node and each of its d neighbours the weight 1/(d + 1).
 
     Doubly stochastic on regular graphs only. A directed graph is regular if all in- and out-degrees are equal.
@@ -76,22 +43,31 @@ def uniform_weights(graph: GraphLike) -> MixingMatrix:
     Fraction(1, 3)
     """
     messages = messages_of(graph, "uniform", directed=True)
-    d = int(messages.in_degree[0])
-    for degrees, way in ((messages.in_degree, "in-"), (messages.out_degree, "out-")):
-        odd = np.flatnonzero(degrees != d)
-        if odd.size:
-            i = int(odd[0])
-            if messages.directed:
-                raise GraphError(
-                    "uniform weights need a graph in which every in- and out-degree is the same: node 0 has "
-                    f"in-degree {d}, node {i} has {way}degree {degrees[i]}; 'balanced' weights work on any strongly "
-                    "connected graph"
-                )
-            raise GraphError(
-                f"uniform weights need a regular graph: node 0 has degree {d}, node {i} has {degrees[i]}; "
-                "'metropolis-hastings' weights work on any graph"
-            )
-    return _with_self_weights(messages, np.full(messages.target.size, d + 1, dtype=np.int64))
+    degree = _common_degree(messages)
+    return one_over(1 + degree, messages)
+
+
+@weighting(
+    "neighbour-mean",
+    summary="1/(d_i + 1) for node i and each neighbour; any graph, but only the rows sum to 1",
+    source="folklore",
+    mixing="row-stochastic",
+    sparse=True,
+)
+def neighbour_mean_weights(graph: GraphLike | Messages) -> MixingMatrix:
+    """Let node i take the plain mean of its own value and the d_i values that it receives.
+
+    On an irregular graph, the nodes agree on a weighted mean. If it is undirected, node i counts d_i + 1 times.
+
+    Examples
+    --------
+    >>> import networkx as nx
+    >>> print(*neighbour_mean_weights(nx.path_graph(3)).fractions())
+    1/2 1/2 1/3 1/3 1/3 1/2 1/2
+    """
+    messages = messages_of(graph, "neighbour-mean", directed=True)
+    degree = messages.in_degree
+    return one_over(1 + degree[messages.target], messages)
 
 
 @weighting(
@@ -100,7 +76,7 @@ def uniform_weights(graph: GraphLike) -> MixingMatrix:
     source="Xiao, Boyd, Kim 2007; the usual choice in decentralized learning",
     sparse=True,
 )
-def metropolis_hastings_weights(graph: GraphLike) -> MixingMatrix:
+def metropolis_hastings_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give edge {i, j} the weight 1/(1 + max(d_i, d_j)). Self weights fill each row up to 1, and are positive.
 
     `metropolis_boyd_weights` is the convention without the "1 +".
@@ -115,7 +91,8 @@ def metropolis_hastings_weights(graph: GraphLike) -> MixingMatrix:
     2/3 1/3 1/3 1/3 1/3 1/3 2/3
     """
     messages = messages_of(graph, "metropolis-hastings")
-    return _with_self_weights(messages, 1 + _larger_degree(messages))
+    degree = messages.in_degree
+    return one_over(1 + np.maximum(degree[messages.target], degree[messages.source]), messages)
 
 
 @weighting(
@@ -124,7 +101,7 @@ def metropolis_hastings_weights(graph: GraphLike) -> MixingMatrix:
     source="Boyd, Diaconis, Xiao 2004",
     sparse=True,
 )
-def metropolis_boyd_weights(graph: GraphLike) -> MixingMatrix:
+def metropolis_boyd_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give edge {i, j} the weight 1/max(d_i, d_j). Self weights fill each row up to 1, and may be 0.
 
     On a bipartite regular graph the SLEM is 1: the values of the two sides swap for ever. `metropolis_hastings_weights`
@@ -137,7 +114,8 @@ def metropolis_boyd_weights(graph: GraphLike) -> MixingMatrix:
     1/2 1/2 1/2 1/2 1/2 1/2
     """
     messages = messages_of(graph, "metropolis-boyd")
-    return _with_self_weights(messages, _larger_degree(messages))
+    degree = messages.in_degree
+    return one_over(np.maximum(degree[messages.target], degree[messages.source]), messages)
 
 
 @weighting(
@@ -146,7 +124,7 @@ def metropolis_boyd_weights(graph: GraphLike) -> MixingMatrix:
     source="Xiao, Boyd 2004",
     sparse=True,
 )
-def max_degree_weights(graph: GraphLike) -> MixingMatrix:
+def max_degree_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give every edge the weight 1/D for the largest degree D. Self weights fill each row up to 1, and may be 0.
 
     On a bipartite regular graph the SLEM is 1; `max_degree_plus_one_weights` does not have this problem.
@@ -158,7 +136,7 @@ def max_degree_weights(graph: GraphLike) -> MixingMatrix:
     1/2 1/2 1/2 1/2 1/2 1/2
     """
     messages = messages_of(graph, "max-degree")
-    return _with_self_weights(messages, np.full(messages.target.size, messages.in_degree.max(), dtype=np.int64))
+    return one_over(messages.in_degree.max(), messages)
 
 
 @weighting(
@@ -167,7 +145,7 @@ def max_degree_weights(graph: GraphLike) -> MixingMatrix:
     source="folklore; implementations of decentralized learning",
     sparse=True,
 )
-def max_degree_plus_one_weights(graph: GraphLike) -> MixingMatrix:
+def max_degree_plus_one_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give every edge the weight 1/(1 + D) for the largest degree D. The self weights are always positive.
 
     Examples
@@ -177,7 +155,7 @@ def max_degree_plus_one_weights(graph: GraphLike) -> MixingMatrix:
     1/3 1/3 1/3 1/3 2/3 1/3 2/3
     """
     messages = messages_of(graph, "max-degree-plus-one")
-    return _with_self_weights(messages, np.full(messages.target.size, 1 + messages.in_degree.max(), dtype=np.int64))
+    return one_over(1 + messages.in_degree.max(), messages)
 
 
 @weighting(
@@ -206,3 +184,23 @@ def laplacian_weights(graph: GraphLike) -> MixingMatrix:
     W = sparse.eye_array(messages.nodes) - 2 / sum(laplacian_extremes(adjacency)) * laplacian_of(adjacency)
     # A self weight that should be 0, as in some dense graphs, comes out as a rounding error. Drop such entries.
     return MixingMatrix.from_matrix(W * (abs(W) > 1e-14))
+
+
+def _common_degree(messages: Messages) -> int:
+    """Return the degree of a regular graph, or raise `GraphError`."""
+    d = int(messages.in_degree[0])
+    for degrees, way in ((messages.in_degree, "in-"), (messages.out_degree, "out-")):
+        odd = np.flatnonzero(degrees != d)
+        if odd.size:
+            i = int(odd[0])
+            if messages.directed:
+                raise GraphError(
+                    "uniform weights need a graph in which every in- and out-degree is the same: node 0 has "
+                    f"in-degree {d}, node {i} has {way}degree {degrees[i]}; 'balanced' weights work on any strongly "
+                    "connected graph"
+                )
+            raise GraphError(
+                f"uniform weights need a regular graph: node 0 has degree {d}, node {i} has {degrees[i]}; "
+                "'metropolis-hastings' weights work on any graph"
+            )
+    return d

@@ -28,7 +28,7 @@ from topokit.registry import weighting
     source="Gharesifard, Cortes 2012 (when they exist); Hoffman 1960 (circulations)",
     sparse=True,
 )
-def balanced_weights(graph: GraphLike) -> MixingMatrix:
+def balanced_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give the edges of a directed graph doubly stochastic weights f/D, all positive, with the smallest possible D.
 
     f is an integer circulation that is at least 1 on every edge, and D is 1 plus the largest outflow of a node. Self
@@ -56,6 +56,24 @@ def balanced_weights(graph: GraphLike) -> MixingMatrix:
            [0.333, 0.333, 0.333]])
     """
     messages = messages_of(graph, "balanced", directed=True, disconnected=True)
+    if np.array_equal(messages.in_degree, messages.out_degree):  # one unit on each edge is a circulation
+        source, target, flow = messages.source, messages.target, np.ones_like(messages.source)
+    else:
+        _require_cycles(messages)
+        source, target, flow = _circulation(messages)
+    if not isinstance(graph, Messages):
+        require_connected(graph)
+    leaving = np.bincount(source, flow, messages.nodes).astype(np.int64)
+    whole = 1 + int(leaving.max())
+    own = np.arange(messages.nodes)
+    numerator = np.concatenate((flow, whole - leaving))
+    return MixingMatrix.from_quotients(
+        messages.nodes, np.concatenate((target, own)), np.concatenate((source, own)), numerator, whole
+    )
+
+
+def _require_cycles(messages: Messages) -> None:
+    """Raise `GraphError` unless every edge lies on a cycle."""
     count, label = connected_components(messages.adjacency(), connection="strong")
     between = np.flatnonzero(label[messages.source] != label[messages.target])
     if between.size:
@@ -65,15 +83,6 @@ def balanced_weights(graph: GraphLike) -> MixingMatrix:
             f"cycle, so doubly stochastic weights would have to be 0 on it; add edges that lead back, such as {v} "
             f"-> {u}, which push-sum would need too"
         )
-    require_connected(graph)
-    source, target, flow = _circulation(messages)
-    leaving = np.bincount(source, flow, messages.nodes).astype(np.int64)
-    whole = 1 + int(leaving.max())
-    own = np.arange(messages.nodes)
-    numerator = np.concatenate((flow, whole - leaving))
-    return MixingMatrix.from_quotients(
-        messages.nodes, np.concatenate((target, own)), np.concatenate((source, own)), numerator, whole
-    )
 
 
 def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
@@ -115,7 +124,7 @@ def _circulation(messages: Messages) -> tuple[IntArray, IntArray, IntArray]:
     mixing="column-stochastic",
     sparse=True,
 )
-def push_sum_weights(graph: GraphLike) -> MixingMatrix:
+def push_sum_weights(graph: GraphLike | Messages) -> MixingMatrix:
     """Give the self-loop and all outgoing edges of node u the weight 1/(1 + d), where d is the out-degree of u.
 
     The weights depend only on the sender's out-degree. The columns sum to 1, which preserves the sum of all values, but

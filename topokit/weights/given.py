@@ -11,6 +11,7 @@ import networkx as nx
 
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import GraphLike
+from topokit.graphs.links import Edges
 from topokit.graphs.messages import messages_of
 from topokit.kinds.kind import matrix_of_entries
 from topokit.kinds.rounding import repaired
@@ -75,13 +76,19 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
             "a sparse array; pass a sparse array of weights to topokit.design_matrix instead"
         )
     nodes = messages_of(graph, "given", directed=True, loops=True).nodes
+    return matrix_of_edges(nodes, list(graph.edges(data=attribute)), graph.is_directed(), attribute)
+
+
+def matrix_of_edges(nodes: int, edges: Edges, directed: bool, attribute: str = "weight") -> MixingMatrix:
+    """Build the matrix of `given_weights` from edges that need not connect the nodes."""
     entries: dict[tuple[int, int], Fraction | float] = {}
-    value: Any
-    for u, v, value in graph.edges(data=attribute):
+    for u, v, value in edges:
         if value is None:
             raise GraphError(f"the edge from node {u} to node {v} has no {attribute!r}; every edge needs one")
-        entries[v, u] = _number(value, u, v)
-        if not graph.is_directed():
+        weight = _number(value, u, v)
+        if entries.setdefault((v, u), weight) != weight:
+            raise GraphError(f"the edge from node {u} to node {v} is given twice, with different weights")
+        if not directed:
             entries[u, v] = entries[v, u]
     exact = all(isinstance(w, Fraction) for w in entries.values())
     tolerance = 0 if exact else FLOAT_TOLERANCE
@@ -93,13 +100,17 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
     matrix = matrix_of_entries(nodes, {key: w for key, w in entries.items() if w != 0})
     if (better := repaired(matrix, "doubly-stochastic")) is not matrix:
         return better
+    _check_sums(nodes, entries, tolerance)
+    return matrix
+
+
+def _check_sums(nodes: int, entries: dict[tuple[int, int], Fraction | float], tolerance: float) -> None:
     for axis, (line, whose) in enumerate((("row", "what it receives"), ("column", "what it sends"))):
         for i, total in enumerate(_sums(nodes, entries, axis)):
             if abs(float(total - 1)) > tolerance:
                 raise GraphError(
                     f"the {line} of node {i} ({whose}) sums to {total}; every row and column must sum to 1"
                 )
-    return matrix
 
 
 def _sums(nodes: int, entries: dict[tuple[int, int], Fraction | float], axis: int) -> list[Fraction | float]:

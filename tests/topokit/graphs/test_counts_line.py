@@ -32,7 +32,7 @@ def test_counts_that_may_be_the_edge_to_one_more_node_are_refused(tmp_path):
 
 @pytest.mark.parametrize(("first", "edges"), [("5 7", EDGES), ("5 4", EDGES[:3] + EDGES[4:5])])
 def test_a_doubtful_edge_is_kept_with_a_note(tmp_path, first, edges):
-    assert f"line 1: {first} was read as an edge" in as_schedule(written(tmp_path, first, 1, edges=edges)).notes[0]
+    assert f"line 1: {first} was read as an edge" in as_schedule(written(tmp_path, first, 1, edges=edges)).notes[1]
 
 
 def test_the_size_of_a_matrix_is_no_edge(tmp_path):

@@ -44,7 +44,8 @@ def test_given_weights_are_used(tmp_path):
     nx.write_graphml(plain, tmp_path / "default.graphml")
     for source in (ring(), tmp_path / "ring.graphml", tmp_path / "default.graphml"):
         schedule = topokit.as_schedule(source, weights="given")
-        assert schedule.notes == ()
+        reading = "read as an undirected graph of 8 nodes, with given weights"
+        assert schedule.notes == (() if isinstance(source, nx.Graph) else (reading,))
         assert topokit.analyze(schedule).spectral_gap == pytest.approx(0.1 * (1 - cos(pi / 4)))
 
 

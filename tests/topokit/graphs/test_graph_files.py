@@ -252,8 +252,8 @@ def archive(matrix):
         ("g.csv", "0,1,1\n1,0,2\n", "line 2: the edge 1 - 0 was given with another weight before, in line 1$"),
         (
             "g.csv",
-            "id,host,peer\n0,a,b\n",
-            "line 1: the columns are id, host, peer; name the two node columns 'source'",
+            "id,left,right\n0,a,b\n",
+            "line 1: the columns are id, left, right; name the two node columns 'source'",
         ),
         ("g.csv", "0,1,{1\n", "line 1: '{1' cannot be read as edge attributes"),
         ("g.csv", "source,target,type\n0,1,Mutual\n", "line 2: the type of an edge must be 'Directed' or 'Undirected'"),

@@ -19,6 +19,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_seed
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.failing_links import check_failures
 from topokit_trainer.runner.for_data import for_data
 from topokit_trainer.runner.local.calls import NamedTensors, take_by_name
 from topokit_trainer.runner.local.data import Data, NodeBatches, given_data, load_data, split_validation
@@ -116,6 +117,7 @@ def assemble(
     split = split_validation(data) if config.validate else data
     shares, notes = (None, []) if config.partition in PARTITIONS else own_split(data, schedule, config)
     batches = NodeBatches(split.train, schedule.nodes, local, config, world.device, dtype, shares)
+    notes += check_failures(schedule, config)
     schedule = for_data(schedule, split.train, config, shares)
     if world.rank == 0:
         _warn_about(schedule, world)

@@ -16,7 +16,8 @@ from topokit_trainer.runner.config import DILOCO_KIND, SLOWMO, TYPES, TrainConfi
 from topokit_trainer.runner.option_values import parse_outer_step
 from topokit_trainer.runner.settings import flag
 
-SCHEDULE = {"schedule": str, "nodes": int, "weights": str}
+FAILURES = {"link_failures": float, "node_failures": float}
+SCHEDULE = {"schedule": str, "nodes": int, "weights": str, "directed": bool, **FAILURES}
 # These settings apply to the whole command, and are not passed to individual runs.
 COMMAND = {"processes": int, "survive": bool, "restarts": int}
 COMMAND |= {"plot": str, "metric": str, "against": str, "figure_width": float}

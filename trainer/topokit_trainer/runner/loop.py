@@ -24,6 +24,7 @@ from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
+from topokit_trainer.runner.algorithms.algorithm import notes_on_baseline
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb
 from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
@@ -199,6 +200,7 @@ class Trainer:
             notes.append(
                 f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"
             )
+        notes += notes_on_baseline(schedule, config.algorithm)
         notes += self.algorithm.notes()
         if self._resumes and self.checkpoints:
             revived = self.checkpoints.load(self.nodes)

@@ -8,6 +8,7 @@ from typing import ClassVar
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
+from topokit_trainer.runner.catalog import ALGORITHMS, ANY_SCHEDULE
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
@@ -142,6 +143,17 @@ class LocalUpdates(Configured):
 
     @abstractmethod
     def _communicate(self, nodes: Nodes, round_number: int) -> None: ...
+
+
+def notes_on_baseline(schedule: Schedule, algorithm: str) -> list[str]:
+    """Return a note if gossip on this schedule does not lead to the mean of all models."""
+    if algorithm in ALGORITHMS and ALGORITHMS[algorithm].needs == ANY_SCHEDULE:
+        return []
+    if schedule.nodes > 1 and not schedule.communicates:
+        return ["the nodes never communicate: each trains its own model on its own data, so read the metrics of nodes"]
+    if schedule.mixing == "row-stochastic" and schedule.copies == 1:
+        return ["the columns of the weights do not sum to 1, so mixing does not preserve the mean of the models"]
+    return []
 
 
 def require_rounds(schedule: Schedule, algorithm: str) -> None:
