@@ -11,6 +11,7 @@ if TYPE_CHECKING:  # the command line imports this module at start-up, which mus
     from topokit.analysis.report import Report
 
 GOAL = "reduce the consensus error 1000-fold"
+FIRST_LINES = ("lost nodes", "added links", "expected rounds", "drift")  # these come before the spectral gap
 MAIN_LINES = (
     *("exact averaging", "push-pull", "trees", "peers per node", "messages", "weights", "optimal weights"),
     *("seconds", "disagreement", "note"),
@@ -18,7 +19,7 @@ MAIN_LINES = (
 
 
 def answer(report: Report) -> str:
-    """Say in one sentence how fast a schedule mixes.
+    """Say how fast a schedule mixes and, before that, what the loss of nodes has done to it.
 
     Examples
     --------
@@ -26,8 +27,17 @@ def answer(report: Report) -> str:
     >>> answer(analyze(design("ring", 12)))
     'ring-12 needs 74 rounds to reduce the consensus error 1000-fold.'
     """
+    sentence = _speed_sentence(report)
+    return sentence if report.without is None else f"{report.without.headline()} {sentence}"
+
+
+def _speed_sentence(report: Report) -> str:
     from topokit.analysis.report import verdict
 
+    if report.failures is not None:
+        return f"{report.name} {report.failures.pace()}."
+    if report.gap_per_round == 0 and not report.connected:
+        return f"{report.name} has a spectral gap of 0: its nodes never agree, because they are not connected."
     proof = report.exact_averaging
     if report.exact_after is not None:
         return f"{report.name} {pace(report.exact_after, exact=True)} (proved)."
@@ -49,7 +59,7 @@ def main_lines(report: Report) -> list[tuple[str, str]]:
         is_exact = report.gap_per_round == 1 and report.period
         scale = "as for every schedule that averages exactly" if is_exact else "0 never mixes, 1 is best"
         lines.insert(0, ("spectral gap", f"{_gap_words(report.gap_per_round, report.period)} ({scale})"))
-    return lines
+    return [line for line in every if line[0] in FIRST_LINES] + lines
 
 
 def pace(rounds: int, *, exact: bool, random: bool = False) -> str:

@@ -18,14 +18,11 @@ from topokit_cli.sources import weightings
 if TYPE_CHECKING:
     from topokit import Report, Schedule
     from topokit.analysis.table import Comparison
-    from topokit.recommender import Candidate, Recommendation
     from topokit_trainer.runner.record.runs import Runs
 
 LARGE = 20_000  # above this many nodes, an analysis can take minutes
 SMALL = 32  # up to this many nodes, --all shows the mixing matrix
 ROUNDING = 1e-6  # a solver can return a weight of 0 with this error
-LEADERS = 4  # rows of a ranking, not counting the baselines
-BASELINES = ("one-peer-exponential", "ring")
 MAIN_COLUMNS = {
     "name": "schedule",
     "gap_per_round": "spectral gap",
@@ -36,51 +33,6 @@ MAIN_COLUMNS = {
     "exact_averaging": "exact",
 }
 COSTS = "Rounds and messages: what the busiest node needs for a 1000-fold smaller error."
-
-
-def show_ranking(ranking: Recommendation, everything: bool) -> None:
-    """Print the best topology, its closest rivals and the usual baselines."""
-    ranked = [candidate for candidate in ranking.candidates if candidate.ranked]
-    best = ranked[0]
-    speed = pace(best.rounds or 0, exact=bool(best.exact), random=best.period is None)
-    time = "" if best.seconds is None else f" ({best.seconds:.4g} s)"
-    out.answer(f"Best for {ranking.nodes} nodes: {best.label}. It {speed}{time}.\n")
-    shown = [each for place, each in enumerate(ranked) if place < LEADERS or each.name in BASELINES]
-    if everything:
-        headings, cells = ranking.table()
-        gaps: list[Any] = ["spectral gap", *map(_candidate_gap, ranking.candidates)]
-        for line, gap in zip([headings, *cells], gaps, strict=True):
-            line.insert(2, gap)
-        out.table(headings, cells, keys=2)
-    else:
-        rows = [_ranking_row(candidate) for candidate in shown]
-        out.table(list(rows[0]), [list(row.values()) for row in rows])
-    links = ", for equally fast links" if best.seconds is None else ""
-    more = "" if everything else f" See {len(ranking.candidates) - len(shown)} more with --all."
-    out.text(f"\n{COSTS}\nRanked by {ranking.fewest}{links}.{more}")
-    if any(candidate.name == "complete" for candidate in (ranked if everything else shown)) and ranking.nodes > 3:
-        out.text("The complete graph comes last, because an all-reduce is cheaper.")
-    if ranking.all_reduce is not None:
-        out.text(f"A ring all-reduce takes {ranking.all_reduce:.4g} s. To rank training plans, pass --step-time.")
-
-
-def _ranking_row(candidate: Candidate) -> dict[str, object]:
-    return {
-        "topology": candidate.label,
-        "spectral gap": _candidate_gap(candidate),
-        "peers": candidate.max_degree,
-        "rounds": candidate.rounds,
-        "messages": candidate.score,
-        **({} if candidate.seconds is None else {"seconds": candidate.seconds}),
-        "exact": bool(candidate.exact),
-    }
-
-
-def _candidate_gap(candidate: Candidate) -> float | None:
-    if not candidate.ranked:
-        return None
-    out.status(f"computing the spectral gap of {candidate.label}")
-    return 1.0 if candidate.exact else gap_of(candidate.schedule)
 
 
 def gap_of(schedule: Schedule | None) -> float | None:
@@ -117,7 +69,7 @@ def show_schedule(schedule: Schedule, details: dict[str, str]) -> None:
 def _search_summary(schedule: Schedule) -> str:
     """Reword the stored summary of a search, which gives SLEMs, in terms of the spectral gap."""
     search = schedule.provenance["search"]
-    text = re.sub(r"\(by (\d+)\)", r"with multiplier \1", search["summary"])
+    text: str = search["summary"]
     if search.get("objective", "") not in weightings():
         return text
     text = re.sub(r"^(\S+) \S+ by", rf"gap {1 - search['value']:.4g} with \1 weights, by", text)

@@ -29,8 +29,8 @@ def plot(
     graph: str | None = GRAPH,
     weights: list[str] = SEVERAL_WEIGHTS,
     links: LinkOptions = ...,  # type: ignore[assignment]
-    what: Literal["graph", "spectrum", "spectra", "consensus"] = option(
-        "graph", "--what -w", "What to draw: 'graph', 'spectrum' or 'consensus'.", "WHAT"
+    what: Literal["graph", "weights", "spectrum", "spectra", "consensus"] = option(
+        "graph", "--what -w", "What to draw: 'graph', 'weights', 'spectrum' or 'consensus'.", "WHAT"
     ),
     spectra: bool = option(False, "--spectra", "The same as --what spectrum."),
     output: str = option(..., "--out -o", "File to write (.png, .svg or .pdf).", "FILE"),
@@ -52,19 +52,26 @@ def plot(
       topokit plot grid -n 16 --weights metropolis,fdla --spectra -o spectra.png
       topokit plot ring.json one-peer.json --what consensus -o consensus.pdf
 
-    --what graph draws the graph of each round. --what spectrum draws the eigenvalues of all schedules on one axis.
-    --what consensus draws the simulated and the predicted consensus error.
+    --what graph draws the graph of each round, and --what weights its mixing matrix as a heat map. --what spectrum
+    draws the eigenvalues of all schedules on one axis. --what consensus draws the simulated and the predicted consensus
+    error, for a range of rounds or a number such as --rounds 200.
 
     \b
     More examples:
       topokit plot mine.json ring.json --spectra --label a --label b -o a.pdf
       topokit plot schedule.json --rounds 4:8 --layout circle -o rounds.svg
     """
+    from topokit.pictures import plot_weights
+
     check_figure(output)
     what = "spectrum" if spectra or what == "spectra" else what
     chosen = parse_rounds(rounds)
-    if what != "graph" and (chosen is not None or layout != "auto"):
-        refuse("--layout" if chosen is None else "--rounds", f"it only applies to --what graph, not to --what {what}")
+    if what == "consensus" and rounds is not None and ":" not in rounds:
+        chosen = range(int(rounds or 0))  # a single round is no curve
+    if what == "spectrum" and chosen is not None:
+        refuse("--rounds", "a spectrum is that of the whole period")
+    if what != "graph" and layout != "auto":
+        refuse("--layout", f"it only applies to --what graph, not to --what {what}")
     found, origins = resolve_all(sources, graph, nodes, weights, seed, links)
     notes = [f"{origin}: {note}" for schedule, origin in zip(found, origins, strict=True) for note in schedule.notes]
     for note in dict.fromkeys(notes):
@@ -74,15 +81,17 @@ def plot(
     schedules = labelled(found, origins, labels)
     if what == "graph":
         figure = topokit.plot_graph(schedules, rounds=chosen, layout=layout, width=figure_width)
+    elif what == "weights":
+        figure = plot_weights(schedules, rounds=chosen, width=figure_width)
     elif what == "spectrum":
         figure = topokit.plot_spectra(schedules, width=figure_width or 7.2)
     else:
-        figure = topokit.plot_consensus(schedules, seed=seed, width=figure_width or 7.2)
+        figure = topokit.plot_consensus(schedules, rounds=chosen, seed=seed, width=figure_width or 7.2)
     write_figure(figure, output)
 
 
 def _label(schedule: topokit.Schedule, origin: str) -> str:
     """Return the name of a schedule, or the name of its file together with its weighting."""
-    if not Path(origin).is_file():
+    if not Path(origin).is_file() or schedule.kind == "failures":  # the name states the probabilities
         return schedule.name
     return f"{Path(origin).name} ({schedule.provenance.get('weights') or schedule.name})"

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from topokit import design
+from topokit_cli.main import main
 from topokit_cli.sweep import methods_of, plan
 from topokit_cli.sweep_values import values_of
 from topokit_cli.train import Launch
@@ -192,3 +193,17 @@ def test_a_folder_of_mnist_files_is_one_option(tmp_path):
     file = {name: value for name, value in read_settings(PAPERS / "squarm.toml").items() if name not in COMMAND}
     runs = plan(methods_of(file, {"data_path": str(tmp_path)}))
     assert {(one.config.data, one.config.data_path) for one in runs} == {("mnist", tmp_path)}
+
+
+@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=[pytest.mark.slow, pytest.mark.dist])])
+def test_a_sweep_prints_one_line_per_run(capfd, processes):
+    assert main(f"train ring -n 4 --steps 2 --seed 0,1 --processes {processes}".split()) == 0
+    assert capfd.readouterr().err.splitlines() == ["ring-seed0 (1 of 2)", "ring-seed1 (2 of 2)"]
+
+
+@pytest.mark.parametrize(
+    ("options", "interval"), [({}, 10), ({"local_steps": 4}, 8), ({"steps": 5000}, 50), ({"eval_every": 50}, 50)]
+)
+def test_plotted_runs_are_evaluated_often_enough_for_a_curve(options, interval):
+    [planned] = plan(methods_of({}, {"schedule": "ring", "nodes": 4, **options}), plotted=True)
+    assert planned.config.eval_every == interval

@@ -26,13 +26,12 @@ from topokit.pictures.figures import (
 )
 from topokit.pictures.style import FAINT, MUTED
 from topokit.schedule import Schedule
-from topokit.spectral import eigenvalues, period_product
+from topokit.spectral.products import reversible_eigenvalues, spectrum_per_round
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 SAME = 1e-8  # values closer than this count as equal
-ZERO = 1e-12  # smaller moduli are rounding errors, whose roots would be meaningless
 TINT = 0.22  # the share of a schedule's colour in the shade of its gap; the rest is white
 HALF = 0.36  # in row heights: half the length of the longest tick
 TALL = 2.4  # in row heights: a row with complex eigenvalues
@@ -49,6 +48,7 @@ class SpectrumOfPeriod(NamedTuple):
     normal: bool  # if true, `values` are eigenvalues; otherwise singular values of the product minus J
     values: np.ndarray[Any, Any]
     period: int  # the moduli of `values` are per round: this root of the product's
+    is_complete: bool = True  # false if rounding errors hide the smaller values of a long period
 
 
 class Row(NamedTuple):
@@ -76,7 +76,7 @@ def plot_spectra(
     ----------
     schedules, width, nodes, weights, ax
         As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes. Each schedule must be periodic and
-        doubly stochastic.
+        doubly stochastic, or one reversible matrix such as the plain mean over neighbours.
 
     Returns
     -------
@@ -105,7 +105,7 @@ def no_spectrum(schedule: Schedule) -> str | None:
         return "has random rounds: there is no single spectrum; plot its consensus instead"
     if schedule.copies > 1:
         return "keeps two copies: there is no single spectrum; plot its rounds instead"
-    if schedule.mixing != "doubly-stochastic":
+    if schedule.mixing != "doubly-stochastic" and reversible_eigenvalues(schedule.rounds) is None:
         return f"is {schedule.mixing}: its spectrum does not give a rate of averaging; plot its rounds instead"
     return None
 
@@ -124,15 +124,10 @@ def _spectrum(schedule: Schedule) -> SpectrumOfPeriod | str:
         return f"has more than {MAX_NODES} nodes"
     if schedule.claims.exact_averaging:
         return SpectrumOfPeriod(True, np.zeros(schedule.nodes - 1), len(schedule.rounds))
-    found = eigenvalues(schedule.rounds)
-    if found is None:
-        values = np.linalg.svd(period_product(schedule.rounds) - 1 / schedule.nodes, compute_uv=False)[:-1]
-    else:
-        values = found[1:]
-    moduli, period = np.abs(values), len(schedule.rounds)
-    values = np.where(moduli < ZERO, 0, values * np.maximum(moduli, ZERO) ** (1 / period - 1))
+    normal, values = spectrum_per_round(schedule.rounds)
     is_real = np.abs(values.imag).max(initial=0.0) < SAME
-    return SpectrumOfPeriod(found is not None, values.real if is_real else values, period)
+    is_complete = len(values) == schedule.nodes - 1
+    return SpectrumOfPeriod(normal, values.real if is_real else values, len(schedule.rounds), is_complete)
 
 
 def _is_disc(row: Row) -> bool:
@@ -244,7 +239,7 @@ def _draw_values(axes: Axes, y: float, spectrum: SpectrumOfPeriod, colour: str) 
         axes.scatter(places.real, y + IMAGINARY * places.imag, s=size, color=colour, linewidths=0, zorder=3)
         return
     length = HALF * (0.4 + 0.6 * np.log(counts) / np.log(max(spectrum.values.size, 2)))
-    width = np.where(_is_largest(places), 2.4, np.clip(60 / places.size, 0.5, 1.6))
+    width = np.where(_is_largest(places), 2.4, np.clip(60 / max(places.size, 1), 0.5, 1.6))
     style = "solid" if spectrum.normal else (0, (1, 1))
     axes.vlines(places, y - length, y + length, color=colour, linewidth=width, linestyle=style)
 
@@ -263,4 +258,6 @@ def _caption(shown: list[SpectrumOfPeriod]) -> str:
     if not all(each.normal for each in shown):
         words.append("Dotted ticks are singular values of W - J, shown if W is not normal.")
         words.append("They can lie inside the gap, because later periods contract more than the first.")
+    if not all(each.is_complete for each in shown):
+        words.append("Values that are too small to compute are omitted.")
     return " ".join(words)

@@ -10,11 +10,12 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
 
+from topokit import with_failures
 from topokit.errors import InputError, TopokitError
-from topokit.names import Name, as_schedule
+from topokit.names import as_schedule, is_name
 from topokit.schedule import Schedule
 from topokit_trainer.runner.config import TYPES, TrainConfig, add_arguments, config_from_arguments
-from topokit_trainer.runner.config_file import is_settings_file, overridden, read_run
+from topokit_trainer.runner.config_file import FAILURES, SCHEDULE, is_settings_file, overridden, read_run
 from topokit_trainer.runner.launch.forked import end_with
 from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
 
@@ -71,6 +72,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("schedule", help="schedule file, topology name (with --nodes), or settings file (.toml)")
     parser.add_argument("--nodes", type=int, help="number of nodes; required with a topology name")
     parser.add_argument("--weights", help="edge weights of a named graph")
+    parser.add_argument("--directed", action="store_true", default=None, help="an edge list has one-way links")
+    parser.add_argument(
+        "--undirected", action="store_false", default=None, dest="directed", help="it has two-way links"
+    )
+    parser.add_argument("--link-failures", type=float, help="probability that a link fails in a round")
+    parser.add_argument("--node-failures", type=float, help="probability that a node cannot communicate in a round")
     parser.add_argument("--quiet", action="store_true", help="report errors only")
     parser.add_argument("--brief", action="store_true", help=argparse.SUPPRESS)  # the launcher sets it in a sweep
     add_arguments(parser)
@@ -86,10 +93,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 schedule, settings = read_run(schedule)
                 parser.set_defaults(**dict.fromkeys(TYPES))
                 typed = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}
-                parsed = argparse.Namespace(**{"nodes": None, "weights": None} | overridden(settings, typed))
+                parsed = argparse.Namespace(**dict.fromkeys(SCHEDULE) | overridden(settings, typed))
             config = config_from_arguments(parsed)
             report = None if parsed.quiet else _report
-            run_schedule(_named(schedule, parsed.nodes, parsed.weights), config, report, brief=parsed.brief)
+            run_schedule(_named(schedule, parsed), config, report, brief=parsed.brief)
         except (TopokitError, RuntimeError) as error:
             return _explain(error)
     except KeyboardInterrupt:
@@ -99,13 +106,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _named(source: str, nodes: int | None, weights: str | None) -> str | Schedule:
-    """Design the schedule for a topology name, identically on every rank. Return a file's path unchanged."""
-    if nodes is None and weights is None:
+def _named(source: str, parsed: argparse.Namespace) -> str | Schedule:
+    """Design the schedule that the options describe, identically on every rank. Without any, return the path."""
+    failures = {name: value for name in FAILURES if (value := getattr(parsed, name))}
+    if (parsed.nodes, parsed.weights, parsed.directed) == (None, None, None) and not failures:
         return source
-    if nodes is None or os.path.isfile(source):
-        raise InputError("--nodes and --weights only apply to a topology name, as in: ring --nodes 8")
-    return Name.read(source).schedule(nodes, weights=weights)
+    if parsed.nodes is not None and not is_name(source):
+        raise InputError("--nodes only applies to a topology name, as in: ring --nodes 8")
+    schedule = as_schedule(source, parsed.nodes, weights=parsed.weights, directed=parsed.directed)
+    return with_failures(schedule, **failures)
 
 
 def _report(line: str) -> None:
