@@ -30,7 +30,12 @@ from typing import cast
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.mixing.rounding import roundings_of
-from topokit_trainer.runner.algorithms.algorithm import Algorithm, Configured, require_mean_preserving
+from topokit_trainer.runner.algorithms.algorithm import (
+    Algorithm,
+    Configured,
+    require_mean_preserving,
+    require_one_state,
+)
 from topokit_trainer.runner.algorithms.momentum import QuasiGlobalMomentum, momentum_buffers, require_momentum
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
@@ -58,8 +63,10 @@ class Dsgd(Configured):
         return cast(Algorithm, QuasiGlobalMomentum(made)) if config.momentum_mixing == "quasi-global" else made
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Reject schedules that would change the mean, and mixed momentum for an optimizer without momentum."""
-        require_mean_preserving(schedule, self.name)
+        """Reject schedules whose rows do not sum to 1, and mixed momentum for an optimizer without momentum."""
+        require_one_state(schedule, self.name)
+        if schedule.mixing != "row-stochastic":  # a usual baseline; the run notes that it changes the mean
+            require_mean_preserving(schedule, self.name)
         if self.mixed:
             require_momentum(optimizer, "mixed")
 
