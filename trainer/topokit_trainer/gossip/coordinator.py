@@ -51,6 +51,7 @@ class Counters(NamedTuple):
     steps: int = 0
     measured: int = 0
     sample: int | None = None  # the sample size of the last measurement
+    overlapped: int = 0  # the number of the last round that began with `GossipMixer.start`
 
 
 class Arrival(NamedTuple):
@@ -72,10 +73,17 @@ class Arrival(NamedTuple):
 
 
 class Coordinator:
-    """Coordinates a mixer's ranks through the launcher's store, to handle uneven loops and ranks that have exited."""
+    """Coordinates a mixer's ranks through the launcher's store, to handle uneven loops and ranks that have exited.
+
+    Attributes
+    ----------
+    overlapped : int
+        During `join`, the number of the last round that any rank has begun with `begin_overlapped`.
+    """
 
     def __init__(self, world: World) -> None:
         self.world = world
+        self.overlapped = 0
         # The store may hold keys of other mixers, and of an earlier attempt.
         self._store = PrefixStore(f"topokit gossip {world.first(uuid4().hex)}", torch_private.default_store())
         self._own = Counters()
@@ -176,13 +184,18 @@ class Coordinator:
         """Record that this rank is starting step number `steps`."""
         self._note(self._own._replace(steps=steps))
 
+    def begin_overlapped(self, steps: int, round_number: int) -> None:
+        """Record that this rank is starting step number `steps`, and with it a round that ends later."""
+        self._note(self._own._replace(steps=steps, overlapped=round_number))
+
     def measure(self, sample: int | None) -> None:
         """Record that this rank is about to measure the consensus distance, from `sample` values or (None) exactly."""
         self._note(self._own._replace(measured=self._own.measured + 1, sample=sample))
 
     def resume(self, steps: int) -> None:
         """Set the step counter from a checkpoint. Before the next step, all ranks check that their counters agree."""
-        self._own, self._compared = self._own._replace(steps=steps), False
+        self._own = self._own._replace(steps=steps, overlapped=0)
+        self._compared = False
         self._publish()
 
     def join(
@@ -237,6 +250,7 @@ class Coordinator:
             if max(steps) > self._own.steps:
                 if what != JOIN and rounds - first_round >= CATCH_UP:
                     raise InputError(_left_behind(what, self.world.rank, came, first_round, steps.index(max(steps))))
+                self.overlapped = max(each.overlapped for each in counters)
                 rounds = take_step()
             elif latest.measured > self._own.measured:
                 measure(latest.sample)

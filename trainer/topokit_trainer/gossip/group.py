@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -18,6 +19,7 @@ from topokit_trainer.common.averaging.engine import RoundEngine, RoundUnderWay
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import consensus_distance, sampled_columns
 from topokit_trainer.common.mixing.finite import FiniteOnly
+from topokit_trainer.common.mixing.rounding import EXACT
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import version_of
@@ -70,7 +72,9 @@ class GossipGroup(FixedGroup):
         self._finite = FiniteOnly(world.rank)
         self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator)
         self._long_waits = LongWaits(self._settings.message_dtype, can_overlap=not world.crowded)
-        self._started = (-1, -1)  # the step count and a parameter's version counter at the last call of `start`
+        self._started_step = -1  # the step count at the last call of `start`
+        self._updates_at_start = (0, 0)
+        self._saved_messages: list[Tensor] | None = None  # of the round during which the loaded state was saved
 
     # Rounds after a step
 
@@ -128,7 +132,11 @@ class GossipGroup(FixedGroup):
         plan = self._engine.plans(self._rounds)
         roundings = self._replica.roundings
         with self.coordinator.waiting(self._rounds + 1):
-            under_way = self._engine.start_rounded(plan, stacks, roundings, keep=keep, mark=True)
+            if keep and self._saved_messages:
+                messages = [x.to(self._replica.device) for x in self._saved_messages]
+                under_way = self._engine.start_encoded(plan, messages, roundings or [EXACT] * len(messages), mark=True)
+            else:
+                under_way = self._engine.start_rounded(plan, stacks, roundings, keep=keep, mark=True)
         self._finite.begin(under_way.fine, self._rounds + 1)
         return under_way
 
@@ -150,6 +158,7 @@ class GossipGroup(FixedGroup):
         return not (self.replaced or self._is_shadowing)
 
     def _end_round(self) -> None:
+        self._saved_messages = None
         self._replica.write_back()
         self.waited += self.coordinator.waited()
         outer = self._replica.outer
@@ -163,16 +172,26 @@ class GossipGroup(FixedGroup):
         """Start the next round, unless a round is already in progress."""
         if self.under_way is None:
             self._require_overlappable()
-            self._follow_model()
+            if self._saved_messages is None:
+                self._follow_model()
+            else:  # the rows cannot change in the middle of a round
+                self._follow_loaded()
             self._start_round()
-        elif self._started[0] == self._steps and self._started[1] != self._version():
+        elif self._awaits_finish and all(map(operator.ne, self._updates(), self._updates_at_start)):
             raise InputError(
                 "the optimizer has stepped while a round was in progress; call finish() before optimizer.step()"
             )
-        self._started = self._steps, self._version()
+        self._started_step = self._steps
+        self._updates_at_start = self._updates()
 
-    def _version(self) -> int:
-        return version_of(self._replica.rows.slots[0].parameter)
+    def _updates(self) -> tuple[int, int]:
+        """Count the optimizers' steps, and the writes to a parameter. A forward pass may write too, as for max_norm."""
+        return self._replica.training.steps, version_of(self._replica.rows.slots[0].parameter)
+
+    @property
+    def _awaits_finish(self) -> bool:
+        """Whether the present step has had its `start`, and has not been counted yet."""
+        return self.under_way is not None and self._started_step == self._steps
 
     def _require_overlappable(self) -> None:
         outer = self._settings.outer
@@ -191,21 +210,23 @@ class GossipGroup(FixedGroup):
             warn(CROWDED)
 
     def _start_round(self) -> None:
-        every = self._settings.every
-        # Announce the round's last step, so that ranks that have left their loops take part in the round.
-        self.coordinator.begin(self._steps // every * every + every)
+        # Ranks that have left their loops must take part in the round.
+        self.coordinator.begin_overlapped(self._steps + 1, self._rounds + 1)
         stacks = self._replica.stacks()
         outer = self._replica.outer
         if outer is None:
             self.under_way = self._start_gossip(stacks, keep=True)
             return
-        self._discard_bad_update(stacks, begins=True)
-        with self.coordinator.waiting(self._rounds + 1):
-            outer.begin(stacks)
+        if not outer.under_way:  # a loaded state may have the exchange already
+            self._discard_bad_update(stacks, begins=True)
+            with self.coordinator.waiting(self._rounds + 1):
+                outer.begin(stacks)
         self.under_way = outer
 
     def count_started_step(self) -> bool:
         """Count an optimizer step that follows `start`, and return whether it is the round's last step."""
+        if self.under_way is None and self._saved_messages is not None:  # a loop may call `start` once per round
+            self.start()
         self._count()
         if self._steps > 1:  # `finish` precedes the optimizer's step, so the parameters show the step before
             self._equal_steps.after_step()
@@ -229,6 +250,14 @@ class GossipGroup(FixedGroup):
                     parameter.grad.zero_()
         self._copy_followed_state()
         self._end_round()
+
+    def _wait_for_started_round(self) -> None:
+        """Let the messages arrive without applying them. They have no tags, so two exchanges cannot run at once."""
+        if self.under_way is not None:
+            with self.coordinator.waiting(self._rounds + 1):
+                self._replica.wait_for_messages()
+                if isinstance(self.under_way, RoundUnderWay):
+                    self.under_way.wait()
 
     # Bad updates
 
@@ -347,7 +376,7 @@ class GossipGroup(FixedGroup):
     @contextmanager
     def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
         """Wait for all ranks, and replace this rank's weights by the mean over all ranks inside the context."""
-        if self.under_way is not None:
+        if self._awaits_finish:
             raise InputError("a round is in progress; call finish() before you request the averaged model")
         if not self._rounds and 0 < self._steps < self._settings.every:
             warn(
@@ -362,6 +391,7 @@ class GossipGroup(FixedGroup):
     @contextmanager
     def _mean_of_all(self, *, exact: bool) -> Iterator[None]:
         tensors = self._replica.tensors
+        self._wait_for_started_round()  # it preserves the mean, so it need not be applied
         why = self._explosion_since_last_round()
         weight = float(self.active) if self.share is None else self.share.weight
         if why:
@@ -389,20 +419,28 @@ class GossipGroup(FixedGroup):
 
     def shadow_others(self) -> None:
         """Keep taking part in the other ranks' rounds and averages, without training, until all their loops end."""
-        while self.under_way is not None:
+        if self._awaits_finish:
             self._shadow(self.count_started_step, self.finish_round)
         while self._join(JOIN):
             with self._mean_of_all(exact=False):
                 pass
+        while self.under_way is not None:
+            self._shadow(self.count_started_step, self.finish_round)
 
     def _join(self, what: str) -> bool:
         return self.coordinator.join(what, self._rounds, self._shadow_step, self.consensus_distance)
 
     def _shadow_step(self) -> int:
         """Take part in one step's communication without training; return the number of completed rounds."""
-        if self._memory.is_new or not self._memory.has_shared_load():  # a shared load needs all ranks
-            self._follow_loaded()
-        self._shadow(self._count_unchanged_step, self.run_round)
+        if self.under_way is None:
+            if self._memory.is_new or not self._memory.has_shared_load():  # a shared load needs all ranks
+                self._follow_loaded()
+            if self.coordinator.overlapped > self._rounds:
+                self._start_round()
+        if self.under_way is None:
+            self._shadow(self._count_unchanged_step, self.run_round)
+        else:
+            self._shadow(self.count_started_step, self.finish_round)
         return self._rounds
 
     @torch.no_grad()
@@ -417,10 +455,17 @@ class GossipGroup(FixedGroup):
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state."""
-        if self.under_way is not None:
+        if self._awaits_finish:
             raise InputError("a round is in progress; call finish() before the state is saved")
         own = {"weights": initial_sync.fingerprint_of(self._replica), "updates": self._guard.state_dict()}
-        return super().state_dict() | own | {"followed": self._followed.state_dict()} | self._memory.state_dict()
+        of_rounds = {"followed": self._followed.state_dict(), "messages": self._messages_to_save()}
+        return super().state_dict() | own | of_rounds | self._memory.state_dict()
+
+    def _messages_to_save(self) -> list[Tensor] | None:
+        """Return what a resumed run must send again, or None between two rounds. Trees save their own exchange."""
+        if isinstance(self.under_way, RoundUnderWay):
+            return [x.to("cpu", copy=True) for x in self.under_way.start]
+        return self._saved_messages if self.under_way is None else []
 
     def _continue_with(self, schedule: Schedule) -> None:
         super()._continue_with(schedule)
@@ -430,7 +475,14 @@ class GossipGroup(FixedGroup):
     def _load_tensors(self, state: dict[str, Any]) -> None:
         if self._overwritten is not None:
             self._overwritten.require_not_lost(self._replica, state)
+        if isinstance(self.under_way, RoundUnderWay):
+            with self.coordinator.waiting(self._rounds + 1), self.under_way:
+                pass  # the round is discarded, but the peers still need its messages
+        self.under_way = None
+        self._started_step = -1
         self._memory.load_state_dict(state)
+        fits = state["settings"] == self._given.values() and state.get("parameters") == self._memory.layout()
+        self._saved_messages = state.get("messages") if fits else None  # otherwise the round begins anew
         self._guard.load_state_dict(state["updates"])
         self._followed.load_state_dict(state.get("followed"), state["steps"] // self._settings.steps_per_round)
         self.coordinator.resume(state["steps"])

@@ -165,17 +165,18 @@ class Memory:
         """Return this object's entries of `GossipMixer.state_dict`."""
         replica = self._replica
         if replica.loaded is None:
-            return {}
+            return {"parameters": self.layout()}
         replica.loaded.compare_with_start()
         loaded = replica.loaded.peek()
         return {
-            "parameters": self._layout(),
+            "parameters": self.layout(),
             "compressed": None if self.compressed is None else self.compressed.state_dict(),
             "outer": None if replica.outer is None else replica.outer.state_dict(),
             "loaded": None if loaded is None else [stack.to("cpu", copy=True) for stack in loaded],
         }
 
-    def _layout(self) -> str:
+    def layout(self) -> str:
+        """Describe where the parameters are in the rows. Saved rows fit only the same layout."""
         slots = self._replica.rows.slots
         places = [(slot.stack, slot.columns.start, slot.place.shape, slot.place.stride()) for slot in slots]
         layout = sha256(repr(places).encode()).hexdigest()[:8]
@@ -191,7 +192,7 @@ class Memory:
         if replica.loaded is None:
             return
         if state["parameters"] is not None:
-            check_resumed({"model": state["parameters"]}, {"model": self._layout()})
+            check_resumed({"model": state["parameters"]}, {"model": self.layout()})
         self.is_new = True
         if replica.outer is not None:
             replica.outer.load_state_dict(formats.current_outer_state(state["outer"], replica.outer))

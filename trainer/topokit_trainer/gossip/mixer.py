@@ -314,7 +314,8 @@ class GossipMixer(Mixer[FixedGroup]):
     def start(self) -> None:
         """Start sending the current parameters to the peers of the next round. Call this before the forward pass.
 
-        With ``every`` above one, a round lasts ``every`` steps, and further calls during the round do nothing.
+        With ``every`` above one, a round lasts ``every`` steps, and further calls during the round do nothing. You
+        can evaluate and save after any of these steps.
 
         Raises
         ------
@@ -325,6 +326,7 @@ class GossipMixer(Mixer[FixedGroup]):
         if not self._replica.training.paused:
             self._require_ready()
             self._group.start()
+            self._undone.after_start()
 
     @torch.no_grad()
     def finish(self, *, measure: bool = False) -> Round:

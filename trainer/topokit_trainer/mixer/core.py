@@ -17,9 +17,9 @@ from topokit.network import strategies
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.mixer.group import Group
-from topokit_trainer.mixer.master_weights import UndoneRounds
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.split.loading import SplitSource
+from topokit_trainer.mixer.undone_rounds import UndoneRounds
 
 G = TypeVar("G", bound=Group)
 
@@ -57,7 +57,8 @@ class Mixer(Generic[G]):
     def __init__(self, replica: Replica, group: G) -> None:
         self._replica = replica
         self._group = group
-        self._undone = UndoneRounds(replica.mixed_parameters(), every_step=replica.settings.steps_per_round == 1)
+        every_step = replica.settings.steps_per_round == 1
+        self._undone = UndoneRounds(replica.mixed_parameters(), replica.training, every_step=every_step)
         self._holds_average = False
         self._reported_wait = group.waited
         self._reported_bytes = group.exchanged

@@ -49,8 +49,8 @@ class Training:
         The parameters that were frozen at the start, and that an optimizer has updated since.
     unmixed : list of Tensor
         The tensors that optimizers keep updating, and that were given to no mixer.
-    plain_steps : int
-        The optimizer steps on the model that had no closure, and so used gradients that existed before.
+    steps, plain_steps : int
+        The optimizer steps on the model, and those that had no closure, and so used gradients that existed before.
     paused, suspended : bool
         Whether the script trains without rounds on purpose, and whether the model holds temporary weights.
     """
@@ -61,6 +61,7 @@ class Training:
     def __init__(self, tensors: ModelTensors, masters: Masters | None) -> None:
         self.stepped: set[nn.Parameter] = set()
         self.unmixed: list[Tensor] = []
+        self.steps = 0
         self.plain_steps = 0
         self.missed = MissedRounds()
         self.paused = False
@@ -79,7 +80,7 @@ class Training:
         self._warns = False
         self._is_superseded = False
         self._gradient_hook: RemovableHandle | None = None
-        self._on_next_step: Callable[[], None] | None = None
+        self._on_next_step: list[WeakHook] = []
         self._passes = 0
         self._samples: set[bytes] = set()
         with self._lock:
@@ -109,8 +110,8 @@ class Training:
         self.missed.end()
 
     def call_before_next_step(self, callback: Callable[[], None]) -> None:
-        """Run `callback` once, before the next step of any optimizer."""
-        self._on_next_step = callback
+        """Run the method `callback` once, before the next step of any optimizer, if its object still exists."""
+        self._on_next_step.append(WeakHook(callback))
 
     def count_call(self) -> None:
         """Count a step that the mixer was told of."""
@@ -145,8 +146,8 @@ class Training:
     # The optimizers' side
 
     def _before_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
-        if (callback := self._on_next_step) is not None:
-            self._on_next_step = None
+        callbacks, self._on_next_step = self._on_next_step, []
+        for callback in callbacks:
             callback()
         if self.suspended or self._is_superseded:
             return
@@ -158,9 +159,12 @@ class Training:
         seen.last_call = self._calls
         if self._calls >= seen.next_inspection:
             self._inspect(optimizer, seen)
-        if seen.key and not has_closure:
+        if not seen.key:
+            return
+        self.steps += 1
+        if not has_closure:
             self.plain_steps += 1
-        if seen.key and self._warns:
+        if self._warns:
             self.missed.count_step(seen.key)
 
     def _master(self, parameter: nn.Parameter) -> Tensor:
@@ -222,11 +226,18 @@ class Training:
         """Until the mixer is first called, look for weights that change without any optimizer's ``step``."""
         if not self._warns or self.paused or self.suspended or self._is_superseded or self.optimizers():
             return
-        if self._passes % (PATIENCE // 2) == 0:
-            self._samples.add(digest(sample_of([p for p in self._tensors.parameters if p.requires_grad])))
+        if self._passes % (PATIENCE // 2) == 0 and (watched := _changed_only_by_steps(self._tensors)):
+            self._samples.add(digest(sample_of(watched)))
         self._passes += 1
         if len(self._samples) > 2:  # one change may be a load, or the first half of a step of SAM
             self.missed.warn(f"the weights changed during {self._passes} backward passes without a call of the mixer")
+
+
+def _changed_only_by_steps(tensors: ModelTensors) -> list[nn.Parameter]:
+    """Return the trained parameters, without those that a forward pass rescales to a ``max_norm``."""
+    modules = [] if tensors.owner is None else tensors.owner.modules()
+    rescaled = {p for module in modules if getattr(module, "max_norm", None) is not None for p in module.parameters()}
+    return [p for p in tensors.parameters if p.requires_grad and p not in rescaled]
 
 
 def held_by(optimizer: Optimizer) -> list[Tensor]:

@@ -131,6 +131,12 @@ class RoundEngine:
         if roundings is None:
             return self.start((plan, tensors), keep=keep, mark=mark)
         messages = [rounding.encode(x.detach()) for rounding, x in zip(roundings, tensors, strict=True)]
+        return self.start_encoded(plan, messages, roundings, mark=mark)
+
+    def start_encoded(
+        self, plan: RoundPlan, messages: Sequence[Tensor], roundings: Sequence[Rounding], *, mark: bool
+    ) -> RoundUnderWay:
+        """Like `start_rounded`, for messages that are encoded already, such as the `RoundUnderWay.start` of a round."""
         checked = [rounding.checked(message) for rounding, message in zip(roundings, messages, strict=True)]
         fine = mark_(checked, (), known=False) if mark else None
         under_way = self.start((plan, messages))  # the messages are copies already

@@ -180,7 +180,7 @@ def real_values(tensor: Tensor) -> Tensor:
     return torch.view_as_real(local) if local.is_complex() else local
 
 
-def sample_of(parameters: Sequence[nn.Parameter]) -> Tensor:
+def sample_of(parameters: Sequence[Tensor]) -> Tensor:
     """Return a small, evenly spaced sample of the parameters' values, in float64 on the CPU.
 
     The same positions are sampled in every call.

@@ -1,0 +1,131 @@
+"""Warn of an optimizer that overwrites the weights, and so erases the rounds of gossip."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.rows import local_part, sample_of
+from topokit_trainer.mixer.training import Training
+
+# An optimizer step has undone a gossip round if less than this fraction of the round's change remains after the step.
+LEFT = 0.25
+LEFT_OF_ONE_STEP = 0.1  # replaces LEFT if a round follows every step
+LARGER = 3  # a round's change must be this many times an ordinary step, or a step could undo it by chance
+FIRST_DISTANT_ROUND = 16  # models need about 1 / LEFT_OF_ONE_STEP steps to drift far enough apart
+UNRELATED = 0.3  # a step is unrelated to the gradient if the correlation of their signs is below this
+
+
+class UndoneRounds:
+    """Warns once if an optimizer step restores the parameters to their values from before a gossip round.
+
+    It samples a few values in rounds 1, 2, 4, 8 and so on, so its cost is negligible in a long run.
+
+    Parameters
+    ----------
+    every_step : bool
+        Whether a round follows every step. On very heterogeneous data, a normal step can then reverse a round's whole
+        change. Half-precision parameters, the usual reason for master copies, are checked all the same. Other models
+        need more evidence: a script that may overwrite the weights, and a step that is unrelated to the gradient.
+        Under a nearly constant gradient, an overwritten round therefore goes unnoticed.
+    """
+
+    def __init__(self, parameters: Sequence[nn.Parameter], training: Training, *, every_step: bool) -> None:
+        halves = [p for p in parameters if p.element_size() <= 2]
+        self._parameters = halves if every_step and halves else list(parameters)
+        self._needs_evidence = every_step and not halves
+        self._training = training
+        self._every_step = every_step
+        self._rounds = 0
+        self._at_start: Tensor | None = None
+        self._before: Tensor | None = None
+        self._after: Tensor | None = None
+        self._gradient: Tensor | None = None
+        # After a step that seems to have undone a round: the sampled values, and the size of the round's change.
+        self._suspect: tuple[Tensor, float] | None = None
+
+    def _watches_next_round(self) -> bool:
+        number = self._rounds + 1
+        is_early = self._needs_evidence and number < FIRST_DISTANT_ROUND
+        return number.bit_count() == 1 and not is_early and bool(self._parameters)
+
+    def after_start(self) -> None:
+        """Call this when an overlapped round has begun."""
+        if self._needs_evidence and self._at_start is None and self._watches_next_round():
+            self._at_start = sample_of(self._parameters)
+
+    def before_round(self) -> None:
+        """Call this before a round changes the parameters."""
+        watched = self._watches_next_round() and (not self._needs_evidence or self._may_overwrite())
+        self._before = sample_of(self._parameters) if watched else None
+        self._at_start = None
+
+    def _may_overwrite(self) -> bool:
+        """Return whether anything changes the weights besides PyTorch's own optimizers, which only add to them."""
+        if any(not type(each).__module__.startswith("torch.optim.") for each in self._training.optimizers()):
+            return True
+        return self._at_start is not None and not torch.equal(self._at_start, sample_of(self._parameters))
+
+    def after_round(self) -> None:
+        """Call this when a round has changed the parameters."""
+        self._rounds += 1
+        self._gradient = None
+        if self._before is not None:
+            self._after = sample_of(self._parameters)
+            if self._needs_evidence:
+                self._training.call_before_next_step(self._sample_gradient)
+
+    def _sample_gradient(self) -> None:
+        if self._parameters:
+            self._gradient = sample_of([_dense_gradient(p) for p in self._parameters])
+
+    def after_step(self) -> None:
+        """Call this after every optimizer step, before `before_round`."""
+        if self._suspect is not None:
+            values, change = self._suspect
+            self._suspect = None
+            if change > LARGER * torch.dist(sample_of(self._parameters), values):
+                self._warn()
+        if self._before is None or self._after is None:
+            return
+        values = sample_of(self._parameters)
+        if values.shape != self._before.shape:  # the next round refuses the resized parameter
+            return
+        change = float(torch.dist(self._after, self._before))
+        left = float(torch.dist(values, self._before))
+        if self._every_step and left < LEFT_OF_ONE_STEP * change:
+            if not self._needs_evidence or self._ignores_gradient(self._after, values):
+                self._warn()
+        elif not self._every_step and left < LEFT * change:
+            # Decide after the next step, which follows no round and so shows the size of an ordinary step.
+            self._suspect = values, change
+        self._after = None
+
+    def _ignores_gradient(self, old: Tensor, new: Tensor) -> bool:
+        """Return whether a step went uphill nearly as far as downhill."""
+        if self._gradient is None or self._gradient.shape != old.shape:
+            return False
+        step = new - old
+        uphill = (step * self._gradient.sign())[step * old > 0]  # weight decay may explain any move towards zero
+        return bool(uphill.sum().abs() < UNRELATED * uphill.abs().sum())
+
+    def _warn(self) -> None:
+        self._parameters = []
+        self._before = None
+        warn(
+            "an optimizer step has undone a round of gossip: the parameters are back at their values from before "
+            "the round. If the optimizer keeps its own copies of the parameters, such as float32 master weights, pass "
+            "the copies to the mixer as master_weights=... If it restores the weights, as SAM does, call mix() after "
+            "the step, instead of start() and finish()"
+        )
+
+
+def _dense_gradient(parameter: nn.Parameter) -> Tensor:
+    """Return the gradient. For one that is missing or sparse, return zeros that take no memory."""
+    if parameter.grad is not None and parameter.grad.layout == torch.strided:
+        return parameter.grad
+    values = local_part(parameter)
+    return values.new_zeros(()).expand_as(values)
