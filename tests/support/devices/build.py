@@ -1,4 +1,4 @@
-"""Compile emulated_cuda.cpp, once for each version of that file and of PyTorch, into the folder build."""
+"""Compile emulated_cuda.cpp, once for each version of its source and of PyTorch, into the folder build."""
 
 import fcntl
 import hashlib
@@ -32,7 +32,8 @@ def library() -> Path:
     """
     if sys.platform != "linux" or torch.backends.cuda.is_built():
         raise UnavailableError("the emulated CUDA device needs Linux and a CPU build of PyTorch")
-    digest = hashlib.sha256(SOURCE.read_bytes()).hexdigest()[:16]
+    sources = [SOURCE, *sorted(SOURCE.parent.glob("*.h"))]
+    digest = hashlib.sha256(b"".join(map(Path.read_bytes, sources))).hexdigest()[:16]
     path = CACHE / f"{torch.__version__}-{digest}.so"
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / "lock").open("w") as lock:

@@ -2,190 +2,9 @@
 // host's. Each operator checks CUDA's rules, and runs the CPU's kernel on aliases of its arguments.
 // emulated_cuda.py loads this library, and calls the functions at the end of this file.
 
-#include <ATen/CPUGeneratorImpl.h>
-#include <ATen/core/LegacyTypeDispatch.h>
-#include <ATen/core/dispatch/Dispatcher.h>
-#include <ATen/detail/CUDAHooksInterface.h>
-#include <c10/core/CPUAllocator.h>
-#include <c10/core/impl/DeviceGuardImplInterface.h>
-
-#include <atomic>
-#include <cstring>
-#include <map>
-#include <mutex>
-#include <set>
-
-using namespace c10;
-using at::Tensor;
+#include "emulated_runtime.h"
 
 namespace {
-
-// The state of the devices. It is never destroyed, because tensors may outlive this library's static objects.
-struct State {
-  std::recursive_mutex mutex;
-  std::vector<at::Generator> generators;  // the default generator of each device
-  std::set<const void*> pinned;
-  std::vector<std::pair<Tensor, Tensor>> late_copies;  // pinned targets, and the values that they will get
-  std::map<std::string, long> launches;                // by operator
-  std::map<std::string, long> synchronizations;        // by cause
-  std::atomic<long> synchronized = 0;
-  long bytes = 0;
-  long peak_bytes = 0;
-};
-State& state = *new State;
-DeviceIndex device_count = 0;
-thread_local DeviceIndex current_index = 0;
-
-Device with_index(Device device) {
-  TORCH_CHECK(device.index() < device_count, "CUDA error: invalid device ordinal");
-  return device.has_index() ? device : Device(kCUDA, current_index);
-}
-
-// Synchronization
-
-// Complete the non-blocking copies to the host: all of them, or those into one storage.
-void complete_copies(const Storage* into = nullptr) {
-  std::vector<std::pair<Tensor, Tensor>> completed;  // freed after the lock, because freeing may wait for Python's lock
-  std::lock_guard lock(state.mutex);
-  at::AutoDispatchBelowADInplaceOrView no_autograd;
-  impl::ExcludeDispatchKeyGuard no_modes(python_ks);
-  completed.swap(state.late_copies);
-  for (auto& [target, values] : completed) {
-    if (into == nullptr || target.storage().is_alias_of(*into)) {
-      target.copy_(values);
-    } else {
-      state.late_copies.emplace_back(target, values);
-    }
-  }
-}
-
-void synchronize(const std::string& cause) {
-  complete_copies();
-  std::lock_guard lock(state.mutex);
-  state.synchronizations[cause]++;
-  state.synchronized++;
-}
-
-// Leave garbage in `target` until the next synchronization.
-void copy_late(const Tensor& target, const Tensor& source) {
-  Tensor values = source.clone();
-  if (target.is_floating_point()) {
-    target.fill_(NAN);
-  } else {
-    target.fill_(85);
-  }
-  std::lock_guard lock(state.mutex);
-  state.late_copies.emplace_back(target, values);
-}
-
-// Memory
-
-void count_bytes(long change) {
-  std::lock_guard lock(state.mutex);
-  state.bytes += change;
-  state.peak_bytes = std::max(state.peak_bytes, state.bytes);
-}
-
-// Return the memory of a CPU storage as the memory of a device.
-DataPtr as_device_memory(const Storage& host, Device device) {
-  count_bytes(host.nbytes());
-  auto release = [](void* context) {
-    auto* kept = static_cast<Storage*>(context);
-    count_bytes(-static_cast<long>(kept->nbytes()));
-    delete kept;
-  };
-  return DataPtr(host.mutable_data(), new Storage(host), release, device);
-}
-
-Storage new_host_storage(size_t size) {
-  return Storage(Storage::use_byte_size_t(), size, GetDefaultCPUAllocator(), /*resizable=*/true);
-}
-
-struct DeviceAllocator final : Allocator {
-  DataPtr allocate(size_t size) override { return as_device_memory(new_host_storage(size), with_index(kCUDA)); }
-  void copy_data(void* target, const void* source, size_t size) const override { std::memcpy(target, source, size); }
-};
-auto* device_allocator = new DeviceAllocator;
-
-struct PinnedAllocator final : Allocator {
-  DataPtr allocate(size_t size) override {
-    void* data = std::aligned_alloc(64, size / 64 * 64 + 64);
-    std::lock_guard lock(state.mutex);
-    state.pinned.insert(data);
-    return DataPtr(data, data, release, kCPU);
-  }
-  static void release(void* data) {
-    std::lock_guard lock(state.mutex);
-    state.pinned.erase(data);
-    std::free(data);
-  }
-  void copy_data(void* target, const void* source, size_t size) const override { std::memcpy(target, source, size); }
-};
-auto* pinned_allocator = new PinnedAllocator;
-
-bool is_pinned(const void* data) {
-  std::lock_guard lock(state.mutex);
-  return state.pinned.contains(data);
-}
-
-// What PyTorch asks of a type of device
-
-// The CPU's generator under the name of a device. The CPU's kernels accept it while it is renamed.
-struct DeviceGenerator final : at::CPUGeneratorImpl {
-  explicit DeviceGenerator(Device device) { rename(device); }
-  void rename(Device device) { device_ = device; }
-};
-
-// Each device has one stream, on which all work is complete at once.
-struct Guard final : impl::DeviceGuardImplInterface {
-  DeviceType type() const override { return kCUDA; }
-  DeviceIndex deviceCount() const noexcept override { return device_count; }
-  Device getDevice() const override { return Device(kCUDA, current_index); }
-  void setDevice(Device device) const override { current_index = with_index(device).index(); }
-  void uncheckedSetDevice(Device device) const noexcept override { setDevice(device); }
-  Device exchangeDevice(Device device) const override {
-    Device before = getDevice();
-    setDevice(device);
-    return before;
-  }
-  Stream getStream(Device device) const override { return Stream(Stream::DEFAULT, with_index(device)); }
-  Stream getDefaultStream(Device device) const override { return getStream(device); }
-  Stream getStreamFromGlobalPool(Device device, bool) const override { return getStream(device); }
-  Stream getNewStream(Device device, int) const override { return getStream(device); }
-  Stream exchangeStream(Stream stream) const override { return getStream(stream.device()); }
-  void record(void**, const Stream&, const DeviceIndex, const EventFlag) const override {}
-  void block(void*, const Stream&) const override {}
-  bool queryEvent(void*) const override { return true; }
-  bool queryStream(const Stream&) const override { return true; }
-  void synchronizeEvent(void*) const override { synchronize("synchronize"); }
-  void synchronizeStream(const Stream&) const override { synchronize("synchronize"); }
-  void synchronizeDevice(const DeviceIndex) const override { synchronize("synchronize"); }
-};
-
-struct Hooks final : at::CUDAHooksInterface {
-  void init() const override {}
-  bool isBuilt() const override { return true; }
-  bool isAvailable() const override { return true; }
-  bool hasCUDA() const override { return true; }
-  bool hasPrimaryContext(DeviceIndex) const override { return true; }
-  DeviceIndex getCurrentDevice() const override { return current_index; }
-  DeviceIndex deviceCount() const override { return device_count; }
-  int getNumGPUs() const override { return device_count; }
-  bool isPinnedPtr(const void* data) const override { return is_pinned(data); }
-  Allocator* getPinnedMemoryAllocator() const override { return pinned_allocator; }
-  Allocator* getCUDADeviceAllocator() const override { return device_allocator; }
-  const at::Generator& getDefaultGenerator(DeviceIndex index) const override {
-    return state.generators.at(with_index(Device(kCUDA, index)).index());
-  }
-  at::Generator getNewGenerator(DeviceIndex index) const override {
-    return at::make_generator<DeviceGenerator>(Device(kCUDA, index));
-  }
-  double batchnormMinEpsilonCuDNN() const override { return 0; }
-  long versionCuDNN() const override { return 0; }
-  bool supportsDilatedConvolutionWithCuDNN() const override { return false; }
-};
-
-// Operators
 
 const std::set<std::string> WITHOUT_KERNEL = {
     "_local_scalar_dense", "_reshape_alias", "as_strided", "empty", "empty_strided", "is_set_to", "resize_", "set_",
@@ -193,8 +12,9 @@ const std::set<std::string> WITHOUT_KERNEL = {
 // The host waits for these, to get a value, the size of a result, or an error code.
 const std::set<std::string> SYNCHRONIZING = {
     "_linalg_eigh", "_linalg_svd", "_local_scalar_dense", "_unique2", "bincount", "equal", "masked_select", "nonzero",
-    "repeat_interleave", "unique_consecutive", "unique_dim"};
+    "unique_consecutive", "unique_dim"};
 const std::set<std::string> INDEXING = {"index", "_index_put_impl_"};
+const std::set<std::string> OVERWRITING = {"_foreach_copy_", "_foreach_zero_", "copy_", "fill_", "zero_"};
 const long TENSORS_PER_LAUNCH = 64;  // of cat or _foreach; CUDA takes 30 to 110, depending on the number of lists
 
 Tensor tensor_on(Storage storage, const Tensor& like) {
@@ -272,7 +92,11 @@ class Call {
         return original;
       }
     }
-    return tensor_on(device_storage(result.storage()), result);
+    Tensor created = tensor_on(device_storage(result.storage()), result);
+    if (!WITHOUT_KERNEL.contains(name_)) {
+      state.moved_bytes += use(*created.unsafeGetTensorImpl(), /*writes=*/true, name_);
+    }
+    return created;
   }
 
  private:
@@ -360,7 +184,7 @@ bool is_fused(const std::string& name, ArrayRef<IValue> arguments) {
 }
 
 // Apply CUDA's rules to copy_(target, source, non_blocking). Return whether the values arrive late.
-bool prepare_copy(ArrayRef<IValue> arguments) {
+bool prepare_copy(ArrayRef<IValue> arguments, long stream) {
   const Tensor& target = arguments[0].toTensor();
   const Tensor& source = arguments[1].toTensor();
   bool non_blocking = arguments[2].toBool();
@@ -368,13 +192,13 @@ bool prepare_copy(ArrayRef<IValue> arguments) {
     return false;
   }
   if (non_blocking && source.is_cpu()) {
-    complete_copies(&source.storage());  // the stream keeps its copies in order
+    complete_copies(&source.storage(), stream);  // the stream keeps its copies in order
     return false;
   }
   if (non_blocking && is_pinned(target.storage().data())) {
     return true;
   }
-  synchronize(target.is_cpu() ? "copy to the host" : "copy to the device");
+  synchronize(target.is_cpu() ? "copy to the host" : "copy to the device", clock_of(stream));
   return false;
 }
 
@@ -400,9 +224,30 @@ long launches_of(const std::string& name, ArrayRef<IValue> arguments) {
   return name == "baddbmm" ? 2 : 1;  // it first copies its addend into the result
 }
 
-void count_call(const std::string& name, ArrayRef<IValue> arguments) {
-  if (SYNCHRONIZING.contains(name) || (INDEXING.contains(name) && indexing_waits(arguments[1]))) {
-    synchronize(name);
+// Note what an operator reads and writes, and return its stream.
+long use_arguments(const std::string& name, const std::vector<Argument>& parameters, ArrayRef<IValue> arguments) {
+  long stream = stream_of(kCUDA);
+  if (WITHOUT_KERNEL.contains(name) && !SYNCHRONIZING.contains(name)) {
+    return stream;
+  }
+  for (size_t k = 0; k < parameters.size(); k++) {
+    bool writes = parameters[k].alias_info() && parameters[k].alias_info()->isWrite();
+    bool updates = writes && !parameters[k].is_out() && !OVERWRITING.contains(name);
+    map_tensors(arguments[k], [&](const Tensor& tensor) {
+      state.moved_bytes += use(*tensor.unsafeGetTensorImpl(), writes, name) * (updates ? 2 : 1);
+      stream = tensor.is_cuda() ? stream_of(tensor.device()) : stream;
+      return tensor;
+    });
+  }
+  std::string race = take_race();
+  TORCH_CHECK(race.empty(), race);
+  return stream;
+}
+
+void count_call(const std::string& name, ArrayRef<IValue> arguments, long stream) {
+  bool lacks_output_size = name == "repeat_interleave" && arguments.back().isNone();
+  if (SYNCHRONIZING.contains(name) || lacks_output_size || (INDEXING.contains(name) && indexing_waits(arguments[1]))) {
+    synchronize(name, clock_of(stream));
   }
   if (!WITHOUT_KERNEL.contains(name)) {
     std::lock_guard lock(state.mutex);
@@ -426,8 +271,9 @@ void run(const OperatorHandle& op, Stack* stack) {
     return;
   }
   TORCH_CHECK(name != "send" && name != "recv_", "gloo cannot send or receive CUDA tensors");
-  bool is_late = name == "copy_" && prepare_copy(arguments);
-  count_call(name, arguments);
+  const long stream = use_arguments(name, parameters, arguments);
+  bool is_late = name == "copy_" && prepare_copy(arguments, stream);
+  count_call(name, arguments, stream);
 
   Call call(name);
   for (size_t k = 0; k < parameters.size(); k++) {
@@ -437,7 +283,7 @@ void run(const OperatorHandle& op, Stack* stack) {
     (*stack)[first + *place] = call.host_generator(arguments[*place]);
   }
   if (is_late) {
-    copy_late(arguments[0].toTensor(), arguments[1].toTensor());
+    copy_late(arguments[0].toTensor(), arguments[1].toTensor(), stream);
     stack->resize(first + 1);
   } else {
     op.redispatchBoxed(cpu, stack);
@@ -502,13 +348,32 @@ void resize_storage(StorageImpl* storage, size_t size) {
 
 int get_device() { return current_index; }
 void set_device(int index) { current_index = index; }
-void synchronize_device() { synchronize("synchronize"); }
-void complete_late_copies() { complete_copies(); }
+long get_stream(int device) { return current_streams[device]; }
+void set_stream(int device, long stream) { current_streams[device] = stream; }
+void synchronize_device() { Guard().synchronizeDevice(current_index); }
+long moved_bytes() { return state.moved_bytes; }
 long synchronizations_so_far() { return state.synchronized; }
 long allocated_bytes() { return state.bytes; }
 long peak_bytes() { return state.peak_bytes; }
 void reset_peak_bytes() { state.peak_bytes = state.bytes; }
-void count_launch(const char* name) { count_call(name, {}); }
+
+void count_launch(const char* name, long bytes) {
+  std::lock_guard lock(state.mutex);
+  state.launches[name]++;
+  state.moved_bytes += bytes;
+}
+
+// For work that is not an operator. Return the message of a race, or an empty string.
+const char* use_tensor(TensorImpl* tensor, bool writes, const char* name) {
+  thread_local std::string race;
+  use(*tensor, writes, name);
+  race = take_race();
+  return race.c_str();
+}
+
+void record_stream(TensorImpl* tensor, long stream) {
+  Guard().recordDataPtrOnStream(tensor->storage().data_ptr(), Guard::numbered(tensor->device(), stream));
+}
 
 // Call `report` with each name and its count, for the launches or for the synchronizations.
 void report_counts(bool launches, void (*report)(const char*, long)) {

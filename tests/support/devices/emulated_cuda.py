@@ -5,12 +5,13 @@ The device keeps these rules of CUDA:
 
 - an operator refuses tensors on two devices, and a generator of the CPU; ``numpy()`` refuses a tensor on a device;
 - after a non-blocking copy to pinned memory, the host reads garbage until it synchronizes;
+- a stream must wait for another before it uses what that one writes, or overwrites or frees what that one uses;
 - an event is not reached when it is first asked for;
 - each device has random numbers of its own;
 - gloo sends no CUDA tensors point to point. `strict_nccl` has the rules of NCCL.
 
-It counts launches, synchronizations and memory. It has no streams, and its kernels are the CPU's: it does not round
-as a GPU does, and it accepts dtypes that CUDA's kernels lack. The CPU's mixing kernel stands in for Triton's.
+It counts launches, synchronizations and memory. Its kernels are the CPU's: it does not round as a GPU does, and it
+accepts dtypes that CUDA's kernels lack. Triton's kernels run in its interpreter; see `triton_kernels`.
 """
 
 import ctypes
@@ -18,9 +19,8 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import cache
 from importlib import import_module
 from types import SimpleNamespace
 
@@ -28,35 +28,25 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from topokit_trainer.common.mixing.operators import MixingOperator
-
-from support.devices import build, strict_nccl
-from support.devices.strict_nccl import host_view
+from support.devices import strict_nccl, triton_kernels
+from support.devices.runtime import library
 
 NAME = "emulated CUDA device"
 MEMORY = 1 << 34  # bytes that a device claims to have
 
 
-@cache
-def _library() -> ctypes.CDLL:
-    library = ctypes.CDLL(str(build.library()))
-    for function in (library.synchronizations_so_far, library.allocated_bytes, library.peak_bytes):
-        function.restype = ctypes.c_long
-    return library
-
-
 def start(count: int) -> None:
     """Add `count` devices to this process, which must not have run a backward pass yet."""
     import_module("torch._dynamo")  # optimizers import it, and it would ask for more of CUDA if it found a device
-    _library().start(count)
+    library().start(count)
     _complete_torch_cuda(count)
     _complete_storages()
     strict_nccl.install()
     torch.cuda.default_generators = tuple(torch.Generator(f"cuda:{index}") for index in range(count))
     for generator in torch.cuda.default_generators:
-        _library().add_default_generator(ctypes.c_void_p(generator._cdata))
+        library().add_default_generator(ctypes.c_void_p(generator._cdata))
     dist.Logger.set_runtime_stats_and_log = _do_nothing  # DDP has no timer for this device
-    sys.modules["topokit_trainer.common.mixing.gpu_kernel"] = SimpleNamespace(mix_columns=_mix_columns)
+    triton_kernels.interpret()
     _forget_that_there_was_no_gpu()
 
 
@@ -69,6 +59,11 @@ class Counts:
 
     launches: Counter[str] = field(default_factory=Counter)
     synchronizations: Counter[str] = field(default_factory=Counter)
+    moved_bytes: int = 0  # the sum of all operands and results, as if there were no caches
+
+    def passes(self, size: int) -> float:
+        """Return the passes over `size` bytes of memory. A pass reads them and writes them, as a copy does."""
+        return self.moved_bytes / (2 * size)
 
 
 @contextmanager
@@ -82,7 +77,9 @@ def counted() -> Iterator[Counts]:
     counts = Counts()
     launches = _counts_so_far(launches=True)
     synchronizations = _counts_so_far(launches=False)
+    moved_bytes = library().moved_bytes()
     yield counts
+    counts.moved_bytes = library().moved_bytes() - moved_bytes
     counts.launches = _counts_so_far(launches=True) - launches
     counts.synchronizations = _counts_so_far(launches=False) - synchronizations
 
@@ -94,7 +91,7 @@ def _counts_so_far(launches: bool) -> Counter[str]:
     def report(name: bytes, count: int) -> None:
         counts[name.decode()] = count
 
-    _library().report_counts(launches, report)
+    library().report_counts(launches, report)
     return counts
 
 
@@ -106,11 +103,13 @@ class Event:
 
     def __init__(self, *_, **__) -> None:
         self._is_recorded = False
+        self._event = torch.Event("cuda")
 
     def record(self, stream=None) -> None:
+        self._event.record(stream or _current_stream())
         self._time = time.perf_counter()
         self._awaited = strict_nccl.QUEUE.awaited
-        self._synchronizations = _library().synchronizations_so_far()
+        self._synchronizations = library().synchronizations_so_far()
         self._was_asked = False
         self._is_recorded = True
 
@@ -119,17 +118,18 @@ class Event:
             return True
         if self._awaited is not None and not self._awaited.is_completed():
             return False
-        is_reached = self._was_asked or _library().synchronizations_so_far() > self._synchronizations
+        is_reached = self._was_asked or library().synchronizations_so_far() > self._synchronizations
         self._was_asked = True
         if is_reached:
-            _library().complete_late_copies()
+            self._event.query()
         return is_reached
 
     def synchronize(self) -> None:
-        _synchronize_stream()
+        _complete_awaited()
+        self._event.synchronize()
 
     def wait(self, stream=None) -> None:
-        pass
+        self._event.wait(stream or _current_stream())
 
     def elapsed_time(self, later: "Event") -> float:
         return 1e3 * (later._reached_at() - self._reached_at())
@@ -138,36 +138,45 @@ class Event:
         return self._time if self._awaited is None else max(self._time, self._awaited.ended_at)
 
 
-class Stream:
-    """All streams of a device are the same one."""
+class Stream(torch.Stream):
+    """Work is done at once, and stream_order.h checks that a GPU would do it in the same order."""
 
-    def __init__(self, device=None, *_, **__) -> None:
-        self.device = torch.device("cuda", _index_of(device))
+    def __new__(cls, device=None, priority=0, stream_id=None):
+        index = _index_of(device)
+        if stream_id is None:
+            return super().__new__(cls, torch.device("cuda", index))
+        return super().__new__(cls, stream_id, index, torch.autograd.DeviceType.CUDA.value)
 
     def synchronize(self) -> None:
-        _synchronize_stream()
+        _complete_awaited()
+        super().synchronize()
 
     def record_event(self, event: Event | None = None) -> Event:
         event = event or Event()
-        event.record()
+        event.record(self)
         return event
 
     def wait_event(self, event: Event) -> None:
-        pass
-
-    def wait_stream(self, stream: "Stream") -> None:
-        pass
+        event.wait(self)
 
 
-def _synchronize_stream() -> None:
+def _current_stream(device=None) -> Stream:
+    return Stream(device, stream_id=library().get_stream(_index_of(device)))
+
+
+def _set_stream(stream: Stream) -> None:
+    library().set_device(stream.device_index)
+    library().set_stream(stream.device_index, stream.stream_id)
+
+
+def _complete_awaited() -> None:
     if strict_nccl.QUEUE.awaited is not None:
         strict_nccl.QUEUE.awaited.complete()
-    _library().synchronize_device()
 
 
 def _synchronize_device() -> None:
     strict_nccl.QUEUE.complete_all()
-    _library().synchronize_device()
+    library().synchronize_device()
 
 
 def _do_nothing(*_, **__) -> None:
@@ -181,9 +190,9 @@ def _index_of(device) -> int:
 def _exchange_device(index: int) -> int:
     if index >= torch.cuda.device_count():
         raise RuntimeError("CUDA error: invalid device ordinal")
-    before = _library().get_device()
+    before = library().get_device()
     if index >= 0:
-        _library().set_device(index)
+        library().set_device(index)
     return before
 
 
@@ -192,10 +201,9 @@ def _properties(device=None) -> SimpleNamespace:
 
 
 def _complete_torch_cuda(count: int) -> None:
-    library = _library()
     vars(torch._C).update(
         _cuda_getDeviceCount=lambda: count,
-        _cuda_getDevice=lambda: library.get_device(),
+        _cuda_getDevice=lambda: library().get_device(),
         _cuda_setDevice=_exchange_device,
         _cuda_synchronize=_synchronize_device,
         _cuda_emptyCache=_do_nothing,
@@ -209,19 +217,19 @@ def _complete_torch_cuda(count: int) -> None:
         _maybe_exchange_device=_exchange_device,
         Event=Event,
         Stream=Stream,
-        current_stream=lambda device=None: Stream(device),
-        default_stream=lambda device=None: Stream(device),
-        stream=lambda stream: nullcontext(),
+        current_stream=_current_stream,
+        default_stream=lambda device=None: Stream(device, stream_id=0),
+        set_stream=_set_stream,
         is_current_stream_capturing=lambda: False,
         is_bf16_supported=lambda including_emulation=True: True,
         get_device_properties=_properties,
-        memory_allocated=lambda device=None: library.allocated_bytes(),
-        memory_reserved=lambda device=None: library.allocated_bytes(),
-        max_memory_allocated=lambda device=None: library.peak_bytes(),
-        reset_peak_memory_stats=lambda device=None: library.reset_peak_bytes(),
-        mem_get_info=lambda device=None: (MEMORY - library.allocated_bytes(), MEMORY),
+        memory_allocated=lambda device=None: library().allocated_bytes(),
+        memory_reserved=lambda device=None: library().allocated_bytes(),
+        max_memory_allocated=lambda device=None: library().peak_bytes(),
+        reset_peak_memory_stats=lambda device=None: library().reset_peak_bytes(),
+        mem_get_info=lambda device=None: (MEMORY - library().allocated_bytes(), MEMORY),
     )
-    Tensor.record_stream = _do_nothing
+    Tensor.record_stream = lambda tensor, stream: library().record_stream(tensor._cdata, stream.stream_id)
 
 
 def _complete_storages() -> None:
@@ -238,7 +246,7 @@ def _complete_storages() -> None:
     def resize_anywhere(storage, size):
         if not storage.is_cuda:
             return resize(storage, size)
-        _library().resize_storage(ctypes.c_void_p(storage._cdata), ctypes.c_size_t(size))
+        library().resize_storage(ctypes.c_void_p(storage._cdata), ctypes.c_size_t(size))
         return storage
 
     def restore(storage, location):
@@ -247,14 +255,6 @@ def _complete_storages() -> None:
     torch.UntypedStorage.clone = clone_anywhere
     torch.UntypedStorage.resize_ = resize_anywhere
     torch.serialization.register_package(1, _do_nothing, restore)
-
-
-def _mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, Tensor, Tensor]) -> None:
-    """Do what `gpu_kernel.mix_columns` does, in one launch."""
-    assert {tensor.device for tensor in (x, received, *edges)} == {out.device}
-    operator = MixingOperator(len(x), *(host_view(part).numpy() for part in edges))
-    host_view(out).copy_(operator.correction(host_view(x), host_view(received)))
-    _library().count_launch(b"mix_columns")
 
 
 def _forget_that_there_was_no_gpu() -> None:

@@ -12,7 +12,6 @@
 ``wait()`` blocks the host, because the device computes at once. See `host_runs_ahead` for a wait like a GPU's.
 """
 
-import ctypes
 import threading
 import time
 import zlib
@@ -28,18 +27,11 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import distributed_c10d as c10d
 
+from support.devices.runtime import host_view, use
+
 CPU = torch.device("cpu")
 LONGEST_WAIT = timedelta(seconds=80)  # so that a deadlock is reported before its test is stopped
 MISSING_DTYPES = (torch.int16, torch.uint16, torch.uint32, torch.uint64)
-
-
-def host_view(tensor: Tensor) -> Tensor:
-    """Return a CPU tensor on the memory of an emulated CUDA tensor. Its use is neither checked nor counted."""
-    if tensor.numel() == 0:
-        return torch.empty(tensor.shape, dtype=tensor.dtype)
-    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
-    memory = (ctypes.c_char * ((last + 1) * tensor.element_size())).from_address(tensor.data_ptr())
-    return torch.frombuffer(memory, dtype=tensor.dtype).as_strided(tensor.shape, tensor.stride())
 
 
 def _bytes_of(tensor: Tensor) -> Tensor:
@@ -71,6 +63,8 @@ class Operation(dist.Work):
         super().__init__()
         for tensor in (*inputs, *outputs):
             _check(tensor)
+        use(name, inputs, outputs)
+        self._launched = torch.cuda.current_stream().record_event()
         self.name = name
         self.ended_at = 0.0
         self._inputs = list(inputs)
@@ -102,6 +96,8 @@ class Operation(dist.Work):
         return self._ended.is_set()
 
     def wait(self, timeout: timedelta | None = None) -> bool:
+        self._launched.wait()
+        use(self.name, [], self._outputs)  # only the stream that waits may use the results
         if QUEUE.host_runs_ahead:
             QUEUE.awaited = self
         else:
@@ -109,9 +105,10 @@ class Operation(dist.Work):
         return True
 
     def get_future(self) -> torch.futures.Future:
-        future: torch.futures.Future = torch.futures.Future()
-        future.set_result(self._outputs)
+        future: torch.futures.Future = torch.futures.Future(devices=[torch.cuda.current_device()])
+        outputs = self._outputs
         self.wait()
+        future.set_result(outputs)
         return future
 
     def complete(self) -> None:

@@ -1,7 +1,6 @@
 """The GPU kernel for mixing rows. It reads each row and its neighbours once, and writes the change once.
 
-PyTorch's own operations make about ten passes over memory per neighbour. Triton comes with PyTorch's CUDA builds. If
-Triton is missing, or if the kernel's result differs from PyTorch's, mixing falls back to PyTorch's operations.
+PyTorch's own operations make about ten passes over memory per neighbour.
 """
 
 from __future__ import annotations
@@ -13,8 +12,9 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
+from topokit_trainer.common.fused import launch
+
 BLOCK = 1024  # the number of columns of one row that each Triton program handles
-OPTIONS = {"enable_fp_fusion": False}  # a fused multiply-add would round differently from the CPU's kernel
 
 
 @triton.jit  # type: ignore[untyped-decorator]
@@ -59,20 +59,7 @@ def mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, T
         `MixingOperator`.
     """
     rows, columns = x.shape
-    grid = (rows * triton.cdiv(columns, BLOCK),)  # use one grid axis, because CUDA limits the other axes to 65,535
     kind: Any = tl.float64 if out.dtype == torch.float64 else tl.float32
-    with torch.cuda.device_of(x):  # Triton launches on the current device, wherever the tensors are
-        _change_of_rows[grid](
-            x,
-            x.stride(0),
-            received if len(received) else x,
-            received.stride(0) if len(received) else 0,
-            out,
-            out.stride(0),
-            *edges,
-            rows,
-            columns,
-            KIND=kind,
-            WIDTH=BLOCK,
-            **OPTIONS,
-        )
+    received = received if len(received) else x
+    tensors = x, x.stride(0), received, received.stride(0), out, out.stride(0)
+    launch(_change_of_rows, rows * triton.cdiv(columns, BLOCK), *tensors, *edges, rows, columns, KIND=kind, WIDTH=BLOCK)

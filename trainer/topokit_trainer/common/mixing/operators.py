@@ -12,7 +12,7 @@ are distributed over ranks.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import lru_cache
 from types import ModuleType
 from typing import Any
@@ -23,6 +23,8 @@ from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
 from topokit.errors import how_to_install
+from topokit_trainer.common.batches import to_device
+from topokit_trainer.common.fused import checked_kernels
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import sum_type
 
@@ -81,33 +83,34 @@ class MixingOperator:
             )
             if not out.is_inference():
                 torch.autograd.graph.increment_version(out)  # the kernel wrote to `out` without autograd noticing
-        elif not (x.is_cuda and self._on_gpu(x, received, out, add=add)):
+        elif x.stride(1) == received.stride(1) == 1 and (kernels := gpu_kernel(x.device)):
+            self._on_gpu(kernels, x, received, out, add=add)
+        else:
             self._in_blocks(x, received, out, add=add)
 
-    def _on_gpu(self, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> bool:
-        """Mix with the Triton kernel, one block of columns at a time. Return False if the kernel cannot be used."""
-        contiguous = x.stride(1) == 1 and (not len(received) or received.stride(1) == 1)
-        mix_columns = _gpu_kernel(x.device) if contiguous else None
-        if mix_columns is None:
-            return False
-        kind = sum_type(x.dtype)
-        key = ("gpu", kind, x.device)
+    def edges_on(self, device: torch.device, dtype: torch.dtype) -> tuple[Tensor, ...]:
+        """Return the row pointers, the neighbours' indices and the weights, for a Triton kernel."""
+        key = ("gpu", dtype, device)
         if key not in self._kept:
-            arrays = self._indptr, self._index, self._weight
-            pointers, index, weight = (torch.from_numpy(np.ascontiguousarray(a)).to(x.device) for a in arrays)
-            self._kept[key] = pointers, index, weight.to(kind)
+            parts = torch.tensor(self._indptr), torch.tensor(self._index), torch.tensor(self._weight, dtype=dtype)
+            self._kept[key] = [to_device(part, device) for part in parts]
+        return tuple(self._kept[key])
+
+    def _on_gpu(self, kernels: ModuleType, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> None:
+        """Mix with the Triton kernel, one block of columns at a time."""
+        kind = sum_type(x.dtype)
+        edges = self.edges_on(x.device, kind)
         if not add and out.stride(1) == 1:
-            mix_columns(x, received, out, self._kept[key])
-            return True
+            kernels.mix_columns(x, received, out, edges)
+            return
         block = max(GPU_SCRATCH // self.rows, 1 << 12)
         scratch = torch.empty((self.rows, min(block, x.shape[1])), dtype=kind, device=x.device)
         store = Tensor.add_ if add else Tensor.copy_
         for first in range(0, x.shape[1], block):
             columns = slice(first, min(first + block, x.shape[1]))
             change = scratch[:, : columns.stop - first]
-            mix_columns(x[:, columns], received[:, columns], change, self._kept[key])
+            kernels.mix_columns(x[:, columns], received[:, columns], change, edges)
             store(out[:, columns], change)
-        return True
 
     def _in_blocks(self, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> None:
         """Mix with PyTorch operations, a block of columns at a time."""
@@ -199,24 +202,16 @@ def cpu_kernels() -> ModuleType | None:
     return kernels
 
 
-@lru_cache(maxsize=8)
-def _gpu_kernel(device: torch.device) -> Callable[..., None] | None:
-    """Return the Triton kernel if it compiles and matches PyTorch on a test input. Otherwise, warn and return None."""
-    try:
-        from topokit_trainer.common.mixing.gpu_kernel import mix_columns
+def gpu_kernel(device: torch.device) -> ModuleType | None:
+    """Return the module of the Triton kernel, or None if the device cannot use it."""
+    return checked_kernels("topokit_trainer.common.mixing.gpu_kernel", _trial, device, "mixing")
 
-        generator = torch.Generator().manual_seed(0)
-        values = torch.randn((5, 1500), generator=generator, dtype=torch.float64).to(device)
-        trial = MixingOperator(3, [0, 2, 2, 4], [1, 3, 0, 4], [0.25, 0.5, 0.125, 0.375])
-        pointers, index, weight = (torch.from_numpy(a).to(device) for a in (trial._indptr, trial._index, trial._weight))
-        expected, found = torch.empty_like(values[:3]), torch.full_like(values[:3], float("nan"))
-        trial._in_blocks(values[:3], values[3:], expected, add=False)
-        mix_columns(values[:3], values[3:], found, (pointers, index, weight))
-        difference = float((found - expected).abs().max())
-        obstacle = None if difference < 1e-12 else f"its results differ from PyTorch's by {difference:.1e}"
-    except Exception as error:  # compilation can raise any exception; fall back to PyTorch's operations
-        obstacle = (str(error) or type(error).__name__).splitlines()[0]
-    if obstacle is not None:
-        warn(f"mixing on {device} will take several times longer, because Triton cannot be used ({obstacle})")
-        return None
-    return mix_columns
+
+def _trial(kernels: ModuleType | None, device: torch.device) -> list[Tensor]:
+    values = torch.from_numpy(np.random.default_rng(0).standard_normal((5, 1500), np.float32)).to(device)
+    operator = MixingOperator(3, [0, 2, 2, 4], [1, 3, 0, 4], [0.3, 0.5, 0.1, 0.7])
+    if kernels is None:
+        operator._in_blocks(values[:3], values[3:], values[:3], add=True)
+    else:
+        operator._on_gpu(kernels, values[:3], values[3:], values[:3], add=True)
+    return [values]

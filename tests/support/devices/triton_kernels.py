@@ -1,0 +1,153 @@
+"""Triton's kernels without a GPU: in its interpreter on the emulated device, and compiled for real GPUs.
+
+The interpreter takes some milliseconds for each program, so inputs must be small.
+"""
+
+import os
+import re
+from collections import defaultdict
+from functools import cache, partial
+from importlib import import_module
+from importlib.util import find_spec
+from threading import Lock
+from types import SimpleNamespace
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor
+
+from topokit_trainer.common import fused
+
+from support.devices import build
+from support.devices.runtime import extent, host_view, library, use
+
+HAS_TRITON = find_spec("triton") is not None
+ARCHITECTURES = (80, 90)
+# PTX instructions that round differently from PyTorch's separate operations on a CPU.
+INEXACT = re.compile(r"\b(?:fma\.\w+\.f\d+|div\.full|\w+\.approx|\w+(?:\.\w+)?\.ftz)\b")
+
+needs_triton = pytest.mark.skipif(not HAS_TRITON, reason="needs Triton, which comes with PyTorch's CUDA builds")
+
+
+def without_triton():
+    """Return a context in which `checked_kernels` finds no kernels, and does not warn."""
+    return mock.patch.object(fused, "_load", return_value=None)
+
+
+class Launch:
+    """The loads and stores of one launch. Each must stay within one of the kernel's arguments."""
+
+    def __init__(self, arguments) -> None:
+        self.tensors = [each for each in arguments if isinstance(each, Tensor)]
+        assert {tensor.device for tensor in self.tensors} == {torch.device("cuda", torch.cuda.current_device())}
+        self.moved_bytes = 0
+        self._bounds = [(tensor.data_ptr(), tensor.data_ptr() + extent(tensor)) for tensor in self.tensors]
+        self._addresses = {False: defaultdict(list), True: defaultdict(list)}
+
+    def note(self, pointers, mask, *, writes: bool) -> None:
+        addresses = np.sort(pointers.data[np.broadcast_to(mask.data, pointers.data.shape).astype(bool)])
+        if not addresses.size:
+            return
+        width = max(pointers.get_element_ty().primitive_bitwidth // 8, 1)
+        first, last = int(addresses[0]), int(addresses[-1]) + width - 1
+        owners = [k for k, (start, stop) in enumerate(self._bounds) if start <= first and last < stop]
+        assert owners, "the kernel uses memory outside its arguments"
+        assert first % width == 0, "misaligned address"
+        self._addresses[writes][owners[0]] += first, last
+        self.moved_bytes += width * (1 + int(np.count_nonzero(np.diff(addresses))))
+
+    def used(self, *, writes: bool):
+        """Yield the part of each tensor that was written, or read."""
+        for index, addresses in self._addresses[writes].items():
+            tensor = self.tensors[index]
+            first, last = ((end(addresses) - tensor.data_ptr()) // tensor.element_size() for end in (min, max))
+            yield tensor.detach().view(-1)[first : last + 1] if tensor.is_contiguous() else tensor
+
+
+def interpret() -> None:
+    """Let this process run all kernels in the interpreter, as launches on the emulated device."""
+    if not HAS_TRITON:
+        without_triton().start()
+        return
+    from triton.runtime import JITFunction, interpreter
+
+    interpreted = cache(interpreter.InterpretedFunction)
+    builder = interpreter.interpreter_builder
+    lock = Lock()  # the interpreter's state is global
+
+    def load(launch, pointers, mask, *rest):
+        launch.note(pointers, mask, writes=False)
+        return type(builder).create_masked_load(builder, pointers, mask, *rest)
+
+    def store(launch, pointers, values, mask, *rest):
+        launch.note(pointers, mask, writes=True)
+        return type(builder).create_masked_store(builder, pointers, values, mask, *rest)
+
+    def run(kernel, *arguments, **options):
+        launch = Launch(arguments)
+        on_host = [host_view(each) if isinstance(each, Tensor) else each for each in arguments]
+        with lock, np.errstate(all="ignore"):
+            builder.create_masked_load = partial(load, launch)
+            builder.create_masked_store = partial(store, launch)
+            try:
+                interpreted(kernel.fn).run(*on_host, **options)
+            finally:
+                del builder.create_masked_load, builder.create_masked_store  # they keep the tensors alive
+        use(kernel.__name__, launch.used(writes=False), launch.used(writes=True))
+        library().count_launch(kernel.__name__.encode(), launch.moved_bytes)
+
+    JITFunction.run = run
+    JITFunction.__call__ = lambda kernel, *arguments, **options: interpreted(kernel.fn).rewrite()(*arguments, **options)
+    interpreter._patch_lang(import_module("triton.language.standard").zeros.fn)  # once, instead of in each inner call
+    interpreter.GridExecutor._init_args_hst = lambda _, arguments, options: (arguments, options)
+    interpreter.GridExecutor._restore_args_dev = lambda *_: None
+    interpreter._convert_float = _convert_bfloat16
+    interpreter.ReduceOps.min_max = _reduce_without_warnings(interpreter.ReduceOps.min_max)
+
+
+def _convert_bfloat16(values, source, target, rounding):
+    """Convert from or to float32 as a GPU does. The interpreter would truncate."""
+    assert {source.name, target.name} == {"bf16", "fp32"}
+    if source.name == "bf16":
+        return values.view(np.uint16).astype(np.uint32) << 16
+    return torch.tensor(values).bfloat16().view(torch.uint16).numpy()
+
+
+def _reduce_without_warnings(min_max):
+    quiet = {np.nanmin: np.fmin.reduce, np.nanmax: np.fmax.reduce}  # the first kind warns if all values are NaN
+
+    def reduce(self, values, val_reduce_op, idx_reduce_op=None):
+        return min_max(self, values, quiet.get(val_reduce_op, val_reduce_op), idx_reduce_op)
+
+    return reduce
+
+
+def compiled(module: str, trial) -> dict[tuple[str, int], list[str]]:
+    """Compile what ``trial(kernels, cpu)`` launches, and return the PTX by kernel and architecture. Nothing is run.
+
+    Call this in a process of its own, without the emulated device. It fails if a kernel would not round as a CPU does.
+    """
+    os.environ["TRITON_CACHE_DIR"] = str(build.PROJECT / "build" / "triton")
+    from triton.backends.compiler import GPUTarget
+    from triton.runtime import JITFunction, driver
+
+    codes = defaultdict(list)
+    compile_and_run = JITFunction.run
+
+    def compile_only(kernel, *arguments, warmup, **options):
+        for architecture in ARCHITECTURES:
+            gpu = SimpleNamespace(
+                get_current_device=partial(int, architecture),
+                get_current_stream=lambda _: 0,
+                get_current_target=partial(GPUTarget, "cuda", architecture, 32),
+            )
+            driver.set_active(gpu)
+            code = compile_and_run(kernel, *arguments, warmup=True, **options).asm["ptx"]
+            assert not INEXACT.search(code), f"{kernel.__name__} uses {sorted(set(INEXACT.findall(code)))}"
+            codes[kernel.__name__, architecture].append(code)
+
+    with mock.patch.object(JITFunction, "run", compile_only):
+        trial(import_module(module), torch.device("cpu"))
+    return dict(codes)
