@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from topokit.graphs.files import read_graph
     from topokit.matrix import MixingMatrix
     from topokit.names import as_schedule
-    from topokit.pictures import plot_comparison, plot_consensus, plot_graph, plot_spectra, plot_sweep
+    from topokit.pictures import plot_comparison, plot_consensus, plot_graph, plot_spectra, plot_sweep, plot_weights
     from topokit.planner import Plan, Plans, plan
     from topokit.recommender import Recommendation, recommend
     from topokit.schedule import Claims, Schedule
@@ -85,6 +85,7 @@ __all__ = [
     "plot_graph",
     "plot_spectra",
     "plot_sweep",
+    "plot_weights",
     "prove_exact_averaging",
     "read_graph",
     "recommend",
@@ -115,7 +116,7 @@ _HOMES = {
     "graphs.files": ("read_graph",),
     "matrix": ("MixingMatrix",),
     "names": ("as_schedule",),
-    "pictures": ("plot_comparison", "plot_consensus", "plot_graph", "plot_spectra", "plot_sweep"),
+    "pictures": ("plot_comparison", "plot_consensus", "plot_graph", "plot_spectra", "plot_sweep", "plot_weights"),
     "planner": ("Plan", "Plans", "plan"),
     "recommender": ("Recommendation", "recommend"),
     "schedule": ("Claims", "Schedule"),

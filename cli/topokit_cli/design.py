@@ -16,9 +16,10 @@ from topokit_cli.output import out
 from topokit_cli.places import advise_placing, on_machines, pinned_nodes, placed
 from topokit_cli.plans import numbered, show_plans
 from topokit_cli.rankings import print_ranking, ranked, show_ranking
-from topokit_cli.sources import check_schedule, noted, read_own_graph, topologies, write_schedule
+from topokit_cli.sources import check_schedule, noted, read_links, topologies, write_schedule
 
 if TYPE_CHECKING:
+    from topokit.graphs.links import Links
     from topokit.matrix import Graph
     from topokit.network import Network
     from topokit.recommender import Candidate, Recommendation
@@ -62,9 +63,9 @@ def design(options: DesignOptions) -> None:
     if options.step_time is not None:
         show_plans(options)
         return
-    graph = None
-    if options.graph is not None:
-        graph = read_own_graph(options.graph, options.nodes, options.directed)
+    directed = options.directed if options.directed or options.undirected else None
+    links = None if options.graph is None else read_links(options.graph, options.nodes, directed)
+    graph = None if links is None else links.merged()
     counts = read_label_counts(options.label_counts)
     nodes, network = _nodes_and_network(options, graph, counts)
     if counts is not None:
@@ -72,7 +73,7 @@ def design(options: DesignOptions) -> None:
         counts = counts.of_nodes(nodes, names)
     pinned = pinned_nodes(options.pin, nodes, network, None if counts is None else counts.names)
     ranking = ranked(nodes, options, network, pinned) if options.ranks else None
-    schedule = _schedule(nodes, options, graph, network, counts) if ranking is None else ranking.candidates[0].schedule
+    schedule = _schedule(nodes, options, links, network, counts) if ranking is None else ranking.candidates[0].schedule
     assert schedule is not None
     if options.place and counts is not None and not was_interrupted(schedule):
         schedule = placed_for_data(schedule, counts, options, pinned)
@@ -113,18 +114,29 @@ def _nodes_and_network(
 
 
 def _schedule(
-    nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None, counts: LabelCounts | None
+    nodes: int, options: DesignOptions, links: Links | None, network: Network | None, counts: LabelCounts | None
 ) -> Schedule:
     """Search for a schedule or build one, as the options ask."""
-    if graph is not None and network is not None:
-        from topokit.network.names import graph_by_name
-
-        graph = graph_by_name(graph, network)
+    if links is not None:
+        links = _prepared(links, options, network)
     if options.learn:
         from topokit_cli.learn import learned
 
-        return learned(nodes, options, graph, network, counts)
-    return noted(_made(nodes, options, graph, network), options.graph or str(options.topology))
+        return learned(nodes, options, None if links is None else links.merged(), network, counts)
+    return noted(_made(nodes, options, links, network), options.graph or str(options.topology))
+
+
+def _prepared(links: Links, options: DesignOptions, network: Network | None) -> Links:
+    """Give the user's links the numbers of the network's hosts, and print the notes that no schedule will hold."""
+    from topokit.network.names import graph_by_name
+
+    graph = links.merged()
+    graph.name = links.name
+    if options.learn or options.topology:
+        out.notes(str(options.graph), graph.graph["notes"])
+    elif links.rounds and network is not None:
+        refuse(str(options.network.given), "designing for a network needs one graph, but these links change by round")
+    return links if network is None else replace(links, graph=graph_by_name(graph, network))
 
 
 def _for_terminal(options: DesignOptions) -> bool:
@@ -177,19 +189,21 @@ def _report(schedule: Schedule, options: DesignOptions, ranking: Recommendation 
         out.advise("to create the best schedule directly, run", _command(ranking.candidates[0]))
 
 
-def _made(nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None) -> Schedule:
+def _made(nodes: int, options: DesignOptions, links: Links | None, network: Network | None) -> Schedule:
     """Design the schedule of the named topology, or apply weights to the user's graph."""
     weighted = dict(options.weight_options)
     if weighted and network is not None and not options.place:
         weighted |= {"network": network, "message_bytes": options.network.model_size}
     if options.topology is None:
-        assert graph is not None
-        return topokit.design_graph(graph, options.weights, weight_options=weighted)
+        from topokit.designer import design_links
+
+        assert links is not None
+        return design_links(links, options.weights, weighted)
     from topokit.topologies.own import find_topology
 
     given = find_topology(options.topology)[0].read_parameters([*options.param, *_active(nodes, options)])
-    if graph is not None:
-        given["graph"] = graph
+    if links is not None:
+        given["graph"] = links.graph
     if options.packs_trees and network is not None:
         given |= {"network": network, "message_bytes": options.network.model_size}
     given |= {"weights": options.weights, "weight_options": weighted, "seed": options.seed}

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from fractions import Fraction
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -122,8 +123,8 @@ def _as_fractions(W: MixingMatrix, mixing: Mixing, error: float) -> MixingMatrix
     values, where = np.unique(W.weight, return_inverse=True)
     fractions = []
     for value in values.tolist():
-        fraction = Fraction(value).limit_denominator(largest)
-        if not fraction or abs(value) > largest or abs(fraction - value) > tolerance:
+        fraction = _nearest_fraction(value, largest)
+        if not fraction or abs(value) > largest or abs(float(fraction) - value) > tolerance:
             return None
         fractions.append(fraction)
     over, under = np.array([fraction.as_integer_ratio() for fraction in fractions])[where].T
@@ -131,8 +132,18 @@ def _as_fractions(W: MixingMatrix, mixing: Mixing, error: float) -> MixingMatrix
     if mixing_fault(exact, mixing) is not None:
         return None
     pairs = zip(values.tolist(), fractions, strict=True)
-    changed = [f"{value:.8g} as {fraction}" for value, fraction in pairs if Fraction(f"{value:.12g}") != fraction]
+    changed = [f"{value:.8g} as {fraction}" for value, fraction in pairs if _as_typed(value) != fraction]
     return replace(exact, note=f"weights were read as fractions, such as {changed[0]}") if changed else exact
+
+
+@lru_cache(maxsize=4096)  # the rounds of a long sequence repeat a few weights
+def _nearest_fraction(value: float, largest_denominator: int) -> Fraction:
+    return Fraction(value).limit_denominator(largest_denominator)
+
+
+@lru_cache(maxsize=4096)
+def _as_typed(value: float) -> Fraction:
+    return Fraction(f"{value:.12g}")
 
 
 def _with_exact_sums(W: MixingMatrix, mixing: Mixing) -> MixingMatrix | None:
