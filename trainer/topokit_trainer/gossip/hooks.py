@@ -114,6 +114,7 @@ class _TrainingSteps:
         self._has_rivals = False  # whether another optimizer has stepped the same parameters
         self._takes_turns = False  # whether the given optimizer has stepped after that, and so was not replaced
         self._is_stepping = False
+        self._has_acted = False  # in the present step
         self._seen: WeakSet[Optimizer] = WeakSet()
         self._hooks_of_leader = hooks.enter_context(ExitStack())
         self._follow(given)
@@ -161,10 +162,13 @@ class _TrainingSteps:
         return self._has_led or self.taken >= PATIENCE  # an inner loop may precede the given optimizer's first step
 
     def _before(self, *_: Any) -> None:
-        self._act(self._leader)
+        # Both hooks run twice if a subclass calls the step of its base class.
+        if not self._has_acted:
+            self._act(self._leader)
+            self._has_acted = True
 
     def _after(self, *_: Any) -> None:
-        # The hook runs twice if a subclass calls the step of its base class.
+        self._has_acted = False
         is_due = self._is_stepping and not self._acts_before
         self._is_stepping = False
         self._has_led = True
