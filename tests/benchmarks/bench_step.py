@@ -9,6 +9,7 @@ Hosts are network namespaces (root is needed). They share no memory, and each ke
 
     fast    two hosts train a GPT of 4.8 million parameters, on links at which DDP takes about 1.3 steps
     slow    the same, at about 3.5 steps
+    sgd     the same with SGD instead of AdamW, for gossip with mixed momentum
     eight   eight hosts at about 5 steps; they sleep in place of most computation, which hides the codecs' CPU time
     racks   the same hosts in two racks; the limited link is between the racks, and the hosts' own are ten times faster
     memory  the peak memory of the hook beyond DDP's, with 124 million parameters
@@ -51,6 +52,7 @@ from step_variants import (
     ASYNCHRONOUS,
     DDP,
     DECENT_DP,
+    MOMENTUM,
     SITES,
     VARIANTS,
     Loss,
@@ -178,6 +180,7 @@ def _show_hosts(given: argparse.Namespace) -> None:
         else:
             cluster = step_hosts.CLUSTERS[part]
             ways = [way for way in given.ways or cluster.ways if peers or way != DECENT_DP]
+            ways = [way for way in ways if way in cluster.ways or way not in MOMENTUM]  # these need SGD
             job = step_hosts.Job(ways, given.turns or cluster.turns, given.buckets or step_hosts.BUCKETS, peers)
             lines = step_hosts.report(cluster, job, given.mbit)
         print(f"\n{part}: " + "\n".join(lines), flush=True)

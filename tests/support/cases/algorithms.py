@@ -80,6 +80,7 @@ CASES: dict[str, dict[str, Any]] = {
     "dsgd, int8 with mixed momentum": {"order": "cta", "momentum_mixing": "mixed", "message_dtype": "int8"},
     "dsgd, bfloat16": {"message_dtype": "bfloat16"},
     "dsgd, mixed momentum": {"momentum_mixing": "mixed"},
+    "dsgd, awc with mixed momentum": {"order": "awc", "momentum_mixing": "mixed"},
     "dsgd, cta with mixed momentum": {"order": "cta", "momentum_mixing": "mixed", "local_steps": 3},
     "dsgd, quasi-global momentum": {"momentum_mixing": "quasi-global", "nesterov": True},
     "dsgd, cta with quasi-global momentum": {"order": "cta", "momentum_mixing": "quasi-global"},

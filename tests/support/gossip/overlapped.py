@@ -108,6 +108,9 @@ def with_max_norm(accumulation):
 class OwnSgd(torch.optim.SGD):
     """An optimizer that only adds to the weights, but is not PyTorch's."""
 
+    def step(self):
+        super().step()  # which runs the hooks a second time
+
 
 class DualAveraging(torch.optim.Optimizer):
     """Computes the weights from the sum of all gradients."""

@@ -131,6 +131,10 @@ def dsgd(run: ByHand) -> np.ndarray:
 
     for step in range(run.steps):
         W = run.matrix(step)
+        if (order, mixing) == ("awc", "mixed"):
+            run.momentum = mixed(W, run.momentum)
+            X = run.outer_step(run.update(mixed(W, X), run.gradients(X, step), step), step)
+            continue
         if run.begins(step):
             before, passed = X, 0.0
             X = mixed(W, X) if order == "cta" else X

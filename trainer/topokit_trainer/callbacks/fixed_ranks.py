@@ -67,8 +67,9 @@ class FixedRanks(Driver[GossipMixer]):
         if not _is_alone():
             refuse_schedule_free(stateful().values())
         self._has_trigger = options.get("trigger") not in (None, "none")
-        # Only a trigger gets the optimizers, so that the mixer refuses TELEPORTATION: a trainer has no inactive ranks.
-        optimizers = [each for each in stateful().values() if self._has_trigger and isinstance(each, Optimizer)]
+        # Without the optimizers, the mixer refuses TELEPORTATION: a trainer has no inactive ranks.
+        needs_them = self._has_trigger or options.get("momentum_mixing", "local") != "local"
+        optimizers = [each for each in stateful().values() if needs_them and isinstance(each, Optimizer)]
         mixer = GossipMixer(model, schedule, optimizer=optimizers, **fixed_rank_options(options))
         if mixer.is_asynchronous:
             raise InputError(ONLY_IN_A_LOOP)

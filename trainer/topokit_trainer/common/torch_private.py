@@ -96,6 +96,18 @@ def scale_each_(tensors: Sequence[Tensor], factor: float) -> None:
         torch._foreach_mul_(list(tensors), factor)
 
 
+def add_each_(targets: Sequence[Tensor], sources: Sequence[Tensor], factor: float) -> None:
+    """Add a multiple of each source to its target. On a GPU, this launches few kernels instead of one per tensor."""
+    if targets:
+        torch._foreach_add_(list(targets), list(sources), alpha=factor)
+
+
+def zero_each_(tensors: Sequence[Tensor]) -> None:
+    """Fill tensors with zeros. On a GPU, this launches few kernels instead of one per tensor."""
+    if tensors:
+        torch._foreach_zero_(list(tensors))
+
+
 def persistent_buffers(module: nn.Module) -> list[Tensor]:
     """Return the module's own buffers that its ``state_dict`` has."""
     return [x for name, x in module.named_buffers(recurse=False) if name not in module._non_persistent_buffers_set]

@@ -26,6 +26,7 @@ from topokit_trainer.gossip.asynchronous import AsynchronousGroup
 from topokit_trainer.gossip.counting import FixedGroup
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.handover import optimizers_of
+from topokit_trainer.gossip.momentum import GROUPS, MomentumBuffers
 from topokit_trainer.gossip.ranks import on_working_links, ranks_of
 from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.gossip.split_group import SplitGroup
@@ -94,6 +95,10 @@ class GossipMixer(Mixer[FixedGroup]):
     optimizer : Optimizer or list of Optimizer, optional
         The optimizers that train the model. TELEPORTATION hands their ``state``, and the numbers in their parameter
         groups, to the next `active` ranks. A trigger uses the learning rate of the first group in the last step.
+    momentum_mixing : {"local", "mixed", "quasi-global"}
+        How plain gossip shares the momentum of `optimizer`, which must then be ``torch.optim.SGD``. ``"mixed"``
+        averages it with the parameters, which doubles the bytes; `start` sends that of the previous step.
+        ``"quasi-global"`` computes it from the change of this rank's model, and keeps two more float32 copies.
     master_weights : iterable of Tensor, dict or callable, optional
         The optimizer's own copies of the parameters, if it keeps any, such as float32 master weights. The mixer
         averages these copies, and writes the result to the model too. Pass a list in the order of the parameters, a
@@ -163,11 +168,19 @@ class GossipMixer(Mixer[FixedGroup]):
         trigger: str | None = None,
         acid: bool = False,
         optimizer: Optimizer | Sequence[Optimizer] | None = None,
+        momentum_mixing: str = "local",
         master_weights: MasterWeights | None = None,
         split_batch: bool = False,
     ) -> None:
         settings = Settings.of(
-            every, outer, compressor, split_batch, trigger=trigger, acid=acid, message_dtype=message_dtype
+            every,
+            outer,
+            compressor,
+            split_batch,
+            trigger=trigger,
+            acid=acid,
+            message_dtype=message_dtype,
+            momentum_mixing=momentum_mixing,
         )
         optimizers = optimizers_of(optimizer)
         tensors = ModelTensors(model)
@@ -185,18 +198,22 @@ class GossipMixer(Mixer[FixedGroup]):
         group = self._group_for(world, replica, optimizers, broadcast=broadcast, consensus_step=consensus_step)
         super().__init__(replica, group)
         if self.size > 1:
-            replica.training.begin(optimizers if isinstance(group, TeleportGroup | TriggeredGroup) else ())
+            uses_optimizers = isinstance(group, TeleportGroup | TriggeredGroup) or momentum_mixing in GROUPS
+            replica.training.begin(optimizers if uses_optimizers else ())
 
     def _group_for(self, world: World, replica: Replica, optimizers: list[Optimizer], **options: Any) -> FixedGroup:
         """Create the group of the method that the schedule and the settings select."""
         settings = replica.settings
         lr = None if settings.trigger is None else LearningRate(optimizers)  # a single rank checks them too
+        buffers = MomentumBuffers(optimizers, replica) if settings.momentum_mixing in GROUPS else None
         if self.schedule is None:
             return FixedGroup(world, None, replica)
         if self.is_asynchronous:
             return AsynchronousGroup(world, self.schedule, replica, broadcast=options["broadcast"])
         if self.schedule.kind == "teleport":
             return TeleportGroup(world, self.schedule, replica, optimizers, **options)
+        if buffers is not None:
+            return GROUPS[settings.momentum_mixing](world, self.schedule, replica, buffers, **options)
         if lr is not None:
             return TriggeredGroup(world, self.schedule, replica, lr, **options)
         if settings.split_batch:
@@ -425,8 +442,8 @@ class GossipMixer(Mixer[FixedGroup]):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this rank's result of `state_dict`. Load the model after creating the mixer, before or after this.
 
-        This warns if another rank saved the state, or if ``every``, ``message_dtype``, the trigger, the outer learning
-        rate, the outer momentum or the overlap differs from the saved run.
+        This warns if another rank saved the state, or if ``every``, ``message_dtype``, ``momentum_mixing``, the
+        trigger, the outer learning rate, the outer momentum or the overlap differs from the saved run.
 
         Raises
         ------

@@ -27,6 +27,10 @@ TYPICAL_NODES = 4
 MOST_NODES = 16_384  # a topology that exists for no smaller number of nodes is a mistake
 TRIED_SIZES = 8  # the number of schedules that are built before a combination is refused
 NEEDS_PAIRS = "acid=True needs a pairwise schedule, such as 'pairwise:graph=ring,rate=1'"
+NEEDS_ROUNDS = (
+    "momentum_mixing= does not work on {}; remove it, or use a schedule in whose rounds all ranks gossip, such as "
+    "'one-peer-exponential'"
+)
 ONLY_IN_A_LOOP = (
     "asynchronous gossip needs GossipMixer or gossip() in your own loop. Callbacks and elastic runs do not support it, "
     "because their ranks log, evaluate and save after common steps"
@@ -51,7 +55,7 @@ class Combination:
     kind: str | None = None
 
     def require_overlap(self) -> None:
-        """Raise `InputError` if the method that the schedule or a trigger selects has no ``start`` and ``finish``."""
+        """Raise `InputError` if the method that the schedule and settings select has no ``start`` and ``finish``."""
         if self.kind == "pairwise":
             raise InputError(
                 "asynchronous gossip already runs in the background; call mix() after each optimizer step, instead of "
@@ -66,6 +70,11 @@ class Combination:
             raise InputError(
                 "trigger= works only with mix(), as all compressed gossip does; replace start() and finish() with "
                 "mix(), or remove overlap=True"
+            )
+        if self.settings.momentum_mixing == "mixed" and self.settings.every > 1:
+            raise InputError(
+                "mixed momentum cannot overlap several steps, during which the momentum that was sent decays; remove "
+                "every=, use mix() instead of start() and finish(), or pass momentum_mixing='quasi-global'"
             )
 
 
@@ -113,6 +122,8 @@ def combine(
                 "message_dtype= needs rounds in which all ranks average their own models, such as those of "
                 f"'one-peer-exponential'; to send fewer bytes on {schedule.name}, {fewer}"
             )
+        if settings.momentum_mixing != "local" and schedule.kind in ("pairwise", "teleport"):
+            raise InputError(NEEDS_ROUNDS.format(schedule.name))
         if schedule.kind == "pairwise":
             _require_asynchronous(settings, has_mesh=has_mesh)
         elif settings.acid:
@@ -143,6 +154,8 @@ def combine(
 def _way_on_ranks(settings: Settings, *, along_trees: bool) -> Way:
     if settings.acid and along_trees:
         raise InputError(NEEDS_PAIRS)
+    if settings.momentum_mixing != "local":
+        _require_shared_momentum(settings, along_trees=along_trees)
     if settings.message_dtype is not None:
         _require_plain_gossip(settings, along_trees=along_trees)
     if settings.trigger is not None:
@@ -156,6 +169,22 @@ def _way_on_ranks(settings: Settings, *, along_trees: bool) -> Way:
         settings.outer.require_whole()
     _require_weighted_mean(settings, way)
     return way
+
+
+def _require_shared_momentum(settings: Settings, *, along_trees: bool) -> None:
+    """Refuse `momentum_mixing` with any method but plain gossip."""
+    if settings.outer is not None:
+        raise InputError(
+            "momentum_mixing= works neither with outer steps nor with split_batch=True; remove it. To mix the outer "
+            "momentum, pass outer=OuterStep('gossip-diloco', mix_momentum=True)"
+        )
+    if along_trees:
+        raise InputError(NEEDS_ROUNDS.format("trees"))
+    if settings.compressor is not None or settings.trigger is not None:
+        raise InputError(
+            "momentum_mixing= works with neither compressor= nor trigger=; to send fewer bytes, pass "
+            "message_dtype='int8' instead"
+        )
 
 
 def _require_plain_gossip(settings: Settings, *, along_trees: bool) -> None:

@@ -19,8 +19,11 @@ from topokit_trainer.mixer.agreement import plain
 LOCAL_STEPS = 30  # the default number of local steps between two outer steps
 EVERY = "number of local steps"
 # A resumed run may change these settings, because the saved tensors keep their meaning.
-ADJUSTABLE = frozenset({EVERY, "outer lr", "outer momentum", "outer overlap", "trigger", "message_dtype"})
+ADJUSTABLE = frozenset(
+    {EVERY, "outer lr", "outer momentum", "outer overlap", "trigger", "message_dtype", "momentum_mixing"}
+)
 MESSAGE_DTYPES = ("int8", "bfloat16")
+MOMENTUM_MIXINGS = ("local", "mixed", "quasi-global")
 
 
 @dataclass(frozen=True)
@@ -44,6 +47,7 @@ class Settings:
     trigger: Trigger | None = None
     acid: bool = False
     message_dtype: str | None = None
+    momentum_mixing: str = "local"
     momentum_floor: float = field(default=0.0, compare=False)  # of short rounds; only a split batch's plan sets it
 
     def __post_init__(self) -> None:
@@ -51,6 +55,10 @@ class Settings:
             raise InputError(
                 f"message_dtype is {self.message_dtype!r}; it must be 'int8', 'bfloat16', or None for the dtype of the "
                 "parameters"
+            )
+        if self.momentum_mixing not in MOMENTUM_MIXINGS:
+            raise InputError(
+                f"momentum_mixing is {self.momentum_mixing!r}; it must be 'local', 'mixed' or 'quasi-global'"
             )
         if self.outer is not None:
             self.outer.check_pace(self.every)
@@ -75,6 +83,7 @@ class Settings:
         trigger: str | None = None,
         acid: bool = False,
         message_dtype: object = None,
+        momentum_mixing: str = "local",
     ) -> Settings:
         """Return the settings for a user's arguments, or raise `InputError`."""
         adapts = bool(split_batch) and every is None and outer is None
@@ -88,7 +97,7 @@ class Settings:
         parsed = None if trigger in (None, "none") else parse_trigger(str(trigger), "trigger")
         dtype = None if message_dtype is None else str(message_dtype).removeprefix("torch.")
         every = positive("every", every, "steps")
-        return cls(every, step, compressor, bool(split_batch), adapts, parsed, bool(acid), dtype)
+        return cls(every, step, compressor, bool(split_batch), adapts, parsed, bool(acid), dtype, momentum_mixing)
 
     @property
     def needs_state(self) -> bool:
@@ -112,6 +121,7 @@ class Settings:
         values["split_batch"] = self.split_batch
         values["trigger"] = None if self.trigger is None else str(self.trigger)
         values["message_dtype"] = self.message_dtype
+        values["momentum_mixing"] = self.momentum_mixing
         return {name: plain(value) for name, value in values.items()}
 
     def _normalized_compressor(self) -> str | None:

@@ -109,6 +109,11 @@ class Training:
         self._warns = False
         self.missed.end()
 
+    @property
+    def is_mixed(self) -> bool:
+        """Whether the optimizers' present steps are meant to be followed by this replica's rounds."""
+        return not (self.paused or self.suspended or self._is_superseded)
+
     def call_before_next_step(self, callback: Callable[[], None]) -> None:
         """Run the method `callback` once, before the next step of any optimizer, if its object still exists."""
         self._on_next_step.append(WeakHook(callback))
@@ -224,7 +229,7 @@ class Training:
 
     def _after_backward(self, _: Tensor) -> None:
         """Until the mixer is first called, look for weights that change without any optimizer's ``step``."""
-        if not self._warns or self.paused or self.suspended or self._is_superseded or self.optimizers():
+        if not self._warns or not self.is_mixed or self.optimizers():
             return
         if self._passes % (PATIENCE // 2) == 0 and (watched := _changed_only_by_steps(self._tensors)):
             self._samples.add(digest(sample_of(watched)))

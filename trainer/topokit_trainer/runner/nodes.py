@@ -138,12 +138,24 @@ class Nodes(RoundEngine):
         if self.optimizer.needs_closure:
             self._descend_by_closures(step)
             return
+        self._compute_final_gradients(step)
+        self.apply_gradients()
+
+    def descend_while_mixing(self, step: int, others: Sequence[Tensor]) -> None:
+        """Mix the parameters and the stacks `others` while the gradient is computed, and step from the mixed values."""
+        overlap = self._overlap = Overlap(self, step, others)
+        self._compute_final_gradients(step)
+        overlap.finish()
+        self._rolled_back()
+        self.apply_gradients()
+
+    def _compute_final_gradients(self, step: int) -> None:
+        """Compute the gradients, and once more if the last round has been repeated meanwhile."""
         losses = self.losses
         self.compute_gradients(step)
         if self._rolled_back():
             self.losses = losses
             self.compute_gradients(step)
-        self.apply_gradients()
 
     def _descend_by_closures(self, step: int) -> None:
         self._rolled_back()
@@ -182,10 +194,9 @@ class Nodes(RoundEngine):
     def mix(self, round_number: int, *others: Sequence[Tensor]) -> None:
         """Average with the neighbours of one round: X <- W X. The stacks in `others` are mixed in the same messages."""
         tensors = [*self.parameters, *(tensor for stack in others for tensor in stack)]
-        roundings = self.roundings and self.roundings * (len(tensors) // len(self.roundings))
 
         def act() -> None:
-            with self.measured(), self.start_rounded(self.plans(round_number), tensors, roundings) as under_way:
+            with self.measured(), self.start_rounded(self.plans(round_number), tensors, self.roundings) as under_way:
                 under_way.add_to(tensors)
 
         self.run_round(act, tensors)
@@ -272,17 +283,18 @@ class Overlap:
     """A gossip round that overlaps with the optimizer step.
 
     `finish` adds the round's change, sum_j w_ij (x_j - x_i), computed from the values at the start of the round.
-    Because the change is added after the optimizer step, the step still sees the unmixed x. The result is
+    If the change is added after the optimizer step, the step still sees the unmixed x. The result is
     ``x+ = W x - eta u(x)`` for every optimizer, even one whose step depends on the parameters, as with weight decay.
     """
 
-    def __init__(self, nodes: Nodes, round_number: int) -> None:
+    def __init__(self, nodes: Nodes, round_number: int, others: Sequence[Tensor] = ()) -> None:
         self.nodes, self.measure, self.round_number = nodes, nodes.measure, round_number
+        self._tensors = [*nodes.parameters, *others]
         self.begin()
 
     def begin(self) -> None:
         """Send the current parameters."""
-        self.start: Sequence[Tensor] = self.nodes.parameters
+        self.start: Sequence[Tensor] = self._tensors
         self.world: World | None = None  # the ranks that the messages were sent to
         if self.nodes.recovery is None:
             self._send(keep=True)
@@ -301,7 +313,7 @@ class Overlap:
     def finish(self) -> None:
         """Wait for the neighbours' parameters, and add the round's change to the local parameters."""
         self.nodes._overlap = None
-        self.nodes.run_round(self._finish, self.nodes.parameters)
+        self.nodes.run_round(self._finish, self._tensors)
 
     @torch.no_grad()
     def _finish(self) -> None:
@@ -309,8 +321,9 @@ class Overlap:
         if self.world is not nodes.world:
             self._send()  # some of the original receivers were lost
         with self._under_way as under_way:
-            under_way.add_to(nodes.parameters)
+            under_way.add_to(self._tensors)
             if self.measure:
                 mixed = [values.clone() for values in self.start]
                 under_way.add_to(mixed)
-                nodes._note_contraction(nodes._distance(self.start), nodes._distance(mixed))
+                count = len(nodes.parameters)
+                nodes._note_contraction(nodes._distance(self.start[:count]), nodes._distance(mixed[:count]))

@@ -343,7 +343,7 @@ def test_optimizers_that_do_not_fit_are_refused(algorithm, changes, words):
 @pytest.mark.parametrize(
     ("name", "changes", "words"),
     [
-        ("dsgd, mixed momentum", {"order": "awc"}, "mixed needs --order 'atc' or 'cta': 'awc' sends before"),
+        ("dsgd, mixed momentum", {"order": "awc", "local_steps": 2}, "mixed needs --order 'atc' or 'cta': 'awc' sends"),
         ("dsgd, mixed momentum", {"momentum": 0.0}, "mixed needs --optimizer sgd with --momentum above 0; .*stacked"),
         ("dsgd, outer steps", {"local_steps": 4}, "--outer-every must be a multiple of --local-steps 4"),
         ("choco-sgd, low rank", {"compress_by": "model"}, "^--compressor low-rank .* needs --compress-by tensor$"),

@@ -127,9 +127,13 @@ class RoundEngine:
         keep: bool = False,
         mark: bool = False,
     ) -> RoundUnderWay:
-        """Like `start`, but send each tensor with its rounding, if there are any. Finish the round with `add_to`."""
+        """Like `start`, but send each tensor with its rounding, if there are any. Finish the round with `add_to`.
+
+        Further tensors, such as the momentum, may follow the parameters' stacks, and are rounded like them.
+        """
         if roundings is None:
             return self.start((plan, tensors), keep=keep, mark=mark)
+        roundings = list(roundings) * (len(tensors) // len(roundings))
         messages = [rounding.encode(x.detach()) for rounding, x in zip(roundings, tensors, strict=True)]
         return self.start_encoded(plan, messages, roundings, mark=mark)
 

@@ -155,6 +155,41 @@ class ParameterRows:
         copy_each_(gaps, values)
 
 
+class StateRows:
+    """One value for each value of `ParameterRows`, initially zero. With `wide`, the dtype is at least float32.
+
+    Attributes
+    ----------
+    stacks : list of Tensor
+        The rows.
+    places : dict
+        For each parameter, a view of its values in the rows, like `Slot.place`.
+    """
+
+    def __init__(self, layout: ParameterRows, *, wide: bool = False) -> None:
+        self._wide = wide
+        self._allocate(layout)
+
+    def _allocate(self, layout: ParameterRows) -> None:
+        self.layout = layout
+        self.stacks = [
+            torch.zeros_like(x, dtype=torch.promote_types(x.dtype, torch.float32) if self._wide else None)
+            for x in layout.stacks
+        ]
+        self.places: dict[Tensor, Tensor] = {}
+        for slot in layout.slots:
+            values = _own_storage(self.stacks[slot.stack][0, slot.columns])
+            self.places[slot.parameter] = values.as_strided(slot.place.shape, slot.place.stride())
+
+    def follow(self, layout: ParameterRows) -> None:
+        """Keep the values in a new layout, as after a layer was unfrozen."""
+        if layout is not self.layout:
+            old = self.places
+            self._allocate(layout)
+            kept = [parameter for parameter in self.places if parameter in old]
+            copy_each_([self.places[p] for p in kept], [old[p] for p in kept])
+
+
 def _require_values(trained: list[nn.Parameter]) -> None:
     if not trained:
         raise InputError("there are no parameters to average: none has requires_grad set")

@@ -9,14 +9,8 @@ x_i is the model of node i, u(x) the update direction of its optimizer, eta the 
 With H local steps, there are H optimizer steps between two rounds. CTA's first round comes before the first step, and
 mixes the initial models. With ``--message-dtype``, W x stands for x + (W - I) Q(x), where Q rounds.
 
-SGD's momentum is either local to each node or shared. Mixed momentum (DmSGD) is sent in the same messages as the
-parameters. With m the momentum buffer, beta the momentum and g the gradient at x, ATC computes
-
-    m+ = W (beta m + g),  x+ = W (x - eta (beta m + g))
-
-With CTA, the step starts from W m and W x. The parameters move along the new momentum, as in PyTorch's SGD. (Another
-form of the method, x+ = W (x - eta m), uses the old momentum, which lags by one step.) Quasi-global momentum is in
-`topokit_trainer.runner.algorithms.momentum`.
+SGD's momentum is either local to each node or shared; see `topokit_trainer.common.momentum`. With mixed momentum, the
+step of CTA starts from W m and W x.
 
 X. Lian et al., Can decentralized algorithms outperform centralized algorithms? NeurIPS 2017 (D-PSGD).
 B. Ying et al., Exponential graph is provably efficient for decentralized deep training, NeurIPS 2021 (one-peer rounds,
@@ -50,9 +44,10 @@ class Dsgd(Configured):
     def __init__(self, config: TrainConfig) -> None:
         super().__init__(config)
         self.order, self.mixed = config.order, config.momentum_mixing == "mixed"
-        if self.mixed and self.order == "awc":
+        if self.mixed and self.order == "awc" and self.local_steps > 1:
             raise InputError(
-                "--momentum-mixing mixed needs --order 'atc' or 'cta': 'awc' sends before the new momentum is computed"
+                "with --local-steps, --momentum-mixing mixed needs --order 'atc' or 'cta': 'awc' sends before the "
+                "steps, during which that momentum decays"
             )
         self.under_way: Overlap | None = None
 
@@ -81,6 +76,9 @@ class Dsgd(Configured):
 
         CTA mixes before the round's first local step, and ATC after its last. AWC communicates during the local steps.
         """
+        if self.mixed and self.order == "awc":
+            nodes.descend_while_mixing(step, momentum_buffers(nodes))
+            return
         round_number = step // self.local_steps
         if step % self.local_steps == 0:
             if self.order == "cta":

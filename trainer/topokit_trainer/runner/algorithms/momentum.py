@@ -11,11 +11,10 @@ from torch import Tensor, nn
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.mixing.consensus import node_mean, sum_type
+from topokit_trainer.common.momentum import BUFFER, update_quasi_global_
 from topokit_trainer.runner.algorithms.algorithm import Algorithm
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.nodes import Nodes
-
-BUFFER = "momentum_buffer"  # the key of the momentum in the state of torch's optimizers
 
 
 class Wrapper:
@@ -29,19 +28,7 @@ class Wrapper:
 
 
 class QuasiGlobalMomentum(Wrapper):
-    """D-SGD whose momentum tracks a node's total parameter change, including mixing (QG-DSGDm).
-
-    With beta the momentum of SGD, eta its learning rate and g the gradient (and weight decay), in its ATC form:
-
-        x+ = W (x - eta (beta m + g))
-        m+ = beta m + (1 - beta) (x - x+) / eta,  from m = 0
-
-    The orders AWC and CTA only change the first equation. Before each step, m is copied into the optimizer's momentum
-    buffer, so variants such as Nesterov's work as usual. With H local steps, each of them starts from the same m; x -
-    x+ is the change over all of them, and eta is the sum of their learning rates. If that sum is zero, m is unchanged.
-
-    T. Lin et al., Quasi-global momentum: accelerating decentralized deep learning on heterogeneous data, ICML 2021.
-    """
+    """D-SGD whose momentum tracks a node's whole change, including mixing; see `topokit_trainer.common.momentum`."""
 
     start: list[Tensor] | None = None  # the parameters at the start of the current round
 
@@ -68,8 +55,7 @@ class QuasiGlobalMomentum(Wrapper):
         if (step + 1) % self.local_steps == 0:
             start, betas = self.start, _setting(nodes, "momentum")
             for m, x, now, eta, beta in zip(self.momentum, start, nodes.parameters, self.rates, betas, strict=True):
-                if eta > 0:
-                    m.mul_(beta).add_(x.sub_(now), alpha=(1 - beta) / eta)
+                update_quasi_global_([m], [x.sub_(now)], beta, eta)
             self.start = None
 
     def at_rest(self, steps: int) -> bool:

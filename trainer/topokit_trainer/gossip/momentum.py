@@ -1,0 +1,215 @@
+"""Mixed and quasi-global momentum in a user's training loop; `topokit_trainer.common.momentum` has the equations."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import SGD, Optimizer
+
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit_trainer.common.averaging.engine import RoundUnderWay
+from topokit_trainer.common.momentum import BUFFER, update_quasi_global_
+from topokit_trainer.common.parameters.rows import StateRows, real_values
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.torch_private import copy_each_, zero_each_
+from topokit_trainer.gossip.group import GossipGroup
+from topokit_trainer.mixer.loaded_weights import WeakHook
+from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.settings import check_resumed
+
+
+class MomentumBuffers:
+    """Reads and writes the momentum in the optimizers' state. No other class knows which optimizers have any.
+
+    Groups and buffers are looked up in every call, because ``Optimizer.load_state_dict`` replaces them.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer], replica: Replica) -> None:
+        self.optimizers = optimizers
+        self._replica = replica
+        if not optimizers:
+            raise InputError("momentum_mixing= changes the optimizer's momentum; pass optimizer= too")
+        for optimizer in optimizers:
+            if not isinstance(optimizer, SGD):
+                raise InputError(
+                    f"momentum_mixing= needs torch.optim.SGD, and got {type(optimizer).__name__}. Adaptive optimizers "
+                    "can diverge if they divide a peer's momentum by their own second moment. Use SGD with momentum "
+                    "(for a wrapper, pass its inner SGD), or remove momentum_mixing="
+                )
+        if not any(held for *_, held in self.groups()):
+            raise InputError(
+                "momentum_mixing= needs an SGD that trains the model's parameters with a momentum above 0; pass "
+                "momentum=0.9 to SGD, and give the mixer any copies that it trains as master_weights="
+            )
+
+    def groups(self) -> Iterator[tuple[tuple[int, int], dict[str, Any], dict[Tensor, Tensor]]]:
+        """Yield each parameter group that has momentum.
+
+        Before the group come the indices of its optimizer and of itself. After it comes a dict from its mixed
+        parameters to the tensors that it holds for them, which may be master copies.
+        """
+        mixed = self._replica.mixed_parameters()
+        owners = {x: parameter for parameter in mixed for x in (parameter, self._replica.master_of(parameter))}
+        for number, optimizer in enumerate(self.optimizers):
+            for index, group in enumerate(optimizer.param_groups):
+                if group["momentum"]:
+                    yield (number, index), group, {owners[x]: x for x in group["params"] if x in owners}
+
+    def _states(self) -> dict[Tensor, dict[str, Any]]:
+        """Return the state of each mixed parameter. One that has had no gradient on this rank gets a zero buffer."""
+        states = {}
+        for (number, _), _, held in self.groups():
+            if not self.optimizers[number].state:  # SGD's first step creates the buffers, and ignores dampening
+                continue
+            for parameter, x in held.items():
+                state = states[parameter] = self.optimizers[number].state[x]
+                if state.get(BUFFER) is None:
+                    state[BUFFER] = torch.zeros_like(x)
+                if state[BUFFER].is_sparse:
+                    raise InputError(
+                        "momentum_mixing= does not support sparse gradients; create the embedding with sparse=False, "
+                        "or put it into a parameter group with momentum=0"
+                    )
+        return states
+
+    def read(self, rows: StateRows) -> None:
+        """Copy the buffers into `rows`. Where a parameter lives in its row, its buffer does so too from now on."""
+        states = self._states()
+        zero_each_([place for parameter, place in rows.places.items() if parameter not in states])
+        apart = {p: state for p, state in states.items() if state[BUFFER] is not rows.places[p]}
+        copy_each_([rows.places[p] for p in apart], [real_values(state[BUFFER]) for state in apart.values()])
+        for slot in rows.layout.slots:
+            if slot.parameter in apart and slot.parameter.data_ptr() == slot.address != 0:
+                apart[slot.parameter][BUFFER] = rows.places[slot.parameter]
+
+    def write(self, rows: StateRows) -> None:
+        """Copy `rows` into the buffers."""
+        apart = {p: state[BUFFER] for p, state in self._states().items() if state[BUFFER] is not rows.places[p]}
+        copy_each_([real_values(buffer) for buffer in apart.values()], [rows.places[p] for p in apart])
+
+
+class MixedMomentumGroup(GossipGroup):
+    """One of several ranks that send their momentum with their parameters."""
+
+    def __init__(
+        self, world: World, schedule: Schedule, replica: Replica, buffers: MomentumBuffers, **options: Any
+    ) -> None:
+        super().__init__(world, schedule, replica, **options)
+        self._buffers = buffers
+        self._momentum = StateRows(replica.rows)
+
+    def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
+        self._momentum.follow(self._replica.rows)
+        self._buffers.read(self._momentum)
+        return super()._start_gossip(stacks + self._momentum.stacks, keep=keep)
+
+    def _finish_gossip(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
+        super()._finish_gossip(under_way, stacks + self._momentum.stacks)
+        self._buffers.write(self._momentum)
+
+
+class QuasiGlobalGroup(GossipGroup):
+    """One of several ranks whose momentum follows the change of their parameters.
+
+    Only the changes by optimizer steps and by rounds are summed, so that loaded weights do not count as a huge step.
+    The optimizer's hooks only observe: without calls of the mixer, SGD continues with its own momentum.
+    """
+
+    def __init__(
+        self, world: World, schedule: Schedule, replica: Replica, buffers: MomentumBuffers, **options: Any
+    ) -> None:
+        super().__init__(world, schedule, replica, **options)
+        self._buffers = buffers
+        self._momentum = StateRows(replica.rows, wide=True)
+        self._descent = StateRows(replica.rows, wide=True)  # x - x+ since the last update of the momentum
+        self._rates: dict[tuple[int, int], float] = {}  # each group's sum of learning rates since then
+        self._is_stepping = False
+        for optimizer in buffers.optimizers:
+            weakref.finalize(self, optimizer.register_step_pre_hook(WeakHook(self._before_step)).remove)
+            weakref.finalize(self, optimizer.register_step_post_hook(WeakHook(self._after_step)).remove)
+
+    def _add_to_descent(self, stacks: list[Tensor], sign: int) -> None:
+        for descent, x in zip(self._descent.stacks, stacks, strict=True):
+            descent.add_(x, alpha=sign)
+
+    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+        # The hooks run twice if a subclass calls the step of its base class.
+        if self._is_stepping or not self._replica.training.is_mixed:
+            return
+        self._is_stepping = True
+        self._add_to_descent(self._replica.rows.gather(), 1)
+        number = self._buffers.optimizers.index(optimizer)
+        for index, group in enumerate(optimizer.param_groups):
+            self._rates[number, index] = self._rates.get((number, index), 0.0) + float(group["lr"])
+
+    def _after_step(self, *_: Any) -> None:
+        if self._is_stepping:
+            self._is_stepping = False
+            self._add_to_descent(self._replica.rows.gather(), -1)
+
+    def _finish_gossip(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
+        if not self._is_stepping:  # gossip() finishes a round inside the step, whose change then includes the round's
+            self._add_to_descent(stacks, 1)
+        super()._finish_gossip(under_way, stacks)
+        if self.replaced:
+            zero_each_(self._momentum.stacks)
+            copy_each_(self._descent.stacks, stacks)
+        if not self._is_stepping:
+            self._add_to_descent(stacks, -1)
+
+    def run_round(self) -> None:
+        """Run a round, and update the momentum."""
+        super().run_round()
+        self._update_momentum()
+
+    def _start_round(self) -> None:
+        # The last round was complete only after the optimizer's step that followed its `finish_round`.
+        if self._saved_messages is None and not self._is_stepping:
+            self._update_momentum()
+        super()._start_round()
+
+    def _update_momentum(self) -> None:
+        for key, group, parameters in self._buffers.groups():
+            momenta = [self._momentum.places[p] for p in parameters]
+            descents = [self._descent.places[p] for p in parameters]
+            update_quasi_global_(momenta, descents, group["momentum"], self._rates.get(key, 0.0))
+        zero_each_(self._descent.stacks)
+        self._rates = {}
+
+    def end_step(self) -> None:
+        """Let the optimizer's next step start from the quasi-global momentum."""
+        super().end_step()
+        self._buffers.write(self._momentum)
+
+    def _follow_model(self) -> None:
+        super()._follow_model()
+        self._momentum.follow(self._replica.rows)
+        self._descent.follow(self._replica.rows)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's state."""
+        stacks = [x.to("cpu", copy=True) for x in self._momentum.stacks + self._descent.stacks]
+        rates = [[*key, rate] for key, rate in self._rates.items()]
+        return super().state_dict() | {"quasi-global": {"stacks": stacks, "rates": rates}}
+
+    def _load_tensors(self, state: dict[str, Any]) -> None:
+        super()._load_tensors(state)
+        self._momentum = StateRows(self._replica.rows, wide=True)
+        self._descent = StateRows(self._replica.rows, wide=True)
+        self._rates = {}
+        self._is_stepping = False
+        if saved := state.get("quasi-global"):
+            check_resumed({"model": state["parameters"]}, {"model": self._memory.layout()})
+            copy_each_(self._momentum.stacks + self._descent.stacks, saved["stacks"])
+            self._rates = {(number, index): rate for number, index, rate in saved["rates"]}
+
+
+GROUPS: dict[str, type[MixedMomentumGroup | QuasiGlobalGroup]] = {
+    "mixed": MixedMomentumGroup,
+    "quasi-global": QuasiGlobalGroup,
+}
