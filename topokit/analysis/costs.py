@@ -11,7 +11,7 @@ from topokit.analysis.figures import FACTOR, Column, figure
 from topokit.analysis.rates import Rates
 from topokit.convergence.acid import AcidConstants, Resistances, acid_constants_of, effective_resistances, natural_rates
 from topokit.convergence.averaging import simulated_rounds
-from topokit.convergence.messages import DRAWN, busiest_messages, expected_rounds
+from topokit.convergence.messages import busiest_messages, expected_rounds
 from topokit.convergence.neighbours import EffectiveNeighbours, effective_neighbours
 from topokit.convergence.transient import MixingTime, Transient, effective_mixing_time, transient_iterations
 from topokit.errors import InputError
@@ -152,12 +152,12 @@ class Costs(Rates):
     @cached_property
     def messages_per_period(self) -> int | None:
         """Number of point-to-point messages that all nodes send in one period."""
-        return sum(map(self._rule.messages, range(len(self._cycle)))) if self._cycle else None
+        return sum(self._messages) if self._cycle else None
 
     @cached_property
     def messages_per_round(self) -> float:
         """Mean number of messages per round, over the period or over the first 100 random rounds."""
-        return float(np.mean([self._rule.messages(t) for t in range(self.period or DRAWN)]))
+        return float(np.mean(self._messages))
 
     @cached_property
     def messages_per_node_and_round(self) -> float:

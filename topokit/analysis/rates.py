@@ -121,7 +121,7 @@ class Rates(Structure):
         """
         if (gap := self.gap_per_round) is None:
             return None
-        if self._random:
+        if self.period is None:
             return f"{gap:.4g} per round, in expectation"
         if self.slem is not None and self.beta is not None:
             return f"{gap:.4g} (SLEM {factor(self.slem)}, beta {factor(self.beta)})"
@@ -143,10 +143,8 @@ class Rates(Structure):
     def rounds(self) -> tuple[RoundReport, ...]:
         """The metrics of each round of the period. Empty for random schedules."""
         return tuple(
-            RoundReport(
-                *self._rates_of(W), self._rule.messages(t), int(flow.in_degree.max()), int(flow.out_degree.max())
-            )
-            for t, (W, flow) in enumerate(zip(self._cycle, self._flows, strict=False))
+            RoundReport(*self._rates_of(W), messages, int(flow.in_degree.max()), int(flow.out_degree.max()))
+            for W, messages, flow in zip(self._cycle, self._messages, self._flows, strict=False)
         )
 
     @property

@@ -170,6 +170,10 @@ class Structure:
         return [self._rule.traffic(t) for t in range(self.period or DRAWN)]
 
     @cached_property
+    def _messages(self) -> list[int]:
+        return [self._rule.messages(t) for t in range(self.period or DRAWN)]
+
+    @cached_property
     def in_degree(self) -> Degree:
         """Number of peers that a node receives from. Random schedules are measured on their first 100 rounds."""
         return Degree.of([flow.in_degree for flow in self._flows])

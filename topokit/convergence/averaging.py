@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from decimal import Decimal
 from fractions import Fraction
+from math import lcm
 from typing import Any, Literal
 
 import numpy as np
@@ -44,7 +45,7 @@ __all__ = [
 ]
 
 PROBED_COLUMNS = 32
-MAX_WITNESS_BITS = 14_000  # Python does not print integers of more than 4,300 digits
+MAX_WITNESS_BITS = 10_000  # Python does not print integers of more than 4,300 digits
 
 
 @dataclass(frozen=True)
@@ -253,7 +254,7 @@ def _exact_witness(rounds: Sequence[MixingMatrix], copies: int, max_work: float 
     column = products.wrong_column(period)
     if column is None:
         return None
-    if sum(products.bits) <= MAX_WITNESS_BITS:
+    if sum(lcm(*W.denominators).bit_length() for W in rounds) <= MAX_WITNESS_BITS:
         with suppress(ConvergenceError):
             return _witness(products.nodes, column, products.column(period, column)[: products.nodes])
     return _float_witness(rounds, copies, column)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal, TypeAlias
 
 import numpy as np
@@ -313,14 +314,18 @@ def _expected_rounds(kind: Kind) -> list[Round] | None:
     Return None if there is no formula for this kind of schedule.
     """
     if isinstance(kind, Cyclic):
-        return [_of_terms([(1.0, W)]) for W in kind.rounds]
+        return [partial(_on_both_sides, W.operator) for W in kind.rounds]
     if isinstance(kind, Sampled | Matchings):
         return [_of_terms(second_moment(kind))]
     return [_of_pairs(kind)] if isinstance(kind, Pairwise) else None
 
 
+def _on_both_sides(A: Any, X: FloatArray) -> FloatArray:
+    return np.asarray((A @ (A @ X).T).T)
+
+
 def _of_terms(terms: Sequence[tuple[float, Any]]) -> Round:
-    return lambda X: np.asarray(sum(c * (A @ (A @ X).T).T for c, A in terms))
+    return lambda X: np.asarray(sum(c * _on_both_sides(A, X) for c, A in terms))
 
 
 def _of_pairs(kind: Pairwise) -> Round:

@@ -29,6 +29,7 @@ INT64_MAX = np.iinfo(np.int64).max
 EPS = float(np.finfo(np.float64).eps)
 MAX_EXACT = 2**53  # float64 represents every integer up to this value exactly
 MAX_PRINTED = 1000  # larger matrices are printed as entries, to avoid a dense array
+DENSE_ROWS = 32  # up to this size, the overhead of sparse matrices would dominate the time of a long period
 MAX_PACKED = 2**31  # up to this many rows, a (row, column) pair fits into one 64-bit key
 
 
@@ -120,7 +121,7 @@ class MixingMatrix:
                 f"target, source and weight must have the same length, got {rows.size}, {cols.size} and {vals.size}"
             )
         for name, ids in (("target", rows), ("source", cols)):
-            bad = np.flatnonzero((ids < 0) | (ids >= nodes))
+            bad = ((ids < 0) | (ids >= nodes)).nonzero()[0]
             if bad.size:
                 raise InputError(f"{name}[{bad[0]}] is node {ids[bad[0]]}, but nodes are numbered 0 to {nodes - 1}")
         bad = np.flatnonzero(~np.isfinite(vals))
@@ -129,7 +130,7 @@ class MixingMatrix:
             raise InputError(f"weight[{k}] (target {rows[k]}, source {cols[k]}) is {vals[k]}; weights must be finite")
         order = np.lexsort((cols, rows)) if nodes > MAX_PACKED else np.argsort(rows * nodes + cols, kind="stable")
         rows, cols, vals = rows[order], cols[order], vals[order]
-        twice = np.flatnonzero((np.diff(rows) == 0) & (np.diff(cols) == 0))
+        twice = ((rows[1:] == rows[:-1]) & (cols[1:] == cols[:-1])).nonzero()[0]
         if twice.size:
             k = int(twice[0])
             raise InputError(f"the entry (target {rows[k]}, source {cols[k]}) is given twice; list each edge once")
@@ -291,6 +292,22 @@ class MixingMatrix:
         indptr = np.concatenate(([0], np.cumsum(np.bincount(self.target, minlength=self.nodes))))
         return sparse.csr_array((self.weight, self.source, indptr), shape=(self.nodes, self.nodes))
 
+    @cached_property
+    def operator(self) -> Any:
+        """W in the form that multiplies fastest: a dense array if it is tiny, else a sparse one. Do not modify it."""
+        return self.to_dense() if self.nodes <= DENSE_ROWS else self._csr
+
+    @cached_property
+    def sum_errors(self) -> tuple[float, float]:
+        """The largest distance from 1 of a row sum, and of a column sum, in floating point."""
+        rows, columns = (np.bincount(ids, self.weight, self.nodes) for ids in (self.target, self.source))
+        return float(np.abs(rows - 1).max()), float(np.abs(columns - 1).max())
+
+    @cached_property
+    def denominators(self) -> list[int]:
+        """The distinct denominators of exact weights, in ascending order."""
+        return [] if self.denominator is None else np.unique(self.denominator).tolist()
+
     def to_csr(self) -> sparse.csr_array:
         """Return a copy of W as a SciPy CSR array of float64.
 
@@ -303,7 +320,9 @@ class MixingMatrix:
 
     def to_dense(self) -> FloatArray:
         """Return W as an array of shape (n, n)."""
-        return np.asarray(self._csr.toarray(), dtype=np.float64)
+        dense = np.zeros((self.nodes, self.nodes))
+        dense[self.target, self.source] = self.weight
+        return dense
 
     @overload
     def __matmul__(self, other: MixingMatrix) -> MixingMatrix: ...

@@ -50,8 +50,9 @@ def period_product(rounds: Rounds, *, limit: int = PRODUCT_LIMIT) -> FloatArray:
 
 def mixed(rounds: Rounds, state: FloatArray) -> FloatArray:
     """Multiply `state` from the left by the mixing matrix of each round in turn, and return the result."""
-    for W in rounds:
-        state = W @ state
+    with np.errstate(over="ignore", invalid="ignore"):  # callers check the size of the result
+        for W in rounds:
+            state = W.operator @ state
     return state
 
 
@@ -112,7 +113,7 @@ def centred(rounds: Rounds, copies: int = 1) -> tuple[Apply, Apply]:
     With two copies, the operator is the first block row of the product minus [J, 0].
     """
     nodes = rounds[0].nodes // copies
-    backward = cache(lambda: [W.to_csr().T for W in reversed(rounds)])  # many callers need no transpose
+    backward = cache(lambda: [W.operator.T for W in reversed(rounds)])  # many callers need no transpose
 
     def apply(x: FloatArray) -> FloatArray:
         return np.asarray(mixed(rounds, x)[:nodes] - x[:nodes].mean(axis=0))

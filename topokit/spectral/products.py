@@ -9,7 +9,7 @@ or only columns sum to 1, it still has the eigenvalues of P, with 0 in place of 
 from __future__ import annotations
 
 from fractions import Fraction
-from math import exp, inf, lcm, log
+from math import exp, inf, lcm, log, sqrt
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -49,17 +49,15 @@ def bounded_exp(logarithm: float) -> float:
 
 def sums_are_one(rounds: Rounds, *, columns: bool = True) -> bool:
     """Return whether all rows, and by default all columns, sum to 1 up to rounding."""
-    sums = [np.bincount(W.target, W.weight, W.nodes) for W in rounds]
-    if columns:
-        sums += [np.bincount(W.source, W.weight, W.nodes) for W in rounds]
-    return bool(np.abs(np.array(sums) - 1).max() <= SUMS)
+    return all((max(W.sum_errors) if columns else W.sum_errors[0]) <= SUMS for W in rounds)
 
 
 def rescaled(values: FloatArray, log_scale: float = 0.0) -> Scaled:
     """Remove the mean of each column, and move the norm of the rest into the scale."""
     values = values - values.sum(axis=0) / len(values)
-    size = float(np.linalg.norm(values))
-    return Scaled(values / (size or 1.0), log_scale + log_of(size))
+    size = sqrt(np.vdot(values, values))
+    values /= size or 1.0
+    return Scaled(values, log_scale + log_of(size))
 
 
 def scaled_errors(rounds: Rounds, start: FloatArray) -> Scaled:
@@ -71,7 +69,7 @@ def scaled_errors(rounds: Rounds, start: FloatArray) -> Scaled:
     random = np.random.default_rng(0)
     state = rescaled(np.column_stack((start, np.zeros(len(start)))))
     for W in rounds:
-        values = W @ state.values
+        values = W.operator @ state.values
         values[:, -1] += random.normal(0, EPS, W.nodes)
         state = rescaled(values, state.log_scale)
     accurate = bool(np.linalg.norm(state.values[:, -1]) < ACCURACY)
@@ -84,7 +82,7 @@ def error_operator(rounds: Rounds, log_scale: float) -> Apply:
     def apply(x: FloatArray) -> FloatArray:
         state = rescaled(x)
         for W in rounds:
-            state = rescaled(W @ state.values, state.log_scale)
+            state = rescaled(W.operator @ state.values, state.log_scale)
         return state.values * bounded_exp(state.log_scale - log_scale)
 
     return apply

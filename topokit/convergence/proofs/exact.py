@@ -32,13 +32,13 @@ from topokit.errors import ConvergenceError
 from topokit.kinds.faults import sum_fault
 from topokit.matrix import BoolArray, IntArray, MixingMatrix
 from topokit.matrix.factors import divisors, prime_factors
+from topokit.matrix.mixing_matrix import DENSE_ROWS
 from topokit.matrix.null_filter import NullFilter
 
 DYADIC = 1 << 20  # floating-point weights that are multiples of 1 / DYADIC (0.5, 0.25, ...) count as exact
 LARGEST_PRIME = 1 << 20  # small enough that a sum of 2^23 products of two residues fits into 64 bits
 PROBES = 4  # number of random test vectors; together they miss a difference with a probability of about 2^-80
 SMALL = 50_000  # up to this many multiplications, Python's integers are no slower than merging duplicate rows
-DENSE_ROWS = 32  # up to this size, the overhead of sparse matrices would dominate the time of a long period
 LONG = 64  # a longer run is proved by an exact part of it, because the work grows with the square of the length
 OVERHEAD, PROOF_OVERHEAD = 25_000, 200_000  # fixed costs of a round in a test and in a proof, in multiplications
 BLOCK = 1 << 19  # maximum number of entries of a dense product that are in memory at once
@@ -106,8 +106,7 @@ class ExactProducts:
         for W in self.rounds:
             assert W.numerator is not None
             assert W.denominator is not None
-            denominators = np.unique(W.denominator)
-            result.append((W.numerator, denominators.tolist(), denominators.searchsorted(W.denominator)))
+            result.append((W.numerator, W.denominators, np.array(W.denominators).searchsorted(W.denominator)))
         return result
 
     def _primes(self) -> Iterator[int]:
@@ -138,7 +137,7 @@ class ExactProducts:
         return matrix
 
     @cached_property
-    def bits(self) -> list[int]:
+    def _bits(self) -> list[int]:
         """For each round, a bound on the bit length of the largest absolute row sum of its integer matrix N."""
         sizes = [float(np.bincount(W.target, np.abs(W.weight)).max(initial=0.0)) for W in self.rounds]
         return [
@@ -199,7 +198,8 @@ class ExactProducts:
         for length, t in enumerate(run, 1):
             self.budget.spend(OVERHEAD + PROBES * self.rounds[t].nonzeros)
             state = (self.residues[t].T if transposed else self.residues[t]) @ state % prime
-            if (state[:nodes] * nodes % prime == mean).all():
+            # One comparison rejects most rounds.
+            if state[0, 0] == state[nodes - 1, 0] and (state[:nodes] * nodes % prime == mean).all():
                 yield length
 
     def exact_part(self, run: Sequence[int]) -> range | None:
@@ -245,7 +245,7 @@ class ExactProducts:
         whole = None if any(N is None for N in integers) else self._deduplicated(integers)
         if whole is not None and whole[-1].shape[0] == 1:
             return True
-        bits = 1 + sum(self.bits[t] for t in run)
+        bits = 1 + sum(self._bits[t] for t in run)
         for prime in self._primes():
             factors = self._deduplicated([self._modulo(t, prime) for t in run], prime) if whole is None else whole
             self.budget.spend(sum(N.nnz for N in factors) * factors[0].shape[1] + PROOF_OVERHEAD * len(run))
@@ -260,7 +260,7 @@ class ExactProducts:
     def _integers(self) -> list[IntMatrix | None]:
         """The integer matrix N of each round, or None if sums of its entries could overflow 64 bits."""
         result: list[IntMatrix | None] = []
-        for W, bits, (numerator, denominators, which) in zip(self.rounds, self.bits, self._weights, strict=True):
+        for W, bits, (numerator, denominators, which) in zip(self.rounds, self._bits, self._weights, strict=True):
             if bits + self.rows.bit_length() > 62:
                 result.append(None)
                 continue

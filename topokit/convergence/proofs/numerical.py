@@ -77,7 +77,7 @@ def error_vanishes(rounds: Rounds) -> bool:
     nodes = rounds[0].nodes
     state = rescaled(np.random.default_rng(0).standard_normal((nodes, PROBES)))
     for W in rounds:
-        state = rescaled(W @ state.values)
+        state = rescaled(W.operator @ state.values)
         if state.log_scale <= log(TOLERANCE):
             lost = (nodes - np.linalg.matrix_rank(each.to_dense(), tol=1 / DROP) for each in rounds)
             return nodes > MAX_SVD or bool(sum(lost) >= nodes - 1)
@@ -93,7 +93,8 @@ def wrong_float_column(rounds: Rounds, tolerance: float, *, copies: int = 1) -> 
     nodes = rows // copies
     # Random combinations of the rows show which columns to look at.
     _, transposed = centred(rounds, copies)
-    state = transposed(np.random.default_rng(0).standard_normal((nodes, PROBES)))
+    with np.errstate(over="ignore", invalid="ignore"):
+        state = transposed(np.random.default_rng(0).standard_normal((nodes, PROBES)))
     suspects = np.flatnonzero(~(np.abs(state).max(axis=1) <= SUSPECT * tolerance))[:64]  # an overflow gives NaN
     unit = np.zeros((rows, suspects.size))
     unit[suspects, np.arange(suspects.size)] = 1

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from topokit.convergence.proofs.exact import LONG, OVERHEAD, Budget, CirculantProducts, ExactProducts, exact_rounds
-from topokit.convergence.proofs.numerical import Contraction, contraction_of, product_norm
+from topokit.convergence.proofs.numerical import MAX_SVD, Contraction, contraction_of
 from topokit.errors import count, factor
 from topokit.kinds import Cyclic
 from topokit.matrix import EPS
@@ -190,6 +190,7 @@ def _largest_norm(rounds: Rounds, starts: list[int], copies: int, max_work: floa
     if (
         len(starts) > FEW_STARTS
         and copies == 1
+        and rounds[0].nodes <= MAX_SVD
         and period * rounds[0].nodes ** 2 <= MAX_STORED
         and sums_are_one(rounds)
     ):
@@ -214,13 +215,13 @@ def _rates_by_start(rounds: Rounds) -> list[float]:
     before = rescaled(np.eye(rounds[0].nodes))
     transposes = [before]  # of the products of the last 0, 1, 2, ... rounds
     for W in reversed(rounds):
-        transposes.append(rescaled(W.to_dense().T @ transposes[-1].values, transposes[-1].log_scale))
+        transposes.append(rescaled(W.operator.T @ transposes[-1].values, transposes[-1].log_scale))
     rates = []
     for W in rounds:
         after = transposes.pop()
-        norm = max(product_norm(before.values @ after.values.T), EPS)
+        norm = max(float(np.linalg.svd(before.values @ after.values.T, compute_uv=False)[0]), EPS)
         rates.append(exp((before.log_scale + after.log_scale + log_of(norm)) / len(rounds)))
-        before = rescaled(W @ before.values, before.log_scale)
+        before = rescaled(W.operator @ before.values, before.log_scale)
     return rates
 
 
