@@ -42,17 +42,23 @@ SMALL = 1000  # up to this many nodes, a period is built without first checking 
 # What papers and other libraries call our topologies and weightings. An error suggests our name.
 SYNONYMS = {
     "all-to-all": "complete",
+    "barabasi-albert": "scale-free",
     "best-constant": "laplacian",
     "chain": "path",
     "clique": "complete",
     "cycle": "ring",
+    "disconnected": "no-communication",
     "expander": "random-regular",
     "full": "complete",
     "fully-connected": "complete",
+    "identity": "no-communication",
+    "isolated": "no-communication",
     "line": "path",
     "mesh": "grid",
     "mh": "metropolis-hastings",
+    "none": "no-communication",
     "optimal": "fdla",
+    "watts-strogatz": "small-world",
 }
 
 
@@ -408,7 +414,9 @@ def _read(name: str, text: str, annotation: str) -> Any:
 
 
 TOPOLOGIES = TopologyRegistry("topology")
-WEIGHTS: Registry[Weighting] = Registry("weighting", {"metropolis": "metropolis-hastings"})
+WEIGHTS: Registry[Weighting] = Registry(
+    "weighting", {"metropolis": "metropolis-hastings", "neighbor-mean": "neighbour-mean"}
+)
 
 
 def topology(

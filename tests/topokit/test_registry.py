@@ -50,6 +50,8 @@ VARIANTS = {
     "random-matching": [{}, {"peers": 3}],
     "random-regular": [{"degree": 1}, {"degree": 4}, {"degree": 7}],
     "ring-lattice": [{}, {"degree": 6}],
+    "scale-free": [{}, {"links": 1}],
+    "small-world": [{}, {"degree": 2, "probability": 1}],
     "simple-base": [{"peers": k} for k in (1, 3)],
     "teleportation": [{"active": (1,)}, {"active": (1, 2)}, {"active": (4,), "inner": "ring"}],
     "torus": [{}, {"columns": 2}],

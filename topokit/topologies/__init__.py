@@ -10,9 +10,11 @@ from topokit.topologies.base_k import base_graph, simple_base_graph
 from topokit.topologies.classic import (
     circulant_graph,
     complete_graph,
+    directed_ring_graph,
     exponential_graph,
     grid_graph,
     hypercube_graph,
+    no_communication,
     path_graph,
     ring_graph,
     ring_lattice_graph,
@@ -41,6 +43,8 @@ from topokit.topologies.random_graphs import (
     half_random_graph,
     random_geometric_graph,
     random_regular_graph,
+    scale_free_graph,
+    small_world_graph,
 )
 from topokit.topologies.random_rounds import (
     epidemic,
@@ -57,6 +61,10 @@ from topokit.topologies.two_copies import ceca_1p, ceca_2p, tree_push_pull
 __all__ = [
     "barbell_graph",
     "base_graph",
+    "directed_ring_graph",
+    "no_communication",
+    "small_world_graph",
+    "scale_free_graph",
     "ceca_1p",
     "ceca_2p",
     "circulant_graph",

@@ -15,122 +15,9 @@ import numpy as np
 
 from topokit.errors import InputError
 from topokit.graphs.adjacency import sorted_edges
-from topokit.matrix import IntArray
-from topokit.registry import Promise, graph_topology
-from topokit.topologies.common import complete_edges, no_power_of_two, no_rectangle, path_edges, rectangle
-
-
-def _distances(nodes: int, offsets: Sequence[int], directed: bool) -> list[int]:
-    """Return the distances 1 ... n - 1 at which a node has neighbours."""
-    ahead = {offset % nodes for offset in offsets}
-    return sorted(ahead if directed else ahead | {-offset % nodes for offset in ahead})
-
-
-def circulant_edges(nodes: int, offsets: Sequence[int], directed: bool = False) -> IntArray:
-    """Return the edges i + s -> i for all offsets s. For an undirected graph, each edge is listed once."""
-    distances = np.array(_distances(nodes, offsets, directed))
-    if not directed:
-        distances = distances[2 * distances <= nodes]  # distance n - d gives the same edges as distance d
-    own = np.arange(nodes)
-    edges = np.stack(((own + distances[:, None]) % nodes, np.broadcast_to(own, (distances.size, nodes))), axis=2)
-    edges = edges.reshape(-1, 2)
-    # At distance n/2, each undirected edge was generated twice, so drop the duplicates.
-    return edges if directed or 2 * distances[-1] < nodes else edges[: edges.shape[0] - nodes // 2]
-
-
-def _no_circulant(nodes: int, offsets: Sequence[int] | None = None, directed: bool = False) -> str | None:
-    if offsets is None:
-        return "needs the parameter offsets (the distances to the neighbours, such as 1,3) besides the number of nodes"
-    try:
-        whole = [operator.index(offset) for offset in offsets]
-    except TypeError:
-        whole = []
-    if not whole or 0 in whole:
-        raise InputError(f"offsets must be nonzero integers, for instance 1,3; got {list(offsets)}")
-    if nodes < 2:
-        return "needs at least 2 nodes"
-    listed = ",".join(map(str, offsets))
-    if any(offset % nodes == 0 for offset in offsets):
-        return f"with offsets {listed} needs a number of nodes that divides none of the offsets"
-    if gcd(nodes, *offsets) > 1:
-        return f"with offsets {listed} is disconnected unless gcd(number of nodes, offsets) is 1"
-    return None
-
-
-def _circulant_promise(nodes: int, offsets: Sequence[int] | None = None, directed: bool = False) -> Promise:
-    degree = len(_distances(nodes, offsets or (), directed))
-    return Promise(degree=degree, exact=degree == nodes - 1)
-
-
-@graph_topology(
-    "circulant",
-    summary="node i exchanges with i + s and i - s (mod n) for each given offset s",
-    source="folklore",
-    obstacle=_no_circulant,
-    weights="uniform",
-    sizes="gcd(n, offsets) = 1",
-    degree="<= 2 offsets",
-    exact="degree = n - 1",
-    promise=_circulant_promise,
-    instead=("ring-lattice",),
-    ranked=False,
-)
-def circulant_graph(nodes: int, offsets: Sequence[int] | None = None, directed: bool = False) -> IntArray:
-    """Build the circulant graph with neighbours at given distances.
-
-    Parameters
-    ----------
-    offsets : sequence of int
-        Distances s, modulo n: node i receives from i + s, and also from i - s if the graph is undirected. Required.
-    directed : bool, default False
-        Whether node i only receives from i + s, and sends to i - s.
-
-    Examples
-    --------
-    >>> sorted(circulant_graph(10, offsets=(1, 3))[0])
-    [1, 3, 7, 9]
-    >>> sorted(circulant_graph(10, offsets=(1, 3), directed=True).predecessors(0))
-    [1, 3]
-    """
-    return circulant_edges(nodes, offsets or (), directed)
-
-
-def _no_ring_lattice(nodes: int, degree: int = 4) -> str | None:
-    if degree < 2 or degree % 2:
-        raise InputError(f"degree must be even (half of the neighbours are on each side) and at least 2, got {degree}")
-    return None if nodes > degree else f"of degree {degree} needs more than {degree} nodes"
-
-
-@graph_topology(
-    "ring-lattice",
-    summary="a ring in which each node exchanges with its degree/2 nearest nodes on each side",
-    source="Watts, Strogatz 1998 (their graph before rewiring)",
-    obstacle=_no_ring_lattice,
-    weights="uniform",
-    sizes="n > degree",
-    degree="degree",
-    exact="n = degree + 1",
-    promise=lambda nodes, degree=4: Promise(degree=degree, exact=degree == nodes - 1),
-    instead=("complete",),
-    ranked=False,
-)
-def ring_lattice_graph(nodes: int, degree: int = 4) -> IntArray:
-    """Build the regular ring lattice: each node is joined to the degree/2 nearest on both sides.
-
-    With uniform weights the eigenvalues are sin(pi k (d + 1)/n) / ((d + 1) sin(pi k/n)) for k = 1 ... n - 1: the
-    spectral gap shrinks like 1/n^2, as on a ring, and is about pi^2 d (d + 2)/(6 n^2).
-
-    Parameters
-    ----------
-    degree : int, default 4
-        Number of neighbours of every node, even.
-
-    Examples
-    --------
-    >>> sorted(ring_lattice_graph(10)[0])
-    [1, 2, 8, 9]
-    """
-    return circulant_edges(nodes, range(1, degree // 2 + 1))
+from topokit.matrix import IntArray, MixingMatrix
+from topokit.registry import Promise, graph_topology, topology
+from topokit.topologies.common import circulant, complete_edges, no_power_of_two, no_rectangle, path_edges, rectangle
 
 
 @graph_topology(
@@ -153,6 +40,30 @@ def ring_graph(nodes: int) -> IntArray:
     [[0, 1], [0, 3], [1, 2], [2, 3]]
     """
     return circulant_edges(nodes, [1])
+
+
+@graph_topology(
+    "directed-ring",
+    summary="each node sends to the next one",
+    source="folklore",
+    weights="uniform",
+    directed=True,
+    degree="1",
+    exact="n = 2",
+    promise=lambda nodes: Promise(degree=1, exact=nodes == 2),
+    ranked=False,
+)
+def directed_ring_graph(nodes: int) -> IntArray:
+    """Build the ring of edges i -> i + 1 (mod n), which is ``networkx.cycle_graph(n, networkx.DiGraph)``.
+
+    With uniform weights 1/2 the spectral gap is 1 - cos(pi/n).
+
+    Examples
+    --------
+    >>> list(directed_ring_graph(3).edges)
+    [(0, 1), (1, 2), (2, 0)]
+    """
+    return circulant_edges(nodes, [-1], directed=True)
 
 
 @graph_topology(
@@ -181,14 +92,16 @@ def _rectangle_promise(nodes: int, rows: int | None = None, columns: int | None 
 
 
 def _grid_edges(nodes: int, rows: int | None, columns: int | None, *, wrapped: bool) -> IntArray:
-    number = np.arange(nodes).reshape(rectangle(nodes, rows, columns))
-    pairs = [(number[:-1], number[1:]), (number[:, :-1], number[:, 1:])]
-    if wrapped:
-        # On a side of 2, the step back reaches the same node as the step forward.
-        pairs += [(number[-1:], number[:1])] if number.shape[0] > 2 else []
-        pairs += [(number[:, -1:], number[:, :1])] if number.shape[1] > 2 else []
-    ends = (np.concatenate([end.ravel() for end in ends]) for ends in zip(*pairs, strict=True))
-    return sorted_edges(nodes, *ends)
+    """Join each node to the next one in its column and in its row."""
+    grid = np.arange(nodes).reshape(rectangle(nodes, rows, columns))
+    starts, ends = [], []
+    for lines in (grid, grid.T):
+        # On a side of 2, the step around the border would repeat an edge.
+        steps = len(lines) if wrapped and len(lines) > 2 else len(lines) - 1
+        following = np.roll(lines, -1, axis=0)
+        starts.append(lines[:steps].ravel())
+        ends.append(following[:steps].ravel())
+    return sorted_edges(nodes, np.concatenate(starts), np.concatenate(ends))
 
 
 @graph_topology(
@@ -270,9 +183,9 @@ def hypercube_graph(nodes: int) -> IntArray:
     >>> sorted(hypercube_graph(8)[5])
     [1, 4, 7]
     """
-    own = np.arange(nodes)
-    lower = [own[own & (1 << k) == 0] for k in range(nodes.bit_length() - 1)]
-    return sorted_edges(nodes, np.concatenate(lower), np.concatenate([low | 1 << k for k, low in enumerate(lower)]))
+    bits = 2 ** np.arange(nodes.bit_length() - 1)
+    node, position = np.nonzero(np.arange(nodes)[:, None] & bits == 0)  # each edge once, from the end without the bit
+    return sorted_edges(nodes, node, node ^ bits[position])
 
 
 @graph_topology(
@@ -317,6 +230,28 @@ def complete_graph(nodes: int) -> IntArray:
     return complete_edges(nodes)
 
 
+@topology(
+    "no-communication",
+    "static",
+    summary="every node keeps its own value: a baseline for `topokit train`",
+    source="folklore",
+    weights=None,
+    degree="0",
+    exact="never",
+    promise=lambda nodes: Promise(degree=0, exact=nodes == 1),
+    ranked=False,
+)
+def no_communication(nodes: int) -> MixingMatrix:
+    """Build the identity matrix.
+
+    Examples
+    --------
+    >>> no_communication(4).messages
+    0
+    """
+    return circulant(nodes, [0])
+
+
 @graph_topology(
     "exponential",
     summary="node i receives from i + 1, i + 2, i + 4, ... (mod n)",
@@ -339,3 +274,117 @@ def exponential_graph(nodes: int) -> IntArray:
     [1, 2, 4]
     """
     return circulant_edges(nodes, [1 << k for k in range((nodes - 1).bit_length())], directed=True)
+
+
+def _no_circulant(nodes: int, offsets: Sequence[int] | None = None, directed: bool = False) -> str | None:
+    if offsets is None:
+        return "needs the parameter offsets (the distances to the neighbours, such as 1,3) besides the number of nodes"
+    try:
+        whole = [operator.index(offset) for offset in offsets]
+    except TypeError:
+        whole = []
+    if not whole or 0 in whole:
+        raise InputError(f"offsets must be nonzero integers, for instance 1,3; got {list(offsets)}")
+    if nodes < 2:
+        return "needs at least 2 nodes"
+    listed = ",".join(map(str, offsets))
+    if any(offset % nodes == 0 for offset in offsets):
+        return f"with offsets {listed} needs a number of nodes that divides none of the offsets"
+    if gcd(nodes, *offsets) > 1:
+        return f"with offsets {listed} is disconnected unless gcd(number of nodes, offsets) is 1"
+    return None
+
+
+def _circulant_promise(nodes: int, offsets: Sequence[int] | None = None, directed: bool = False) -> Promise:
+    degree = len(_distances(nodes, offsets or (), directed))
+    return Promise(degree=degree, exact=degree == nodes - 1)
+
+
+@graph_topology(
+    "circulant",
+    summary="node i exchanges with i + s and i - s (mod n) for each given offset s",
+    source="folklore",
+    obstacle=_no_circulant,
+    weights="uniform",
+    sizes="gcd(n, offsets) = 1",
+    degree="<= 2 offsets",
+    exact="degree = n - 1",
+    promise=_circulant_promise,
+    instead=("ring-lattice",),
+    ranked=False,
+)
+def circulant_graph(nodes: int, offsets: Sequence[int] | None = None, directed: bool = False) -> IntArray:
+    """Build the circulant graph with neighbours at given distances.
+
+    Parameters
+    ----------
+    offsets : sequence of int
+        Distances s, modulo n: node i receives from i + s, and also from i - s if the graph is undirected. Required.
+    directed : bool, default False
+        Whether node i only receives from i + s, and sends to i - s.
+
+    Examples
+    --------
+    >>> sorted(circulant_graph(10, offsets=(1, 3))[0])
+    [1, 3, 7, 9]
+    >>> sorted(circulant_graph(10, offsets=(1, 3), directed=True).predecessors(0))
+    [1, 3]
+    """
+    return circulant_edges(nodes, offsets or (), directed)
+
+
+def no_ring_lattice(nodes: int, degree: int = 4) -> str | None:
+    """Return an error text if no ring lattice has this size and degree, otherwise None."""
+    if degree < 2 or degree % 2:
+        raise InputError(f"degree must be even (half of the neighbours are on each side) and at least 2, got {degree}")
+    return None if nodes > degree else f"of degree {degree} needs more than {degree} nodes"
+
+
+@graph_topology(
+    "ring-lattice",
+    summary="a ring in which each node exchanges with its degree/2 nearest nodes on each side",
+    source="Watts, Strogatz 1998 (their graph before rewiring)",
+    obstacle=no_ring_lattice,
+    weights="uniform",
+    sizes="n > degree",
+    degree="degree",
+    exact="n = degree + 1",
+    promise=lambda nodes, degree=4: Promise(degree=degree, exact=degree == nodes - 1),
+    instead=("complete",),
+    ranked=False,
+)
+def ring_lattice_graph(nodes: int, degree: int = 4) -> IntArray:
+    """Build the regular ring lattice: each node is joined to the degree/2 nearest on both sides.
+
+    With uniform weights the eigenvalues are sin(pi k (d + 1)/n) / ((d + 1) sin(pi k/n)) for k = 1 ... n - 1: the
+    spectral gap shrinks like 1/n^2, as on a ring, and is about pi^2 d (d + 2)/(6 n^2).
+
+    Parameters
+    ----------
+    degree : int, default 4
+        Number of neighbours of every node, even.
+
+    Examples
+    --------
+    >>> sorted(ring_lattice_graph(10)[0])
+    [1, 2, 8, 9]
+    """
+    return circulant_edges(nodes, range(1, degree // 2 + 1))
+
+
+def _distances(nodes: int, offsets: Sequence[int], directed: bool) -> list[int]:
+    """Return the distances 1 ... n - 1 at which a node has neighbours."""
+    ahead = {offset % nodes for offset in offsets}
+    return sorted(ahead if directed else ahead | {-offset % nodes for offset in ahead})
+
+
+def circulant_edges(nodes: int, offsets: Sequence[int], directed: bool = False) -> IntArray:
+    """Return the edges i + s -> i for all offsets s. For an undirected graph, each edge is listed once."""
+    distances = np.array(_distances(nodes, offsets, directed))
+    if not directed:
+        distances = distances[2 * distances <= nodes]  # distance n - d gives the same edges as distance d
+    own = np.arange(nodes)
+    edges = np.stack(((own + distances[:, None]) % nodes, np.broadcast_to(own, (distances.size, nodes))), axis=2)
+    edges = edges.reshape(-1, 2)
+    # At distance n/2, each undirected edge was generated twice, so drop the duplicates.
+    return edges if directed or 2 * distances[-1] < nodes else edges[: edges.shape[0] - nodes // 2]

@@ -16,12 +16,14 @@ import numpy as np
 
 from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges, reached_from, sorted_edges
-from topokit.matrix import IntArray
-from topokit.registry import Promise, graph_topology
+from topokit.matrix import Graph, IntArray
+from topokit.registry import Promise, graph_topology, topology
+from topokit.topologies.classic import no_ring_lattice
 from topokit.topologies.common import complete_edges, edges_of
 
 MAX_DRAWS = 200  # the most attempts to draw a connected graph
 NETWORKX_NODES = 10_000  # networkx draws graphs up to this size; it would take minutes for a million nodes
+MAX_NETWORKX_EDGES = 2_000_000  # for the graphs that only networkx draws, at several hundred bytes per edge
 
 Seed = int | np.random.Generator
 
@@ -247,3 +249,84 @@ def random_geometric_graph(nodes: int, radius: float | None = None, seed: Seed =
     threshold = sqrt(log(nodes) / (pi * nodes))
     remedy = f"; well above sqrt(ln(n)/(pi n)) = {threshold:.4g} most graphs are connected"
     return _first_connected(lambda rng: geometric_edges(nodes, r, rng), seed, nodes, f"radius {r:.4g}", remedy)
+
+
+def _too_many(edges: int) -> str | None:
+    return f"needs a number of nodes with at most {MAX_NETWORKX_EDGES:,} edges" if edges > MAX_NETWORKX_EDGES else None
+
+
+def _no_small_world(nodes: int, degree: int = 4, probability: float = 0.1, **_: Any) -> str | None:
+    if not 0 <= probability <= 1:
+        raise InputError(f"probability must be from 0 to 1, got {probability}")
+    return no_ring_lattice(nodes, degree) or _too_many(nodes * degree // 2)
+
+
+@topology(
+    "small-world",
+    "static",
+    summary="a ring lattice in which some edges are rewired at random (Watts-Strogatz)",
+    source="Watts, Strogatz 1998",
+    obstacle=_no_small_world,
+    sizes="n > degree",
+    degree="about degree",
+    exact="n = degree + 1",
+    promise=lambda nodes, degree=4, **_: Promise(nodes - 1, exact=nodes == degree + 1, mean_degree=degree),
+    ranked=False,
+)
+def small_world_graph(nodes: int, degree: int = 4, probability: float = 0.1, seed: Seed = 0) -> Graph:
+    """Draw ``networkx.connected_watts_strogatz_graph``.
+
+    Parameters
+    ----------
+    degree : int, default 4
+        Number of neighbours in the lattice, even.
+    probability : float, default 0.1
+        Probability that an edge is rewired.
+
+    Examples
+    --------
+    >>> small_world_graph(20).number_of_edges()
+    40
+    """
+    try:
+        return nx.connected_watts_strogatz_graph(nodes, degree, probability, MAX_DRAWS, _plain(seed))
+    except nx.NetworkXError:
+        raise GraphError(f"none of {MAX_DRAWS} small-world graphs of degree {degree} was connected") from None
+
+
+def _no_scale_free(nodes: int, links: int = 2, **_: Any) -> str | None:
+    return _too_many(nodes * links) if nodes > links else f"with links={links} needs at least {links + 1} nodes"
+
+
+@topology(
+    "scale-free",
+    "static",
+    summary="each new node prefers nodes that have many neighbours, which creates hubs (Barabasi-Albert)",
+    source="Barabasi, Albert 1999",
+    obstacle=_no_scale_free,
+    sizes="n > links",
+    degree="about links sqrt(n)",
+    exact="n = 2",
+    promise=lambda nodes, links=2, **_: Promise(nodes - 1, exact=nodes == 2, mean_degree=2 * links),
+    least={"links": 1},
+    ranked=False,
+)
+def scale_free_graph(nodes: int, links: int = 2, seed: Seed = 0) -> Graph:
+    """Draw ``networkx.barabasi_albert_graph``.
+
+    Parameters
+    ----------
+    links : int, default 2
+        Number of edges from each new node to earlier ones.
+
+    Examples
+    --------
+    >>> scale_free_graph(20).number_of_edges()
+    36
+    """
+    return nx.barabasi_albert_graph(nodes, links, _plain(seed))
+
+
+def _plain(seed: Seed) -> Any:
+    """Return a seed for networkx, which does not accept NumPy's integers."""
+    return int(seed) if isinstance(seed, np.integer) else seed

@@ -110,3 +110,15 @@ def test_large_graphs_are_connected_and_never_networkx_objects(monkeypatch):
     for entry in TOPOLOGIES.values():
         if entry.edges is not None and entry.obstacle(64) is None:
             design(entry.name, 64)
+
+
+@pytest.mark.parametrize(
+    ("name", "graph"),
+    [
+        ("small-world:degree=6:probability=0.3", nx.connected_watts_strogatz_graph(20, 6, 0.3, seed=5)),
+        ("scale-free:links=3", nx.barabasi_albert_graph(20, 3, seed=5)),
+        ("directed-ring", nx.cycle_graph(20, nx.DiGraph)),
+    ],
+)
+def test_a_seed_gives_the_graph_that_it_gives_in_networkx(name, graph):
+    assert design(name, 20, seed=np.int64(5)) == design(graph)
