@@ -22,7 +22,7 @@ from topokit.graphs.files import relabel
 from topokit.graphs.links import Links
 from topokit.graphs.messages import require_connected
 from topokit.kinds import Cyclic, Kind, Mixing, Trees
-from topokit.kinds.rounding import mixing_of
+from topokit.kinds.faults import first_fault
 from topokit.matrix import MatrixLike, MixingMatrix
 from topokit.network import Network
 from topokit.registry import WEIGHTS, Topology, Weighting
@@ -144,7 +144,7 @@ def _of_built(
 def _links(what: Any, nodes: int | None, weights: str | None, parameters: Mapping[str, Any]) -> Links:
     """Read the arguments of `design` if the first one is not a name."""
     links: Links | Schedule | None = None
-    if sparse.issparse(what):  # as in `design_graph`, its values are ignored
+    if sparse.issparse(what) and is_weighted(what):  # as in `design_graph`, its values are ignored
         links = Links(what)
     elif not isinstance(what, int | None):
         links = read_input(what, directed=parameters.get("directed"), weights=weights)
@@ -349,7 +349,9 @@ def finished(schedule: Schedule) -> Schedule:
 def _mixing(rule: str, rounds: Sequence[MixingMatrix]) -> Mixing:
     """Return which sums are 1. On regular graphs, a rule for the rows also preserves the mean."""
     mixing = WEIGHTS[rule].mixing
-    return (mixing_of(rounds) or mixing) if mixing == "row-stochastic" else mixing
+    if mixing == "row-stochastic" and first_fault(rounds, "doubly_stochastic") is None:
+        return "doubly-stochastic"
+    return mixing
 
 
 def _is_directed(graph: GraphLike) -> bool:

@@ -55,6 +55,8 @@ def as_schedule(
         name = Name.read(what)
         if nodes is None:
             raise InputError(f"{what} is a topology: specify the number of nodes, for instance nodes=8")
+        if directed is not None:
+            raise InputError(f"directed= applies only to edge lists; {what} has its own direction")
         return name.schedule(nodes, weights=weights)
     found = read_input(what, directed=directed, weights=weights)
     if isinstance(found, Links):

@@ -38,8 +38,8 @@ def option(
 
 
 SOURCES = argument(
-    "Topology names (such as 'ring', 'random-regular:degree=6' or 'learned'), schedule files or graph files; '-' reads "
-    "standard input.",
+    "Topology names (such as 'ring', 'random-regular:degree=6' or 'learned'), or files: schedules, matrices, graphs, "
+    "or edge lists, which may have a column 'round' or 'time'. '-' reads standard input.",
     "NAME|FILE...",
     [],
 )

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from topokit.graphs.links import Links
-    from topokit.matrix import Graph
     from topokit.names import Name
     from topokit.registry import TopologyRegistry, Weighting
 
@@ -153,12 +152,7 @@ def weight_rules(weights: Sequence[str]) -> list[str]:
 
 
 def resolve_all(
-    sources: Sequence[str],
-    graph: str | None,
-    nodes: int | None,
-    weights: Sequence[str],
-    seed: int,
-    links: LinkOptions | None = None,
+    sources: Sequence[str], graph: str | None, nodes: int | None, weights: Sequence[str], seed: int, links: LinkOptions
 ) -> tuple[list[topokit.Schedule], list[str]]:
     """Return the schedules of the sources and of ``--graph``, and for each the word that tells it from its namesakes.
 
@@ -169,7 +163,6 @@ def resolve_all(
     if sources.count("-") > 1:
         raise InputError("standard input ('-') can be read only once, but was passed more than once")
     rules: Sequence[str | None] = [*weight_rules(weights)] or [None]
-    links = links or LinkOptions(None, None, None)
     read = [Source.read(text, links.directed, rules[0]) for text in sources]
     if graph is not None:
         read.append(Source(graph, read_links(graph, nodes, links.directed)))
@@ -224,17 +217,6 @@ def read_links(path: str, nodes: int | None = None, directed: bool | None = None
     assert not isinstance(links, topokit.Schedule)
     _check_nodes(path, links.nodes, nodes)
     return links
-
-
-def read_own_graph(path: str, nodes: int | None = None, directed: bool = False) -> Graph:
-    """Read the user's graph file, and print notes on anything ambiguous in it."""
-    graph = topokit.read_graph(path, directed=directed or None)
-    graph.name = Path(path.removesuffix(".gz")).stem
-    out.notes(path, graph.graph["notes"])
-    found = graph.number_of_nodes()
-    if nodes is not None and nodes != found:
-        raise GraphError(f"{path} has {found} nodes, but --nodes asks for {nodes}: omit --nodes, or pass {found}")
-    return graph
 
 
 def check_schedule(target: str | None) -> None:

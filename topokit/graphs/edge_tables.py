@@ -21,6 +21,7 @@ CLOCKS = {  # the names of the column that says when an edge exists; a unit may 
     "round": re.compile(r"(round|step|iteration|slot|snapshot|time[ _]?(step|slot))s?([ _](id|index|number))?"),
     "time": re.compile(r"(t|times?|time[ _]?stamp|date([ _]?time)?|day|epoch)([ _](m?s|sec|utc)| ?[(\[].*)?"),
 }
+INTERVAL = (re.compile(r"(t_?|time_)?(start|begin|onset).*"), re.compile(r"(t_?|time_)?(end|stop|terminus|duration).*"))
 MEASURED = {"bandwidth", "capacity", "delay", "latency", "rtt"}  # edge attributes that are not mixing weights
 CHOOSE = "for edges, add the header source,target,weight; for a matrix, name its rows and columns, or save it as .npy"
 
@@ -113,8 +114,12 @@ def has_one_way_links(rows: list[Row], header: Header) -> bool:
     return any((v, u, weight, when) not in links for u, v, weight, when in links)
 
 
-def doubt_about_rounds(rows: list[Row]) -> str | None:
-    """Describe a column of a table without a header that may hold rounds, if there is one."""
+def doubt_about_rounds(rows: list[Row], header: Header) -> str | None:
+    """Describe a column that may say when the edges exist but was not read so, if there is one."""
+    if not header.clock and all(any(map(bound.fullmatch, header.columns)) for bound in INTERVAL):
+        return "intervals are not read; give each link one row for each round, with a column 'round'"
+    if header.first or "weight" not in header.columns:
+        return None
     if len(rows) < 4 or any(len(cells) != 3 for _, cells in rows):
         return None
     first, second, third = zip(*(cells for _, cells in rows), strict=True)

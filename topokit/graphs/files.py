@@ -288,7 +288,7 @@ def _read_edges(draft: _Draft, table: Table) -> None:
     header = header_of(table, draft.notes)
     rows = table.rows[header.first :]
     columns = header.columns
-    if not header.first and "weight" in columns and (doubt := doubt_about_rounds(rows)):
+    if doubt := doubt_about_rounds(rows, header):
         if not draft.is_graph:
             raise GraphError(f"{doubt}; if the file is one graph, pass a rule such as --weights metropolis")
         draft.notes.append(doubt)

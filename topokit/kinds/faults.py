@@ -19,7 +19,7 @@ from topokit.kinds import Mixing
 from topokit.matrix import MixingMatrix
 
 TOLERANCE = 1e-12
-SMALL = 2000  # below this many entries, creating SciPy matrices takes longer than sorting the entries
+SMALL = 2000  # below this many entries, the fixed costs of SciPy and np.unique dominate
 
 
 def mixing_fault(W: MixingMatrix, mixing: Mixing, copies: int = 1) -> str | None:
@@ -73,14 +73,15 @@ def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None
             return None
         worst = int(bad[errors[bad].round(9).argmax()])  # a typo, rather than an earlier row with rounded weights
         return worst, float(sums[worst])
-    common = math.lcm(*np.unique(W.denominator).tolist())
+    denominators = W.denominator if ids.size < SMALL else np.unique(W.denominator)
+    common = math.lcm(*set(denominators.tolist()))
     # Use Python's abs, because NumPy's overflows for the smallest int64.
     most = max(abs(int(W.numerator.min())), int(W.numerator.max())) * common * ids.size
     # Python's integers are slow but never overflow. They are needed if one matrix has many different denominators.
     dtype: Any = np.int64 if most < 2**62 else object
     exact = np.zeros(W.nodes, dtype=dtype)
     np.add.at(exact, ids, W.numerator.astype(dtype) * (common // W.denominator.astype(dtype)))
-    bad = np.flatnonzero(exact != common)
+    (bad,) = (exact != common).nonzero()
     return (int(bad[0]), Fraction(int(exact[bad[0]]), common)) if bad.size else None
 
 

@@ -201,6 +201,6 @@ def _common_degree(messages: Messages) -> int:
                 )
             raise GraphError(
                 f"uniform weights need a regular graph: node 0 has degree {d}, node {i} has {degrees[i]}; "
-                "'metropolis-hastings' weights work on any graph"
+                "'metropolis-hastings' weights work on any graph, and 'neighbour-mean' takes the plain mean"
             )
     return d

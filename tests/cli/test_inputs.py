@@ -1,0 +1,184 @@
+"""Each form of input means the same in every command and in Python."""
+
+import json
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import NamedTuple
+from unittest.mock import Mock
+
+import networkx as nx
+import numpy as np
+import pytest
+from scipy import sparse
+
+import topokit
+from topokit_trainer.runner.record.telemetry import read_metrics
+
+from support.commands.quick_commands import leave_unpainted
+
+TRAINING = ("--batch-size", 4, "--device", "cpu", "--gradients", "loop")
+
+KITE = [(0, 1), (0, 2), (1, 2), (2, 3)]
+CYCLE = [(0, 1), (1, 2), (2, 3), (3, 0)]
+CONTACTS = [[(0, 1), (2, 3)], [], [(1, 2), (1, 3)]]
+PUSHES = [[(0, 1), (1, 2)], [(2, 3), (3, 0)]]
+# The rule and the rounds of each, in twelfths.
+OF_KITE = ("metropolis-hastings", [[[5, 4, 3, 0], [4, 5, 3, 0], [3, 3, 3, 3], [0, 0, 3, 9]]])
+OF_CYCLE = ("balanced", [[[6, 0, 0, 6], [6, 6, 0, 0], [0, 6, 6, 0], [0, 0, 6, 6]]])
+OF_CONTACTS = (
+    "metropolis-hastings",
+    [
+        [[6, 6, 0, 0], [6, 6, 0, 0], [0, 0, 6, 6], [0, 0, 6, 6]],
+        12 * np.eye(4),
+        [[12, 0, 0, 0], [0, 4, 4, 4], [0, 4, 8, 0], [0, 4, 0, 8]],
+    ],
+)
+OF_PUSHES = (
+    "push-sum",
+    [
+        [[6, 0, 0, 0], [6, 6, 0, 0], [0, 6, 12, 0], [0, 0, 0, 12]],
+        [[12, 0, 0, 6], [0, 12, 0, 0], [0, 0, 6, 0], [0, 0, 6, 6]],
+    ],
+)
+
+
+def adjacency(edges, kind=nx.Graph):
+    graph = nx.empty_graph(4, kind)
+    graph.add_edges_from(edges)
+    return nx.to_numpy_array(graph, dtype=int)
+
+
+def csv(header, rows):
+    return "\n".join([header, *(",".join(map(str, row)) for row in rows)])
+
+
+def by_round(rounds):
+    return [(t, *edge) for t, edges in enumerate(rounds) for edge in edges]
+
+
+class Form(NamedTuple):
+    content: object  # text stands for a file
+    read_as: str
+    expected: tuple
+    directed: bool | None = None
+
+
+TRACE = csv("round,source,target", by_round(CONTACTS))
+TIMES = "i;j;Time (s)\n1;2;100\n0;1;9,5\n;;20\n3;2;9,5\n1;3;100\n2;1;100"
+FORMS = {
+    "edges": Form(csv("source,target", KITE), "an undirected edge list", OF_KITE),
+    "third column": Form("0 1 1\n0 2 1\n1 2 1\n2 3 1", "an undirected edge list", OF_KITE),
+    "adjacency": Form(csv("", adjacency(KITE)), "an undirected adjacency matrix", OF_KITE),
+    "one-way adjacency": Form(csv("", adjacency(CYCLE, nx.DiGraph)), "a directed adjacency matrix", OF_CYCLE),
+    "one-way by header": Form(csv("sender,receiver", CYCLE), "a directed edge list", OF_CYCLE),
+    "one-way by option": Form(csv("source,target", CYCLE), "a directed edge list", OF_CYCLE, directed=True),
+    "two-way by option": Form(csv("sender,receiver", KITE), "an undirected edge list", OF_KITE, directed=False),
+    "rounds": Form(TRACE, "an undirected edge list", OF_CONTACTS),
+    "times": Form(TIMES, "an undirected edge list", OF_CONTACTS),
+    "one-way rounds": Form(csv("step,sender,receiver", by_round(PUSHES)), "a directed edge list", OF_PUSHES),
+    "stack": Form(csv("", np.vstack([*map(adjacency, CONTACTS)])), "an undirected list of adjacency", OF_CONTACTS),
+    "array": Form(adjacency(KITE) + np.eye(4), "an undirected adjacency matrix", OF_KITE),
+    "sparse": Form(sparse.csr_array(adjacency(KITE) + np.eye(4)), "an undirected adjacency matrix", OF_KITE),
+    "graphs": Form([*map(nx.Graph, CONTACTS)], "an undirected list of graphs", OF_CONTACTS),
+    "one-way graphs": Form([*map(nx.DiGraph, PUSHES)], "a directed list of graphs", OF_PUSHES),
+}
+FUNCTIONS = {
+    "as_schedule()": topokit.as_schedule,
+    "design()": topokit.design,
+    "compare()": lambda what, **how: topokit.compare(what, columns=["gap"], **how).compared[0].schedule,
+}
+COMMANDS = {  # the further words of each command, and the function that gets its schedule
+    "design": (["-o", "out.json"], "topokit_cli.design.write_schedule"),
+    "analyze": ([], "topokit.analyze"),
+    "compare": ([], "topokit.analysis.comparison.analyze"),
+    "plot": (["-o", "out.png"], "topokit.plot_graph"),
+    "train": (["--steps", 3, *TRAINING], "topokit_trainer.runner.launch.command.run_schedule"),
+}
+CASES = [
+    pytest.param(name, way, marks=[pytest.mark.integration] if way in ("plot", "train") and name != "rounds" else [])
+    for name, form in FORMS.items()
+    for way in [*FUNCTIONS, *(COMMANDS if isinstance(form.content, str) else ())]
+]
+
+
+def through_command(run, monkeypatch, command, directed):
+    """Run a command on the file. Return the schedule that it used, and all that it printed."""
+    words, path = COMMANDS[command]
+    spy = Mock(wraps=resolve_name(path))
+    monkeypatch.setattr(path, spy)
+    leave_unpainted(monkeypatch)
+    done = run(command, "own.csv", *words, *{None: [], True: ["--directed"], False: ["--undirected"]}[directed])
+    assert done.status == 0, done.stderr
+    used = spy.call_args.args[0]
+    return used["own-4"] if command == "plot" else used, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(("name", "way"), CASES)
+def test_a_form_means_the_same_everywhere(run, monkeypatch, name, way):
+    content, read_as, (rule, twelfths), directed = FORMS[name]
+    if isinstance(content, str):
+        Path("own.csv").write_text(content)
+        content = "own.csv"
+    if way in COMMANDS:
+        schedule, said = through_command(run, monkeypatch, way, directed)
+    else:
+        schedule = FUNCTIONS[way](content, directed=directed)
+        said = "\n".join(schedule.notes)
+    np.testing.assert_array_equal([W.to_dense() for W in schedule.rounds], np.array(twelfths) / 12)
+    assert said.count(f"read as {read_as}") == said.count(f"with {rule} weights") == 1
+
+
+@pytest.mark.parametrize(
+    ("content", "option"),
+    [
+        (csv("", 3 * adjacency(KITE)), "--weights metropolis"),
+        ("0 1 1\n1 2 2\n2 3 2\n0 3 4", "--weights metropolis"),
+        (csv("sender,receiver", KITE), "--undirected"),
+    ],
+)
+@pytest.mark.parametrize("command", ["analyze", "compare"])
+def test_an_ambiguous_file_names_an_option_that_works(run, command, content, option):
+    Path("own.csv").write_text(content)
+    refused = run(command, "own.csv")
+    assert (refused.status, option in refused.stderr) == (1, True)
+    assert run(command, "own.csv", *option.split()).status == 0
+
+
+def test_a_file_gives_its_size_to_topologies_and_each_probability_gives_a_schedule(run):
+    Path("own.csv").write_text(TRACE)
+    done = run("analyze", "ring", "own.csv", "--link-failures", "0,0.5", "--json")
+    reports = [json.loads(line) for line in done.stdout.splitlines()]
+    assert [(report["nodes"], report["period"]) for report in reports] == [(4, 1), (4, None), (4, 3), (4, None)]
+    assert "directed-ring" in run("analyze", "ring", "-n", 4, "--directed").stderr
+
+
+def test_the_usual_baselines_train_with_a_note(run):
+    def last(*words):
+        done = run("train", *words, "-n", 4, "--steps", 3, *TRAINING, "--json")
+        return json.loads(done.stdout)["consensus_distance"], done.stderr
+
+    alone, said = last("no-communication")
+    assert "never communicate" in said
+    assert alone == pytest.approx(last("ring", "--local-steps", 4)[0])
+    mixed, said = last("star", "--weights", "neighbour-mean")
+    assert "does not preserve the mean" in said
+    assert 0 < mixed < alone / 2
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("words", ["", "--weights neighbour-mean", "--link-failures 0.3 --node-failures 0.1"])
+def test_a_trace_is_analysed_plotted_and_trained_in_processes_as_in_simulation(run, start, words):
+    Path("own.csv").write_text("round,source,target\n0,ann,bob\n0,cy,di\n2,bob,cy\n2,bob,di\n")
+    trace = ("own.csv", *words.split())
+    assert 0 < json.loads(run("analyze", *trace, "--json").stdout)["gap_per_round"] < 1
+    assert run("plot", *trace, "--rounds", "0:3", "-o", "rounds.svg").status == 0
+    assert "ann" in Path("rounds.svg").read_text()
+    training = ("train", *trace, *map(str, TRAINING), "--steps", "9", "--eval-every", "1", "--dtype", "float64")
+    assert run(*training, "--out", "simulated").status == 0
+    ranks = start(*training, "--out", "ranks", "--processes", "4")
+    _, errors = ranks.communicate(timeout=240)
+    assert ranks.returncode == 0, errors
+    for key in ("loss", "node_loss_worst", "consensus_distance"):
+        simulated, real = ([row[key] for row in read_metrics(Path(folder))] for folder in ("simulated", "ranks"))
+        assert len(real) >= 9
+        assert real == pytest.approx(simulated, rel=1e-9)
