@@ -15,7 +15,6 @@ from topokit_cli.network_options import NetworkOptions
 from topokit_cli.options import (
     ALL,
     CSV,
-    DIRECTED,
     FIGURE_WIDTH,
     GRAPH,
     JSON,
@@ -27,6 +26,7 @@ from topokit_cli.options import (
     SOURCES,
     TIME_LIMIT,
     WIDTH,
+    LinkOptions,
     option,
     parse_sizes,
     refuse,
@@ -61,7 +61,7 @@ def compare(
     ),
     graph: str | None = GRAPH,
     weights: list[str] = SEVERAL_WEIGHTS,
-    directed: bool | None = DIRECTED,
+    links: LinkOptions = ...,  # type: ignore[assignment]
     width: float | None = WIDTH,
     time_limit: float | None = TIME_LIMIT,
     seed: int = SEED,
@@ -95,13 +95,16 @@ def compare(
     Examples:
       topokit compare ring torus exponential one-peer-exponential --nodes 64
       topokit compare ring random-regular:degree=4 -n 8:64 --seeds 10 --plot a.pdf
-      topokit compare cluster.csv --weights metropolis,laplacian,fdla
+      topokit compare ring euclid base-2 -n 25 --link-failures 0,0.1,0.3
 
     With a network (--bandwidth or --links), the table shows predicted seconds, and adds all-reduce algorithms as
     baselines. --plot draws the consensus error and the spectra.
 
     With several node counts (--nodes 8:1024) or seeds, only the gap is computed, unless you pass --columns. The table,
     --latex and the plot show the mean, minimum and maximum over the seeds. --csv and --json have one row per seed.
+
+    With --link-failures or --node-failures, the table and the plot show the rounds that reduce the expected error
+    1000-fold at each probability, and how far the mean drifts.
 
     \b
     Columns (empty ones are hidden):
@@ -126,6 +129,7 @@ def compare(
 
     \b
     More examples:
+      topokit compare cluster.csv --weights metropolis,laplacian,fdla
       topokit compare mine.json ring -n 12 --label ours --label ring --plot a.pdf
       topokit compare ring base-2 -n 24 --model-size 100MB --bandwidth 1Gbit/s
     """
@@ -133,9 +137,9 @@ def compare(
     check_figure(plot)
     sizes = parse_sizes(nodes)
     SWEEP.check(max(len(sizes), 1) * seeds)
-    items = _items(names, graph, sizes, directed)
+    items = _items(names, graph, sizes, links.directed)
     names = names if graph is None else [*names, graph]
-    check_direction(names, directed)
+    check_direction(names, links.directed)
     check_labels(labels, len(items))
     rules = weight_rules(weights) or None
     size = _network_size(items, sizes, network, rules)
@@ -146,7 +150,9 @@ def compare(
         sizes,
         weights=rules,
         weight_options=weight_options(_optimal(rules), time_limit=time_limit, width=width),
-        directed=directed,
+        directed=links.directed,
+        link_failures=links.failures.get("link_failures"),
+        node_failures=links.failures.get("node_failures"),
         seeds=seeds,
         seed=seed,
         columns=None if columns is None else columns.split(","),
@@ -157,11 +163,17 @@ def compare(
         progress=Ticker() if swept or is_terminal(sys.stderr) else None,
     )
     if json:
-        out.json(table.rows if swept or columns else [row.to_dict() for row in table.compared], indent=2)
+        out.json(table.rows if table.selected else [row.to_dict() for row in table.compared], indent=2)
     elif csv:
         _print_csv(table, eigenvalues)
     elif latex:
         _print_latex(table)
+    elif links.failures and out.terminal and not (everything or columns):
+        from topokit_cli.compare_failures import show_failures
+
+        show_failures(table)
+    elif links.failures:
+        out.table(*table.table())
     else:
         _print_text(table, swept, everything)
     brief = out.terminal and not any((json, csv, latex, everything, table.selected))
@@ -169,7 +181,9 @@ def compare(
     if brief and plot is None and "-" not in names:
         out.advise("Plot it", f"{out.command} --plot comparison.png")
     if plot is not None:
-        write_figure(_figure(table, swept, figure_width or 7.2, seed, band, shorten=not labels), plot)
+        write_figure(
+            _figure(table, swept or bool(links.failures), figure_width or 7.2, seed, band, shorten=not labels), plot
+        )
 
 
 def _check_formats(json: bool, csv: bool, latex: bool, eigenvalues: bool) -> None:

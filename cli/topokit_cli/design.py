@@ -88,8 +88,6 @@ def design(options: DesignOptions) -> None:
     _check_limits(schedule, options)
     report = _report_on_terminal if _for_terminal(options) else _report
     report(_with_failures(schedule, options), options, ranking)
-    if ranking is not None and network is not None:
-        advise_placing(schedule, network, options)
     if interrupted:
         raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
 
@@ -151,6 +149,7 @@ def _report_on_terminal(schedule: Schedule, options: DesignOptions, ranking: Rec
     if ranking is not None:
         show_ranking(ranking, options.everything)
         _note_best_gossip(ranking)
+        advise_placing(schedule, options)
     else:
         metrics = dict(topokit.analyze(schedule).lines()) if options.everything else {}
         show_schedule(schedule, metrics | details)
@@ -174,6 +173,7 @@ def _report(schedule: Schedule, options: DesignOptions, ranking: Recommendation 
     if ranking is not None:
         print_ranking(ranking, options)
         _note_best_gossip(ranking)
+        advise_placing(schedule, options)
     if options.json:
         out.json(_facts(schedule, options.out, ranking), indent=2)
     elif ranking is None:

@@ -55,10 +55,10 @@ def placed_seconds(network: Network, options: DesignOptions, pinned: Sequence[in
     return seconds
 
 
-def advise_placing(schedule: Schedule, network: Network, options: DesignOptions) -> None:
+def advise_placing(schedule: Schedule, options: DesignOptions) -> None:
     """Suggest --place if the winner of a ranking depends on the order of the hosts in a links file."""
-    if options.network.links and schedule.trees is None and network.nodes > 2 and not (options.place or options.keep):
-        out.note("These seconds depend on the order of the hosts. To find the best order, pass --place.")
+    if options.network.links and schedule.trees is None and schedule.nodes > 2 and not (options.place or options.keep):
+        out.note("These seconds depend on the order of the hosts; --place finds the best order.")
 
 
 def placed(

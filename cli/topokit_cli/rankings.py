@@ -105,7 +105,8 @@ def _row(candidate: Candidate) -> dict[str, object]:
     if candidate.seconds is not None:
         costs["seconds"] = candidate.seconds
     if (failures := candidate.failures) is not None:
-        return {"topology": candidate.label, **costs, "rounds": failures.rounds_text, "drift": failures.drift}
+        rounds = failures.rounds_text if failures.margin else failures.rounds
+        return {"topology": candidate.label, **costs, "rounds": rounds, "drift": failures.drift}
     return {"topology": candidate.label, "spectral gap": _gap(candidate), **costs, "exact": bool(candidate.exact)}
 
 

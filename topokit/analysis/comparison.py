@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import permutations, product
-from numbers import Integral
+from numbers import Integral, Real
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
@@ -18,12 +18,15 @@ from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.rates import LOWER_BOUND
 from topokit.analysis.report import Report
 from topokit.analysis.shortcuts import are_rounds
-from topokit.analysis.table import NAME, VARIED, Compared, Comparison, columns_named, is_transient
+from topokit.analysis.table import FAILURES, NAME, VARIED, Compared, Comparison, columns_named, is_transient
+from topokit.convergence.failures import under_failures
 from topokit.convergence.transient import transient_iterations
 from topokit.designer import design_links, finished
-from topokit.errors import GraphError, InputError, LinkError, count
+from topokit.errors import GraphError, InputError, LinkError, count, located
+from topokit.failures import with_failures
 from topokit.graphs.links import Links
 from topokit.kinds import Trees
+from topokit.kinds.failing import Failing
 from topokit.kinds.kind import is_matrix
 from topokit.names import Name, ScheduleLike, is_name
 from topokit.network import Network, bytes_per_node, parse_size, predict
@@ -40,6 +43,8 @@ UNLIKE = (
     "the transient iterations of {} come from a looser bound that spans several rounds: only their growth with n "
     "is comparable with the other rows"
 )
+
+UNDER_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "drift")  # the default columns
 
 Comparable: TypeAlias = ScheduleLike
 
@@ -94,6 +99,8 @@ def compare(
     weights: str | Iterable[str] | None = None,
     weight_options: Mapping[str, Any] | None = None,
     directed: bool | None = None,
+    link_failures: float | Iterable[float] | None = None,
+    node_failures: float | Iterable[float] | None = None,
     seeds: int = 1,
     seed: int = 0,
     columns: Sequence[str] | None = None,
@@ -120,6 +127,9 @@ def compare(
         Options for optimal weights; see `topokit.design`.
     directed : bool, optional
         Whether the links of edge lists are one-way; see `topokit.as_schedule`.
+    link_failures, node_failures : float or iterable of float, optional
+        Probabilities as in `topokit.with_failures`. Each combination gets a row, by default with the expected rounds,
+        their messages and the drift.
     seeds, seed : int, default 1 and 0
         Number of samples of each random topology, and the seed of the first sample.
     columns : sequence of str, optional
@@ -155,6 +165,9 @@ def compare(
     sizes = _listed(nodes, Integral)
     rules: list[str | None] = [None] if weights is None else _listed(weights, str)
     swept = len(sizes) > 1 or seeds > 1
+    failures = _failure_grid(link_failures, node_failures)
+    if failures and not columns:
+        columns = [*UNDER_FAILURES, *([] if network is None else ["seconds_to_shrink"])]
     chosen = columns_named(columns or ["gap_per_round"]) if swept or columns else ()
     _check_constants(chosen, sigma, zeta)
     size = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
@@ -171,14 +184,15 @@ def compare(
     schedules = [schedule for _, _, schedule in made]
     rows = []
     for name, schedule in zip(_row_names(made, swept, len(rules) > 1), schedules, strict=True):
-        rows.append(_analysed(name, schedule, chosen, seed, network, size))
-        search.say(f"analysed {len(rows)} of {total} schedules")
+        for probabilities in failures or [{}]:
+            rows.append(_analysed(name, schedule, probabilities, chosen, seed, network, size))
+            search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
     if not chosen or any(column.key == "gap_per_round" for column in chosen):
         left_out += _notes_on_gaps([row.report for row in rows if row.report is not None and row.report.period])
-    if network is not None and size is not None:
+    if network is not None and size is not None and not failures:  # an all-reduce needs every message
         rows += _competitors(schedules, network, size, sigma, zeta, left_out)
-    notes = (*_notes_on_input(rows), *left_out)
+    notes = (*_notes_on_input(rows), *_notes_on_failures(rows), *left_out)
     return Comparison(tuple(rows), _shown_columns(rows, schedules, chosen, swept), notes, bool(chosen))
 
 
@@ -187,6 +201,13 @@ def _listed(given: Any, kind: type) -> list[Any]:
     if given is None:
         return []
     return [given] if isinstance(given, kind) else list(given)
+
+
+def _failure_grid(link_failures: Any, node_failures: Any) -> list[dict[str, Any]]:
+    """Return the arguments of `with_failures` for each combination of the probabilities that were passed."""
+    given = {"link_failures": _listed(link_failures, Real), "node_failures": _listed(node_failures, Real)}
+    given = {name: values for name, values in given.items() if values}
+    return [dict(zip(given, values, strict=True)) for values in product(*given.values()) if values]
 
 
 def _labelled(what: Any) -> list[tuple[str | None, Comparable]]:
@@ -217,19 +238,31 @@ def _row_names(made: Sequence[tuple[_Family, str | None, Schedule]], swept: bool
 
 
 def _analysed(
-    name: str, schedule: Schedule, chosen: Sequence[Column], seed: int, network: Network | None, size: float | None
+    name: str,
+    schedule: Schedule,
+    failures: Mapping[str, Any],
+    chosen: Sequence[Column],
+    seed: int,
+    network: Network | None,
+    size: float | None,
 ) -> Compared:
     """Return the row of a schedule, with the chosen columns computed, or all if none are chosen."""
+    schedule = with_failures(schedule, seed=seed, **failures)
     report = Report.of(schedule.rule, name=name, seed=seed) if chosen else analyze(schedule, name, seed=seed)
+    if failures and not any(failures.values()):  # measure the row without failures in the same way as the others
+        with located(name):
+            report = report.having(failures=under_failures(Failing(schedule.rule, 0, 0, seed)))
     if network is not None and size is not None:
         if schedule.nodes != network.nodes:
             raise InputError(f"the network has {network.nodes} nodes, but {name} has {schedule.nodes}")
-        prediction = predict(schedule, network, size, report=report)
+        timed = report.having(worst_case_rounds=None) if failures else report
+        prediction = predict(schedule, network, size, report=timed)
         report = report.having(prediction=prediction)
     cells = {
         "weights": schedule.provenance.get("weights"),
         "seed": schedule.provenance.get("seed"),
         "name": name,
+        **failures,
         "bytes_per_node": None if size is None else bytes_per_node(schedule, size).mean,
     }
     row = Compared(name, cells, report, schedule)
@@ -266,6 +299,12 @@ def _with_transient(row: Compared, sigma: float, zeta: float, *, shown: bool) ->
 def _notes_on_input(rows: Sequence[Compared]) -> list[str]:
     """Return the notes on how each schedule's input was read, for example that its edge weights were ignored."""
     return list(dict.fromkeys(f"{row.name}: {note}" for row in rows if row.schedule for note in row.schedule.notes))
+
+
+def _notes_on_failures(rows: Sequence[Compared]) -> list[str]:
+    """Explain the empty cells of schedules that diverge or are too slow with failures."""
+    found = [(row.schedule.name, row.report.failures) for row in rows if row.schedule and row.report]
+    return list(dict.fromkeys(f"{name} {each.pace()}" for name, each in found if each and each.rounds is None))
 
 
 def _notes_on_gaps(reports: Sequence[Report]) -> list[str]:
@@ -319,7 +358,8 @@ def _shown_columns(
     """Return the columns that identify a row, plus the `chosen` columns (by default, all that have a value)."""
     if not chosen:
         chosen = [column for column in all_columns() if any(row.cell(column) is not None for row in rows)]
-    shown = [NAME, *(VARIED if swept else ()), *chosen]
+    failures = [column for column in FAILURES if any(column.key in row.cells for row in rows)]
+    shown = [NAME, *(VARIED if swept else ()), *failures, *chosen]
     weightings = {schedule.provenance.get("weights") for schedule in schedules} - {None}
     if len(weightings) > 1:
         shown += columns_named(["weights"])

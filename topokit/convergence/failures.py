@@ -47,6 +47,8 @@ class UnderFailures:
         For a simulation, the half-width of a 95% confidence interval of `rounds`.
     drift
         Root mean square change of the nodes' mean in those rounds, relative to the initial consensus error.
+    without_failures
+        The rounds by the same measure if nothing fails, where that is cheap. The worst case needs more.
     """
 
     link_failures: float
@@ -57,6 +59,7 @@ class UnderFailures:
     drift: float | None = None
     more_than: int | None = None
     diverges: bool = False
+    without_failures: int | None = None
 
     @property
     def rounds_text(self) -> str:
@@ -70,6 +73,8 @@ class UnderFailures:
         if self.diverges:
             return "diverges: its negative weights make the expected error grow"
         rounds = "1 round" if self.rounds == 1 else f"{self.rounds_text} rounds"
+        if self.without_failures not in (None, self.rounds):
+            rounds += f" instead of {self.without_failures}"
         return f"needs {rounds} to reduce the consensus error {FACTOR}-fold"
 
     def sentence(self) -> str:
@@ -99,7 +104,9 @@ def under_failures(rule: Failing) -> UnderFailures:
     exact, simulated = _exact_limit(rule), _simulated_limit(rule)
     if exact:
         found = _computed(rule, exact)
-        if found.more_than is None or simulated < 2 * exact:
+        if found.rounds is not None:
+            return replace(found, without_failures=_computed(Failing(rule.base, 0, 0, 0), exact).rounds)
+        if found.diverges or simulated < 2 * exact:
             return found
     return _simulated(rule, simulated)
 
@@ -115,7 +122,7 @@ def gap_under_failures(rule: Failing, found: UnderFailures) -> float:
     period = rule.base.period or 1
     rounds = period * ceil(found.rounds / period)
     if rounds > _exact_limit(rule):
-        raise ConvergenceError("with failures, it needs a period that is small enough to compute, and no push-sum")
+        raise ConvergenceError("with failures, it is not computed for random topologies, push-sum or large periods")
     square = np.eye(rule.nodes) - 1 / rule.nodes
     logarithm = 0.0
     for step in reversed(list(islice(_steps(rule), rounds))):

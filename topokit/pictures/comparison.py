@@ -8,7 +8,7 @@ from math import log
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from topokit.analysis.figures import Column
-from topokit.analysis.table import VARIED, Comparison
+from topokit.analysis.table import FAILURES, VARIED, Comparison
 from topokit.errors import InputError
 from topokit.pictures.bands import Band, band_title, draw_mean
 from topokit.pictures.consensus import draw_consensus
@@ -32,7 +32,7 @@ from topokit.tables import is_number
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-Line: TypeAlias = tuple[Any, Any]  # the name and the weights of a schedule
+Line: TypeAlias = tuple[Any, Any, str]  # the name and the weights of a schedule, and any failures that tell it apart
 Values: TypeAlias = dict[Line, dict[Any, list[float]]]  # for each line and each number of nodes, one value per seed
 
 
@@ -94,12 +94,12 @@ def short_labels(schedules: Mapping[str, Schedule]) -> tuple[str, dict[str, Sche
 
 
 def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "range", ax: Any = None) -> Any:
-    """Plot the columns of a comparison against the number of nodes.
+    """Plot the columns of a comparison against the number of nodes, or else the probability of failures.
 
     Parameters
     ----------
     comparison : Comparison
-        The result of `topokit.compare` for several numbers of nodes or seeds.
+        The result of `topokit.compare` for several numbers of nodes or seeds, or with failures.
     width, ax
         As in `plot_consensus`; `ax` has one Axes for each panel.
     band : {"range", "std", "ci95"}
@@ -111,12 +111,11 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
     matplotlib.figure.Figure
         One panel per numeric column. Each line is the mean over the seeds, and the legend explains the band.
     """
-    if not set(VARIED) <= set(comparison.columns):
-        raise InputError("there is no sweep to plot: compare several numbers of nodes or seeds")
-    found = _values_by_column(comparison)
+    across, line_of_row = _sweep_layout(comparison)
+    found = _values_by_column(comparison, across, line_of_row)
     if not found:
         raise InputError("there is nothing to plot: no column has numbers")
-    styles = _sweep_styles(comparison)
+    styles = _sweep_styles(comparison, line_of_row)
     seeds = [len(some) for lines in found.values() for line in lines.values() for some in line.values()]
     title = band_title(band, seeds)
     curves = {}
@@ -126,40 +125,57 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
                 sizes = sorted(values)
                 style = styles[line]
                 curves[style["label"]] = draw_mean(axes, sizes, [values[n] for n in sizes], band, **style)
-            _scale_sweep(axes, lines)
-            axes.set(xlabel="nodes $n$", ylabel=column.latex)
+            _scale_sweep(axes, lines, across)
+            axes.set_ylabel(column.latex)
         add_legend(panels[0], curves, ax is None, title)
     return panels[0].figure if ax is None else ax
 
 
-def _values_by_column(comparison: Comparison) -> dict[Column, Values]:
+def _sweep_layout(comparison: Comparison) -> tuple[Column, list[Line]]:
+    """Return the column of the horizontal axis, and the line to which each row belongs."""
+    possible = [column for column in (VARIED[0], *FAILURES) if column in comparison.columns]
+    if not (set(VARIED) <= set(comparison.columns) or set(FAILURES) & set(possible)):
+        raise InputError("there is no sweep to plot: compare several numbers of nodes or seeds")
+    varying = [column for column in possible if len({row[column.key] for row in comparison.rows}) > 1]
+    across, *others = varying or possible[:1]
+    return across, [
+        (row["name"], row.get("weights"), "".join(f", {column.heading} {row[column.key]}" for column in others))
+        for row in comparison.rows
+    ]
+
+
+def _values_by_column(comparison: Comparison, across: Column, line_of_row: list[Line]) -> dict[Column, Values]:
     found: dict[Column, Values] = {}
-    for row in comparison.rows:
-        for column in comparison.columns:
+    metrics = [each for each in comparison.columns if each not in (*VARIED, *FAILURES) and each.key != "rounds_margin"]
+    for row, line in zip(comparison.rows, line_of_row, strict=True):
+        for column in metrics:
             value = row[column.key]
-            if row["nodes"] and column not in VARIED and is_number(value):
-                lines = found.setdefault(column, {})
-                lines.setdefault((row["name"], row["weights"]), {}).setdefault(row["nodes"], []).append(value)
+            if row[across.key] is not None and is_number(value):
+                found.setdefault(column, {}).setdefault(line, {}).setdefault(row[across.key], []).append(value)
     return found
 
 
-def _sweep_styles(comparison: Comparison) -> dict[Line, dict[str, Any]]:
+def _sweep_styles(comparison: Comparison, line_of_row: list[Line]) -> dict[Line, dict[str, Any]]:
     """Return each line's colour, marker, dashes and label. The label names the weighting if a topology has several."""
-    rows = zip(comparison.rows, comparison.compared, strict=True)
-    schedules = {(row["name"], row["weights"]): compared.schedule for row, compared in rows}
-    weightings = Counter(name for name, _ in schedules)
+    schedules = {line: row.schedule for line, row in zip(line_of_row, comparison.compared, strict=True)}
+    weightings = Counter((name, failures) for name, _, failures in schedules)
     colours = topology_styles(list(schedules.values()))
     styles: dict[Line, dict[str, Any]] = {}
-    for k, (name, weights) in enumerate(schedules):
-        label = f"{name}, {weights}" if weightings[name] > 1 else str(name)
-        styles[name, weights] = colours[k] | {"label": label, "linestyle": DASHES[k % len(DASHES)]}
+    for k, line in enumerate(schedules):
+        name, weights, failures = line
+        label = f"{name}, {weights}" if weightings[name, failures] > 1 else str(name)
+        styles[line] = colours[k] | {"label": label + failures, "linestyle": DASHES[k % len(DASHES)]}
     return styles
 
 
-def _scale_sweep(axes: Any, lines: Values) -> None:
+def _scale_sweep(axes: Any, lines: Values, across: Column) -> None:
     every = [value for values in lines.values() for some in values.values() for value in some]
     if min(every) > 0:
         scale_to(axes.yaxis, every)
+    if across in FAILURES:
+        axes.set_xlabel(f"probability of {across.heading}")
+        return
+    axes.set_xlabel("nodes $n$")
     sizes = sorted({n for values in lines.values() for n in values})
     ticks = _size_ticks(sizes, axes.bbox.width / axes.figure.dpi)
     axes.set_xscale("log", base=2)

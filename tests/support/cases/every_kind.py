@@ -6,6 +6,7 @@ import numpy as np
 
 from topokit import MixingMatrix, design
 from topokit.kinds import Cyclic, Drawn, Matchings, Pairwise, Sampled, Teleport, Tree, Trees
+from topokit.kinds.failing import Failing
 from topokit.matrix.null_filter import NullFilter
 from topokit.topologies import one_peer_exponential
 
@@ -29,5 +30,7 @@ RULES = {
     "matchings": Matchings(4, [[(0, 1), (2, 3)], [(2, 1)]], ["1/3", 0.5], "2/5", seed=8),
     "teleport": Teleport(9, [[MixingMatrix.from_matrix(np.eye(1))], one_peer_exponential(4), [FLOATS]], seed=3),
     "pairwise": Pairwise(4, [(0, 1), (1, 2), (3, 2)], ["1/2", 1.5, f"1/{10**39}"], seed=0),
+    "failures": Failing(Cyclic(one_peer_exponential(6)), 0.25, 0.1, seed=5),
+    "drawn failures": Failing(Drawn(6, "matching", {}, seed=1), 0.5, 0, seed=1),
     "trees": Trees([Tree(Fraction(1, 3), (-1, 0, 1)), Tree(Fraction(2, 3), (2, 2, -1))]),
 }

@@ -1,0 +1,74 @@
+"""Failing links in the commands, and the ranking on measured links."""
+
+import json
+from itertools import combinations
+
+import pytest
+
+import topokit
+
+
+def test_compare_answers_first_and_has_a_column_per_probability(screen):
+    lines = screen(
+        "compare", "euclid", "one-peer-exponential", "-n", 25, "--link-failures", "0,0.3"
+    ).stdout.splitlines()
+    assert lines[0] == "If 30% of the links fail, one-peer-exponential-25 needs the fewest rounds: 29."
+    assert ["euclid-25", "1", "7", "35"] in map(str.split, lines)
+    assert ["one-peer-exponential-25", "0", "0.11"] in map(str.split, lines)
+    assert max(map(len, lines)) <= 80
+
+
+def test_the_plot_has_the_probability_on_its_axis():
+    table = topokit.compare("complete", 2, link_failures=[0, 0.1], columns=["expected_rounds"])
+    assert topokit.plot_sweep(table).axes[0].lines[0].get_xydata().tolist() == [[0, 1], [0.1, 6]]
+
+
+def test_a_saved_schedule_has_the_same_report(run):
+    words = ("ring", "-n", 4, "--node-failures", 0.2)
+    run("design", *words, "-o", "ring.json")
+    saved = json.loads(run("analyze", "ring.json", "--json").stdout)
+    assert saved["failures"]["node_failures"] == 0.2
+    assert saved == json.loads(run("analyze", *words, "--json").stdout)
+
+
+@pytest.mark.integration
+def test_failures_change_the_winner_of_a_ranking(run):
+    found = json.loads(run("design", "-n", 25, "--max-degree", 1, "--link-failures", 0.3, "--json").stdout)
+    rounds = {row["name"]: row["rounds"] for row in found["ranking"]}
+    assert (found["best"], found["kind"]) == ("one-peer-exponential", "cyclic")
+    assert (rounds["one-peer-exponential"], rounds["euclid"], rounds["base-2"]) == (29, 35, 56)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("sites", ["aaaabbbb", "abbabaab"])
+def test_a_placed_ranking_does_not_depend_on_the_order_of_the_hosts(run, tmp_path, sites):
+    rows = [f"h{i},h{j},{1000 if sites[i] == sites[j] else 50}Mbit/s,5ms" for i, j in combinations(range(8), 2)]
+    (tmp_path / "links.csv").write_text("\n".join(["from,to,bandwidth,latency", *rows]))
+    words = ("design", "--links", "links.csv", "--model-size", "100MB", "--max-degree", 1)
+    assert "--place" in run(*words).stderr
+    best = json.loads(run(*words, "--place", "--json").stdout)["ranking"][0]
+    assert best["seconds"] == pytest.approx(16 + 2 * 0.8 + 3 * 0.005)  # one round between the sites, two inside
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("algorithm", ["allreduce", "local-sgd", "diloco", "choco-sgd", "exact-diffusion"])
+def test_algorithms_that_need_every_message_are_refused(run, algorithm):
+    outcome = run("train", "ring", "-n", 4, "--link-failures", 0.1, "--algorithm", algorithm, "--steps", 2)
+    assert outcome.status == 1
+    assert "10% of the links fail" in outcome.stderr
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", ["ring", pytest.param("one-peer-exponential", marks=pytest.mark.slow)])
+def test_four_processes_equal_the_simulated_nodes(run, tmp_path, name):
+    from topokit_trainer.runner.record.telemetry import read_metrics
+
+    def curves(folder, *more):
+        outcome = run("train", name, "-n", 4, "--steps", 12, "--eval-every", 3, "--device=cpu", "--out", folder, *more)
+        assert outcome.status == 0, outcome.stderr
+        return [row[key] for row in read_metrics(tmp_path / folder) for key in ("loss", "consensus_distance")]
+
+    failures = ("--link-failures", 0.3, "--node-failures", 0.1)
+    simulated = pytest.approx(curves("simulated", *failures), rel=1e-4, abs=1e-7)
+    assert curves("processes", *failures, "--processes", 4) == simulated
+    assert curves("reliable") != simulated
