@@ -118,13 +118,13 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
     styles = _sweep_styles(comparison, line_of_row)
     seeds = [len(some) for lines in found.values() for line in lines.values() for some in line.values()]
     title = band_title(band, seeds)
-    curves = {}
+    curves: dict[str, Any] = {}
     with canvas(ax, width, min(3.2, 0.62 * width) * len(found), len(found)) as panels:
         for axes, (column, lines) in zip(panels, found.items(), strict=True):
             for line, values in lines.items():
                 sizes = sorted(values)
                 style = styles[line]
-                curves[style["label"]] = draw_mean(axes, sizes, [values[n] for n in sizes], band, **style)
+                curves.setdefault(style["label"], draw_mean(axes, sizes, [values[n] for n in sizes], band, **style))
             _scale_sweep(axes, lines, across)
             axes.set_ylabel(column.latex)
         add_legend(panels[0], curves, ax is None, title)
