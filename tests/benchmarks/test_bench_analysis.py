@@ -19,3 +19,8 @@ def test_methods_agree(nodes):
     for graph, _, _, gap in bench_spectral.measure(nodes):
         assert gap == pytest.approx(gaps.setdefault(graph, gap), rel=1e-3)
     assert gaps.keys() == {"random_regular", "grid"}
+
+
+def test_a_long_sequence_has_about_the_gap_of_a_shorter_one():
+    short, long = (bench_spectral.measure_sequence(rounds, 10)[1] for rounds in (50, 200))
+    assert long == pytest.approx(short, rel=0.1)

@@ -60,6 +60,6 @@ def expected_rounds(contraction: float, factor: float) -> int | None:
 
     `contraction` is the expected factor on the squared error per round. Return None if it is 1 or more.
     """
-    if contraction >= 1:
+    if contraction >= 1 - 1e-14:  # any closer to 1, rounding errors would determine the count
         return None
     return max(1, ceil(2 * log(factor) / -log(contraction))) if contraction > 0 else 1

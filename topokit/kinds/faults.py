@@ -65,6 +65,8 @@ def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None
         gaps = np.flatnonzero(present != np.arange(present.size))
         return int(gaps[0]) if gaps.size else present.size, Fraction(0)
     if W.numerator is None or W.denominator is None:
+        if W.sum_errors[axis != "row"] <= TOLERANCE:
+            return None
         sums = np.bincount(ids, weights=W.weight, minlength=W.nodes)
         entries = np.bincount(ids, minlength=W.nodes)
         errors = np.abs(sums - 1.0)
@@ -73,8 +75,11 @@ def sum_fault(W: MixingMatrix, axis: str) -> tuple[int, Fraction | float] | None
             return None
         worst = int(bad[errors[bad].round(9).argmax()])  # a typo, rather than an earlier row with rounded weights
         return worst, float(sums[worst])
-    denominators = W.denominator if ids.size < SMALL else np.unique(W.denominator)
-    common = math.lcm(*set(denominators.tolist()))
+    common = math.lcm(*W.denominators)
+    # A wrong sum is off by at least 1 / common. With few and small weights, that is far above the rounding of floats.
+    floats_decide = ids.size < SMALL and common < 10**8 and W.weight @ W.weight < SMALL
+    if floats_decide and W.sum_errors[axis != "row"] <= TOLERANCE:
+        return None
     # Use Python's abs, because NumPy's overflows for the smallest int64.
     most = max(abs(int(W.numerator.min())), int(W.numerator.max())) * common * ids.size
     # Python's integers are slow but never overflow. They are needed if one matrix has many different denominators.
@@ -90,7 +95,7 @@ def symmetry_fault(W: MixingMatrix) -> str | None:
     if W.nonzeros < SMALL:
         order = np.argsort(W.source, kind="stable")  # the entries of the transpose, in their order
         pairs = ((W.source, W.target), (W.target, W.source), (W.weight, W.weight))
-        if all(np.array_equal(one[order], other) for one, other in pairs):
+        if all((one[order] == other).all() for one, other in pairs):
             return None
     csr = W.to_csr()
     difference = csr - csr.T

@@ -88,6 +88,7 @@ def test_random_rounds_have_the_gap_of_the_expected_square():
     square = sum(W.to_dense().T @ W.to_dense() for W in rounds) / 2
     schedule = Schedule.of(Sampled(rounds, [0.5, 0.5], seed=0))
     check_everywhere(schedule, 1 - np.linalg.norm(square - 1 / 8, 2) ** 0.5)
+    assert "per round, in expectation" in str(topokit.analyze(schedule))
 
 
 def test_a_tiny_gap_keeps_its_digits():
