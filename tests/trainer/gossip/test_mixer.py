@@ -235,6 +235,7 @@ def test_mistakes_are_told():
         ((torch.optim.SGD([nn.Parameter(torch.ones(2))]), "ring"), r"first argument must be the model, .* got SGD"),
         ((list(nn.Linear(2, 2).named_parameters()), "ring"), "got tuple"),
         ((nn.Linear(2, 2), "fast.npz"), "fast.npz"),
+        ((nn.Linear(2, 2), "no-communication"), "use no mixer"),
     ],
 )
 def test_other_arguments_are_refused(arguments, told):

@@ -260,6 +260,8 @@ def require_schedule(schedule: Schedule, way: Way) -> None:
         )
     if schedule.kind == "pairwise":
         raise InputError(ONLY_IN_A_LOOP)
+    if schedule.nodes > 1 and not schedule.communicates:
+        raise InputError(f"the nodes of {schedule.name} are disconnected; to train without averaging, use no mixer")
     rule = schedule.rule
     if isinstance(rule, Failing):
         if way not in ("round", "compressed round"):
