@@ -172,7 +172,7 @@ def test_a_trace_is_analysed_plotted_and_trained_in_processes_as_in_simulation(r
     trace = ("own.csv", *words.split())
     assert 0 < json.loads(run("analyze", *trace, "--json").stdout)["gap_per_round"] < 1
     assert run("plot", *trace, "--rounds", "0:3", "-o", "rounds.svg").status == 0
-    assert "ann" in Path("rounds.svg").read_text()
+    assert Path("rounds.svg").read_text().count('id="axes_') == 3
     training = ("train", *trace, *map(str, TRAINING), "--steps", "9", "--eval-every", "1", "--dtype", "float64")
     assert run(*training, "--out", "simulated").status == 0
     ranks = start(*training, "--out", "ranks", "--processes", "4")

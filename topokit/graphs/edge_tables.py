@@ -49,7 +49,7 @@ def find_header(rows: list[Row]) -> Header | None:
     """
     for first, (_, cells) in enumerate(rows[:5], 1):
         names = [cell.lower() for cell in cells]
-        if ends := _ends(names, rows[first:]):
+        if ends := _ends(names, rows[: first - 1] + rows[first:]):
             meanings = dict(zip(ends, ("source", "target"), strict=True))
             names = [meanings.get(name) or _clock(name) or name for name in names]
             columns = [name if names.index(name) == k else f"column {k + 1}" for k, name in enumerate(names)]
@@ -57,11 +57,26 @@ def find_header(rows: list[Row]) -> Header | None:
     return None
 
 
+def table_with_header(text: str) -> Table:
+    """Read a table. NumPy writes a header as a comment, which counts if it names rounds or a direction."""
+    table = matrix_files.table_of(text)
+    if not text.startswith("#") or not table.rows or find_header(table.rows):
+        return table
+    names = re.findall(r"\w+", text.partition("\n")[0])
+    rows = [(1, names), *table.rows]
+    header = find_header(rows)
+    # A title such as "# round robin pairs" also has three words, so the nodes' columns need known names.
+    is_known = any(name.lower() in (*SOURCE_NAMES, "sender", "i", "u") for name in names)
+    if header and (header.clock or header.one_way) and is_known and len(names) == len(table.rows[0][1]):
+        return table._replace(rows=rows)
+    return table
+
+
 def _clock(name: str) -> str | None:
     return next((clock for clock, pattern in CLOCKS.items() if pattern.fullmatch(name)), None)
 
 
-def _ends(names: list[str], below: list[Row]) -> tuple[str, ...] | None:
+def _ends(names: list[str], other_rows: list[Row]) -> tuple[str, ...] | None:
     """Return the names of the source and target columns, or None if the row is not a header."""
     ends = tuple(next((name for name in names if name in known), "") for known in (SOURCE_NAMES, TARGET_NAMES))
     if all(ends):
@@ -70,9 +85,9 @@ def _ends(names: list[str], below: list[Row]) -> tuple[str, ...] | None:
     others = tuple(name for name in names if not _clock(name))
     if len(names) == 3 and len(set(others)) == len(others) == 2:  # such as t,i,j
         pairs.append(others)
-    if not pairs or not below or any(map(NUMBER.fullmatch, names)):
+    if not pairs or not other_rows or any(map(NUMBER.fullmatch, names)):
         return None
-    are_nodes = any(cell.lower() in pairs[0] for _, cells in below for cell in cells)
+    are_nodes = any(cell.lower() in pairs[0] for _, cells in other_rows for cell in cells)
     return None if are_nodes else pairs[0]
 
 
@@ -103,7 +118,10 @@ def _unnamed_columns(table: Table, notes: list[str]) -> list[str]:
     if len(cells) > 3 and not cells[2].startswith("{"):
         raise GraphError(f"line {line}: {len(cells)} columns without a header; {CHOOSE}")
     if all(row[2:] and row[2][:1].isalpha() and row[2].lower() not in MISSING for _, row in table.rows):
-        raise GraphError(f"column 3 holds text, such as {cells[2][:40]!r}; remove it, or add the header source,target")
+        raise GraphError(
+            f"column 3 holds text, such as {cells[2][:40]!r}; remove it, or add the header source,target "
+            "or round,source,target"
+        )
     return ["source", "target", "weight"]
 
 
@@ -133,7 +151,7 @@ def doubt_about_rounds(rows: list[Row], header: Header) -> str | None:
 
 
 def _counts_up(cells: tuple[str, ...]) -> bool:
-    numbers = [float(cell) for cell in cells if cell.isdecimal()]
+    numbers = [number for number in map(read_number, cells) if number is not None and number % 1 == 0]
     return len(numbers) == len(cells) and numbers[0] < numbers[-1] and numbers == sorted(numbers)
 
 
@@ -142,19 +160,23 @@ def lists_edges(rows: list[Row]) -> bool:
     if matrix_files.named_rows(rows):
         return False
     header = find_header(rows)
-    if header is not None and not _may_be_weights(rows[header.first :], header):
+    if header is not None and not _may_be_weights(rows, header):
         return header.clock is not None or not MEASURED & set(header.columns)
     body = matrix_files.split_header(rows)[1] or rows
     is_narrow = all(len(cells) <= 3 or cells[2].startswith("{") for _, cells in body)
-    # With only two different cells, the rows may be small matrices of 0 and 1.
-    ends = {cell for _, cells in body for cell in cells[:2]}
-    return is_narrow and len(ends) > 2 and not _begins_with_weights(body)
+    # With no other nodes than 0 and 1, the rows may be small matrices.
+    ends = {read_number(cell) for _, cells in body for cell in cells[:2]}
+    return is_narrow and not ends <= {0, 1} and not _begins_with_weights(body)
 
 
 def _may_be_weights(rows: list[Row], header: Header) -> bool:
     """Return whether the columns of nodes hold weights, as in a matrix whose nodes are named u and v."""
+    if SOURCE_NAMES & {cell.lower() for cell in rows[header.first - 1][1]}:
+        return False
     ends = [header.columns.index(name) for name in ("source", "target")]
-    return _begins_with_weights([(line, [cells[k] for k in ends if k < len(cells)]) for line, cells in rows])
+    return _begins_with_weights(
+        [(line, [cells[k] for k in ends if k < len(cells)]) for line, cells in rows[header.first :]]
+    )
 
 
 def is_matrix(table: Table) -> bool:
@@ -162,7 +184,7 @@ def is_matrix(table: Table) -> bool:
     if matrix_files.named_rows(table.rows):
         return True
     header = find_header(table.rows)
-    if header is not None and header.clock and not _may_be_weights(table.rows[header.first :][:20], header):
+    if header is not None and header.clock and not _may_be_weights(table.rows[:20], header):
         return False
     above, rows = matrix_files.split_header(table.rows)
     if not rows or any(SOURCE_NAMES & {cell.lower() for cell in cells} for _, cells in above):

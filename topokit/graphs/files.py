@@ -26,7 +26,14 @@ from topokit.errors import GraphError, InputError, count, listed, located
 from topokit.files import MISSING, Table, as_text, read_bytes, read_json, read_number
 from topokit.graphs import matrix_files
 from topokit.graphs.counts_line import without_counts
-from topokit.graphs.edge_tables import MEASURED, doubt_about_rounds, has_one_way_links, header_of, is_matrix
+from topokit.graphs.edge_tables import (
+    MEASURED,
+    doubt_about_rounds,
+    has_one_way_links,
+    header_of,
+    is_matrix,
+    table_with_header,
+)
 from topokit.graphs.links import ONE_WAY_HEADER, ROWS_SEND, Edges, Links, node_order, relabel, renumbered
 from topokit.graphs.matrix_files import NUMBER, Matrices, named_numbers
 from topokit.graphs.pajek import Pajek
@@ -40,6 +47,7 @@ IDENTIFIERS = {"id", "index", "key", "label", "name"}  # edge attributes whose n
 GENERATED = re.compile("n?[0-9]+")  # node ids that programs generate, such as "n0"; the real name is then an attribute
 # Float columns write integers as "1.0"; "07" is a name, not an integer.
 INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
+SCIENTIFIC = re.compile(r"[0-9](\.[0-9]+)?[eE]\+0[0-9]")  # as numpy.savetxt writes integers
 
 
 def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
@@ -206,6 +214,8 @@ class _Draft:
         for name in self.nodes:
             if found := INTEGER.fullmatch(name) if isinstance(name, str) else None:
                 numbers[name] = int(found[1])
+            elif SCIENTIFIC.fullmatch(str(name)) and float(str(name)).is_integer():
+                numbers[name] = int(float(str(name)))
             else:
                 others.append(name)
         if not others:
@@ -273,7 +283,7 @@ def _weight(value: Any, place: str) -> Fraction | float:
 
 
 def _read_table(draft: _Draft, data: bytes) -> None:
-    table = matrix_files.table_of(as_text(data))
+    table = table_with_header(as_text(data))
     with explained(table.rows, units_row, totals_row, beside_matrix):
         if is_matrix(table):
             draft.add_matrices(matrix_files.table_matrices(table))

@@ -71,7 +71,7 @@ def _round_numbers(lines: Mapping[str, int], notes: list[str]) -> dict[str, int]
     if first:
         notes.append(f"round {first} of the file is round 0 of the schedule")
     if skipped := max(present) - first + 1 - len(present):
-        notes.append(f"{count(skipped, 'round')} without a row kept as empty; to skip them, name the column 'time'")
+        notes.append(f"the file skips {count(skipped, 'round')}, in which no node communicates")
     return {cell: number - first for cell, number in numbers.items()}
 
 
@@ -92,7 +92,7 @@ def _time(cell: str, line: int) -> Fraction | float:
         hours, minutes, seconds = map(float, found.groups("0"))
         return 3600 * hours + 60 * minutes + seconds
     with suppress(ValueError):
-        moment = datetime.fromisoformat(cell)
+        moment = datetime.fromisoformat(cell.replace("/", "-"))
         return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
     raise GraphError(f"line {line}: the time {cell[:40]!r} is neither a number nor of the form 2024-01-31 09:30:00")
 

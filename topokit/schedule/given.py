@@ -19,7 +19,7 @@ from topokit.errors import InputError, ScheduleError, by_name, count, located
 from topokit.files import as_text, read_bytes
 from topokit.graphs import matrix_files
 from topokit.graphs.adjacency import graph_of_edges
-from topokit.graphs.edge_tables import lists_edges
+from topokit.graphs.edge_tables import lists_edges, table_with_header
 from topokit.graphs.files import READERS, links_of_file, links_of_matrix
 from topokit.graphs.links import ROWS_SEND, Links, relabel
 from topokit.graphs.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
@@ -110,7 +110,7 @@ def holds_edges(path: str, data: bytes) -> bool:
         text = as_text(unpacked(data))
         if not matrix_files.NESTED.match(text):  # a matrix may be huge, so its first lines decide
             text = text[:100_000].rpartition("\n")[0] if len(text) > 100_000 else text
-        return not text.lstrip().startswith("{") and lists_edges(matrix_files.table_of(text).rows)
+        return not text.lstrip().startswith("{") and lists_edges(table_with_header(text).rows)
     return False
 
 

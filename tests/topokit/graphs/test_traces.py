@@ -58,6 +58,12 @@ def test_rows_are_ordered_by_their_time_and_nodes_keep_their_names(read, column,
     assert schedule.labels == tuple("abcd")
 
 
+def test_a_trace_that_numpy_saved_keeps_its_header_and_its_numbers(tmp_path):
+    np.savetxt(tmp_path / "trace.txt", [[0, 3, 2], [0, 0, 1], [1, 1, 2], [1, 0, 3]], header="round i j")
+    schedule = as_schedule(tmp_path / "trace.txt")
+    assert (schedule, schedule.labels) == (as_schedule(PAIRS), None)
+
+
 def test_the_weights_of_a_trace_are_used_ignored_with_a_warning_or_optimised(read):
     text = "round,source,target,weight\n0,a,b,1/4\n1,b,c,0.5\n2,a,b,1/8"
     assert [W.to_dense()[0, 1] for W in read(text, weights="given").rounds] == [1 / 4, 0, 1 / 8]
