@@ -2,6 +2,7 @@
 
 # DDP compares the annotations of a hook with classes, so this module must not postpone their evaluation.
 
+import weakref
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,23 +16,27 @@ from topokit.kinds.trees import Trees, even_trees
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
-from topokit_trainer.common.averaging.all_reduce import AllReduce
-from topokit_trainer.common.averaging.buckets import BucketMean
+from topokit_trainer.common.averaging.buckets import BucketMean, FourBitBuckets, TreeBuckets
 from topokit_trainer.common.averaging.engine import RoundEngine
-from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.tree_routes import trees_of_rounds
-from topokit_trainer.common.averaging.trees import SAMPLE, TreeMean
+from topokit_trainer.common.averaging.trees import SAMPLE
 from topokit_trainer.common.compression import make_compressor
+from topokit_trainer.common.compression.four_bits import kernels_for
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World
+from topokit_trainer.common.specs import parse_dense_compressor
 from topokit_trainer.common.transport.background import background_of
 from topokit_trainer.common.transport.broadcast import pairs_of
+from topokit_trainer.common.transport.distributed import ring_bytes
 from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip.ranks import on_working_links, world_of
 
 __all__ = ["HookState", "register_hook"]
 
 STATE_VERSION = 1
+# The state of each model's hook, and the arguments with which it was registered.
+_registered: "weakref.WeakKeyDictionary[nn.Module, tuple[HookState, list[str]]]" = weakref.WeakKeyDictionary()
 
 
 class HookState:
@@ -40,11 +45,21 @@ class HookState:
     def __init__(self, ddp: DistributedDataParallel, world: World, schedule: Schedule, compressor: str | None) -> None:
         self._world = world
         self._exchange = Exchange(world)
-        averaging = _averaging(RoundEngine(schedule, self._exchange), schedule, compressor)
+        self._ddp = weakref.ref(ddp)
+        self._has_warned_of_join = False
+        trees = schedule.trees
+        assert trees is not None
+        # NCCL sends the same bytes as these trees, with one kernel.
+        self._uses_all_reduce = world.backend == "nccl" and compressor is None and trees == even_trees(world.size)
         background = background_of(world, self._exchange.count)
-        self._mean = BucketMean(averaging, background, ddp.module, has_unused=ddp.find_unused_parameters)
+        if _is_four_bits(compressor):
+            self._mean: BucketMean = FourBitBuckets(background, world, trees)
+        else:
+            engine = RoundEngine(schedule, self._exchange)
+            has_unused = ddp.find_unused_parameters
+            self._mean = TreeBuckets(background, engine, trees, compressor, ddp.module, has_unused=has_unused)
         trained = {name: parameter for name, parameter in ddp.module.named_parameters() if parameter.requires_grad}
-        self._compressed = trained if averaging.feedback else {}
+        self._compressed = trained if compressor else {}
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
         # DDP copies and pickles the states of its hooks, but the copy does not use them. Threads cannot be pickled.
@@ -76,7 +91,7 @@ class HookState:
         self._mean.end_step()
         errors = {name: self._mean.error_of(parameter) for name, parameter in self._compressed.items()}
         with world.agreed():
-            _require_fitting(state, errors)
+            _require_fitting(state, errors, world.size)
         self._mean.turn = world.first(state["turn"])  # random compressors need the same seeds on all ranks
         is_own = (state["rank"], state["ranks"]) == (world.rank, world.size)
         if errors and not is_own:
@@ -90,15 +105,33 @@ class HookState:
     def _average(self, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:  # type: ignore[name-defined]
         if isinstance(bucket, tuple):
             raise InputError('the hook needs the buckets of DDP; remove the setting optimize_ddp="python_reducer"')
+        self._warn_of_join()
         gradients = bucket.buffer()
-        if gradients.is_sparse:  # as in DDP; such a bucket has one embedding, and is small already
-            work = dist.all_reduce(gradients.div_(self._world.size), group=self._world.group, async_op=True)
-            future: torch.futures.Future[Tensor] = work.get_future().then(lambda summed: summed.value()[0])
+        if gradients.is_sparse:  # such a bucket has one embedding, and is small already
+            future = self._all_reduce(gradients)
+        elif self._uses_all_reduce:
+            self._exchange.count(round(ring_bytes(self._world.size, gradients.nbytes)))
+            future = self._all_reduce(gradients)
         else:
             future = self._mean.start(gradients, bucket.parameters())
         if bucket.is_last():  # DDP would wait next, but for each bucket in turn, and would then be late to see an error
             self._end_step()
         return future
+
+    def _all_reduce(self, gradients: Tensor) -> torch.futures.Future[Tensor]:
+        """Average as DDP does."""
+        work = dist.all_reduce(gradients.div_(self._world.size), group=self._world.group, async_op=True)
+        future: torch.futures.Future[Tensor] = work.get_future().then(lambda summed: summed.value()[0])
+        return future
+
+    def _warn_of_join(self) -> None:
+        if not self._has_warned_of_join and not getattr(self._ddp(), "_divide_by_initial_world_size", True):
+            self._has_warned_of_join = True
+            warn(
+                "DDP does not tell a hook how many ranks have joined, so divide_by_initial_world_size=False has no "
+                f"effect, and gradients are always divided by {self._world.size}; remove that argument, or give all "
+                "ranks equally many batches"
+            )
 
     def _end_step(self) -> None:
         try:
@@ -117,7 +150,7 @@ def register_hook(
     """Let DistributedDataParallel average its gradients along a schedule, during the backward pass.
 
     All ranks call this together, before the first backward pass. They all get the same bits. Without a compressor, the
-    gradients are DDP's up to rounding.
+    gradients are DDP's up to rounding. A second call with the same arguments returns the state of the first.
 
     Parameters
     ----------
@@ -137,7 +170,8 @@ def register_hook(
     Raises
     ------
     InputError
-        If the model is not wrapped, if the schedule is not exact, or if the ranks pass different arguments.
+        If the model is not wrapped or has another hook, if the schedule is not exact, or if the ranks pass different
+        arguments.
 
     Examples
     --------
@@ -154,19 +188,43 @@ def register_hook(
     with world.agreed():
         _require_one_device(ddp)
         if compressor is not None:
-            _try_compressor(compressor, world.device)
+            _try_compressor(compressor, ddp)
         trees = _as_trees(schedule, world)
-    _require_same(world, f"the compressor {compressor!r}")
-    _require_same(world, f"trees with the hash {trees.content_hash}")
-    state = HookState(ddp, world, trees, compressor if world.size > 1 else None)
-    if world.size > 1:
+    arguments = [f"the compressor {compressor!r}", f"trees with the hash {trees.content_hash}"]
+    for argument in arguments:
+        _require_same(world, argument)
+    if ddp not in _registered:  # the Hugging Face Trainer keeps its wrapper for the next train()
+        _registered[ddp] = _attach(ddp, world, trees, compressor), arguments
+    state, earlier = _registered[ddp]
+    if earlier != arguments:
+        raise InputError(
+            f"this model already has the hook with {' and '.join(earlier)}, and DDP cannot replace a hook; pass the "
+            "same arguments, or wrap the model again"
+        )
+    return state
+
+
+def _attach(ddp: DistributedDataParallel, world: World, trees: Schedule, compressor: str | None) -> HookState:
+    if world.size == 1:
+        return HookState(ddp, world, trees, None)
+    if world.backend == "nccl":  # NCCL needs all ranks in its first operation, and a stage may involve only some
+        world.sum(torch.zeros(1, device=world.device))
+    state = HookState(ddp, world, trees, compressor)
+    try:
         ddp.register_comm_hook(state, HookState._average)
+    except RuntimeError as error:
+        raise InputError(f"DDP refuses the hook ({error}); remove the model's other communication hook") from error
     return state
 
 
 def _wrapper_in(model: nn.Module) -> DistributedDataParallel:
-    modules = model.modules() if isinstance(model, nn.Module) else ()
+    modules = list(model.modules()) if isinstance(model, nn.Module) else []
     wrappers = [module for module in modules if isinstance(module, DistributedDataParallel)]
+    if not wrappers and any(map(_is_sharded, modules)):
+        raise InputError(
+            "register_hook() needs DistributedDataParallel, and this model is sharded with FSDP; shard it with FSDP2 "
+            "inside each host, and average between the hosts with GossipMixer(model, ..., mesh=...)"
+        )
     if len(wrappers) != 1:
         raise InputError(
             f"register_hook() needs one DistributedDataParallel, and got a {type(model).__name__}; call it after the "
@@ -176,16 +234,30 @@ def _wrapper_in(model: nn.Module) -> DistributedDataParallel:
     return wrappers[0]
 
 
+def _is_sharded(module: nn.Module) -> bool:
+    from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel  # takes a second
+
+    return isinstance(module, FSDPModule | FullyShardedDataParallel)
+
+
 def _require_one_device(ddp: DistributedDataParallel) -> None:
     if ddp.is_multi_device_module or ddp.device.type not in ("cpu", "cuda"):
         devices = ", ".join(sorted({str(parameter.device) for parameter in ddp.parameters()}))
         raise InputError(f"the hook needs each rank's model on the CPU or on one CUDA device, and it is on {devices}")
 
 
-def _try_compressor(text: str, device: torch.device) -> None:
+def _is_four_bits(text: str | None) -> bool:
+    return text is not None and parse_dense_compressor(text, "compressor") == parse_dense_compressor("int:4")
+
+
+def _try_compressor(text: str, ddp: DistributedDataParallel) -> None:
     """Use a compressor once, so that worker threads and their streams find its kernels and constants ready."""
+    if _is_four_bits(text):
+        for dtype in {real_values(parameter).dtype for parameter in ddp.parameters() if parameter.requires_grad}:
+            kernels_for(ddp.device, dtype)
+        return
     compressor = make_compressor(text, "compressor")((SAMPLE,), torch.float32)
-    sample = torch.ones((1, SAMPLE), dtype=torch.float32, device=device)
+    sample = torch.ones((1, SAMPLE), dtype=torch.float32, device=ddp.device)
     compressor.encode_with_error(sample, [0], torch.empty_like(sample))
 
 
@@ -199,7 +271,7 @@ def _require_same(world: World, own: str) -> None:
 def _as_trees(source: ScheduleLike, world: World) -> Schedule:
     """Return the trees along which a schedule gives the exact mean, or raise `InputError`."""
     if world.size == 1:
-        return as_schedule([[1.0]])
+        return Schedule.of(Trees(even_trees(1)))
     schedule = as_schedule(source, world.size)
     if schedule.nodes != world.size:
         raise InputError(
@@ -220,17 +292,11 @@ def _as_trees(source: ScheduleLike, world: World) -> Schedule:
     return on_working_links(world, schedule)
 
 
-def _averaging(engine: RoundEngine, schedule: Schedule, compressor: str | None) -> Averaging:
-    world = engine.world
-    trees = schedule.trees
-    if trees is None or (world.backend == "nccl" and compressor is None and trees == even_trees(world.size)):
-        return AllReduce(engine, exact=True)  # NCCL sends the same bytes with one kernel
-    return TreeMean(engine, trees, compressor)
-
-
-def _require_fitting(state: Mapping[str, Any], errors: Mapping[str, Tensor]) -> None:
+def _require_fitting(state: Mapping[str, Any], errors: Mapping[str, Tensor], ranks: int) -> None:
     if not isinstance(state, Mapping) or state.get("version") != STATE_VERSION or "turn" not in state:
         raise InputError(f"this is not a state of the hook in version {STATE_VERSION}; pass the result of state_dict()")
+    if 1 in (ranks, state["ranks"]):  # a single rank compresses nothing, and so has no errors
+        return
     saved = state["errors"]
     for name in sorted(saved.keys() | errors.keys()):
         if name not in saved or name not in errors or saved[name].shape != errors[name].shape:

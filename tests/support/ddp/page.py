@@ -16,10 +16,10 @@ INPUTS = torch.randn(256, 128, generator=torch.Generator().manual_seed(0))
 class Regression(nn.Linear):
     def __init__(self):
         torch.manual_seed(0)
-        super().__init__(128, 8)
+        super().__init__(128, 128)
 
     def forward(self, x):
-        return {"loss": (super().forward(x) - x[:, :8]).square().mean()}
+        return {"loss": (super().forward(x) - x).square().mean() * 16}
 
 
 def with_block(train, block, folder):

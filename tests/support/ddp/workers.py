@@ -14,6 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from topokit import design
@@ -23,11 +24,16 @@ from topokit_trainer.ddp import register_hook
 from topokit_trainer.gossip import init_process_group
 
 from support.processes.blocked_pairs import pretended_firewall
-from support.processes.ranks import error_of
+from support.processes.ranks import error_of, in_turn, run_ranks
 
 SHAPES = [(70, 130), (130,), (3, 5, 7), (1,), (40, 60)]
 SIZES = [int(np.prod(shape)) for shape in SHAPES]
+IN_GROUPS = "int:4,64"  # the compressor of outer steps, with one scale for 64 values
 device = torch.device("cpu")
+
+
+def run(calls, ranks=3, backend="gloo", device="cpu", **options):
+    return run_ranks(on_ranks, ranks, backend, device, in_turn, calls, gpus=ranks * (device == "cuda"), **options)
 
 
 def on_ranks(backend, kind, check, *arguments):
@@ -87,14 +93,30 @@ def errors_of(state):
 
 
 def gives_the_mean(schedule):
-    for dtype, tolerance in ((torch.float32, 1e-6), (torch.float64, 1e-14), (torch.bfloat16, 2**-8)):
+    n = dist.get_world_size()
+    for dtype, tolerance in (
+        (torch.float32, 1e-6),
+        (torch.float64, 1e-14),
+        (torch.bfloat16, 2**-8),
+        (torch.float16, 2**-11),
+    ):
         model, state = hooked(schedule, None, dtype)
         for step in range(3):
-            found = step_of(model, drawn(step))
-            torch.testing.assert_close(found, drawn(step).mean(0), rtol=tolerance, atol=tolerance)
-    assert of_all(torch.tensor(state.bytes_sent)).sum() == pytest.approx(
-        3 * 2 * (dist.get_world_size() - 1) * 4 * sum(SIZES), abs=50
-    )
+            gradients = drawn(step).to(dtype).double()
+            error = step_of(model, gradients) - gradients.mean(0)
+            # In half precision, each of the n ranks may round a partial sum, as in DDP.
+            size = gradients.abs().sum(0) if dtype.itemsize == 2 else 1 + gradients.mean(0).abs()
+            assert (error.abs() <= tolerance * size).all()
+        scales = 2000 if dtype == torch.float16 else 0  # four bytes in each message
+        sent = of_all(torch.tensor(state.bytes_sent)).sum()
+        assert sent == pytest.approx(3 * 2 * (n - 1) * dtype.itemsize * sum(SIZES), abs=50 + scales)
+
+
+def sums_half_precision_in_float32():
+    model, _ = hooked(compressor=None, dtype=torch.bfloat16)
+    torch.testing.assert_close(step_of(model, drawn(0)), drawn(0).mean(0), rtol=2**-8, atol=1e-6)
+    model, _ = hooked("base-2", None, torch.float16)
+    assert (step_of(model, torch.full_like(drawn(0), 60_000)) == 60_000).all()
 
 
 def in_four_bits(x):
@@ -107,7 +129,7 @@ def follows_the_equations():
     """Rank r sums share r: it adds the compressed shares of the others to its own, and compresses the mean."""
     n = dist.get_world_size()
     model = DistributedDataParallel(Given([(n * 128,)]).to(device, torch.float64))
-    register_hook(model, compressor="int:4")
+    register_hook(model, compressor=IN_GROUPS)
     errors = np.zeros((n, n, 128))
     roots = np.arange(n)
     for step in range(4):
@@ -123,7 +145,7 @@ def follows_the_equations():
 
 def loses_nothing(options):
     """The means so far and the errors add up to the true means, also after DDP has rebuilt its buckets."""
-    model, state = hooked(**options)
+    model, state = hooked(**{"compressor": IN_GROUPS} | options)
     missing = sum(drawn(step).mean(0) - step_of(model, drawn(step)) for step in range(4))
     assert missing.abs().max() > 1e-3
     tolerance = 0.03 if "dtype" in options else 1e-4  # the means are rounded to the gradients' dtype, as in DDP
@@ -142,7 +164,7 @@ def accumulates():
 
 
 def keeps_errors_of_unused():
-    for compressor, as_view in (("int:4", False), ("sign", True)):
+    for compressor, as_view in ((IN_GROUPS, False), ("sign", True)):
         model, state = hooked(compressor=compressor, find_unused_parameters=True, gradient_as_bucket_view=as_view)
         missing = 0
         for step, nowhere in enumerate([(), (0,), (0, 2), ()]):
@@ -156,7 +178,7 @@ def keeps_errors_of_unused():
         torch.testing.assert_close(of_all(errors_of(state)).mean(0), missing, rtol=0, atol=1e-4)
 
 
-def skips_an_overflow(compressor="int:4"):
+def skips_an_overflow(compressor=IN_GROUPS):
     def train(seed_of_skipped, value):
         model, state = hooked(compressor=compressor)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
@@ -181,26 +203,28 @@ def skips_an_overflow(compressor="int:4"):
 
 
 def forgets_a_spike():
-    model, _ = hooked()
-    step_of(model, drawn(0))
-    step_of(model, 1e4 * drawn(1))
-    assert torch.cosine_similarity(step_of(model, drawn(2)), drawn(2).mean(0), dim=0) > 0.95
+    for compressor in ("int:4", IN_GROUPS):
+        model, _ = hooked(compressor=compressor)
+        step_of(model, drawn(0))
+        step_of(model, 1e4 * drawn(1))
+        assert torch.cosine_similarity(step_of(model, drawn(2)), drawn(2).mean(0), dim=0) > 0.95
 
 
 def behind_a_firewall():
     with pretended_firewall([(0, 2)]):
         init_process_group()
     with mock.patch.object(layout, "BLOCK", 1024):  # all worker threads then receive at the same time
+        assert torch.cosine_similarity(step_of(hooked()[0], drawn(0)), drawn(0).mean(0), dim=0) > 0.98
         gives_the_mean("tree-packing")
     dist.barrier()
 
 
-def resumes():
-    model, state = hooked(compressor="qsgd:7", find_unused_parameters=True)  # DDP then keeps its buckets
+def resumes(compressor="int:4"):
+    model, state = hooked(compressor=compressor, find_unused_parameters=True)  # DDP then keeps its buckets
     step_of(model, drawn(0))
     saved = state.state_dict()
     expected = step_of(model, drawn(1))
-    model, state = hooked(compressor="qsgd:7", find_unused_parameters=True)
+    model, state = hooked(compressor=compressor, find_unused_parameters=True)
     state.load_state_dict(saved)
     assert torch.equal(step_of(model, drawn(1)), expected)
     with pytest.warns(RuntimeWarning, match="one state per rank"):
@@ -244,6 +268,7 @@ def trains_like_ddp():
 
     torch.testing.assert_close(train(compressor=None), train())
     torch.testing.assert_close(train(compressor="int:8"), train(), rtol=0, atol=2e-3)
+    torch.testing.assert_close(train(compressor="int:4"), train(), rtol=0, atol=2e-2)
 
 
 def joins_uneven_ranks():
@@ -254,6 +279,50 @@ def joins_uneven_ranks():
             model(drawn(step)[dist.get_rank()]).backward()
             expected = drawn(step)[max(step - 1, 0) :].sum(0) / dist.get_world_size()
             torch.testing.assert_close(gradient_of(model), expected, rtol=0, atol=1e-3)
+
+
+def warns_of_a_join_that_divides_by_fewer_ranks():
+    model, _ = hooked()
+
+    def train():
+        with model.join(divide_by_initial_world_size=False):
+            for step in range(2 + dist.get_rank()):
+                model(drawn(step)[0]).backward()
+
+    with pytest.warns(RuntimeWarning, match="always divided by 3") as caught:
+        train()
+    assert len(caught) == 1
+
+
+def resumes_on_one_rank_and_back():
+    model, state = hooked()
+    step_of(model, drawn(0))
+    _, single = hooked(process_group=dist.new_subgroups(1)[0])
+    single.load_state_dict(state.state_dict())
+    with pytest.warns(RuntimeWarning, match="state of rank 0 of 1"):
+        state.load_state_dict(single.state_dict())
+    assert not errors_of(state).any()
+
+
+def registers_once():
+    model, state = hooked()
+    assert register_hook(model, compressor="int:4") is state
+    assert "already has the hook with the compressor 'int:4'" in error_of(register_hook, model)
+    model = DistributedDataParallel(Given())
+    model.register_comm_hook(None, fp16_compress_hook)
+    assert "remove the model's other communication hook" in error_of(register_hook, model)
+
+
+def advises_on_fsdp():
+    from torch.distributed.fsdp import fully_shard
+
+    model = fully_shard(nn.Linear(4, 4), mesh=dist.init_device_mesh("cpu", (dist.get_world_size(),)))
+    assert "GossipMixer(model, ..., mesh=...)" in error_of(register_hook, model)
+
+
+def starts_without_a_collective_of_ddp():
+    model, _ = hooked("base-2", None, init_sync=False)
+    torch.testing.assert_close(step_of(model, drawn(0)), drawn(0).mean(0), rtol=0, atol=1e-6)
 
 
 def serves_two_models():
@@ -305,10 +374,10 @@ def loses_a_rank():
     return error_of(model(drawn(1)[0]).backward)
 
 
-def never_waits_for_the_device():
+def never_waits_for_the_device(compressor):
     from support.devices.emulated_cuda import counted
 
-    model, _ = hooked()
+    model, _ = hooked(compressor=compressor)
     for step in range(3):
         loss = model(drawn(step)[0])
         with counted() as counts:

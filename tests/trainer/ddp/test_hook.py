@@ -9,25 +9,15 @@ from topokit import design
 from topokit_trainer.common.averaging.tree_routes import trees_of_rounds
 
 from support.ddp import workers
-from support.devices.gpus import needs_emulator
+from support.ddp.workers import run
+from support.devices.gpus import GPUS, needs_emulator
 from support.oracles.trees import hosts_in_a_plane
-from support.processes.ranks import in_turn, mortal_ranks, run_ranks
+from support.processes.ranks import mortal_ranks, run_ranks
 
 pytestmark = pytest.mark.dist
 
-COMPRESSORS = ["int:4", "qsgd:3", "sign", "top-k:0.1", "rand-k:0.1", "low-rank:2", "top-k:0.1+int:4"]
+COMPRESSORS = [workers.IN_GROUPS, "qsgd:3", "sign", "top-k:0.1", "rand-k:0.1", "low-rank:2", "top-k:0.1+int:4"]
 EVERYWHERE = [workers.follows_the_equations, workers.accumulates, workers.keeps_errors_of_unused, workers.resumes]
-ON_CPU = [
-    workers.forgets_a_spike,
-    workers.trains_like_ddp,
-    workers.joins_uneven_ranks,
-    workers.serves_two_models,
-    workers.overlaps,
-]
-
-
-def run(calls, ranks=3, backend="gloo", device="cpu"):
-    return run_ranks(workers.on_ranks, ranks, backend, device, in_turn, calls, gpus=ranks * (device == "cuda"))
 
 
 def test_every_exact_schedule_gives_all_ranks_the_same_mean(tmp_path):
@@ -55,9 +45,65 @@ def test_an_overflow_on_one_rank_skips_the_step_on_all_and_leaves_no_trace():
     run([(workers.skips_an_overflow, compressor) for compressor in [*COMPRESSORS, "fp16", "bf16"]])
 
 
-@pytest.mark.parametrize("check", EVERYWHERE + ON_CPU)
-def test_the_hook(check):
-    run([(check,)])
+def test_groups_of_integers_follow_the_equations():
+    run([(workers.follows_the_equations,)])
+
+
+def test_no_sync_sends_only_the_accumulated_gradient():
+    run([(workers.accumulates,)])
+
+
+def test_unused_parameters_keep_their_errors():
+    run([(workers.keeps_errors_of_unused,)])
+
+
+def test_the_errors_of_a_spike_do_not_reach_the_next_step():
+    run([(workers.forgets_a_spike,)])
+
+
+def test_sparse_complex_and_frozen_parameters_train_as_with_ddp():
+    run([(workers.trains_like_ddp,)])
+
+
+def test_ranks_that_have_joined_add_zeros():
+    run([(workers.joins_uneven_ranks,)])
+
+
+def test_a_join_that_divides_by_fewer_ranks_warns_once():
+    run([(workers.warns_of_a_join_that_divides_by_fewer_ranks,)])
+
+
+def test_two_models_share_a_backward_pass_and_free_their_threads():
+    run([(workers.serves_two_models,)])
+
+
+def test_a_bucket_is_averaged_during_the_backward_pass():
+    run([(workers.overlaps,)])
+
+
+def test_a_state_loads_on_one_rank_and_back():
+    run([(workers.resumes_on_one_rank_and_back,)])
+
+
+def test_a_second_call_returns_the_state_and_another_hook_is_refused():
+    run([(workers.registers_once,)])
+
+
+def test_a_sharded_model_is_pointed_to_the_mixer():
+    run([(workers.advises_on_fsdp,)])
+
+
+def test_half_precision_is_summed_in_float32():
+    run([(workers.sums_half_precision_in_float32,)])
+
+
+def test_a_loaded_state_repeats_the_next_step():
+    run([(workers.resumes, compressor) for compressor in ("int:4", "qsgd:7")])
+
+
+@pytest.mark.gpu
+def test_all_ranks_take_part_in_the_first_operation_of_nccl():
+    run([(workers.starts_without_a_collective_of_ddp,)], 3, "cpu:gloo,cuda:nccl", "cuda")
 
 
 @pytest.mark.gpu
@@ -65,13 +111,14 @@ def test_the_hook(check):
 def test_the_hook_on_gpus(backend):
     calls = [(workers.gives_the_mean, "tree-packing"), (workers.gives_the_mean, "base-2")]
     calls += [(check,) for check in (*EVERYWHERE, workers.skips_an_overflow)]
-    run(calls, backend=backend, device="cuda")
+    run(calls, 2 if GPUS == 2 else 3, backend, "cuda")
 
 
 @pytest.mark.gpu
 @needs_emulator
 def test_with_nccl_the_host_never_waits_for_the_device():
-    run([(workers.never_waits_for_the_device,)], 2, "nccl", "cuda")
+    compressors = [None, "int:4", "int:8", "top-k:0.1"]
+    run([(workers.never_waits_for_the_device, compressor) for compressor in compressors], 2, "nccl", "cuda")
 
 
 @pytest.mark.skipif(torch.__version__ < "2.8", reason="older versions connect all pairs of ranks")

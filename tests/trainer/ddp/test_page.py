@@ -22,4 +22,4 @@ def test_ranks_learn_the_same_weights_from_a_seventh_of_the_bytes(train, tmp_pat
     loss, _, sent = first
     assert first == second
     assert loss < 0.1 * page.Regression()(page.INPUTS)["loss"]
-    assert sent == pytest.approx(page.STEPS * 4 * 129 * 8 / 7, rel=0.05)
+    assert sent == pytest.approx(page.STEPS * 4 * 129 * 128 / 7, rel=0.05)

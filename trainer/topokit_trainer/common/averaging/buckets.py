@@ -6,58 +6,53 @@ ranks matters, and not along which tree a value has travelled.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate, pairwise
 from math import inf, isfinite, nan
-from typing import NamedTuple
+from typing import TypeAlias
 
 import torch
 from torch import Tensor, nn
 
+from topokit.kinds.trees import Tree
+from topokit_trainer.common.averaging.four_bit_mean import FourBitMean
 from topokit_trainer.common.averaging.header import WithHeader, header_block
-from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
+from topokit_trainer.common.averaging.interface import ExchangeBlock, Membership
 from topokit_trainer.common.averaging.pipeline import Pipeline
+from topokit_trainer.common.averaging.tree_routes import route_of
+from topokit_trainer.common.averaging.trees import TreeMean, connect_along
 from topokit_trainer.common.batches import joined
+from topokit_trainer.common.compression.four_bits import kernels_for
+from topokit_trainer.common.compression.four_bits.layout import blocks_of, matrices_of, tiles_of
 from topokit_trainer.common.mixing.consensus import sum_type
-from topokit_trainer.common.parameters.layout import Fragment, Layout, ParameterEntry, Roles
+from topokit_trainer.common.parameters import layout
+from topokit_trainer.common.parameters.layout import Fragment, Layout, Roles
 from topokit_trainer.common.parameters.rows import real_values
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.background import Background
+from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.interface import Transport
 
+# The columns of a block in its bucket, and a function that averages those gradients, given the turn and a transport.
+Part: TypeAlias = tuple[slice, Callable[[Tensor, int, RankTransport], None]]
+
 SPIKE = 100  # times the last step's norm; from here on, even the error of 4 bits is ten times a usual gradient
+NCCL_BLOCK = 1 << 25  # values; this bounds the memory in DDP's first step, whose bucket is the whole model
+CASTS = {torch.bfloat16: "bf16", torch.float16: "fp16"}
 
 
-class BucketPart(NamedTuple):
-    """A block of a bucket, with its errors but without values, and how many values of each parameter it covers."""
+class BucketMean(ABC):
+    """Replaces buckets of gradients by their mean over the ranks, block by block."""
 
-    block: ExchangeBlock
-    sizes: list[int]
-
-
-class BucketMean:
-    """Replaces buckets of gradients by their mean over the ranks.
-
-    Parameters
-    ----------
-    has_unused : bool
-        Whether some steps may not use all parameters.
-    """
-
-    def __init__(self, averaging: Averaging, background: Background, model: nn.Module, *, has_unused: bool) -> None:
+    def __init__(self, background: Background) -> None:
         self.turn = 0  # the number of buckets so far, which seeds random compressors
-        self._averaging = averaging
-        self._with_header = WithHeader(averaging) if has_unused else None
         self._background = background
-        self._roles = Roles(model)
-        size = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
-        self._whole_model = Fragment([], Layout([]), size)
         self._errors: dict[Tensor, list[Tensor]] = {}  # each parameter's views into the errors of the blocks
-        self._parts: dict[tuple[int, ...], list[BucketPart]] = {}  # by the ids of a bucket's parameters
+        self._parts: dict[tuple[int, ...], list[Part]] = {}  # by the ids of a bucket's parameters
         self._seen: set[int] = set()  # the ids of the parameters in this step's buckets
-        self._squares: list[Tensor] = []  # the squared norm of each block's mean in this step
-        self._last_norm: Tensor | float = inf
 
     def error_of(self, parameter: Tensor) -> Tensor:
         """Return what compression has left out of a parameter's gradients so far, as a vector."""
@@ -80,11 +75,92 @@ class BucketMean:
         if ids not in self._parts:
             self._parts = {key: parts for key, parts in self._parts.items() if set(ids).isdisjoint(key)}
             self._parts[ids] = list(self._split(bucket, parameters))
-        for part in self._parts[ids]:
-            (gradients,) = part.block.shape.of([bucket.detach().view(1, -1)])
-            self._background.submit(partial(self._average_, gradients, part, self.turn))
+        for columns, average_ in self._parts[ids]:
+            self._background.submit(partial(average_, bucket.detach()[columns], self.turn))
         self.turn += 1
         return self._background.future(bucket)
+
+    def end_step(self) -> None:
+        """Wait for the buckets."""
+        self._background.wait()
+        self._seen = set()
+
+    @abstractmethod
+    def _split(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[Part]:
+        """Divide a new bucket into blocks."""
+
+    def _move_errors(
+        self, parameters: Sequence[Tensor], blocks: Sequence[slice], dtype: torch.dtype
+    ) -> Iterator[tuple[Tensor, list[int]]]:
+        """Yield one tensor of errors for each block of a new bucket, and how many of them each parameter has."""
+        # Taking the errors out frees the blocks of earlier buckets one by one.
+        earlier = {parameter: self.error_of(parameter) for parameter in parameters if parameter.numel()}
+        self._errors.update({parameter: [] for parameter in earlier})
+        bounds = list(pairwise(accumulate(map(len, earlier.values()), initial=0)))
+        for block in blocks:
+            covered = {
+                parameter: error[max(block.start - start, 0) : block.stop - start]
+                for (parameter, error), (start, stop) in zip(earlier.items(), bounds, strict=True)
+                if max(start, block.start) < min(stop, block.stop)
+            }
+            sizes = [len(error) for error in covered.values()]
+            errors = torch.cat(list(covered.values())).to(dtype)
+            for parameter, view in zip(covered, errors.split(sizes), strict=True):
+                self._errors[parameter].append(view)
+            yield errors, sizes
+
+
+class FourBitBuckets(BucketMean):
+    """Averages with the codec in `compression.four_bits`, which itself handles spikes, overflow and unused tensors."""
+
+    def __init__(self, background: Background, world: World, trees: Sequence[Tree]) -> None:
+        super().__init__(background)
+        self._world = world
+        self._trees = trees
+        self._routes = [route_of(tree, world.rank, world.size) for tree in trees]
+        connect_along(trees, world)
+
+    def _split(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[Part]:
+        kernels = kernels_for(bucket.device, bucket.dtype)
+        matrices = [matrix for parameter in parameters for matrix in matrices_of(real_values(parameter))]
+        # With gloo, one block is encoded while others travel. With NCCL, more blocks would only add launches.
+        blocks = list(blocks_of(matrices, NCCL_BLOCK if self._world.backend == "nccl" else layout.BLOCK))
+        sizes = [sum(rows * columns for rows, columns in block) for block in blocks]
+        spans = [slice(*bound) for bound in pairwise(accumulate(sizes, initial=0))]
+        moved = self._move_errors(parameters, spans, torch.float32)
+        for block, span, (errors, _) in zip(blocks, spans, moved, strict=True):
+            yield span, FourBitMean(tiles_of(block), errors, self._trees, self._routes, self._world, kernels).average_
+
+
+class TreeBuckets(BucketMean):
+    """Averages with `TreeMean` and any `Compressor`, or none.
+
+    Parameters
+    ----------
+    has_unused : bool
+        Whether some steps may not use all parameters.
+    """
+
+    def __init__(
+        self,
+        background: Background,
+        members: Membership,
+        trees: Sequence[Tree],
+        compressor: str | None,
+        model: nn.Module,
+        *,
+        has_unused: bool,
+    ) -> None:
+        super().__init__(background)
+        self._averaging = TreeMean(members, trees, compressor)
+        self._with_header = WithHeader(self._averaging) if has_unused else None
+        # Uncompressed gradients in half precision are summed in float32, but travel in their own dtype.
+        self._casts = {} if compressor else {dtype: TreeMean(members, trees, cast) for dtype, cast in CASTS.items()}
+        self._roles = Roles(model)
+        size = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
+        self._whole_model = Fragment([], Layout([]), size)
+        self._finished: list[tuple[Tensor, Tensor]] = []  # each block's squared norm and errors in this step
+        self._last_norm: Tensor | float = inf
 
     def end_step(self) -> None:
         """Wait for the buckets. If the mean is not finite, or is a spike, clear all errors.
@@ -93,17 +169,16 @@ class BucketMean:
         be too large for the new scale, so they are not restored. A script can clip a spike, but not its errors, which
         would dominate the next gradients.
         """
-        self._background.wait()
-        if self._squares:
-            norm = torch.stack(self._squares).sum().sqrt()
+        super().end_step()
+        if self._finished:
+            squares, errors = zip(*self._finished, strict=True)
+            norm = torch.stack(squares).sum().sqrt()
             is_spike = norm > SPIKE * self._last_norm
-            errors = [error for parts in self._parts.values() for part in parts for error in part.block.errors]
             _fill_unless_finite_(errors, norm.masked_fill(is_spike, nan), 0.0)
             self._last_norm = norm
-        self._squares = []
-        self._seen = set()
+        self._finished = []
 
-    def _split(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[BucketPart]:
+    def _split(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[Part]:
         averaging = self._averaging
         bounds = pairwise(accumulate((real_values(parameter).numel() for parameter in parameters), initial=0))
         entries = [
@@ -111,36 +186,27 @@ class BucketMean:
             for parameter, bound in zip(parameters, bounds, strict=True)
         ]
         whole = Fragment([slice(0, len(bucket))], Layout(entries), len(bucket))
-        # Taking the errors out frees the blocks of earlier buckets one by one.
-        earlier = {entry: self.error_of(entry.parameter) for entry in entries if averaging.feedback and entry.size}
-        self._errors.update({entry.parameter: [] for entry in earlier})
-        for number, shape in enumerate(whole.blocks(averaging.unit == "tensors", averaging.shares)):
-            pieces = averaging.pieces(shape, self._whole_model)
-            yield self._with_errors(ExchangeBlock(0, number, shape, [sum_type(bucket.dtype)], pieces), earlier)
+        shapes = whole.blocks(averaging.unit == "tensors", averaging.shares)
+        shapes = [shape for shape in shapes if shape.columns[0].start < shape.columns[0].stop]
+        dtype = sum_type(bucket.dtype)
+        moved = self._move_errors(parameters, [shape.columns[0] for shape in shapes], dtype)
+        for number, shape in enumerate(shapes):
+            block = ExchangeBlock(0, number, shape, [dtype], averaging.pieces(shape, self._whole_model))
+            sizes: list[int] = []
+            if averaging.feedback:
+                errors, sizes = next(moved)
+                block.errors = [errors.view(1, -1)]
+            yield shape.columns[0], partial(self._average_, block, sizes)
 
-    def _with_errors(self, block: ExchangeBlock, earlier: Mapping[ParameterEntry, Tensor]) -> BucketPart:
-        """Copy the `earlier` errors in a block's columns into one tensor, which the block then updates in place."""
-        (columns,) = block.shape.columns
-        covered = {
-            entry.parameter: error[max(columns.start - entry.columns.start, 0) : columns.stop - entry.columns.start]
-            for entry, error in earlier.items()
-            if max(entry.columns.start, columns.start) < min(entry.columns.stop, columns.stop)
-        }
-        sizes = [len(error) for error in covered.values()]
-        if covered:
-            errors = torch.cat(list(covered.values()))
-            block.errors = [errors.view(1, -1)]
-            for parameter, view in zip(covered, errors.split(sizes), strict=True):
-                self._errors[parameter].append(view)
-        return BucketPart(block, sizes)
-
-    def _average_(self, gradients: Tensor, part: BucketPart, turn: int, transport: Transport) -> None:
-        values = gradients.to(part.block.dtypes[0])
-        block = replace(part.block, turn=turn, values=[values])
+    def _average_(
+        self, block: ExchangeBlock, sizes: list[int], gradients: Tensor, turn: int, transport: Transport
+    ) -> None:
+        values = gradients.to(block.dtypes[0])
+        block = replace(block, turn=turn, values=[values.view(1, -1)])
         if block.errors:
-            self._average_compressed_(block, part.sizes, transport)
+            self._average_compressed_(block, sizes, transport)
         else:
-            Pipeline(self._averaging, transport, [block]).advance(1.0)
+            Pipeline(self._casts.get(gradients.dtype, self._averaging), transport, [block]).advance(1.0)
         gradients.copy_(values)
 
     def _average_compressed_(self, block: ExchangeBlock, sizes: list[int], transport: Transport) -> None:
@@ -154,7 +220,7 @@ class BucketMean:
             used = torch.stack([gradient.abs().sum() != 0 for gradient in gradients]).float()
             Pipeline(self._with_header, transport, [header_block(used.view(1, -1)), block]).advance(1.0)
             _keep_unused_(gradients, block.errors[0][0].split(sizes), used == 0)
-        self._squares.append(values[0].dot(values[0]))
+        self._finished.append((values[0].dot(values[0]), block.errors[0]))
 
 
 def _keep_unused_(means: Sequence[Tensor], errors: Sequence[Tensor], is_unused: Tensor) -> None:

@@ -124,6 +124,11 @@ def _as_rows(numbers: IntArray) -> Rows:
     return [int(number) for number in numbers]
 
 
+def is_all_to_all(trees: Sequence[Tree]) -> bool:
+    """Return whether there is an equal star for each node. All links are then always busy, so pieces gain nothing."""
+    return all(tree.depth == 1 and tree.share * len(tree.parents) == 1 for tree in trees)
+
+
 def shallowest_trees(
     nodes: int, linked: Callable[[int, int], bool] | None = None, *, central: bool = False
 ) -> tuple[Tree, ...]:

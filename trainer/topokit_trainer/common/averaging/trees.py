@@ -26,12 +26,13 @@ from torch import Tensor
 from topokit.kinds.trees import Tree
 from topokit.network.tree_cost import coupled_lag, piece_count
 from topokit_trainer.common.averaging.interface import LEAST_LAG, Averaging, ExchangeBlock, Membership, Results
-from topokit_trainer.common.averaging.tree_routes import Ascent, TreeRoute, route_of
+from topokit_trainer.common.averaging.tree_routes import Ascent, TreeRoute, is_all_to_all, route_of
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression import Codec, Compressor, make_compressor
 from topokit_trainer.common.compression.codec import Key, Piece
 from topokit_trainer.common.compression.quantize import Integers
 from topokit_trainer.common.parameters.layout import Fragment
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.interface import Receive, Send, Transport
 
@@ -54,6 +55,17 @@ def bytes_per_number(compressor: str | None) -> float:
     return make_compressor(compressor or "identity", "compressor")((SAMPLE,), torch.float32).size / SAMPLE
 
 
+def connect_along(trees: Sequence[Tree], world: World) -> None:
+    """Open all connections now. Otherwise an early receive would block until connected, and delay earlier sends."""
+    if world.firewalled is None:
+        return
+    per_rank = len(trees[0].parents) // world.size
+    edges = [(node, parent) for tree in trees for node, parent in enumerate(tree.parents) if parent >= 0]
+    pairs = [{node // per_rank, parent // per_rank} for node, parent in edges]
+    for peer in sorted({rank for pair in pairs if world.rank in pair for rank in pair}):
+        world.connect(peer)
+
+
 class TreeMean(Averaging):
     """Computes the mean on all nodes by reducing and broadcasting each share of the values along its own tree.
 
@@ -74,8 +86,7 @@ class TreeMean(Averaging):
         self._known_cuts: dict[Hashable, list[Cut]] = {}
         self._make = make_compressor(compressor or "identity", "compressor")
         self._routes = [route_of(tree, members.world.rank, members.world.size) for tree in trees]
-        if members.world.firewalled is not None:
-            self._connect()
+        connect_along(trees, members.world)
         sample = self._make((SAMPLE,), torch.float32)
         self.unit = "tensors" if sample.needs_matrices else "numbers"
         self.hides_overflow = not isinstance(sample, Integers)  # which sends the largest value of each bucket
@@ -83,19 +94,8 @@ class TreeMean(Averaging):
         # need twice as many exchanges to arrive.
         self._downward_draw = 0 if sample.draws_places else 1
         self._bytes_per_number = sample.size / SAMPLE
-        # An all-to-all keeps all links busy in both of its stages, and so gains nothing from smaller pieces.
-        all_to_all = len(trees) == members.living and self.stages == 2 and len({tree.share for tree in trees}) == 1
-        self._pipelined = self.stages > 0 and not all_to_all and self.unit == "numbers"
+        self._pipelined = self.stages > 0 and not is_all_to_all(trees) and self.unit == "numbers"
         self.shares = len(trees) if self._pipelined else 1
-
-    def _connect(self) -> None:
-        """Open all connections now. Otherwise an early receive would block until connected, and delay earlier sends."""
-        world = self.members.world
-        per_rank = self.members.living // world.size
-        edges = [(node, parent) for tree in self.trees for node, parent in enumerate(tree.parents) if parent >= 0]
-        pairs = [{node // per_rank, parent // per_rank} for node, parent in edges]
-        for peer in sorted({rank for pair in pairs if world.rank in pair for rank in pair}):
-            world.connect(peer)
 
     def pieces(self, block: Fragment, fragment: Fragment) -> int:
         """Return the number of pipeline pieces of a block: the cost model's count for the fragment, scaled by size."""

@@ -145,17 +145,19 @@ def unpack_places(packed: Tensor, k: int, d: int) -> Tensor:
     size, low = position_coding(k, d)
     bits = unpack_bits(packed, size)
     if low is None:
-        return _ones(bits, k)
-    high = _ones(bits[:, k * low :], k) - torch.arange(k, device=packed.device)
+        return places_of_ones(bits, k)
+    high = places_of_ones(bits[:, k * low :], k) - torch.arange(k, device=packed.device)
     return (high << low) | integers_of_(bits[:, : k * low].unflatten(1, (low, k))) if low else high
 
 
-def _ones(bits: Tensor, k: int) -> Tensor:
+def places_of_ones(bits: Tensor, k: int) -> Tensor:
     """Return the column indices of the k set bits in each row."""
     rows, columns = bits.shape
-    flat = bits.reshape(-1)
+    if not on_cpu(bits):  # nonzero() would wait for the GPU
+        counts = torch.arange(1, k + 1, device=bits.device).repeat(rows, 1)
+        return torch.searchsorted(bits.cumsum(dim=1), counts)
     # NumPy finds nonzero entries several times faster than PyTorch.
-    places = torch.from_numpy(np.flatnonzero(flat.numpy())) if on_cpu(bits) else flat.nonzero().squeeze(1)
+    places = torch.from_numpy(np.flatnonzero(bits.numpy()))
     if len(places) != rows * k:
         raise TopokitError(f"a compressed message is damaged: it has {len(places)} positions instead of {rows * k}")
     return places.view(rows, k) - torch.arange(rows, device=bits.device).unsqueeze(1) * columns

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.compression.bits import pack_places, places_bits, unpack_places
+from topokit_trainer.common.compression.bits import pack_places, places_bits, places_of_ones, unpack_places
 from topokit_trainer.common.compression.compressor import Compressor, CompressorFactory, on_cpu
 from topokit_trainer.common.compression.quantize import Sign
 from topokit_trainer.common.seeding import keyed_generator
@@ -150,7 +150,7 @@ def _largest_anywhere(bits: Tensor, k: int) -> Tensor:
     above, equal = sizes > least, sizes == least
     missing = k - above.sum(dim=1, keepdim=True)
     chosen = above | (equal & (equal.cumsum(dim=1) <= missing))
-    return chosen.nonzero()[:, 1].view(len(bits), k)
+    return places_of_ones(chosen, k)
 
 
 def _largest_of_row(bits: NDArray[np.signedinteger], k: int) -> NDArray[np.int64]:

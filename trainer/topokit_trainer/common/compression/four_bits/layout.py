@@ -1,0 +1,170 @@
+"""How gradients are cut into tiles, and where a tile's bytes are.
+
+A table of tiles has four columns: the index of a tile's first value, the distance between its rows, its height and its
+width. The message of a tile has these parts, without padding between them:
+
+- the unit, a float32: a seventh of the largest magnitude, or NaN if a value is not finite;
+- a byte for each c_j, then for each r_i, then for each f_i: the index of the next larger of `SCALES`, where c_j and r_i
+  are relative to the largest magnitude;
+- each row's multiples plus `ZERO_CODE`, two in a byte, with the first in the low bits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
+from typing import NamedTuple, TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from topokit.matrix import IntArray
+from topokit_trainer.common.batches import to_device
+
+Matrix: TypeAlias = tuple[int, int]  # rows and columns
+
+SIDE = 64
+LEVELS = 7
+ZERO_CODE = 8
+UNIT_BYTES = 4
+POSITION, SOURCES = 4, 5  # the further columns of `Batch.table`
+TINY = 2.0**-120  # replaces a smaller c_j, whose inverse could overflow
+THIN, LARGE = 8, 1 << 16  # a side and a number of values; see `matrices_of`
+
+# Zero, and the 255 largest numbers up to 1 that have three bits of mantissa. They span a factor of 4e9.
+TOP_SCALE, SCALE_SHIFT = 255, 20
+SCALE_BASE = 0x3F800000 - (TOP_SCALE << SCALE_SHIFT)
+SCALES = np.array([0, *(SCALE_BASE + (k << SCALE_SHIFT) for k in range(1, TOP_SCALE + 1))], np.int32).view(np.float32)
+
+
+def matrices_of(parameter: Tensor) -> list[Matrix]:
+    """Return the matrices that a real parameter's gradient consists of, in the order of its memory.
+
+    Examples
+    --------
+    >>> [matrices_of(torch.empty(shape)) for shape in [(10,), (32, 16, 3, 3), (8, 100, 200), (30_001, 3)]]
+    [[(1, 10)], [(32, 144)], [(800, 200)], [(1428, 63), (1, 39)]]
+    """
+    size = parameter.numel()
+    sides = [side for _, side in sorted(zip(parameter.stride(), parameter.shape, strict=True)) if side > 1]
+    columns = sides[0] if sides else 1
+    for side in sides[1:-1]:
+        if columns < SIDE:
+            columns *= side
+    # A vector has a scale for each value, which triples its bytes. Large, thin tensors therefore get other rows.
+    if size > LARGE and min(columns, size // columns) < THIN:
+        columns = SIDE // columns * columns if columns < THIN else SIDE
+    return [matrix for matrix in [(size // columns, columns), (1, size % columns)] if all(matrix)]
+
+
+def blocks_of(matrices: Sequence[Matrix], size: int) -> Iterator[list[Matrix]]:
+    """Group matrices into equal blocks of up to about `size` values. A block may end after any row of tiles."""
+    total = sum(rows * columns for rows, columns in matrices)
+    count = -(-total // size)
+    blocks: list[list[Matrix]] = [[] for _ in range(count)]
+    start = 0
+    for rows, columns in matrices:
+        for row in range(0, rows, SIDE):
+            blocks[(start + row * columns) * count // total].append((min(SIDE, rows - row), columns))
+        start += rows * columns
+    return filter(None, blocks)
+
+
+def tiles_of(matrices: Iterable[Matrix]) -> IntArray:
+    """Return the table of the tiles of matrices that follow each other in memory."""
+    tiles = []
+    start = 0
+    for rows, columns in matrices:
+        tiles += [
+            (start + row * columns + column, columns, min(SIDE, rows - row), min(SIDE, columns - column))
+            for row in range(0, rows, SIDE)
+            for column in range(0, columns, SIDE)
+        ]
+        start += rows * columns
+    return np.array(tiles, dtype=np.int64)
+
+
+def message_bytes(tiles: IntArray) -> IntArray:
+    """Return the size of each tile's message."""
+    _, _, heights, widths = tiles.T
+    sizes: IntArray = UNIT_BYTES + widths + heights * (2 + (widths + 1) // 2)
+    return sizes
+
+
+def split_tiles(tiles: IntArray, bounds: Sequence[int]) -> list[IntArray]:
+    """Split tiles near the given offsets in their messages. Cutting between rows keeps small shares even."""
+    _, _, heights, _ = tiles.T
+    sizes = message_bytes(tiles)
+    first_bytes = sizes.cumsum() - sizes
+    first_rows = heights.cumsum() - heights
+    hit = first_bytes.searchsorted(bounds, side="right") - 1
+    cuts = first_rows[hit] + (np.array(bounds, dtype=np.int64) - first_bytes[hit]) * heights[hit] // sizes[hit]
+    rows = np.union1d(first_rows, cuts)
+    origins = first_rows.searchsorted(rows, side="right") - 1
+    starts, strides, _, widths = tiles[origins].T
+    starts = starts + (rows - first_rows[origins]) * strides
+    parts = np.column_stack([starts, strides, np.diff(rows, append=heights.sum()), widths])
+    return np.split(parts, rows.searchsorted(cuts))
+
+
+class Run(NamedTuple):
+    """Tiles whose messages follow each other from `position`. The messages from `sources` are added to their values."""
+
+    tiles: IntArray
+    position: int
+    sources: Sequence[int] = ()
+
+
+class Padding(NamedTuple):
+    """Indices with which PyTorch's operations treat all tiles as whole ones, by repeating their last row and column."""
+
+    rows: Tensor
+    columns: Tensor
+    header: Tensor  # the offsets of the unit and the scales in the message
+    first_code: Tensor
+    row_bytes: Tensor
+    pairs: Tensor  # the offset of each byte in a row of codes
+    high: Tensor  # the factor of each byte's second code: 16, or 0 if there is none
+    shifts: Tensor  # from its byte to the first and the second code
+
+
+class Batch:
+    """The tiles of one call of `encode` or `decode`.
+
+    Attributes
+    ----------
+    table : Tensor
+        The tiles, each followed by the position of its message, and by those of its sources or -1.
+    """
+
+    def __init__(self, runs: Sequence[Run], device: torch.device) -> None:
+        most = max(len(run.sources) for run in runs)
+        tables = []
+        for tiles, position, sources in runs:
+            sizes = message_bytes(tiles)
+            positions = np.add.outer(sizes.cumsum() - sizes, [position, *sources])
+            tables.append(np.hstack([tiles, positions, np.full((len(tiles), most - len(sources)), -1)]))
+        self.table = to_device(torch.from_numpy(np.vstack(tables)).contiguous(), device)
+
+    @cached_property
+    def padding(self) -> Padding:
+        """The indices for `operations`. As bytes, they take 3 % of the memory of the values."""
+        heights, widths = self.table[:, 2:POSITION].byte().split(1, dim=1)
+        steps = torch.arange(SIDE, dtype=torch.uint8, device=self.table.device)
+        rows = steps.minimum(heights - 1)
+        row_bytes = (widths + 1) // 2
+        pairs = steps[: SIDE // 2].minimum(row_bytes - 1)
+        has_second = (2 * pairs + 1 < widths).byte()
+        columns = torch.stack([2 * pairs, 2 * pairs + has_second], dim=2).flatten(1)
+        scales = torch.cat([columns, widths + rows, widths + heights + rows], dim=1)
+        return Padding(
+            rows=rows[:, :, None],
+            columns=columns[:, None],
+            header=torch.cat([steps[:UNIT_BYTES].expand(len(rows), -1), UNIT_BYTES + scales], dim=1),
+            first_code=(UNIT_BYTES + widths + 2 * heights)[:, None],
+            row_bytes=row_bytes[:, None],
+            pairs=pairs[:, None],
+            high=16 * has_second[:, None],
+            shifts=(columns % 2 * 4).view(-1, 1, SIDE // 2, 2),
+        )

@@ -1,0 +1,87 @@
+"""The 4-bit codec in PyTorch's operations, for devices without its kernels. Each operation covers all tiles."""
+
+from __future__ import annotations
+
+from functools import cache
+
+import torch
+from torch import Tensor
+
+from topokit_trainer.common.compression.four_bits.layout import (
+    LEVELS,
+    POSITION,
+    SCALES,
+    SIDE,
+    SOURCES,
+    TINY,
+    UNIT_BYTES,
+    ZERO_CODE,
+    Batch,
+    Padding,
+)
+
+
+def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: Batch) -> None:
+    """Write the message of the sum of each tile's values and sources, and update the tile's errors."""
+    padding = batch.padding
+    places = _places_of_values(batch)
+    x = values[places].float()
+    sources = batch.table.T[SOURCES:, :, None]
+    if len(sources):
+        for source in _read(messages, sources, padding, 1.0).masked_fill_(sources[..., None] < 0, 0):
+            x += source  # sum() would leave the order to the device
+    units, scales = _measure(x.abs())
+    steps = _steps(units, scales)
+    earlier = errors[places]
+    x += earlier.masked_fill_(earlier.abs() > steps, 0)
+    levels = (x / steps).nan_to_num_().clamp_(-LEVELS, LEVELS).round_()
+    errors[places] = x.sub_(steps.mul_(levels)).nan_to_num_(0, 0, 0)
+    codes = levels.add_(ZERO_CODE).byte()
+    positions = batch.table[:, POSITION, None]
+    messages[positions + padding.header] = torch.cat([units.view(torch.uint8), scales.byte()], dim=1)
+    messages[_places_of_codes(positions, padding)] = codes[..., ::2].addcmul(codes[..., 1::2], padding.high)
+
+
+def decode(values: Tensor, messages: Tensor, batch: Batch, factor: float) -> None:
+    """Replace each tile's values by `factor` times those of its message."""
+    decoded = _read(messages, batch.table[:, POSITION, None], batch.padding, factor)
+    values[_places_of_values(batch)] = decoded.to(values.dtype)
+
+
+def _measure(sizes: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the unit and the indices of the scales of each tile of magnitudes, which are overwritten."""
+    columns = sizes.amax(1)
+    rows = sizes.amax(2)
+    largest = rows.amax(1, keepdim=True).nan_to_num_(torch.nan, posinf=torch.nan)
+    factors = sizes.mul_(columns.clamp(min=TINY).reciprocal_()[:, None]).amax(2)
+    ratios = torch.cat([columns, rows, factors * largest], dim=1).div_(largest).nan_to_num_()
+    return largest * (1 / LEVELS), torch.bucketize(ratios, _scales_on(sizes.device)[:-1])
+
+
+def _steps(units: Tensor, scales: Tensor) -> Tensor:
+    sizes = _scales_on(units.device)[scales]
+    sizes[..., : 2 * SIDE].mul_(units)
+    columns, rows, factors = sizes.split(SIDE, dim=-1)
+    return torch.minimum(rows[..., None], factors[..., None] * columns[..., None, :])
+
+
+def _read(messages: Tensor, positions: Tensor, padding: Padding, factor: float) -> Tensor:
+    header = messages[positions + padding.header]
+    units = header[..., :UNIT_BYTES].view(torch.float32) * factor
+    codes = (messages[_places_of_codes(positions, padding)][..., None] >> padding.shifts).bitwise_and_(15)
+    levels = codes.flatten(-2).view(torch.int8).sub_(ZERO_CODE)
+    return _steps(units, header[..., UNIT_BYTES:].long()).mul_(levels)
+
+
+def _places_of_values(batch: Batch) -> Tensor:
+    starts, strides = batch.table.T[:2, :, None, None]
+    return torch.addcmul(starts, strides, batch.padding.rows) + batch.padding.columns
+
+
+def _places_of_codes(positions: Tensor, padding: Padding) -> Tensor:
+    return (positions[..., None] + padding.first_code).addcmul(padding.rows, padding.row_bytes) + padding.pairs
+
+
+@cache
+def _scales_on(device: torch.device) -> Tensor:
+    return torch.from_numpy(SCALES).to(device)  # a blocking copy, because several streams will read it
