@@ -2,10 +2,35 @@
 
 import numpy as np
 
+TINY = np.finfo(np.float32).tiny
+
 
 def steps_of(bucket):
     """Return the step of each row's grid."""
     return np.maximum(np.ptp(bucket, axis=1) * np.float32(1 / 254), np.abs(bucket).max(axis=1) / 2**20)[:, None]
+
+
+def on_grid(values, step):
+    step = np.maximum(step, TINY)
+    return np.rint(values * (1 / step)) * step
+
+
+def has_outliers(bucket):
+    sizes = np.abs(bucket[bucket != 0])
+    small = sizes[sizes < sizes.max(initial=0) / 16]
+    return len(small) > 0 and (len(small) > 0.75 * len(sizes) or small.max() < sizes.max() / 64)
+
+
+def on_two_grids(bucket):
+    """Round outliers to 64ths of the largest, and each small value to the nearest of 64 squares, by search."""
+    sizes = np.abs(bucket)
+    is_small = sizes < sizes.max() / 16
+    step = max(sizes[is_small].max() * np.float32(1 / 63**2), TINY)
+    squares = np.arange(64, dtype=np.float32) ** 2
+    nearest = np.abs(np.rint(sizes[is_small, None] * (1 / step)) - squares).argmin(axis=1)
+    values = on_grid(bucket, sizes.max() / 64)
+    values[is_small] = np.sign(bucket[is_small]) * squares[nearest] * step
+    return values
 
 
 def rounded(X, sizes, dtype):
@@ -18,9 +43,8 @@ def rounded(X, sizes, dtype):
         return np.ldexp(np.rint(256 * fraction), exponent - 8).astype(float)
     for parameter in np.split(Q, np.cumsum(sizes)[:-1], axis=1):
         for start in range(0, parameter.shape[1], 256):
-            bucket = parameter[:, start : start + 256]
-            step = np.maximum(steps_of(bucket), np.finfo(np.float32).tiny)
-            bucket[:] = np.rint(bucket * (1 / step)) * step
+            for bucket in parameter[:, start : start + 256]:
+                bucket[:] = on_two_grids(bucket) if has_outliers(bucket) else on_grid(bucket, steps_of(bucket[None])[0])
     return Q.astype(float)
 
 

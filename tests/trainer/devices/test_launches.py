@@ -2,7 +2,9 @@
 
 import pytest
 
+from support.devices.gossip_counts import of_a_round
 from support.devices.gpus import needs_emulator
+from support.devices.triton_kernels import needs_triton
 from support.mixer.launches import adapter, count_split_step, growth_on_ranks, growth_with_shards, most_of_a_round
 from support.processes.ranks import in_turn, run_ranks
 
@@ -57,3 +59,19 @@ def test_a_step_that_averages_the_gradients_of_400_tensors(compressor, most_laun
         assert many[0] <= few[0] + 5
         assert large[0] <= most_launches
         assert few[1] == many[1] == large[1] <= 6
+
+
+@needs_triton
+def test_a_round_of_8_bit_gossip():
+    """The interpreter would take minutes for 25 MiB, so smaller models show that the launches do not grow."""
+    calls = [(of_a_round, "ring", "int8", values) for values in (1 << 12, 1 << 14)]
+    for small, (launches, passes, waits) in run_ranks(in_turn, 3, calls, gpus=3):
+        assert small[0] == launches <= 16
+        assert passes <= 6
+        assert waits == 0
+
+
+def test_a_round_of_8_bit_gossip_without_triton():
+    for launches, _, waits in run_ranks(of_a_round, 2, "ring", "int8", 1 << 16, False, gpus=2):
+        assert launches <= 140  # for up to 16 MiB
+        assert waits == 0

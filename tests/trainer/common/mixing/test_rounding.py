@@ -11,7 +11,8 @@ from topokit_trainer.common.mixing import rounding
 from topokit_trainer.common.mixing.rounding import Bfloat16, Int8
 from topokit_trainer.common.mixing.rounds import plan_round
 
-from support.oracles.rounding import change, steps_of
+from support.devices.kernel_cases import difficult_rows
+from support.oracles.rounding import change, has_outliers, rounded, steps_of
 
 NODES = 6
 # The size, centre and spread of: a matrix, LayerNorm's weights, a tiny bias, nothing, LoRA's zeros, and extremes.
@@ -73,7 +74,32 @@ def test_no_code_overflows(int8):
     x = torch.tensor(scales * (centres + random.normal(size=(2000, 8)))).float()
     form = int8(x, [])
     error = (form.decode(form.encode(x)) - x).abs().numpy()
-    assert (error <= 0.75 * steps_of(x.numpy()) + 2**-126).all()
+    X = x.numpy()
+    is_split = np.array([[has_outliers(row)] for row in X])
+    limit = np.where(is_split, np.abs(X).max(axis=1, keepdims=True) / 127, 0.75 * steps_of(X))
+    assert (error <= limit + 2**-126).all()
+
+
+def test_buckets_with_outliers_are_rounded_as_defined(int8):
+    x, sizes, places = difficult_rows(3, torch.float32)
+    form = int8(x, places)
+    np.testing.assert_array_equal(form.decode(form.encode(x)), rounded(x.numpy(), sizes, "int8"))
+
+
+@pytest.mark.parametrize(
+    "outliers",
+    [[-1e4], [100], [-1e4] * 128, [-1e4] * 250, [-1e9, 1e9], [-1e4, -1e3, 30], [torch.finfo().min]],
+    ids=["one", "mild", "half", "most", "both signs", "three sizes", "the least float"],
+)
+def test_outliers_do_not_stop_their_neighbours_from_mixing(outliers):
+    x = models()[:, :256].clone()
+    x[:, : len(outliers)] = torch.tensor(outliers)
+    mean = x.double().mean(dim=0)
+    form = Int8(x, [])
+    schedule = design("one-peer-exponential", NODES)
+    for number in range(20):
+        x = mixed(x, form, schedule.round(number))
+    assert (x - mean).abs().max() < 0.2  # from about 3
 
 
 @pytest.mark.parametrize("value", [np.nan, -np.nan, np.inf, -np.inf])
@@ -102,13 +128,3 @@ def test_an_empty_shard_has_an_empty_message(int8):
     x = torch.zeros(NODES, 0)
     form = int8(x, [slice(0, 0)])
     assert form.encode(x).shape == mixed(x, form, design("ring", NODES).round(0)).shape == (NODES, 0)
-
-
-@pytest.mark.gpu
-def test_a_gpu_decodes_the_same_values_as_a_cpu():
-    x = models()
-    here = Int8(x, PLACES)
-    there = Int8(x.cuda(), PLACES)
-    messages = there.encode(x.cuda())
-    assert torch.equal(there.decode(messages).cpu(), here.decode(messages.cpu()))
-    assert (here.decode(messages.cpu()) - x)[:, PLACES[0]].abs().max() < 1 / 60

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from functools import reduce
 
 import torch
 from torch import Tensor
@@ -25,21 +26,26 @@ CLEAR_OPTIMIZER = "call optimizer.state.clear() whenever mix() or finish() retur
 
 def finite_rows(stacks: Sequence[Tensor]) -> Tensor:
     """Return for each row whether all its values are finite in all stacks, with shape (rows, 1)."""
-    fine = torch.ones((len(stacks[0]), 1), dtype=torch.bool, device=stacks[0].device)
-    for stack in stacks:
-        if stack.numel():  # a shard may be empty
-            if stack.device.type == "cpu" and bool(torch.stack([row.sum() for row in stack]).isfinite().all()):
-                continue  # a finite sum proves that all values are finite; an infinite sum may be a mere overflow
-            fine &= _ends_of_rows(stack).isfinite().all(dim=1, keepdim=True).to(fine.device)
-    return fine
+    device = stacks[0].device
+    found = [_finite_rows_of(stack).to(device) for stack in stacks if not _is_plainly_finite(stack)]
+    if not found:
+        return torch.ones((len(stacks[0]), 1), dtype=torch.bool, device=device)
+    return reduce(torch.logical_and, found)
 
 
-def _ends_of_rows(stack: Tensor) -> Tensor:
-    """Return the smallest and the largest value of each row, shape (rows, 2)."""
-    if stack.device.type != "cpu":
-        return torch.stack(stack.aminmax(dim=1), dim=1)
-    # On a CPU, aminmax runs at memory speed over a whole tensor, but not with `dim`.
-    return torch.stack([torch.stack(row.aminmax()) for row in stack])
+def _is_plainly_finite(stack: Tensor) -> bool:
+    if not stack.numel():  # a shard may be empty
+        return True
+    # A finite sum proves that all values are finite; an infinite sum may be a mere overflow.
+    return stack.is_cpu and bool(torch.stack([row.sum() for row in stack]).isfinite().all())
+
+
+def _finite_rows_of(stack: Tensor) -> Tensor:
+    if stack.is_cpu:  # aminmax runs at memory speed over a whole tensor, but not with `dim`
+        low, high = torch.stack([torch.stack(row.aminmax()) for row in stack]).split(1, dim=1)
+    else:
+        low, high = stack.aminmax(dim=1, keepdim=True)
+    return (low > -torch.inf) & (high < torch.inf)
 
 
 def copy_finite_(copy: Tensor, tensor: Tensor) -> bool:
@@ -136,7 +142,7 @@ class FiniteOnly:
         if received is None or not target.numel():
             rounding.mix_(plan, target, received, start)
             return
-        fine = received[:, :1].isfinite()
+        fine = received[:, :1].abs() < torch.inf  # `isfinite` takes four launches on a GPU
         if not self._needs_peers:
             rounding.mix_(plan, target, rows_or(received, fine, start), start)
             return

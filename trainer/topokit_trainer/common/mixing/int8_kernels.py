@@ -1,4 +1,4 @@
-"""Compiled CPU kernels for 8-bit messages. Each makes one pass over the parameters, and matches `Int8` bit for bit.
+"""CPU kernels for 8-bit messages. Each makes one pass over the parameters, and gives the bits of `int8_grids`.
 
 This module imports numba, so it is loaded only on first use.
 """
@@ -11,16 +11,28 @@ from typing import Any
 
 import numba
 import numpy as np
+from numpy import float32, int32
 
 from topokit_trainer.common.mixing.cpu_kernels import compile_kernel
+from topokit_trainer.common.mixing.int8_grids import (
+    FINE_ZERO,
+    MOST,
+    OF_LARGEST,
+    OF_LARGEST_SMALL,
+    OF_MAGNITUDE,
+    OF_RANGE,
+    OUTLIER_ZERO,
+    SMALL,
+    SMALLEST,
+)
 
-MAGNITUDE = np.int32(0x7FFFFFFF)
+MAGNITUDE = int32(0x7FFFFFFF)
 
 
 @numba.njit(nogil=True)
 def _ordered(bits: Any) -> Any:
     """Map a float's bits to an integer in the order of the floats, or back. Only comparisons of integers vectorize."""
-    return np.int32(bits ^ ((bits >> 31) & MAGNITUDE))
+    return int32(bits ^ ((bits >> 31) & MAGNITUDE))
 
 
 @numba.njit(nogil=True)
@@ -31,22 +43,61 @@ def _ends(bits: Any, start: Any, stop: Any) -> Any:
         key = _ordered(bits[q])
         low = min(low, key)
         high = max(high, key)
-    return np.int32(_ordered(low)).view(np.float32), np.int32(_ordered(high)).view(np.float32)
+    return int32(_ordered(low)).view(float32), int32(_ordered(high)).view(float32)
 
 
-def _encode(x: Any, bounds: Any, limits: Any, grids: Any, codes: Any) -> None:
-    of_range, of_magnitude, smallest = limits
-    bits = x.view(np.int32)
+@numba.njit(nogil=True)
+def _fine_step(bits: Any, start: Any, stop: Any, largest: Any) -> Any:
+    """Return the fine step of a bucket, or zero if the bucket is not split."""
+    limit = float32(largest * float32(SMALL)).view(int32)
+    zeros = below = largest_below = int32(0)
+    for q in range(start, stop):
+        magnitude = int32(bits[q] & MAGNITUDE)
+        zeros = int32(zeros + (magnitude == 0))
+        below = int32(below + (magnitude < limit))
+        largest_below = max(largest_below, magnitude if magnitude < limit else int32(0))
+    small = below - zeros
+    largest_small = int32(largest_below).view(float32)
+    if small > 0 and (small > MOST * (stop - start - zeros) or largest_small < largest * float32(OF_LARGEST)):
+        return max(largest_small * float32(OF_LARGEST_SMALL), float32(SMALLEST))
+    return float32(0)
+
+
+def _encode(x: Any, bounds: Any, grids: Any, codes: Any) -> None:
+    bits = x.view(int32)
     for bucket in range(len(bounds) - 1):
         start, stop = bounds[bucket], bounds[bucket + 1]
         low, high = _ends(bits, start, stop)
-        step = np.maximum((high - low) * of_range, max(high * of_magnitude, -low * of_magnitude, smallest))
-        inverse = np.float32(1) / step
-        lowest = np.rint(low * inverse)
-        grids[bucket, 0] = step
-        grids[bucket, 1] = lowest
-        for q in range(start, stop):
-            codes[q] = np.uint8(np.int32(np.rint(x[q] * inverse) - lowest))
+        largest = np.maximum(high, -low)
+        fine_step = _fine_step(bits, start, stop, largest)
+        step = np.maximum((high - low) * float32(OF_RANGE), largest * float32(OF_MAGNITUDE))
+        step = np.maximum(largest * float32(OF_LARGEST) if fine_step else step, float32(SMALLEST))
+        step += float32(0) * step  # Inf becomes NaN
+        inverse = float32(1) / step
+        if fine_step:
+            grids[bucket, 0] = -step
+            grids[bucket, 1] = fine_step
+            fine_inverse = float32(1) / fine_step
+            for q in range(start, stop):
+                root = np.rint(np.sqrt(np.rint(abs(x[q]) * fine_inverse)))
+                fine = np.copysign(root, x[q]) + float32(FINE_ZERO)
+                outlier = np.rint(x[q] * inverse) + float32(OUTLIER_ZERO)
+                codes[q] = np.uint8(int32(fine if abs(x[q]) < largest * float32(SMALL) else outlier))
+        else:
+            lowest = np.rint(low * inverse) + float32(0)  # turns -0 into 0
+            grids[bucket, 0] = step
+            grids[bucket, 1] = lowest
+            for q in range(start, stop):
+                codes[q] = np.uint8(int32(np.rint(x[q] * inverse) - lowest))
+
+
+@numba.njit(nogil=True)
+def _decoded(code: Any, step: Any, second: Any) -> Any:
+    """Return the value of a code, given its bucket's header."""
+    if step < 0:
+        root = float32(code) - float32(FINE_ZERO)
+        return root * abs(root) * second if code > 2 * OUTLIER_ZERO else (float32(code) - float32(OUTLIER_ZERO)) * -step
+    return (float32(code) + second) * step
 
 
 def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bounds: Any, at: Any, total: Any) -> None:
@@ -58,7 +109,7 @@ def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bou
         count = bounds[bucket + 1] - start
         grid = first_grid + 2 * bucket
         code = first_code + start
-        own_step, own_lowest = own[row, grid], own[row, grid + 1]
+        own_step, own_second = own[row, grid], own[row, grid + 1]
         for edge in range(len(index)):
             source = index[edge]
             if source < len(own):
@@ -66,19 +117,32 @@ def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bou
             else:
                 grids, codes = received, received_codes
                 source -= len(own)
-            step, lowest, factor = grids[source, grid], grids[source, grid + 1], weight[edge]
-            for q in range(count):
-                mine = (np.float32(own_codes[row, code + q]) + own_lowest) * own_step
-                theirs = (np.float32(codes[source, code + q]) + lowest) * step
-                total[q] = (total[q] if edge else np.float32(0)) + factor * (theirs - mine)
-        for q in range(count):
-            x[start + q] += total[q]
+            step, second, factor = grids[source, grid], grids[source, grid + 1], weight[edge]
+            is_last = edge == len(index) - 1
+            if own_step < 0 or step < 0:
+                for q in range(count):
+                    mine = _decoded(own_codes[row, code + q], own_step, own_second)
+                    theirs = _decoded(codes[source, code + q], step, second)
+                    change = (total[q] if edge else float32(0)) + factor * (theirs - mine)
+                    if is_last:
+                        x[start + q] += change
+                    else:
+                        total[q] = change
+                continue
+            for q in range(count):  # the same for buckets that are not split, in half the time
+                mine = (float32(own_codes[row, code + q]) + own_second) * own_step
+                theirs = (float32(codes[source, code + q]) + second) * step
+                change = (total[q] if edge else float32(0)) + factor * (theirs - mine)
+                if is_last:
+                    x[start + q] += change
+                else:
+                    total[q] = change
 
 
 @lru_cache
 def encode() -> Callable[..., None]:
     """Return the kernel that writes the grids and the codes of the buckets of `x`, which lie between `bounds`."""
-    signature = "void(float32[::1], uint64[::1], UniTuple(float32, 3), float32[:, ::1], uint8[::1])"
+    signature = "void(float32[::1], uint64[::1], float32[:, ::1], uint8[::1])"
     return compile_kernel(_encode, signature, "encode_int8")
 
 

@@ -42,7 +42,7 @@ class MixingOperator:
 
     def __init__(self, rows: int, indptr: ArrayLike, index: ArrayLike, weight: ArrayLike) -> None:
         self.rows = rows
-        self._indptr, self._index = np.asarray(indptr, dtype=np.int64), np.asarray(index, dtype=np.int64)
+        self._indptr, self._index = np.ascontiguousarray(indptr, np.int64), np.ascontiguousarray(index, np.int64)
         self._weight, self._degrees = np.asarray(weight, dtype=np.float64), np.diff(self._indptr)
         self.received_rows = max(int(self._index.max(initial=-1)) + 1 - rows, 0)
         self._kept: dict[Any, Any] = {}

@@ -7,6 +7,7 @@ rounds. Nodes agree only to within about one step of the rounding.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 from itertools import pairwise
 from types import ModuleType
 from typing import NamedTuple
@@ -17,16 +18,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from topokit_trainer.common.batches import to_device
+from topokit_trainer.common.fused import checked_kernels
 from topokit_trainer.common.mixing.consensus import sum_type
-from topokit_trainer.common.mixing.operators import GPU_SCRATCH, SCRATCH, cpu_kernels
-from topokit_trainer.common.mixing.rounds import RoundPlan
+from topokit_trainer.common.mixing.int8_grids import BUCKET, encode_buckets, values_of_codes
+from topokit_trainer.common.mixing.operators import GPU_SCRATCH, SCRATCH, MixingOperator, cpu_kernels
+from topokit_trainer.common.mixing.rounds import RoundPlan, Route
 
-BUCKET = 256  # values that share a grid; its 8 bytes add 3 % to the message
 LONGEST_BLOCK = 1 << 23  # values in one call of a compiled kernel
-# A grid's step is the largest of these three.
-OF_RANGE = 1 / 254  # both ends of the bucket's range may be rounded outwards, which needs the last of 256 codes
-OF_MAGNITUDE = 2.0**-20  # float32 then holds the number of steps from zero with a few bits to spare
-SMALLEST = 2.0**-126  # its inverse is finite
 
 
 class Rounding:
@@ -86,13 +84,10 @@ class Block(NamedTuple):
 
 
 class Int8(Rounding):
-    """Rounds each bucket of values to a grid of 256 consecutive multiples of a step, which spans the bucket's range.
+    """Rounds each bucket of values to 256 levels, as `int8_grids` describes.
 
-    Zeros stay exact, and values near one, such as LayerNorm's weights, get a fine step. No bucket has values of two
-    parameters, whose scales may differ by orders of magnitude.
-
-    A message has each grid's step and lowest multiple in float32, followed by one byte per value. The whole message is
-    viewed as float32, so that `finite` can mark it like any other.
+    No bucket has values of two parameters, whose scales may differ by orders of magnitude. A message has the headers of
+    all grids, followed by one byte per value. It is viewed as float32, so that `finite` can mark it like any other.
 
     Parameters
     ----------
@@ -116,6 +111,11 @@ class Int8(Rounding):
         self._kernels = _kernels() if stack.device.type == "cpu" and stack.dtype != torch.float64 else None
         self._blocks = _blocks_of(bounds, self._block_columns(stack) // BUCKET)
 
+    @cached_property
+    def _gpu_kernels(self) -> ModuleType | None:
+        module = "topokit_trainer.common.mixing.int8_gpu_kernels"
+        return checked_kernels(module, _trial, self._bounds.device, "8-bit gossip") if self._columns else None
+
     def _block_columns(self, stack: Tensor) -> int:
         if self._kernels is not None:  # they take one row at a time, and need a copy only of other dtypes
             return LONGEST_BLOCK if stack.dtype == torch.float32 else SCRATCH
@@ -133,33 +133,38 @@ class Int8(Rounding):
     def encode(self, x: Tensor) -> Tensor:
         """Return the grids and the codes of each row."""
         messages = x.new_empty((len(x), self._head + -(-self._columns // 4)), dtype=torch.float32)
-        messages[:, -1:].zero_()  # up to three bytes are unused, but equal rows must give equal messages
+        if self._columns % 4:
+            messages[:, -1:].zero_()  # some bytes are unused, but equal rows must give equal messages
+        if self._gpu_kernels is not None:
+            self._gpu_kernels.encode(x, messages, self._bounds)
+            return messages
         for block in self._blocks:
             grids, codes = self._parts(messages, block)
             if self._kernels is None:
                 self._encode_block(x[:, block.columns].float(), block, grids, codes)
                 continue
             for row, *parts in zip(x[:, block.columns], grids.numpy(), codes.numpy(), strict=True):
-                self._kernels.encode()(row.float().numpy(), block.bounds, (OF_RANGE, OF_MAGNITUDE, SMALLEST), *parts)
+                self._kernels.encode()(row.float().numpy(), block.bounds, *parts)
         return messages
 
     def _encode_block(self, x: Tensor, block: Block, grids: Tensor, codes: Tensor) -> None:
-        bounds = (self._bounds_of(block) - block.columns.start).int().unsqueeze(1)
-        # A short bucket repeats its last value.
-        index = torch.minimum(bounds[:-1] + torch.arange(BUCKET, device=x.device, dtype=torch.int32), bounds[1:] - 1)
-        low, high = x.index_select(1, index.flatten()).unflatten(1, index.shape).aminmax(dim=2)
-        step = torch.maximum((high - low) * OF_RANGE, torch.maximum(high, -low) * OF_MAGNITUDE).clamp_(min=SMALLEST)
-        inverse = step.reciprocal()
-        lowest = (low * inverse).round_()
-        grids.copy_(torch.stack((step, lowest), dim=2))
-        bucket = self._bucket_of_columns(block)
-        codes.copy_(inverse.index_select(1, bucket).mul_(x).round_().sub_(lowest.index_select(1, bucket)))
+        bounds = self._bounds_of(block)
+        columns = bounds[:-1, None] + torch.arange(BUCKET, device=x.device, dtype=torch.int32)
+        last = bounds[1:, None] - 1
+        padded = x.index_select(1, torch.minimum(columns, last).flatten()).unflatten(1, columns.shape)
+        headers, padded_codes = encode_buckets(padded, columns > last)
+        grids.copy_(headers)
+        padding_before = BUCKET * torch.arange(len(columns), device=x.device, dtype=torch.int32) - bounds[:-1]
+        places = torch.arange(x.shape[1], device=x.device, dtype=torch.int32)
+        places += padding_before.index_select(0, self._bucket_of_columns(block))
+        codes.copy_(padded_codes.flatten(1).index_select(1, places))
 
     def _bounds_of(self, block: Block) -> Tensor:
-        return self._bounds[block.buckets.start : block.buckets.stop + 1]
+        return (self._bounds[block.buckets.start : block.buckets.stop + 1] - block.columns.start).int()
 
     def _bucket_of_columns(self, block: Block) -> Tensor:
-        return torch.repeat_interleave(self._bounds_of(block).diff().int(), output_size=int(block.bounds[-1]))
+        # Without `output_size`, the host would wait for the device.
+        return torch.repeat_interleave(self._bounds_of(block).diff(), output_size=int(block.bounds[-1]))
 
     def decode(self, messages: Tensor) -> Tensor:
         """Return Q(x) in float32."""
@@ -170,15 +175,23 @@ class Int8(Rounding):
 
     def _decode_block(self, messages: Tensor, block: Block) -> Tensor:
         grids, codes = self._parts(messages, block)
-        step, lowest = grids.unbind(2)
-        bucket = self._bucket_of_columns(block)
-        return lowest.index_select(1, bucket).add_(codes).mul_(step.index_select(1, bucket))
+        values = values_of_codes(grids)
+        places = codes.long().add_(self._bucket_of_columns(block), alpha=values.shape[2])
+        return values.flatten(1).gather(1, places)
 
     def mix_(self, plan: RoundPlan, target: Tensor, received: Tensor | None, own: Tensor) -> None:
         """Add (W - I) Q(x) to `target`, without a decoded copy of the whole model."""
-        if self._kernels is not None and plan.gain is None:
-            self._mix_compiled(self._kernels, plan, target, own if received is None else received.contiguous(), own)
-            return
+        others = own if received is None else received.contiguous()
+        if self._gpu_kernels is not None and plan.gain is None:
+            edges = plan.operator.edges_on(target.device, sum_type(target.dtype))
+            self._gpu_kernels.mix(target, own, others, self._bounds, edges)
+            torch.autograd.graph.increment_version(target)  # the kernel wrote to it without autograd noticing
+        elif self._kernels is not None and plan.gain is None:
+            self._mix_compiled(self._kernels, plan, target, others, own)
+        else:
+            self._mix_decoded(plan, target, received, own)
+
+    def _mix_decoded(self, plan: RoundPlan, target: Tensor, received: Tensor | None, own: Tensor) -> None:
         dtype = sum_type(target.dtype)
         for block in self._blocks:
             others = None if received is None else self._decode_block(received, block).to(dtype)
@@ -213,6 +226,20 @@ def _kernels() -> ModuleType | None:
     int8_kernels.encode()  # load both now, so that the time of a round does not include that
     int8_kernels.mix()
     return int8_kernels
+
+
+def _trial(kernels: ModuleType | None, device: torch.device) -> list[Tensor]:
+    values = np.random.default_rng(0).standard_normal((3, 999), np.float32)
+    values[:, 0] = -10000
+    values[0, 300:] = 0
+    values[2, -1] = np.nan
+    x = torch.from_numpy(values).to(device)
+    rounding = Int8(x, [slice(0, 300)])
+    rounding._gpu_kernels = kernels
+    messages = rounding.encode(x)
+    plan = RoundPlan(MixingOperator(2, [0, 2, 3], [1, 2, 0], [0.3, 0.1, 0.7]), Route({}, {}), messages=3)
+    rounding.mix_(plan, x[:2], messages[2:], messages[:2])
+    return [messages[:2].view(torch.uint8), x]
 
 
 def roundings_of(

@@ -1,0 +1,144 @@
+"""Triton kernels for 8-bit messages. Each makes one pass over the parameters, and matches `int8_grids` bit for bit."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import triton
+import triton.language as tl
+from torch import Tensor
+
+from topokit_trainer.common.fused import launch
+from topokit_trainer.common.mixing import int8_grids
+
+TILE = tl.constexpr(8)  # the buckets of one row that each program handles
+# Kernels can only read globals of this type.
+BUCKET = tl.constexpr(int8_grids.BUCKET)
+OF_RANGE = tl.constexpr(int8_grids.OF_RANGE)
+OF_MAGNITUDE = tl.constexpr(int8_grids.OF_MAGNITUDE)
+SMALLEST = tl.constexpr(int8_grids.SMALLEST)
+SMALL = tl.constexpr(int8_grids.SMALL)
+MOST = tl.constexpr(int8_grids.MOST)
+OUTLIER_ZERO = tl.constexpr(float(int8_grids.OUTLIER_ZERO))
+FINE_ZERO = tl.constexpr(float(int8_grids.FINE_ZERO))
+OF_LARGEST = tl.constexpr(int8_grids.OF_LARGEST)
+OF_LARGEST_SMALL = tl.constexpr(int8_grids.OF_LARGEST_SMALL)
+
+
+@triton.jit  # type: ignore[untyped-decorator]
+def _rounded(x):  # type: ignore[no-untyped-def]
+    """Round to the nearest integer, and ties to even. Near 1.5 * 2**23, float32 has only integers."""
+    return (x + 12582912.0) - 12582912.0
+
+
+@triton.jit  # type: ignore[untyped-decorator]
+def _inverse(x):  # type: ignore[no-untyped-def]
+    return tl.div_rn(tl.full(x.shape, 1.0, tl.float32), x)  # Triton's `/` is approximate
+
+
+@triton.jit  # type: ignore[untyped-decorator]
+def _tile(bounds, buckets):  # type: ignore[no-untyped-def]
+    """Return this program's row, its buckets of shape (TILE, 1), their columns, and which of these exist."""
+    program = tl.program_id(0).to(tl.int64)
+    tiles = (buckets + TILE - 1) // TILE
+    bucket = program % tiles * TILE + tl.arange(0, TILE)[:, None]
+    start = tl.load(bounds + bucket, mask=bucket < buckets, other=0)
+    stop = tl.load(bounds + bucket + 1, mask=bucket < buckets, other=0)
+    column = start + tl.arange(0, BUCKET)[None, :]
+    return program // tiles, bucket, column, column < stop
+
+
+@triton.jit  # type: ignore[untyped-decorator]
+def _codes_of(message, buckets):  # type: ignore[no-untyped-def]
+    return (message + 2 * buckets).to(tl.pointer_type(tl.uint8))
+
+
+@triton.jit  # type: ignore[untyped-decorator]
+def _encode_int8(stack, row_stride, column_stride, messages, length, bounds, buckets):  # type: ignore[no-untyped-def]
+    row, bucket, column, inside = _tile(bounds, buckets)
+    x = tl.load(stack + row * row_stride + column * column_stride, mask=inside, other=0.0).to(tl.float32)
+    x = tl.where(x == x, x, float("inf"))  # min and max would skip a NaN
+    low = tl.min(tl.where(inside, x, float("inf")), 1)[:, None]
+    high = tl.max(tl.where(inside, x, float("-inf")), 1)[:, None]
+    largest = tl.maximum(high, -low)
+    step = tl.maximum((high - low) * OF_RANGE, largest * OF_MAGNITUDE)
+    is_small = tl.abs(x) < largest * SMALL
+    magnitudes = tl.where(is_small, tl.abs(x), 0.0)
+    nonzero = tl.sum((x != 0).to(tl.int32), 1)[:, None]
+    small = tl.sum((magnitudes > 0).to(tl.int32), 1)[:, None]
+    largest_small = tl.max(magnitudes, 1)[:, None]
+    outlier_step = largest * OF_LARGEST
+    is_split = (small > 0) & ((small > nonzero * MOST) | (largest_small < outlier_step))
+
+    step = tl.maximum(tl.where(is_split, outlier_step, step), SMALLEST)
+    step += 0.0 * step  # Inf becomes NaN
+    inverse = _inverse(step)
+    lowest = tl.where(is_split, -OUTLIER_ZERO, _rounded(low * inverse))
+    codes = _rounded(x * inverse) - lowest
+
+    fine_step = tl.maximum(largest_small * OF_LARGEST_SMALL, SMALLEST)
+    roots = _rounded(tl.sqrt_rn(_rounded(magnitudes * _inverse(fine_step))))
+    codes = tl.where(is_split & is_small, tl.where(x < 0, -roots, roots) + FINE_ZERO, codes)
+
+    message = messages + row * length
+    tl.store(message + 2 * bucket, tl.where(is_split, -step, step), mask=bucket < buckets)
+    tl.store(message + 2 * bucket + 1, tl.where(is_split, fine_step, lowest), mask=bucket < buckets)
+    tl.store(_codes_of(message, buckets) + column, codes.to(tl.int32).to(tl.uint8), mask=inside)
+
+
+@triton.jit  # type: ignore[untyped-decorator]
+def _decoded(message, buckets, bucket, column, inside):  # type: ignore[no-untyped-def]
+    step = tl.load(message + 2 * bucket, mask=bucket < buckets, other=0.0)
+    second = tl.load(message + 2 * bucket + 1, mask=bucket < buckets, other=0.0)
+    codes = tl.load(_codes_of(message, buckets) + column, mask=inside, other=0).to(tl.float32)
+    is_split = step < 0
+    values = (codes + tl.where(is_split, -OUTLIER_ZERO, second)) * tl.abs(step)
+    roots = codes - FINE_ZERO
+    return tl.where(is_split & (codes > 2 * OUTLIER_ZERO), roots * tl.abs(roots) * second, values)
+
+
+@triton.jit  # type: ignore[untyped-decorator]
+def _mix_int8(  # type: ignore[no-untyped-def]
+    stack,
+    row_stride,
+    column_stride,
+    own,
+    received,
+    rows,
+    length,
+    bounds,
+    buckets,
+    indptr,
+    index,
+    weight,
+    KIND: tl.constexpr,
+):
+    row, bucket, column, inside = _tile(bounds, buckets)
+    mine = _decoded(own + row * length, buckets, bucket, column, inside).to(KIND)
+    total = tl.zeros((TILE, BUCKET), dtype=KIND)
+    for entry in range(tl.load(indptr + row), tl.load(indptr + row + 1)):
+        neighbour = tl.load(index + entry)
+        message = own + neighbour * length if neighbour < rows else received + (neighbour - rows) * length
+        total += tl.load(weight + entry) * (_decoded(message, buckets, bucket, column, inside).to(KIND) - mine)
+    target = stack + row * row_stride + column * column_stride
+    tl.store(target, tl.load(target, mask=inside, other=0.0).to(KIND) + total, mask=inside)
+
+
+def _programs(stack: Tensor, buckets: int) -> int:
+    return len(stack) * int(triton.cdiv(buckets, TILE.value))
+
+
+def encode(stack: Tensor, messages: Tensor, bounds: Tensor) -> None:
+    """Write each row's message into a contiguous tensor. The buckets lie between the columns `bounds`."""
+    buckets = len(bounds) - 1
+    length = messages.shape[1]
+    launch(_encode_int8, _programs(stack, buckets), stack, *stack.stride(), messages, length, bounds, buckets)
+
+
+def mix(stack: Tensor, own: Tensor, received: Tensor, bounds: Tensor, edges: tuple[Tensor, ...]) -> None:
+    """Add a round's change to `stack`, given contiguous messages and the result of `MixingOperator.edges_on`."""
+    buckets = len(bounds) - 1
+    kind: Any = tl.float64 if stack.dtype == torch.float64 else tl.float32
+    messages = own, received, *own.shape
+    launch(_mix_int8, _programs(stack, buckets), stack, *stack.stride(), *messages, bounds, buckets, *edges, KIND=kind)
