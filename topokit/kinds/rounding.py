@@ -34,10 +34,10 @@ AXES: dict[Mixing, tuple[str, ...]] = {
 
 def mixing_of(rounds: Sequence[MixingMatrix]) -> Mixing | None:
     """Return which sums are 1 up to rounding in all rounds, or None if neither rows nor columns are."""
-    exactly = [mixing for mixing in AXES if all(mixing_fault(W, mixing) is None for W in rounds)]
-    nearly = [mixing for mixing in AXES if all(_sum_error(W, mixing) is not None for W in rounds)]
+    exactly = (mixing for mixing in AXES if all(mixing_fault(W, mixing) is None for W in rounds))
+    nearly = (mixing for mixing in AXES if all(_sum_error(W, mixing) is not None for W in rounds))
     # Fractions have no rounding errors.
-    return next(iter(exactly if all(W.is_exact for W in rounds) else nearly), None)
+    return next(exactly if all(W.is_exact for W in rounds) else nearly, None)
 
 
 def repaired(W: MixingMatrix, mixing: Mixing) -> MixingMatrix:
@@ -85,6 +85,8 @@ def _sum_error(W: MixingMatrix, mixing: Mixing) -> float | None:
     """Return the largest error of a sum, or None if it is too large for rounding."""
     if W.nonzeros < W.nodes:
         return None
+    if mixing == "doubly-stochastic" and max(W.sum_errors) <= SUM_ERROR:  # the usual case, from cached sums
+        return max(W.sum_errors)
     largest = 0.0
     for axis in AXES[mixing]:
         ids = getattr(W, axis)
