@@ -130,7 +130,6 @@ def compare(
     \b
     More examples:
       topokit compare cluster.csv --weights metropolis,laplacian,fdla
-      topokit compare mine.json ring -n 12 --label ours --label ring --plot a.pdf
       topokit compare ring base-2 -n 24 --model-size 100MB --bandwidth 1Gbit/s
     """
     _check_formats(json, csv, latex, eigenvalues)

@@ -123,6 +123,13 @@ def test_the_simulation_agrees_with_the_exact_result(name, nodes, monkeypatch):
     assert simulated.drift == pytest.approx(exact.drift, rel=0.15)
 
 
+def test_a_simulation_that_misses_rare_failures_has_a_wide_margin():
+    base = Schedule.cyclic([np.full((2, 2), 0.5)], mixing="column-stochastic")
+    found = under_failures(with_failures(base, link_failures=1e-4).rule)
+    assert found.method == "simulated"
+    assert abs(found.rounds - 2) <= found.margin
+
+
 def test_random_matchings_follow_their_closed_form():
     found = under_failures(with_failures("random-matching", 100, link_failures=0.3).rule)
     assert abs(found.rounds - np.log(1e-6) / np.log(1 - 0.7 * 50 / 99)) <= found.margin

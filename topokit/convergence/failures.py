@@ -44,7 +44,7 @@ class UnderFailures:
         Rounds until the root of the expected squared error is 1000 times smaller, from random initial values. None if
         the error `diverges`, or if that takes more rounds than were followed (`more_than`).
     margin
-        For a simulation, the half-width of a 95% confidence interval of `rounds`.
+        For a simulation, the half-width of an approximate 95% confidence interval of `rounds`.
     drift
         Root mean square change of the nodes' mean in those rounds, relative to the initial consensus error.
     without_failures
@@ -79,7 +79,7 @@ class UnderFailures:
 
     def sentence(self) -> str:
         """Describe the result and how it was computed."""
-        how = "computed exactly" if self.method == "exact" else "simulated, 95% confidence"
+        how = "computed exactly" if self.method == "exact" else "simulated, about 95% confidence"
         what = failure_words(self.link_failures, self.node_failures)
         return f"{self.rounds_text} from random values, if {what} fail in each round ({how})"
 
@@ -192,6 +192,8 @@ def _simulated(rule: Failing, limit: int) -> UnderFailures:
             spread = STUDENT * float(np.std(estimates, ddof=1)) / sqrt(GROUPS) / GOAL
             # The error falls about geometrically, which converts its relative uncertainty to rounds.
             margin = ceil(rounds * spread / -log(GOAL))
+            if min(estimates) < GOAL**4 and (rule.link_failures or rule.node_failures):
+                margin = max(margin, rounds)  # a whole group averaged exactly, so it missed the failures that matter
             return replace(found, rounds=rounds, margin=margin, drift=_simulated_drift(rule, rounds))
     return replace(found, more_than=limit)
 
