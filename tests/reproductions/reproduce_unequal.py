@@ -23,7 +23,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from topokit_trainer.mixer.settings import Settings
-from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.plan import SplitPlan
 from topokit_trainer.runner.local.gpt import GPT
 
 from support.cases.words import VOCABULARY, chain_of_words
@@ -227,7 +227,7 @@ def perform(run, folder):
     own = {f"site{k}": {"learner": Learner(run, folder), "speed": speed} for k, speed in enumerate(SPEEDS[run.speeds])}
     settings = Settings.of(None if run.chosen else run.every, "auto", "int:4", split_batch=True)
     if run.chosen:
-        settings = Plan(every=run.every, compressor="int:4").settings(settings)
+        settings = SplitPlan(every=run.every, compressor="int:4").settings(settings)
     with (
         CLOCK.installed(),
         mock.patch.multiple(threads, Site=SplitSite, WAIT=3600),

@@ -16,7 +16,7 @@ from topokit_trainer.common.outer import isotropy
 from topokit_trainer.elastic import ElasticMixer
 from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_port
 from topokit_trainer.gossip import GossipMixer, init_process_group
-from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.plan import SplitPlan
 
 from support.devices.emulated_cuda import counted
 from support.mixer.split import CLOCK
@@ -65,7 +65,7 @@ def count_split_step(tensors, width, compressor):
     model = adapter(tensors, width).cuda()
     mixer = GossipMixer(model, "tree-packing", split_batch=True)
     gradients = [torch.ones_like(parameter) for parameter in model.parameters()]
-    with CLOCK.installed(), mock.patch.object(Plan, "compressor", property(lambda _: compressor, lambda *_: None)):
+    with CLOCK.installed(), mock.patch.object(SplitPlan, "compressor", property(lambda _: compressor, lambda *_: None)):
         # The steps 4 to 7 form a round, so the fifth has no meeting.
         for batches in islice(mixer.loader(DataLoader(range(99), 12), steps=99, by_step=True), 5):
             with counted() as counts:

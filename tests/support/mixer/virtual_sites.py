@@ -28,7 +28,7 @@ from topokit_trainer.mixer.split import link
 from topokit_trainer.mixer.split.messages import Announcer
 from topokit_trainer.mixer.split.micro_batches import evenly
 from topokit_trainer.mixer.split.phases import Rules, next_plan
-from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.plan import SplitPlan
 from topokit_trainer.mixer.split.reader import LONG_MICRO_BATCH
 from topokit_trainer.mixer.split.share import Load
 from topokit_trainer.mixer.split.speed import TimedStep
@@ -165,7 +165,7 @@ class VirtualRun:
     ----------
     spent : Counter
         The seconds of the run, by what they were spent on.
-    plans : list of Plan
+    plans : list of SplitPlan
         The plans of all rounds, up to the one that chooses local steps.
     """
 
@@ -176,7 +176,7 @@ class VirtualRun:
         self.random = random.Random(seed)
         self.shares = Shares()
         self.spent = Counter()
-        self.plans = [Plan()]
+        self.plans = [SplitPlan()]
         self.lines = []
         self._announcer = Announcer()
         self._sites = {name: Site(name, speed, self) for name, speed in zip(NAMES, speeds, strict=False)}

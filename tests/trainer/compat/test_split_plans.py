@@ -5,7 +5,7 @@ from dataclasses import asdict, replace
 import pytest
 
 from topokit_trainer.compat.formats import current_gossip_state
-from topokit_trainer.mixer.split.plan import Broadcast, Plan
+from topokit_trainer.mixer.split.plan import Broadcast, SplitPlan
 from topokit_trainer.mixer.split.status import Measurements
 
 KEPT = {
@@ -34,7 +34,7 @@ STORED = KEPT | {
     "told": "('compressed', ['a', 'b'])",
     "news": "",
 }
-EXPECTED = Plan(
+EXPECTED = SplitPlan(
     **KEPT,
     is_settled=True,
     broadcast=Broadcast(source="a", receivers=["b"], behind=["c"]),
@@ -43,7 +43,7 @@ EXPECTED = Plan(
 
 
 def loaded(plan):
-    return Plan.from_dict(current_gossip_state({"version": 2, "split": {"plan": plan}})["split"]["plan"])
+    return SplitPlan.from_dict(current_gossip_state({"version": 2, "split": {"plan": plan}})["split"]["plan"])
 
 
 @pytest.mark.parametrize(

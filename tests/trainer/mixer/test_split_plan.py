@@ -4,7 +4,7 @@ import pytest
 
 from topokit.network.shares import Pace
 from topokit_trainer.mixer.split.phases import Rules, next_plan
-from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.plan import SplitPlan
 from topokit_trainer.mixer.split.status import Link, Status
 
 RULES = Rules("int:4", 0.14, skips_steps=False)
@@ -25,7 +25,7 @@ def test_a_run_goes_through_its_phases_while_a_machine_joins():
         ("train", {}),
         ("fallback", {"needs_local": "its gradients are sparse"}),
     ]
-    plan = Plan()
+    plan = SplitPlan()
     for phase, fields in joiner:
         own = Status(plan.first + plan.steps, 10_000, PACE, link=Link(0.001, 0.009, 0.0))
         statuses = {"a": own} if fields is None else {"a": own, "b": own._replace(**fields)}
@@ -35,7 +35,7 @@ def test_a_run_goes_through_its_phases_while_a_machine_joins():
 
 @pytest.mark.parametrize("trouble", [{"exchange": 0.3}, {"pace_of_b": Pace(0.01, 12, per_step=5.0)}])
 def test_one_bad_round_changes_nothing_for_good_but_two_do(trouble):
-    plan = Plan()
+    plan = SplitPlan()
     while plan.first < 100:
         plan = after_round(plan)
     settled = plan.is_exact, plan.counts
@@ -53,7 +53,7 @@ def test_one_bad_round_changes_nothing_for_good_but_two_do(trouble):
 )
 def test_a_run_stays_exact_if_the_backward_pass_hides_a_long_transfer(overlaps, visible, way):
     pace = Pace(speed=0.3, batch=12)  # a step of two machines takes 20 s
-    plan = Plan()
+    plan = SplitPlan()
     while plan.first < 50:
         exchange = (1.4 if plan.compressor else visible) if plan.steps >= 3 else None
         own = Status(plan.first + plan.steps, 10_000, pace, link=Link(0.0, 10.0, 0.0), exchange=exchange)

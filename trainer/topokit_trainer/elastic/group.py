@@ -47,7 +47,7 @@ from topokit_trainer.mixer.master_weights import MasterWeights
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.sampling import RandomStates
 from topokit_trainer.mixer.settings import Settings
-from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.plan import SplitPlan
 
 
 @dataclass(frozen=True)
@@ -196,7 +196,7 @@ class SiteGroup(Group):
             return
         self.state.order = self.ranks.first(RandomStates.current().dumps())
         if self._replica.settings.adapts:
-            self.state.plan = Plan(first=self.state.position.step)
+            self.state.plan = SplitPlan(first=self.state.position.step)
 
     def _note_initial_buffers(self) -> None:
         # Up to protocol 3, joining sites got all buffers.

@@ -17,8 +17,8 @@ from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.sampling import RandomStates
 from topokit_trainer.mixer.split.micro_batches import evenly
 from topokit_trainer.mixer.split.order import FixedOrder, ScriptOrder, hash_of
-from topokit_trainer.mixer.split.plan import Plan
-from topokit_trainer.mixer.split.share import Load, Share
+from topokit_trainer.mixer.split.plan import SplitPlan
+from topokit_trainer.mixer.split.share import BatchShare, Load
 from topokit_trainer.mixer.split.sync import GradientSync
 
 ENDLESS = 1 << 62  # steps; more than any run takes, and within int64
@@ -31,7 +31,7 @@ def name_of(rank: int) -> str:
     return f"rank {rank}"
 
 
-class RankShare(Share):
+class RankShare(BatchShare):
     """With local steps, divides each round's samples by the ranks' paces in the round before."""
 
     last_step = 0
@@ -43,7 +43,7 @@ class RankShare(Share):
         self.counter = counter  # returns the run's step count
         self.sync = GradientSync(self.name, replica, self.timer.clock, counter)  # `SplitGroup` replaces it
         if replica.settings.adapts:
-            self.sync.saved_plan = Plan("single", steps=ENDLESS, counts={self.name: 1})
+            self.sync.saved_plan = SplitPlan("single", steps=ENDLESS, counts={self.name: 1})
         self._world = world
         self._replica = replica
         self._paces = [Pace(1.0, 0)] * world.size  # they are assumed to be equal in the first round
@@ -198,7 +198,7 @@ class RankShare(Share):
         self._counts = []
         self.is_old_run = split["is old"]
         self.random_states = None if split["order"] is None else RandomStates.loads(split["order"])
-        plan = None if split["plan"] is None else Plan.from_dict(split["plan"])
+        plan = None if split["plan"] is None else SplitPlan.from_dict(split["plan"])
         if plan is not None and plan.way != LOCAL and self._world.size > 1:
             plan = replace(plan.restarted(), steps=0)
         self.sync.saved_plan = plan

@@ -35,7 +35,7 @@ from topokit_trainer.mixer.settings import EVERY
 from topokit_trainer.mixer.split.gradients import GradientMean
 from topokit_trainer.mixer.split.overlap import OverlappedMean
 from topokit_trainer.mixer.split.phases import next_plan
-from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.plan import SplitPlan
 from topokit_trainer.mixer.split.status import Status
 from topokit_trainer.mixer.split.sync import GradientSync
 
@@ -146,7 +146,7 @@ class SplitGroup(GossipGroup):
         assert replica.outer is not None
         replica.outer.follow(stacks)
 
-    def _follow_plan(self, plan: Plan | None) -> None:
+    def _follow_plan(self, plan: SplitPlan | None) -> None:
         """Use the local steps and the compressor that the run has chosen."""
         settings = self._given if plan is None else plan.settings(self._given)
         if settings != self._settings:
@@ -173,7 +173,7 @@ class SplitGroup(GossipGroup):
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
         saved = (state.get("split") or {}).get("plan")
-        self._follow_plan(None if saved is None else Plan.from_dict(saved))
+        self._follow_plan(None if saved is None else SplitPlan.from_dict(saved))
         super()._load_tensors(state)
 
 
@@ -186,7 +186,7 @@ class _GroupSync(GradientSync):
         modules = () if replica.tensors.model is None else replica.tensors.model.modules()
         self.overlaps = group.world.backend != "nccl" or not any(isinstance(x, nn.SyncBatchNorm) for x in modules)
         self._rules = self._rules._replace(skips_steps=False, may_leave=group.world.firewalled is None)
-        self.saved_plan = Plan() if replica.settings.adapts else None
+        self.saved_plan = SplitPlan() if replica.settings.adapts else None
 
     @property
     def needs_plan(self) -> bool:

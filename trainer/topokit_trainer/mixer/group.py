@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager
 from typing import Any
 
-from topokit_trainer.mixer.split.share import Share
+from topokit_trainer.mixer.split.share import BatchShare
 
 
 class Group(ABC):
@@ -18,11 +18,11 @@ class Group(ABC):
         The seconds spent waiting for peers and the bytes sent to them, over all rounds so far.
     replaced : bool
         Whether the last call of `run_round` replaced this replica's parameters.
-    share : Share or None
+    share : BatchShare or None
         This rank's part of a split batch.
     """
 
-    share: Share | None = None
+    share: BatchShare | None = None
     waited = 0.0
     exchanged = 0
     replaced = False

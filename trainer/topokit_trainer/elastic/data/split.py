@@ -11,7 +11,7 @@ from topokit_trainer.elastic.data.batches import BatchQueue
 from topokit_trainer.elastic.site.shares import PROBE
 from topokit_trainer.mixer.sampling import RandomStates
 from topokit_trainer.mixer.split.micro_batches import evenly
-from topokit_trainer.mixer.split.share import Load, Share
+from topokit_trainer.mixer.split.share import BatchShare, Load
 
 T = TypeVar("T")
 
@@ -20,7 +20,7 @@ LONG_PROBE = 2.0  # seconds; after a longer first step, the others would wait to
 SECOND_CHANCE = 2  # idle rounds after which a first measurement is repeated, because it may have been a warm-up
 
 
-class SiteShare(Share):
+class SiteShare(BatchShare):
     """With local steps, turns the samples that the last quorum has dealt to this site into steps of this rank."""
 
     def __init__(self, queue: BatchQueue) -> None:

@@ -31,7 +31,7 @@ from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.state import RunState
 from topokit_trainer.mixer.split.gradients import Contribution
 from topokit_trainer.mixer.split.phases import next_plan
-from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.plan import SplitPlan
 from topokit_trainer.mixer.split.status import Status
 from topokit_trainer.mixer.split.sync import GradientSync
 
@@ -67,12 +67,12 @@ class SiteSync(GradientSync):
         self._agreed = self._ranks.first
 
     @property
-    def saved_plan(self) -> Plan | None:
+    def saved_plan(self) -> SplitPlan | None:
         """The run's last plan, or None if the run has always taken local steps."""
         return self._state.plan
 
     @saved_plan.setter
-    def saved_plan(self, plan: Plan | None) -> None:
+    def saved_plan(self, plan: SplitPlan | None) -> None:
         self._state.plan = plan
 
     @property
@@ -189,7 +189,7 @@ class SiteSync(GradientSync):
                 logger.info(f"{self.name} stops at step {plan.first}, because the sites that trained have finished")
 
     @staticmethod
-    def _has_ended(quorum: Quorum, last: Plan) -> bool:
+    def _has_ended(quorum: Quorum, last: SplitPlan) -> bool:
         """Return whether all sites that took steps have finished, as after early stopping, and left their model."""
         finished = {report.site for report in quorum.reports if report.leaves == FINISHED}
         has_model = any(status.step == last.first for status in _statuses(quorum).values())

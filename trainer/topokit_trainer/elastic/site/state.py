@@ -20,7 +20,7 @@ from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.replica import SiteReplica
 from topokit_trainer.elastic.site.schedulers import advance_schedulers
 from topokit_trainer.elastic.site.shares import Shares
-from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.plan import SplitPlan
 
 IMPLEMENTATION = ("foreach", "fused", "capturable")  # the options of an optimizer that depend on the site's hardware
 
@@ -75,7 +75,7 @@ class RunState:
         The numbers of the batches that this process has reserved but not yet used. Checkpoints omit them.
     last_step : int
         The step at which the run ends, or 0 if that is unknown.
-    plan : Plan or None
+    plan : SplitPlan or None
         The last plan of a split batch, unless it has always taken local steps.
     order : str or None
         With a split batch, the `RandomStates` from which the script's sampler draws. None if topokit 0.3 began the run.
@@ -89,7 +89,7 @@ class RunState:
         self.history: list[str] = []
         self.prefetched: list[int] = []
         self.last_step = 0
-        self.plan: Plan | None = None
+        self.plan: SplitPlan | None = None
         self.order: str | None = None
         self._given = replica.settings
         self._stepped_batches = 0  # the number of batches in the current round's completed steps
@@ -156,7 +156,7 @@ class RunState:
     def follow_plan(self, saved: dict[str, Any] | None = None) -> None:
         """Use the local steps and the compressor that the run has chosen. `saved` are `books` with another plan."""
         if saved is not None:
-            self.plan = None if saved.get("plan") is None else Plan.from_dict(deepcopy(saved["plan"]))
+            self.plan = None if saved.get("plan") is None else SplitPlan.from_dict(deepcopy(saved["plan"]))
         self.replica.change_settings(self._given if self.plan is None else self.plan.settings(self._given))
         every = self.replica.settings.every
         if not self._given.adapts and every != self._given.every:  # other sites cannot tell it from the default

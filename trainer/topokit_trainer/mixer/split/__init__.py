@@ -6,7 +6,7 @@
 `loading`, `reader`                       `SplitSource`: turns the script's DataLoader into this rank's local batches
 `order`, `micro_batches`, `step`          the script's batches; their division into micro-batches; the weights of those
 `backward`                                notices the end of a backward pass in a loop that does not report it
-`share`, `speed`, `link`                  `Share`: what a rank knows of the run; its throughput; the probe of the link
+`share`, `speed`, `link`                  `BatchShare`: what a rank knows of the run; its throughput; the link probe
 `sync`, `gradients`, `overlap`            `GradientSync`: a machine's part in each mean; the mean; its overlapped form
 `conditions`, `reductions`, `schedulers`  check whether the result is that of one machine
 ========================================  ==============================================================================

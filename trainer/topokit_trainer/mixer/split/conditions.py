@@ -16,7 +16,7 @@ from torch import nn
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.split.backward import after_backward
-from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.plan import SplitPlan
 from topokit_trainer.mixer.split.reductions import other_reductions
 from topokit_trainer.mixer.split.schedulers import PreparedSchedulers
 from topokit_trainer.mixer.training import held_by
@@ -143,7 +143,7 @@ class Conditions:
             if isinstance(group.get(name), int | float)
         }
 
-    def announce(self, plan: Plan, findings: Mapping[str, Findings]) -> None:
+    def announce(self, plan: SplitPlan, findings: Mapping[str, Findings]) -> None:
         """Report the new causes. Without any, claim the result of one machine once enough steps are checked."""
         for own in findings.values():
             for cause in own.causes:
@@ -172,7 +172,7 @@ class Conditions:
             logger.info(f"split batch: {NO_CLAIM} {cause.reason}")
 
 
-def _cause_of_drift(plan: Plan, findings: Mapping[str, Findings]) -> Cause | None:
+def _cause_of_drift(plan: SplitPlan, findings: Mapping[str, Findings]) -> Cause | None:
     """Compare the settings first, because a small difference stays below the tolerance for the weights."""
     reason = _different_setting(findings)
     copy = plan.broadcast

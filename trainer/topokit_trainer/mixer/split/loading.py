@@ -19,7 +19,7 @@ from topokit_trainer.mixer.split.conditions import NEW_LENGTH
 from topokit_trainer.mixer.split.micro_batches import Cutter
 from topokit_trainer.mixer.split.order import FixedOrder, ScriptOrder, batch_sampler_of
 from topokit_trainer.mixer.split.reader import Reader
-from topokit_trainer.mixer.split.share import Load, Share
+from topokit_trainer.mixer.split.share import BatchShare, Load
 from topokit_trainer.mixer.split.step import Step
 
 FINE = 4  # with fewer samples per batch, making batches smaller cannot divide them well
@@ -105,7 +105,7 @@ class SplitSource:
         """The number of items that `batches` yields while the whole run reads the dataset once."""
         return ceil(self.length / self.accumulation) * self.accumulation
 
-    def order(self, share: Share) -> FixedOrder | ScriptOrder:
+    def order(self, share: BatchShare) -> FixedOrder | ScriptOrder:
         """Return the order of the run's samples."""
         if self._order is not None:
             return self._order
@@ -119,13 +119,13 @@ class SplitSource:
             )
         return self._order
 
-    def batches(self, share: Share) -> Generator[Any]:
+    def batches(self, share: BatchShare) -> Generator[Any]:
         """Yield `accumulation` items for each step. With `pads`, empty dicts come first, for those left out."""
         is_flexible = self.pads and (self.pads_old_runs or not share.is_old_run)
         with closing(self._reader(share, is_flexible)) as reader:
             yield from self._padded(reader) if is_flexible else self._plain(reader)
 
-    def steps(self, share: Share) -> Generator[Iterator[Any]]:
+    def steps(self, share: BatchShare) -> Generator[Iterator[Any]]:
         """Yield an iterator for each step. It yields the step's batches, and then completes the gradients."""
         with closing(self._reader(share, is_flexible=True)) as reader:
             while True:
@@ -134,7 +134,7 @@ class SplitSource:
                 if getgeneratorstate(batches) != GEN_CLOSED:
                     raise InputError("with by_step=True, loop over all batches of a step before you begin the next")
 
-    def _reader(self, share: Share, is_flexible: bool) -> Reader:
+    def _reader(self, share: BatchShare, is_flexible: bool) -> Reader:
         """Tell the run what this rank's loop loads, and return the reader of its steps."""
         size = self.indexed.batch_size
         least = min(share.least_per_batch, size)
@@ -147,7 +147,7 @@ class SplitSource:
         cutter = Cutter(size, least, self.accumulation, is_flexible)
         return Reader(share, self.indexed, self.order(share), cutter, counts_tokens=lambda: self.counts_tokens)
 
-    def _check_length(self, share: Share) -> None:
+    def _check_length(self, share: BatchShare) -> None:
         """Check that data of a new length begins with an epoch. The order assumes that all epochs had that length."""
         before = share.epoch_length
         share.epoch_length = self.length

@@ -9,7 +9,7 @@ from topokit.network import format_seconds
 from topokit.network.shares import Pace, fastest_of
 from topokit.network.strategies import ALONE, COMPRESSED, INEXACT_GAIN, LOCAL, WORTHWHILE, ExchangeSeconds, Strategy
 from topokit_trainer.mixer.split.phases import Choice
-from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.plan import SplitPlan
 from topokit_trainer.mixer.split.status import Status
 
 NAMED = 4  # machines; more names would bury the reason
@@ -23,7 +23,7 @@ class Announcer:
 
     _announced: tuple[str, list[str]] | None = None
 
-    def line(self, plan: Plan, choice: Choice | None, statuses: Mapping[str, Status]) -> str:
+    def line(self, plan: SplitPlan, choice: Choice | None, statuses: Mapping[str, Status]) -> str:
         """Return the line for a result of `next_plan`, or an empty string if there is nothing new."""
         if not plan.is_settled:
             self._announced = None
@@ -36,7 +36,7 @@ class Announcer:
         return _describe(plan, choice, {name: status.pace for name, status in statuses.items() if status.pace})
 
 
-def _describe(plan: Plan, choice: Choice, paces: Mapping[str, Pace]) -> str:
+def _describe(plan: SplitPlan, choice: Choice, paces: Mapping[str, Pace]) -> str:
     strategy = choice.strategy
     parts = [_what_and_why(plan, strategy, choice.exchanges, paces)]
     idle = [name for name in paces if not plan.counts.get(name)]
@@ -51,7 +51,7 @@ def _describe(plan: Plan, choice: Choice, paces: Mapping[str, Pace]) -> str:
     return f"split batch: {'; '.join(parts)}"
 
 
-def _what_and_why(plan: Plan, strategy: Strategy, exchanges: ExchangeSeconds, paces: Mapping[str, Pace]) -> str:
+def _what_and_why(plan: SplitPlan, strategy: Strategy, exchanges: ExchangeSeconds, paces: Mapping[str, Pace]) -> str:
     members = listed(plan.counts, NAMED)
     step = f"a step of {_rounded(strategy.compute)}"
     if strategy.name == ALONE:

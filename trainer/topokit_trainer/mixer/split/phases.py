@@ -30,7 +30,7 @@ from typing import NamedTuple
 from topokit.network import strategies
 from topokit.network.shares import divide
 from topokit.network.strategies import ALONE, COMPRESSED, EXACT, LOCAL, WORTHWHILE, ExchangeSeconds, Strategy
-from topokit_trainer.mixer.split.plan import Broadcast, Phase, Plan
+from topokit_trainer.mixer.split.plan import Broadcast, Phase, SplitPlan
 from topokit_trainer.mixer.split.status import Measurements, Status
 
 # Unless a comment says otherwise, these values are judgements. A replay of a stored log needs them unchanged.
@@ -77,8 +77,8 @@ class Choice(NamedTuple):
 
 
 def next_plan(
-    last: Plan, statuses: Mapping[str, Status], rules: Rules, *, waits: bool = False, closing: bool = False
-) -> tuple[Plan, Choice | None]:
+    last: SplitPlan, statuses: Mapping[str, Status], rules: Rules, *, waits: bool = False, closing: bool = False
+) -> tuple[SplitPlan, Choice | None]:
     """Return the plan that follows the round of `last`, and the choice that it carries out, if any.
 
     Parameters
@@ -92,7 +92,7 @@ def next_plan(
     """
     planner = _Planner(last, statuses, rules)
     phase = planner.next_phase(waits=waits)
-    plan: Plan = getattr(planner, phase)()
+    plan: SplitPlan = getattr(planner, phase)()
     broadcast = plan.broadcast
     if closing or planner.steps_left <= 0 or plan.way == LOCAL:
         broadcast = broadcast.including(statuses)
@@ -102,7 +102,7 @@ def next_plan(
 
 
 class _Planner:
-    def __init__(self, last: Plan, statuses: Mapping[str, Status], rules: Rules) -> None:
+    def __init__(self, last: SplitPlan, statuses: Mapping[str, Status], rules: Rules) -> None:
         self._last = last
         self._statuses = statuses
         self._rules = rules
@@ -138,7 +138,7 @@ class _Planner:
 
     # The phases
 
-    def wait(self) -> Plan:
+    def wait(self) -> SplitPlan:
         """Return a round without steps, in which drifted machines copy the state. The other phases build on it."""
         last = self._last
         statuses = self._statuses
@@ -153,11 +153,11 @@ class _Planner:
 
     profile = wait  # meanwhile, the machine's `Reader` times its micro-batches
 
-    def fallback(self) -> Plan:
+    def fallback(self) -> SplitPlan:
         plan = self.wait()
         return replace(plan, way=LOCAL, compressor=None, is_exact=False, broadcast=replace(plan.broadcast, drifted=[]))
 
-    def probe(self) -> Plan:
+    def probe(self) -> SplitPlan:
         paces = self._timed
         is_known = len(paces) == len(self._statuses) and not self._needs_samples
         has_one_worker = is_known and paces[0].batch in divide(paces[0].batch, 1, paces)
@@ -165,13 +165,13 @@ class _Planner:
         measured = replace(self._link, linked=list(self._statuses), since=self._step)
         return replace(self.wait(), way=EXACT, compressor=compressor, is_settled=False, measured=measured)
 
-    def single(self) -> Plan:
+    def single(self) -> SplitPlan:
         ((name, pace),) = self._paces.items()
         steps = self._round_steps(pace.seconds(pace.batch) if pace.speed else 0.0, 0.0)
         plan = self._round({name: pace.batch}, steps, None)
         return replace(plan, way=ALONE, is_settled=False, measured=replace(self._link, linked=[]))
 
-    def calibrate(self) -> Plan:
+    def calibrate(self) -> SplitPlan:
         tried = self._unsure or self._overdue()
         paces = {name: pace for name, pace in self._paces.items() if name in tried or name in self._last.counts}
         if not any(pace.speed for pace in paces.values()):
@@ -185,14 +185,14 @@ class _Planner:
         compresses = self._exchanges().exact > WORTHWHILE if self._unsure else self._last.way == COMPRESSED
         return self._round(counts, 1, self._rules.compressor if compresses else None)
 
-    def confirm(self) -> Plan:
+    def confirm(self) -> SplitPlan:
         return self._round(self._last.counts, int(min(ROUND_STEPS, self.steps_left)), self._last.compressor)
 
-    def local(self) -> Plan:
+    def local(self) -> SplitPlan:
         plan = replace(self.wait(), way=LOCAL, counts=self._chosen_counts(), is_exact=False)
         return replace(plan, compressor=self._rules.compressor, every=self.choice.strategy.every)
 
-    def train(self) -> Plan:
+    def train(self) -> SplitPlan:
         strategy = self.choice.strategy
         has_left_out = len(strategy.counts) < len(self._paces)
         download = self._link.latency + STATE_SIZE * self._link.transfer if has_left_out else 0.0
@@ -296,7 +296,7 @@ class _Planner:
         fewest = FEWEST_EXCHANGES if self._rules.overlaps else 1  # only a measurement shows how much is hidden
         return int(min(longest, max(ceil(min(steps, LONGEST_ROUND / seconds)), fewest)))
 
-    def _round(self, counts: dict[str, int], steps: int, compressor: str | None) -> Plan:
+    def _round(self, counts: dict[str, int], steps: int, compressor: str | None) -> SplitPlan:
         plan = self.wait()
         last_work = {
             name: self._step if counts.get(name) else plan.last_work.get(name, self._step) for name in self._statuses

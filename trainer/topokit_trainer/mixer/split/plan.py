@@ -33,7 +33,7 @@ class Broadcast:
 
 
 @dataclass(frozen=True)
-class Plan:
+class SplitPlan:
     """A round of steps. Checkpoints store the fields by name.
 
     Attributes
@@ -70,12 +70,12 @@ class Plan:
     measured: Measurements = field(default_factory=Measurements)
 
     @classmethod
-    def from_dict(cls, saved: dict[str, Any]) -> Plan:
+    def from_dict(cls, saved: dict[str, Any]) -> SplitPlan:
         """Undo `dataclasses.asdict`."""
         plan = cls(**saved)
         return replace(plan, broadcast=Broadcast(**saved["broadcast"]), measured=Measurements(**saved["measured"]))
 
-    def restarted(self) -> Plan:
+    def restarted(self) -> SplitPlan:
         """Return the plan from which a resumed run continues. It probes again, because the machines may be others."""
         return replace(self, phase="wait", is_settled=False, measured=replace(self.measured, linked=[], failures=0))
 
@@ -84,7 +84,7 @@ class Plan:
 
         Examples
         --------
-        >>> plan = Plan(counts={"a": 8, "b": 4})
+        >>> plan = SplitPlan(counts={"a": 8, "b": 4})
         >>> plan.places("b", 12), plan.places("b", 3), plan.places("c", 12)
         (range(8, 12), range(2, 3), range(0, 0))
         """

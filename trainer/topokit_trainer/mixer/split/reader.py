@@ -16,7 +16,7 @@ from topokit_trainer.mixer.sampling import IndexedLoader
 from topokit_trainer.mixer.split.gradients import scale_gradients_
 from topokit_trainer.mixer.split.micro_batches import Cutter, LocalBatch, evenly
 from topokit_trainer.mixer.split.order import FixedOrder, ScriptOrder
-from topokit_trainer.mixer.split.share import Share
+from topokit_trainer.mixer.split.share import BatchShare
 from topokit_trainer.mixer.split.step import Step
 
 PLANNED_AT_ONCE = 1024  # steps; more would keep more indices in memory, and fewer would interrupt prefetching
@@ -34,7 +34,7 @@ class Reader:
 
     def __init__(
         self,
-        share: Share,
+        share: BatchShare,
         indexed: IndexedLoader,
         order: FixedOrder | ScriptOrder,
         cutter: Cutter,

@@ -1,4 +1,4 @@
-"""`Share`, one rank's part of a split batch, and the timer of its steps."""
+"""`BatchShare`, one rank's part of a split batch, and the timer of its steps."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ class StepTimer:
         return self.timed[-1]
 
 
-class Share(ABC):
+class BatchShare(ABC):
     """What one rank knows of a run with a split batch, and what it has measured.
 
     Attributes

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from topokit_trainer.mixer.split.gradients import VALUES, scale_gradients_
 from topokit_trainer.mixer.split.micro_batches import LocalBatch
-from topokit_trainer.mixer.split.share import Share
+from topokit_trainer.mixer.split.share import BatchShare
 
 
 class Step:
@@ -36,7 +36,7 @@ class Step:
         local steps, they are estimated from this rank's samples. None if this rank takes no part in the step.
     """
 
-    def __init__(self, share: Share, part: LocalBatch, loaded: Iterator[Any], others: int) -> None:
+    def __init__(self, share: BatchShare, part: LocalBatch, loaded: Iterator[Any], others: int) -> None:
         self.micro_batches = len(part.micro_batches)
         self.samples = sum(len(each.samples) for each in part.micro_batches if each.factor)
         self.batches = part.batches

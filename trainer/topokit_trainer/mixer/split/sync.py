@@ -1,7 +1,7 @@
 """`GradientSync`, a machine's part in a run that averages gradients in every step.
 
 Such a run consists of rounds of steps. Between two rounds, the machines all-gather their `Status`, and all compute
-the same `Plan`. Within a round, they exchange only gradients.
+the same `SplitPlan`. Within a round, they exchange only gradients.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from topokit_trainer.mixer.split.link import measure_link
 from topokit_trainer.mixer.split.messages import Announcer
 from topokit_trainer.mixer.split.order import hash_of
 from topokit_trainer.mixer.split.phases import FEWEST_EXCHANGES, Choice, Rules
-from topokit_trainer.mixer.split.plan import Plan
+from topokit_trainer.mixer.split.plan import SplitPlan
 from topokit_trainer.mixer.split.status import Link, Status
 
 SUMS = 4  # each makes a status longer, and a drift that cancels in all of them less likely
@@ -45,7 +45,7 @@ class GradientSync:
     ----------
     name : str
         This machine's name in the plans.
-    saved_plan : Plan or None
+    saved_plan : SplitPlan or None
         The run's last plan, or None if the run has always taken local steps.
     loss_scale : callable or None
         Returns the factor by which a gradient scaler multiplies the loss.
@@ -53,7 +53,7 @@ class GradientSync:
         The seconds of the exchanges since a group last reset this number.
     """
 
-    saved_plan: Plan | None = None
+    saved_plan: SplitPlan | None = None
 
     def __init__(self, name: str, replica: Replica, clock: Callable[[], float], counter: Callable[[], int]) -> None:
         self.name = name
@@ -109,7 +109,7 @@ class GradientSync:
         return self.saved_plan is not None and self.saved_plan.way != LOCAL
 
     @property
-    def plan(self) -> Plan:
+    def plan(self) -> SplitPlan:
         """The plan of the current round."""
         assert self.saved_plan is not None
         return self.saved_plan
