@@ -23,7 +23,7 @@ from topokit_trainer.elastic.quorum.parts import parse_report
 from topokit_trainer.elastic.quorum.replay import REPLAY
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing import schedules
-from topokit_trainer.mixer.training import Training
+from topokit_trainer.mixer.checks.training import Training
 
 EVERY = 4
 LR = 0.05

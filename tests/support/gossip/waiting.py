@@ -10,11 +10,12 @@ from torch.utils.data import DataLoader
 from topokit_trainer.common.ranks import waits
 from topokit_trainer.common.ranks.run_store import open_store
 from topokit_trainer.gossip import GossipMixer, gossip
+from topokit_trainer.mixer.checks import long_waits
 
 
 def reports(folder):
     """Return on rank 0 the report of each case."""
-    waits.PATIENCE = 0.3
+    long_waits.PATIENCE = 0.3
     store = open_store(60)
     found = {}
 
@@ -30,7 +31,7 @@ def reports(folder):
             store.wait([case])
             return call()
         logging.getLogger("topokit").filters = [hear]
-        waits._reporter._patience.clear()
+        long_waits._reporter._patience.clear()
         return call()
 
     def leave_loop():

@@ -23,7 +23,7 @@ RIGHT += (loops.UnrelatedModel, others.Distillation, others.TargetNetwork, other
 REFUSED = {others.Pruning: "pruning", others.GrowingVocabulary: "(6, 4) to (8, 4)", others.NewEmbedding: "a new layer"}
 TOLD = {
     "got 2.bias_mask after the mixer was created": (others.pruning_in_the_same_order,),
-    "Linear.weight of shape (3, 2), which the mixer does not average": (loops.train, loops.LossParameters, "gossip"),
+    "a tensor of shape (3, 2), which the mixer does not average": (loops.train, loops.LossParameters, "gossip"),
     "each rank learns its own values": (loops.train, loops.LossParameters, "mix"),
     "changed during 21 backward passes": (loops.train, loops.ByHand, "gossip"),
     "2.weight and 2.bias got gradients and changed": (loops.train, loops.CriticByHand, "mix"),

@@ -25,9 +25,10 @@ from topokit_trainer.callbacks.options import fixed_rank_options
 from topokit_trainer.common.parameters.rows import writable
 from topokit_trainer.common.parameters.state_dicts import modules_with_extra_state
 from topokit_trainer.common.ranks.raw_bytes import fingerprint, ordered_fingerprints
-from topokit_trainer.common.ranks.waits import report_long_waits, waiting
+from topokit_trainer.common.ranks.waits import waiting
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.gossip.split import name_of
+from topokit_trainer.mixer.checks.long_waits import reporting_long_waits
 from topokit_trainer.mixer.combinations import ONLY_IN_A_LOOP
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
 
@@ -300,8 +301,7 @@ def from_all_ranks(value: Any) -> list[Any]:
     if _is_alone():
         return [value]
     values = [None] * dist.get_world_size()
-    report_long_waits()  # the mixer may not exist yet
-    with waiting():
+    with reporting_long_waits(), waiting():
         dist.all_gather_object(values, value)
     return values
 

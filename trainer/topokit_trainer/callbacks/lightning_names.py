@@ -14,7 +14,8 @@ from lightning.pytorch.strategies import ParallelStrategy
 from lightning.pytorch.utilities.memory import recursive_detach
 
 from topokit_trainer.callbacks.private_names import Library
-from topokit_trainer.common.ranks.waits import report_long_waits, waiting
+from topokit_trainer.common.ranks.waits import waiting
+from topokit_trainer.mixer.checks.long_waits import reporting_long_waits
 
 LIGHTNING = Library("lightning", "2.5", "2.6")
 # Methods for `Library.wrap`, from the Trainer
@@ -168,8 +169,7 @@ class DefaultGroupBarrier:
 def _barrier_afterwards(_: Any) -> Iterator[None]:
     yield
     if dist.is_initialized():
-        report_long_waits()
-        with waiting(call="prepare_data()"):
+        with reporting_long_waits(), waiting(call="prepare_data()"):
             dist.barrier()
 
 

@@ -4,7 +4,7 @@
 `mixer`, `hooks`                               `GossipMixer`, called by hand or by the optimizer
 `counting`, `group`, `memory`                  one rank's steps and rounds; keeping the ranks' outer state consistent
 `ranks`, `sites`, `initial_sync`, `broadcast`  the process group, DDP inside a site, and the initial broadcast
-`coordinator`, `equal_steps`                   handling ranks that stop early; warning if ranks stay identical
+`coordinator`                                  handling ranks that stop early
 `advice`                                       what to pass if blocking rounds wait too long
 `averaged`, `followed`                         the mean of all models; copying the state that has no mean
 `momentum`                                     mixed and quasi-global momentum

@@ -41,9 +41,9 @@ from topokit_trainer.gossip import initial_sync
 from topokit_trainer.gossip.averaged import averaged
 from topokit_trainer.gossip.coordinator import Coordinator
 from topokit_trainer.gossip.counting import FixedGroup
-from topokit_trainer.gossip.equal_steps import EqualSteps
 from topokit_trainer.gossip.meetings import Meetings, MissingRankError, Purpose, Request
 from topokit_trainer.gossip.ranks import TIMEOUTS, require_whole
+from topokit_trainer.mixer.checks.equal_steps import EqualSteps
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
 

@@ -29,11 +29,11 @@ from topokit_trainer.gossip.advice import LongWaits
 from topokit_trainer.gossip.averaged import averaged
 from topokit_trainer.gossip.coordinator import AVERAGE, JOIN, LOAD, UNFREEZE, Coordinator
 from topokit_trainer.gossip.counting import FixedGroup
-from topokit_trainer.gossip.equal_steps import EqualSteps
 from topokit_trainer.gossip.followed import FollowedState
 from topokit_trainer.gossip.memory import Memory
 from topokit_trainer.gossip.ranks import TIMEOUTS, require_links, require_whole, sum_over_shards
 from topokit_trainer.gossip.sites import SiteExchange
+from topokit_trainer.mixer.checks.equal_steps import EqualSteps
 from topokit_trainer.mixer.explosions import Update, explosion
 from topokit_trainer.mixer.guard import Guard
 from topokit_trainer.mixer.replica import Replica

@@ -20,10 +20,10 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.untrained import NAMED, Kind
 from topokit_trainer.common.torch_private import mark_as_stepped
 from topokit_trainer.gossip.packing import Header, Packed, unpack
+from topokit_trainer.mixer.checks.training import held_by
 from topokit_trainer.mixer.model_tensors import innermost_optimizer
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
-from topokit_trainer.mixer.training import held_by
 from topokit_trainer.mixer.untrained import has_nan
 
 SCHEDULED = ("lr", "momentum", "weight_decay")  # the numbers of a parameter group that training loops change

@@ -19,10 +19,10 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.torch_private import never_compiled
 from topokit_trainer.gossip.mixer import GossipMixer
-from topokit_trainer.mixer.missed_rounds import PATIENCE
+from topokit_trainer.mixer.checks.missed_rounds import PATIENCE
+from topokit_trainer.mixer.checks.training import held_by
 from topokit_trainer.mixer.model_tensors import calls_step_hooks, innermost_optimizer
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
-from topokit_trainer.mixer.training import held_by
 
 
 @contextmanager

@@ -21,6 +21,7 @@ from topokit.errors import InputError
 from topokit.names import ScheduleLike, is_name
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
+from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.asynchronous import AsynchronousGroup
 from topokit_trainer.gossip.counting import FixedGroup
@@ -32,6 +33,7 @@ from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.gossip.split_group import SplitGroup
 from topokit_trainer.gossip.teleportation import TeleportGroup
 from topokit_trainer.gossip.triggered import LearningRate, TriggeredGroup
+from topokit_trainer.mixer.checks.long_waits import report_long_waits
 from topokit_trainer.mixer.combinations import combine
 from topokit_trainer.mixer.core import Mixer, Round
 from topokit_trainer.mixer.master_weights import MasterWeights
@@ -184,6 +186,8 @@ class GossipMixer(Mixer[FixedGroup]):
         )
         optimizers = optimizers_of(optimizer)
         tensors = ModelTensors(model)
+        if count_ranks() > 1:
+            report_long_waits(self)
         world = ranks_of(mesh, tensors.device)
         self.model = tensors.model
         self.rank = world.rank

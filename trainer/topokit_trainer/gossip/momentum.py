@@ -18,7 +18,7 @@ from topokit_trainer.common.parameters.rows import StateRows, real_values
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import copy_each_, zero_each_
 from topokit_trainer.gossip.group import GossipGroup
-from topokit_trainer.mixer.loaded_weights import WeakHook
+from topokit_trainer.mixer.loaded_weights import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
 
@@ -130,8 +130,9 @@ class QuasiGlobalGroup(GossipGroup):
         self._rates: dict[tuple[int, int], float] = {}  # each group's sum of learning rates since then
         self._is_stepping = False
         for optimizer in buffers.optimizers:
-            weakref.finalize(self, optimizer.register_step_pre_hook(WeakHook(self._before_step)).remove)
-            weakref.finalize(self, optimizer.register_step_post_hook(WeakHook(self._after_step)).remove)
+            before = optimizer.register_step_pre_hook(WeakHook(self._before_step))
+            after = optimizer.register_step_post_hook(WeakHook(self._after_step))
+            weakref.finalize(self, remove_lone_hooks, before, after)
 
     def _add_to_descent(self, stacks: list[Tensor], sign: int) -> None:
         for descent, x in zip(self._descent.stacks, stacks, strict=True):

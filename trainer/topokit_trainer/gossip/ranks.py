@@ -20,9 +20,9 @@ from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, make_group
 from topokit_trainer.common.ranks.error_file import record_errors
 from topokit_trainer.common.ranks.routed_group import reachability_of
-from topokit_trainer.common.ranks.waits import report_long_waits
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.broadcast import pairs_of
+from topokit_trainer.mixer.checks.long_waits import reporting_long_waits
 
 TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # PyTorch's default time-outs for gloo and NCCL, in seconds
 
@@ -68,8 +68,8 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
         torch.cuda.set_device(device)
     record_errors()
-    report_long_waits()
-    make_group(device, backend, timeout or TIMEOUTS[device.type])
+    with reporting_long_waits():
+        make_group(device, backend, timeout or TIMEOUTS[device.type])
 
 
 def ranks_of(mesh: DeviceMesh | None, place: torch.device) -> World:
@@ -79,8 +79,6 @@ def ranks_of(mesh: DeviceMesh | None, place: torch.device) -> World:
     a single rank.
     """
     device = mixing_device(place)
-    if count_ranks() > 1:
-        report_long_waits()
     if mesh is None and not dist.is_initialized():
         if count_ranks() == 1:
             return World(device=device)

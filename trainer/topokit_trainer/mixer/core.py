@@ -16,10 +16,10 @@ from topokit.errors import InputError
 from topokit.network import strategies
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
+from topokit_trainer.mixer.checks.undone_rounds import UndoneRounds
 from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.split.loading import SplitSource
-from topokit_trainer.mixer.undone_rounds import UndoneRounds
 
 G = TypeVar("G", bound=Group)
 

@@ -11,10 +11,11 @@ import operator
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
-from weakref import WeakMethod
+from weakref import WeakMethod, finalize
 
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from topokit_trainer.common.parameters.rows import ParameterRows, Slot, real_values
 from topokit_trainer.common.torch_private import never_compiled
@@ -49,15 +50,15 @@ class LoadedWeights:
         self._slots_of = {} if model is None else _slots_by_module(model, rows)
         before = WeakHook(self._before_load)
         after = WeakHook(self._after_load, stand_in=partial(operator.setitem, {}))  # a post-hook must return None
-        for module in self._slots_of:
-            module.register_load_state_dict_pre_hook(before)
-            module.register_load_state_dict_post_hook(after)
+        hooks = [module.register_load_state_dict_pre_hook(before) for module in self._slots_of]
+        hooks += [module.register_load_state_dict_post_hook(after) for module in self._slots_of]
 
         self._at_start: list[bytes] | None = self._digests()  # None after the first step
         self._saw_gradient = False
         hook = WeakHook(self._on_gradient)
         trained = [slot.parameter for slot in rows.slots if slot.parameter.requires_grad]
         self._gradient_hooks = [parameter.register_post_accumulate_grad_hook(hook) for parameter in trained]
+        finalize(self, remove_lone_hooks, *hooks, *self._gradient_hooks)
 
     def peek(self) -> list[Tensor] | None:
         """Return the stacks as they were right after the last load, or None if nothing was loaded."""
@@ -155,6 +156,16 @@ def _slots_by_module(model: nn.Module, rows: ParameterRows) -> dict[nn.Module, d
         if own:
             found[module] = own
     return found
+
+
+def remove_lone_hooks(*handles: RemovableHandle) -> None:
+    """Remove each hook that is the only one of its kind. Call this in a finalizer, for hooks that do nothing any more.
+
+    A finalizer may run while PyTorch iterates over the hooks, which fails if one of several is removed.
+    """
+    for handle in handles:
+        if len(handle.hooks_dict_ref() or ()) == 1:
+            handle.remove()
 
 
 class WeakHook:

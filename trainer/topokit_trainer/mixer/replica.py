@@ -13,11 +13,11 @@ from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.parameters.layout import Layout
 from topokit_trainer.common.parameters.rows import ParameterRows, mixing_device, real_values
 from topokit_trainer.common.ranks.raw_bytes import DIGITS
+from topokit_trainer.mixer.checks.training import Training
 from topokit_trainer.mixer.loaded_weights import LoadedWeights
 from topokit_trainer.mixer.master_weights import MasterWeights, masters_of
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.settings import Settings
-from topokit_trainer.mixer.training import Training
 from topokit_trainer.mixer.untrained import UntrainedState, warn_of_unfrozen_average
 
 
@@ -49,7 +49,7 @@ class Replica:
         self.outer: OuterSteps | None = None
         self.loaded: LoadedWeights | None = None
         self._masters = masters_of(master_weights, tensors.given)
-        self.training = Training(tensors, self._masters)
+        self.training = Training(tensors, self._masters, keeps_state=settings.needs_state)
         self._stepped = self.training.stepped
         self.untrained = UntrainedState(tensors, self.still_frozen, settings.steps_per_round)
 

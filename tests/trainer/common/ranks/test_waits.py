@@ -6,8 +6,8 @@ from unittest import mock
 import pytest
 from torch.distributed import HashStore
 
-from topokit_trainer.common.ranks import waits
-from topokit_trainer.common.ranks.waits import Reporter, Wait
+from topokit_trainer.common.ranks.waits import Record, Wait
+from topokit_trainer.mixer.checks import long_waits
 
 from support.gossip.waiting import reports
 from support.processes.ranks import run_ranks
@@ -26,15 +26,15 @@ def test_each_wait_names_its_call_and_the_missing_rank_and_goes_on(tmp_path):
 def simulate(seconds, states, thread=None):
     """Return the reports of rank 0. `states` gives for a time each rank's last progress, and the call that waits."""
     store = HashStore()
-    reporters = [Reporter() for _ in states(0)]
-    with mock.patch.multiple(waits, dist=mock.DEFAULT, time=mock.DEFAULT, logger=mock.DEFAULT) as mocks:
+    reporters = [long_waits.Reporter(Record()) for _ in states(0)]
+    with mock.patch.multiple(long_waits, dist=mock.DEFAULT, time=mock.DEFAULT, logger=mock.DEFAULT) as mocks:
         mocks["dist"].get_world_size = lambda: len(reporters)
         for now in range(0, seconds, 5):
             mocks["time"].monotonic.return_value = now
             for rank, (progress, call) in reversed(list(enumerate(states(now)))):
                 mocks["dist"].get_rank.return_value = rank
-                reporters[rank].progress = progress
-                reporters[rank].waits = {} if call is None else {0: Wait(thread or current_thread(), (), call)}
+                reporters[rank].record.progress = progress
+                reporters[rank].record.waits = {} if call is None else {0: Wait(thread or current_thread(), (), call)}
                 reporters[rank]._publish_and_read(store, now)
             reporters[0].report(now)
     return [call.args[0] for call in mocks["logger"].warning.call_args_list]

@@ -8,6 +8,6 @@
 `backward`                                notices the end of a backward pass in a loop that does not report it
 `share`, `speed`, `link`                  `BatchShare`: what a rank knows of the run; its throughput; the link probe
 `sync`, `gradients`, `overlap`            `GradientSync`: a machine's part in each mean; the mean; its overlapped form
-`conditions`, `reductions`, `schedulers`  check whether the result is that of one machine
+`conditions`                              says whether the result is that of one machine
 ========================================  ==============================================================================
 """

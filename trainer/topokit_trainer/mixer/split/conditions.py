@@ -14,12 +14,13 @@ import torch.distributed as dist
 from torch import nn
 
 from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.mixer.checks.reductions import other_reductions
+from topokit_trainer.mixer.checks.schedulers import PreparedSchedulers
+from topokit_trainer.mixer.checks.switch import checks_are_on
+from topokit_trainer.mixer.checks.training import held_by
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.split.backward import after_backward
 from topokit_trainer.mixer.split.plan import SplitPlan
-from topokit_trainer.mixer.split.reductions import other_reductions
-from topokit_trainer.mixer.split.schedulers import PreparedSchedulers
-from topokit_trainer.mixer.training import held_by
 
 CHECKED_STEPS = 2  # `Training.unmixed` is known only after these
 BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
@@ -79,6 +80,7 @@ class Conditions:
     """One rank's checks."""
 
     def __init__(self, replica: Replica) -> None:
+        self._is_on = checks_are_on()
         self._training = replica.training
         self._tensors = replica.tensors
         self._schedulers = PreparedSchedulers(replica.tensors.parameters)
@@ -100,7 +102,7 @@ class Conditions:
     def begin_partial_micro_batch(self) -> None:
         """Inspect the losses of the partial micro-batches 1, 2, 4, 8, ... A whole batch may have any loss."""
         self._partial_micro_batches += 1
-        if self._partial_micro_batches.bit_count() == 1:
+        if self._is_on and self._partial_micro_batches.bit_count() == 1:
             found = self._reductions  # a reference to `self` would keep the model alive after an exception
             self._inspection.enter_context(after_backward(before=lambda losses: found.update(other_reductions(losses))))
 
@@ -117,13 +119,15 @@ class Conditions:
     def end_step(self, last_step: int) -> None:
         """Check the schedulers of a run that ends at `last_step`. That concerns local steps too."""
         self.stop_inspecting()
-        if FAST_SCHEDULER not in self._reported and self._schedulers.are_ahead(last_step):
+        if self._is_on and FAST_SCHEDULER not in self._reported and self._schedulers.are_ahead(last_step):
             self.report(FAST_SCHEDULER)
 
     # Between two rounds
 
     def findings(self, *, has_peers: bool) -> Findings:
         """Return what this rank has found so far."""
+        if not self._is_on:
+            return Findings(0, [], {})
         ignored = set(self._tensors.given).difference(self._tensors.parameters)
         if has_peers and (self._training.unmixed or any(x.requires_grad for x in ignored)):
             # Another optimizer may train a model that has nothing to do with this run.
@@ -164,7 +168,7 @@ class Conditions:
         """Report a cause once, on rank 0."""
         is_new = cause not in self._reported
         self._reported.add(cause)
-        if not is_new or (dist.is_initialized() and dist.get_rank()):
+        if not (is_new and self._is_on) or (dist.is_initialized() and dist.get_rank()):
             return
         if cause.advice:
             warn(f"split batch: {NO_CLAIM} {cause.reason}. {cause.advice}")

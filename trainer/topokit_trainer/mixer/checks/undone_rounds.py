@@ -9,7 +9,8 @@ from torch import Tensor, nn
 
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.rows import local_part, sample_of
-from topokit_trainer.mixer.training import Training
+from topokit_trainer.mixer.checks.switch import checks_are_on
+from topokit_trainer.mixer.checks.training import Training
 
 # An optimizer step has undone a gossip round if less than this fraction of the round's change remains after the step.
 LEFT = 0.25
@@ -34,6 +35,7 @@ class UndoneRounds:
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], training: Training, *, every_step: bool) -> None:
+        parameters = parameters if checks_are_on() else []
         halves = [p for p in parameters if p.element_size() <= 2]
         self._parameters = halves if every_step and halves else list(parameters)
         self._needs_evidence = every_step and not halves

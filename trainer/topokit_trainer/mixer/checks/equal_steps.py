@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Protocol
 
 from torch import nn
 
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.rows import sample_of
-from topokit_trainer.gossip.coordinator import Coordinator
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.fingerprints import digest
 
 # Check several steps, because a warm-up may leave the parameters unchanged at first. Skip the first step: with Adam it
@@ -24,22 +26,35 @@ EQUAL = (
 )
 
 
+class Notes(Protocol):
+    """The part of the ranks' `Coordinator` through which they exchange texts without waiting."""
+
+    world: World
+
+    def publish(self, name: str, text: str) -> None:
+        """Store this rank's text."""
+
+    def collect(self, name: str) -> list[str] | None:
+        """Return the texts of all ranks, or None if one is missing."""
+
+
 class EqualSteps:
     """Warns if all ranks hold identical parameters after a local step, which means that gossip has no effect.
 
     It compares a small sample of values at a few early steps. No rank waits for another, and only rank 0 warns.
     """
 
-    def __init__(self, parameters: Sequence[nn.Parameter], coordinator: Coordinator) -> None:
+    def __init__(self, parameters: Sequence[nn.Parameter], coordinator: Notes) -> None:
         self._parameters = parameters
         self._coordinator = coordinator
         self._compares = coordinator.world.rank == 0
+        self._checked = CHECKED_STEPS if checks_are_on() else ()
         self._steps = 0
         self._before = ""
 
     def before_step(self) -> None:
         """Call this after the mixer has handled a step, and before the next optimizer step."""
-        if self._steps + 1 in CHECKED_STEPS:
+        if self._steps + 1 in self._checked:
             self._before = self._fingerprint()
 
     def after_step(self) -> None:
@@ -47,10 +62,10 @@ class EqualSteps:
         # Compare one step late. If the ranks communicate in every step, they have all published their values by then.
         # With overlap, a rank can be one more step behind, so look again in the next step.
         for step in (self._steps - 1, self._steps):
-            if step in CHECKED_STEPS and self._compares:
+            if step in self._checked and self._compares:
                 self._judge(self._coordinator.collect(f"step {step}"))
         self._steps += 1
-        if self._steps in CHECKED_STEPS:
+        if self._steps in self._checked:
             now = self._fingerprint()
             self._coordinator.publish(f"step {self._steps}", "" if now == self._before else now)
 

@@ -12,7 +12,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from topokit_trainer.mixer.training import held_by
+from topokit_trainer.mixer.checks.training import held_by
 
 LENGTHS = ("T_max", "total_iters", "total_steps")  # the attributes in which PyTorch's schedulers have their lengths
 DECAYED = 0.01  # a decay has ended at this fraction of the learning rate; not 0, because some end slightly above it

@@ -1,4 +1,4 @@
-"""Name the tensors that an optimizer trains, and that no mixer averages."""
+"""Report the tensors that an optimizer trains, and that no mixer averages."""
 
 from __future__ import annotations
 
@@ -14,15 +14,10 @@ from topokit_trainer.common.parameters.untrained import NAMED
 
 def report_unmixed(unmixed: Sequence[Tensor], mixed: Sequence[Tensor], *, shares_optimizer: bool) -> None:
     """Warn of the `unmixed` tensors. If the script seems to leave them out on purpose, only log an event."""
-    names: dict[Tensor, str] = {}
-    is_part = False
-    for found in sorted(_parameters_of_modules(), key=len):  # the outermost module gives the name
-        names |= found
-        is_part = is_part or found.keys() >= {*unmixed, *mixed}
-    described = [f"{names.get(x, 'a tensor')} of shape {tuple(x.shape)}" for x in unmixed]
+    described = [f"a tensor of shape {tuple(x.shape)}" for x in unmixed]
     problem = f"an optimizer trains {listed(described, NAMED)}, which the mixer does not average"
     # Tensors with an optimizer of their own may belong to an unrelated model, such as a baseline or a probe.
-    if is_part or not shares_optimizer:
+    if not shares_optimizer or _are_in_one_module({*unmixed, *mixed}):
         logger.info(problem)
     else:
         warn(
@@ -32,8 +27,8 @@ def report_unmixed(unmixed: Sequence[Tensor], mixed: Sequence[Tensor], *, shares
         )
 
 
-def _parameters_of_modules() -> list[dict[Tensor, str]]:
-    """Return the names of the parameters of each module in this process, since a tensor does not know its module."""
+def _are_in_one_module(tensors: set[Tensor]) -> bool:
+    """Return whether the mixer was given a part of a model, which is no mistake. A tensor does not know its module."""
     # isinstance would evaluate lazy proxies. A module without `training` has not been initialized.
-    modules = [x for x in gc.get_objects() if issubclass(type(x), nn.Module) and "training" in vars(x)]
-    return [{p: f"{type(x).__name__}.{name}" for name, p in nn.Module.named_parameters(x)} for x in modules]
+    modules = (x for x in gc.get_objects() if issubclass(type(x), nn.Module) and "training" in vars(x))
+    return any(tensors.issubset(p for _, p in nn.Module.named_parameters(x)) for x in modules)

@@ -1,16 +1,16 @@
 """Observe what a script trains, through PyTorch's hook for the steps of all optimizers.
 
 ``requires_grad`` does not tell: a script may switch it within a step, replace its optimizer, or train other tensors.
+Rounds need to know that of frozen layers, and if they keep state. Only then is the hook installed without the checks.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import cache
-from threading import Lock
+from threading import RLock
 from typing import Any, ClassVar
-from weakref import WeakKeyDictionary, WeakValueDictionary, ref
+from weakref import WeakKeyDictionary, WeakValueDictionary, finalize, ref
 
 import torch
 from torch import Tensor, nn
@@ -21,11 +21,12 @@ from torch.utils.hooks import RemovableHandle
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.rows import Masters, sample_of
 from topokit_trainer.common.torch_private import never_compiled
+from topokit_trainer.mixer.checks.missed_rounds import PATIENCE, MissedRounds
+from topokit_trainer.mixer.checks.switch import checks_are_on
+from topokit_trainer.mixer.checks.unmixed import report_unmixed
 from topokit_trainer.mixer.fingerprints import digest
-from topokit_trainer.mixer.loaded_weights import WeakHook
-from topokit_trainer.mixer.missed_rounds import PATIENCE, MissedRounds
+from topokit_trainer.mixer.loaded_weights import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.model_tensors import ModelTensors
-from topokit_trainer.mixer.unmixed import report_unmixed
 
 LONGEST_PAUSE = 64  # the most calls of the mixer between two inspections of an optimizer's tensors
 
@@ -56,9 +57,10 @@ class Training:
     """
 
     _all: ClassVar[list[ref[Training]]] = []  # replaced and never changed, because other threads may be reading it
-    _lock = Lock()
+    _hook: ClassVar[RemovableHandle | None] = None
+    _lock = RLock()  # a finalizer takes it too, at any time
 
-    def __init__(self, tensors: ModelTensors, masters: Masters | None) -> None:
+    def __init__(self, tensors: ModelTensors, masters: Masters | None, *, keeps_state: bool) -> None:
         self.stepped: set[nn.Parameter] = set()
         self.unmixed: list[Tensor] = []
         self.steps = 0
@@ -84,9 +86,11 @@ class Training:
         self._passes = 0
         self._samples: set[bytes] = set()
         with self._lock:
-            _install_hook()
             others = self._living()
             Training._all = [ref(each) for each in (*others, self)]
+            if Training._hook is None and (checks_are_on() or keeps_state or tensors.frozen):
+                Training._hook = _install_hook()
+        finalize(self, self._uninstall_after_last)
         for other in others:  # a script may keep its old mixer, and go on with a new one
             other._is_superseded |= not other._given.isdisjoint(self._given)
 
@@ -94,15 +98,26 @@ class Training:
     def _living(cls) -> list[Training]:
         return [each for reference in cls._all if (each := reference()) is not None]
 
+    @classmethod
+    def _uninstall_after_last(cls) -> None:
+        with cls._lock:
+            if not cls._living() and (hook := cls._hook) is not None:
+                remove_lone_hooks(hook)
+                if not hook.hooks_dict_ref():  # otherwise the next mixer uses it again
+                    cls._hook = None
+
     # The mixer's side
 
     def begin(self, declared: Sequence[Optimizer] = ()) -> None:
         """Turn the warnings on. `declared` has the optimizers whose state or learning rate the rounds use."""
+        if not checks_are_on():
+            return
         self._warns = True
         self._declared = declared
         trained = [parameter for parameter in self._tensors.parameters if parameter.requires_grad]
         if trained:
             self._gradient_hook = trained[-1].register_post_accumulate_grad_hook(WeakHook(self._after_backward))
+            finalize(self, remove_lone_hooks, self._gradient_hook)
 
     def end(self) -> None:
         """Warn of any last steps without rounds, and turn the warnings off."""
@@ -254,10 +269,7 @@ def _has_learning_rate(group: dict[str, Any]) -> bool:
     return isinstance(group.get("lr"), Tensor) or group.get("lr") != 0  # reading a tensor would wait for the GPU
 
 
-@cache
-def _install_hook() -> None:
-    """Install the hook for good. PyTorch raises an error if a hook is removed while any thread runs the hooks."""
-
+def _install_hook() -> RemovableHandle:
     def notify(optimizer: Optimizer, has_closure: bool) -> None:
         for reference in Training._all:
             if (training := reference()) is not None:
@@ -270,4 +282,4 @@ def _install_hook() -> None:
         # Turning the compiler off takes longer than the checks do.
         (uncompiled if torch.compiler.is_compiling() else notify)(optimizer, has_closure)
 
-    register_optimizer_step_pre_hook(before_step)
+    return register_optimizer_step_pre_hook(before_step)
