@@ -7,6 +7,7 @@ from pathlib import Path
 
 from topokit import design
 from topokit.pictures import plot_consensus, plot_graph, plot_spectra, save_figure
+from topokit.pictures.style import SCREEN_DPI
 
 FIGURES = Path(__file__).parent / "figures"
 
@@ -15,10 +16,10 @@ def main() -> None:
     """Draw them all."""
     FIGURES.mkdir(exist_ok=True)
     # topokit plot ring grid torus exponential -n 25 --spectra -o spectra.png
-    save_figure(plot_spectra(["ring", "grid", "torus", "exponential"], 25), FIGURES / "spectra.png")
+    save_figure(plot_spectra(["ring", "grid", "torus", "exponential"], 25), FIGURES / "spectra.png", SCREEN_DPI)
     names = ("ring", "torus", "exponential", "one-peer-exponential")
-    save_figure(plot_consensus({name: design(name, 64) for name in names}), FIGURES / "consensus.png")
-    save_figure(plot_graph(design("base-3", 12)), FIGURES / "tutorial-rounds.png")
+    save_figure(plot_consensus({name: design(name, 64) for name in names}), FIGURES / "consensus.png", SCREEN_DPI)
+    save_figure(plot_graph(design("base-3", 12)), FIGURES / "tutorial-rounds.png", SCREEN_DPI)
 
 
 if __name__ == "__main__":

@@ -74,8 +74,7 @@ def show(value: object) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, float):
-        short = f"{value:.4g}"
-        return f"{float(short):.0f}" if 1e4 <= abs(float(short)) < 1e6 else short  # 23780 is shorter than 2.378e+04
+        return f"{value:.0f}" if 1e4 <= abs(value) < 1e6 else f"{value:.4g}"  # 23781 is shorter than 2.378e+04
     return str(value)
 
 

@@ -23,6 +23,8 @@ from topokit.errors import InputError, count
 from topokit.files import write_text
 from topokit.page.command import design_command
 from topokit.pictures import caption, plot_consensus, plot_graph, plot_spectra, plot_weights
+from topokit.pictures.figures import Analysed
+from topokit.pictures.round_panels import first_rounds
 from topokit.pictures.style import figure_bytes
 from topokit.schedule import Schedule
 from topokit.tables import distinct, show
@@ -32,7 +34,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 MAX_ENTRIES = 12
-ROUNDS_DRAWN = 10  # the pictures show at most this many rounds
+ROUNDS_DRAWN = 8  # the pictures show at most this many rounds
 OPEN_ROUNDS = 16  # the table of rounds is initially expanded if it has at most this many rounds
 MAX_ROUNDS_LISTED = 500
 MAX_TEXT = 600  # longer values are truncated to this many characters
@@ -108,6 +110,8 @@ def _lead(sentence: str) -> str:
 def _best(names: Sequence[str], entries: Sequence[PageEntry]) -> str:
     """Name the schedule with the largest gap. That of TELEPORTATION concerns only its active nodes."""
     reports = {name: entry.report for name, entry in zip(names, entries, strict=True)}
+    if any(report.without is not None and report.without.added_links for report in reports.values()):
+        return "Without the lost nodes, some of these results need added links. Each schedule's section lists them."
     gaps = {
         name: r.gap_per_round for name, r in reports.items() if r.gap_per_round is not None and r.kind != "teleport"
     }
@@ -119,7 +123,8 @@ def _overview(entries: Mapping[str, PageEntry]) -> str:
     for name in incomparable((name, entry.report) for name, entry in entries.items()):
         figures[name] = key_figures(entries[name].report.having(transient=None))
     mixing = {name: entry.schedule for name, entry in entries.items() if entry.schedule.mixing != "push-pull"}
-    draw = partial(plot_consensus, mixing, seed=next(iter(entries.values())).report.seed, width=WIDTH)
+    analysed = Analysed(mixing, {name: entries[name].report for name in mixing})
+    draw = partial(plot_consensus, analysed, seed=next(iter(entries.values())).report.seed, width=WIDTH)
     return (
         '<section aria-labelledby="overview"><h2 id="overview">Side by side</h2>\n'
         f"{_metrics(figures)}\n"
@@ -140,10 +145,10 @@ def _section(name: str, entry: PageEntry, anchor: str, *, headed: bool) -> str:
     schedule, report = entry.schedule, entry.report
     level = "h3" if headed else "h2"
     head = f'<h2 id="{anchor}-name">{text(name)}</h2>{_lead(answer(report))}' if headed else ""
-    named = {name: schedule}
+    named = Analysed({name: schedule}, {name: report})
     consensus = partial(plot_consensus, named, seed=report.seed, width=WIDTH)
     kind = "wide" if schedule.period == 1 and schedule.trees is None else "rounds"
-    rounds = range(ROUNDS_DRAWN) if (schedule.period or 0) > ROUNDS_DRAWN else None
+    rounds = first_rounds(schedule, ROUNDS_DRAWN)
     parts = [
         fact_table(_linked(main_lines(report)), f"Main metrics of {name}"),
         f'<div class="together"><{level}>Who sends to whom</{level}><div class="pictures">'

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from itertools import accumulate, cycle, islice
+from itertools import accumulate, cycle, islice, takewhile
 from math import ceil
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -12,8 +12,10 @@ import numpy as np
 
 from topokit.analysis.report import Report
 from topokit.convergence.averaging import simulate_consensus
+from topokit.convergence.failures import expected_errors
 from topokit.convergence.proofs.numerical import product_norm
 from topokit.errors import InputError
+from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray
 from topokit.pictures.figures import (
     CAPTIONS,
@@ -23,6 +25,7 @@ from topokit.pictures.figures import (
     canvas,
     font_size,
     labelled,
+    reports_of,
     topology_styles,
 )
 from topokit.pictures.style import MUTED
@@ -54,6 +57,9 @@ EXPECTED = PredictedCurve(
     "worst case, expected",
     (1, 2),
     "Dotted: for random rounds, a bound on the root of the expected square; a single run may exceed it.",
+)
+FAILING = PredictedCurve(
+    "expected", (1, 1), "Finely dotted: with failures, the root of the expected square over all runs."
 )
 
 
@@ -110,11 +116,13 @@ def draw_consensus(
     from matplotlib.ticker import MaxNLocator, NullLocator
 
     for label, schedule in named.items():
+        if schedule.nodes == 1:
+            raise InputError(f"{label} has a single node, and so no consensus distance")
         if schedule.mixing == "push-pull":
             raise InputError(
                 f"{label} is a push-pull schedule, whose mixing alone does not average; plot its rounds instead"
             )
-    measured = {label: Report.of(schedule.rule) for label, schedule in named.items()}
+    measured = reports_of(named)
     first, horizon = _span(_horizon(named, measured) if rounds is None else rounds)
     curves = [_distances(schedule, horizon, seed) for schedule in named.values()]
     curves = [curve / curve[0] for curve in curves]
@@ -133,13 +141,14 @@ def draw_consensus(
         width = max(2.8 - 0.35 * k, 1.2) * scale
         style = style | {"markersize": 4 * scale**0.5}
         (lines[label],) = axes.plot(shown, label=label, linewidth=width, markevery=(k % every, every), **style)
-        rate, exact_after = _prediction(measured[label])
+        proof = measured[label].exact_averaging
+        exact_after = proof.period if proof else measured[label].exact_after
         if exact_after is not None and first <= exact_after <= horizon:
             size = 8 + 4 * rings[exact_after]  # rings at the same round are drawn concentrically
             axes.plot([exact_after], [floor], markersize=size, clip_on=False, color=style["color"], **RING)
             rings[exact_after] += 1
-        elif exact_after is None and rate is not None and named[label].mixing != "column-stochastic":
-            bound, heights = _worst_case(named[label], rate, horizon)
+        elif exact_after is None and (predicted := _predicted_curve(named[label], measured[label], horizon)):
+            bound, heights = predicted
             axes.plot(np.maximum(heights, 1e-300), color=style["color"], dashes=bound.dashes, linewidth=thin)
             bounds[bound] = None
     axes.set_yscale("log")
@@ -199,16 +208,24 @@ def _worst_case(schedule: Schedule, rate: float, horizon: int) -> tuple[Predicte
     norms = [1.0]
     for matrix in islice(cycle(schedule.rounds), horizon):
         product = matrix.to_csr() @ product
-        norms.append(product_norm(product[:n] - 1 / n))
+        norms.append(product_norm(product[:n] - product[:n].mean(axis=0)))  # the mean moves unless columns sum to 1
     return EVERY_ROUND, np.array(norms)
 
 
-def _prediction(measured: Report) -> tuple[float | None, int | None]:
-    """Return the contraction per round and the number of rounds to the exact mean. Either is None if unknown."""
-    proof = measured.exact_averaging
-    if proof:
-        return 0.0, proof.period
-    return measured.contraction_per_round, measured.exact_after
+def _predicted_curve(schedule: Schedule, measured: Report, horizon: int) -> tuple[PredictedCurve, FloatArray] | None:
+    """Return the expected error under failures, or else the worst case. Return None if that is not known."""
+    if isinstance(schedule.rule, Failing):
+        found = measured.failures
+        if found is None or found.method != "exact":
+            return None
+        squares = (
+            square for square, _ in islice(expected_errors(schedule.rule), min(horizon, found.more_than or horizon))
+        )
+        # Beyond these limits, the squares are rounding errors or have diverged.
+        return FAILING, np.sqrt([1, *takewhile(lambda square: ROUNDING < square < 1 / ROUNDING, squares)])
+    if schedule.mixing == "column-stochastic" or measured.contraction_per_round is None:
+        return None
+    return _worst_case(schedule, measured.contraction_per_round, horizon)
 
 
 def _horizon(named: Mapping[str, Schedule], measured: Mapping[str, Report]) -> int:
@@ -217,5 +234,6 @@ def _horizon(named: Mapping[str, Schedule], measured: Mapping[str, Report]) -> i
     needed = [
         measured[label].simulated_rounds or 1000 if schedule.mixing in ("doubly-stochastic", "row-stochastic") else 60
         for label, schedule in named.items()
-    ]
+        if measured[label].connected  # the others never agree
+    ] or [100]
     return int(min(max(needed), max(24, 6 * min(needed)), 1000) * 1.15) + 1

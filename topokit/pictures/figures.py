@@ -14,6 +14,7 @@ from zlib import crc32
 
 import numpy as np
 
+from topokit.analysis.report import Report
 from topokit.analysis.shortcuts import is_several
 from topokit.analysis.table import Comparison
 from topokit.errors import InputError
@@ -44,8 +45,25 @@ Schedules: TypeAlias = "ScheduleLike | Iterable[ScheduleLike] | Mapping[str, Sch
 Weights: TypeAlias = str | Sequence[str] | None
 
 
+class Analysed(dict[str, Schedule]):
+    """Labelled schedules with their reports, so that plots need not repeat the analysis."""
+
+    def __init__(self, schedules: Mapping[str, Schedule], reports: Mapping[str, Report]) -> None:
+        super().__init__(schedules)
+        self.reports = reports
+
+
+def reports_of(named: Mapping[str, Schedule]) -> Mapping[str, Report]:
+    """Return the report of each schedule. A new one computes only the metrics that are read."""
+    if isinstance(named, Analysed):
+        return named.reports
+    return {label: Report.of(schedule.rule) for label, schedule in named.items()}
+
+
 def labelled(schedules: Schedules, nodes: int | None = None, weights: Weights = None) -> Mapping[str, Schedule]:
     """Return a mapping from label to schedule, with one schedule for each item and each rule for weights."""
+    if isinstance(schedules, Analysed) and schedules:
+        return schedules
     if not isinstance(nodes, int | np.integer | None):
         raise InputError("the second argument is the number of nodes; pass several schedules as a list, as in [a, b]")
     rules = [weights] if weights is None or isinstance(weights, str) else weights

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from math import ceil
 from typing import Any
 
@@ -26,7 +27,7 @@ def plot_weights(
     nodes: int | None = None,
     *,
     weights: Weights = None,
-    rounds: range | None = None,
+    rounds: Sequence[int] | None = None,
     width: float | None = None,
     ax: Any = None,
 ) -> Any:

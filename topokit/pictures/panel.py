@@ -114,6 +114,7 @@ class Panel:
         axes.add_collection(EllipseCollection(disc * point, disc * point, 0, **look))
         text: dict[str, Any] = {"ha": "center", "zorder": 4}
         if names is not None:
+            axes.xaxis.labelpad = 9  # the lowest name reaches below the panel
             size = min(4 + disc / 4, 8)
             text |= {"fontsize": size, "color": INK, "path_effects": [withStroke(linewidth=2, foreground="white")]}
             for name, (x, y) in zip(names, at, strict=True):

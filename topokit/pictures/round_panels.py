@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import islice
 from math import ceil
 from typing import Any, NamedTuple
 
 from topokit.errors import InputError
+from topokit.kinds.failing import Failing
 from topokit.pictures.figures import canvas, fitted, font_size
 from topokit.schedule import Schedule
 
@@ -26,21 +28,32 @@ class RoundPanel(NamedTuple):
     side: float  # in inches
 
 
-def rounds_to_draw(schedule: Schedule, rounds: range | None, together: int) -> range:
+def first_rounds(schedule: Schedule, most: int) -> Sequence[int]:
+    """Return a whole period if it has at most `most` rounds, and otherwise the first ones in which anything is sent."""
+    if schedule.period is not None and schedule.period <= most:
+        return range(schedule.period)
+    rule = schedule.rule.base if isinstance(schedule.rule, Failing) else schedule.rule
+    most = most if schedule.period else MAX_RANDOM_DRAWN
+    if rule.period is None or rule.period <= most:
+        return range(most)
+    busy = (t for t, W in enumerate(map(rule.round, range(rule.period))) if W.weight[W.source != W.target].any())
+    return list(islice(busy, most)) or range(1)
+
+
+def rounds_to_draw(schedule: Schedule, rounds: Sequence[int] | None, together: int) -> Sequence[int]:
     """Check the requested rounds, or choose them for one of `together` schedules."""
     if rounds is None:
-        most = min(MAX_ROUNDS_DRAWN, max(MAX_TOGETHER // together, MAX_RANDOM_DRAWN))
-        rounds = range(MAX_RANDOM_DRAWN if schedule.period is None else min(schedule.period, most))
-    if not len(rounds) or min(rounds) < 0:
-        raise InputError(f"there is no round to draw from {rounds.start} to {rounds.stop}; expected 0 <= start < stop")
+        return first_rounds(schedule, min(MAX_ROUNDS_DRAWN, MAX_TOGETHER // together))
     if len(rounds) > MAX_ROUNDS_ASKED:
         raise InputError(f"{len(rounds)} rounds do not fit in one figure; draw at most {MAX_ROUNDS_ASKED}")
+    if not len(rounds) or min(rounds) < 0:
+        raise InputError(f"there is no round to draw in {rounds}; expected at least one, counted from 0")
     return rounds
 
 
 @contextmanager
 def round_panels(
-    named: Mapping[str, Schedule], shown: Mapping[str, range], width: float | None, ax: Any
+    named: Mapping[str, Schedule], shown: Mapping[str, Sequence[int]], width: float | None, ax: Any
 ) -> Iterator[list[RoundPanel]]:
     """Yield a labelled panel for each round that is `shown`. A schedule with several rounds begins a new row."""
     longest = max(map(len, shown.values()))
@@ -61,7 +74,7 @@ def round_panels(
         yield panels
 
 
-def _label(panel: RoundPanel, rounds: range, period: int | None, row_length: int) -> None:
+def _label(panel: RoundPanel, rounds: Sequence[int], period: int | None, row_length: int) -> None:
     size = font_size(panel.axes)
     if panel.position == 0:
         panel.axes.set_title(fitted(panel.label, row_length * panel.side - 0.15, size + 1), pad=2)
@@ -83,7 +96,7 @@ def _grid(panels: int, most: int, nodes: int, width: float | None) -> tuple[int,
     return columns, small if nodes <= 40 else large
 
 
-def _cells(shown: Mapping[str, range], row_length: int) -> list[tuple[str, int] | None]:
+def _cells(shown: Mapping[str, Sequence[int]], row_length: int) -> list[tuple[str, int] | None]:
     """Return (label, index of the round) for each panel. None pads the last row of each schedule."""
     cells: list[tuple[str, int] | None] = []
     for label, rounds in shown.items():

@@ -39,7 +39,7 @@ class Drawing:
     """The parts of a schedule to draw: node positions, and the edges of each round."""
 
     layout: GraphLayout
-    rounds: range
+    rounds: Sequence[int]
     edges: tuple[Edges, ...]
     possible: IntArray  # edges that random rounds may use, drawn in grey; shape (m, 2)
     planned: tuple[IntArray, ...] = ()  # with failures: the edges of each round if nothing failed, drawn in grey
@@ -53,7 +53,7 @@ def plot_graph(
     nodes: int | None = None,
     *,
     weights: Weights = None,
-    rounds: range | None = None,
+    rounds: Sequence[int] | None = None,
     layout: str = "auto",
     width: float | None = None,
     ax: Any = None,
@@ -64,9 +64,9 @@ def plot_graph(
     ----------
     schedules, nodes, weights, ax
         As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes. `ax` has one Axes for each panel.
-    rounds : range, optional
+    rounds : range or list of int, optional
         Which rounds to draw, at most 60. Default: the whole period up to 24 rounds (fewer if there are many schedules),
-        or four rounds of a random schedule.
+        or four rounds of a random schedule. Of a longer period, the empty rounds are skipped.
     layout : {"auto", "circle", "spring", "spectral"}
         How to position the nodes. ``auto`` shows the structure of the topology (`topokit.pictures.layouts.lay_out`).
     width : float, optional
@@ -118,7 +118,7 @@ def _draw_all_but_mixing(panel: Panel, schedule: Schedule, drawing: Drawing, pos
     panel.draw_nodes(schedule.labels if schedule.nodes <= MAX_NAMED else None, active)
 
 
-def _prepare(label: str, schedule: Schedule, rounds: range | None, layout: str, together: int) -> Drawing:
+def _prepare(label: str, schedule: Schedule, rounds: Sequence[int] | None, layout: str, together: int) -> Drawing:
     """Lay out a schedule, and collect the edges of the rounds to draw."""
     require_nodes(label, schedule.nodes, "graphs")
     if isinstance(schedule.rule, Trees):

@@ -20,6 +20,7 @@ from topokit.pictures.figures import (
     fitted,
     font_size,
     labelled,
+    reports_of,
     require_few,
     require_nodes,
     topology_styles,
@@ -112,9 +113,10 @@ def no_spectrum(schedule: Schedule) -> str | None:
 
 def spectra_of(schedules: Mapping[str, Schedule]) -> Spectra:
     """Compute the spectra for `draw_spectra`."""
+    reports = reports_of(schedules)
     styles = topology_styles(list(schedules.values()))
     return {
-        label: Row(no_spectrum(schedule) or _spectrum(schedule), Report.of(schedule.rule), style["color"])
+        label: Row(no_spectrum(schedule) or _spectrum(schedule), reports[label], style["color"])
         for (label, schedule), style in zip(schedules.items(), styles, strict=True)
     }
 

@@ -28,7 +28,7 @@ MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*", "<", ">", "p", "d")
 DASHES = ("-", (0, (4, 1.5)), (0, (1, 1)), (0, (5, 1.5, 1, 1.5)))
 
 PRINT_DPI = 300  # what journals ask of figures
-SCREEN_DPI = 160  # for notebooks and HTML reports
+SCREEN_DPI = 160  # for notebooks, web pages and the plot in a run's folder
 UNDATED: dict[str, Any] = {"png": {"Software": None}, "svg": {"Date": None}, "pdf": {"CreationDate": None}}
 
 RC: Any = {
@@ -104,9 +104,9 @@ def check_suffix(path: str | Path) -> str:
     return suffix
 
 
-def save_figure(figure: Figure, path: str | Path) -> None:
+def save_figure(figure: Figure, path: str | Path, dpi: int = PRINT_DPI) -> None:
     """Write a figure atomically, as PNG, SVG or PDF by suffix; the same figure gives the same bytes."""
-    write_bytes(path, figure_bytes(figure, check_suffix(path)[1:], PRINT_DPI))
+    write_bytes(path, figure_bytes(figure, check_suffix(path)[1:], dpi))
 
 
 def figure_bytes(figure: Figure, kind: str, dpi: int = SCREEN_DPI) -> bytes:

@@ -68,7 +68,8 @@ def test_every_schedule_of_a_plot_gets_its_own_label():
     assert list(labelled(iter([RING, STAR]))) == list(labelled(topokit.compare([RING, STAR]))) == ["ring-8", "star-8"]
     assert list(labelled(topokit.compare("ring", [4, 8]))) == ["ring-4", "ring-8"]
     assert len(labelled([RING, RING])) == 2
-    assert [each.period for each in labelled([RING.round(0), STAR.round(0)]).values()] == [2]
+    with pytest.warns(UserWarning, match="rounds of one period"):
+        assert [each.period for each in labelled([RING.round(0), STAR.round(0)]).values()] == [2]
 
 
 @pytest.mark.parametrize(

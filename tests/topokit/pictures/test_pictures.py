@@ -372,3 +372,15 @@ def test_consensus_is_drawn_for_a_range_of_rounds():
 def test_a_png_of_one_column_has_300_pixels_per_inch(tmp_path):
     save_figure(plot_graph("ring", 3, width=3.3), tmp_path / "a.png")
     assert int.from_bytes((tmp_path / "a.png").read_bytes()[16:20]) == 990
+
+
+def test_failures_are_drawn_with_their_expected_error():
+    # Two nodes keep their whole error if their link has failed in every round, and otherwise have none.
+    _, expected = plot_consensus(topokit.with_failures("complete", 2, link_failures=0.25), rounds=5).axes[0].lines
+    np.testing.assert_allclose(expected.get_ydata(), 0.5 ** np.arange(6))
+
+
+def test_the_worst_case_falls_although_the_mean_moves():
+    # The difference of the two values shrinks by 0.5 - 0.25 in each round.
+    simulated, worst = plot_consensus(np.array([[0.5, 0.5], [0.25, 0.75]]), rounds=5).axes[0].lines
+    np.testing.assert_allclose([simulated.get_ydata(), worst.get_ydata()], [0.25 ** np.arange(6)] * 2)

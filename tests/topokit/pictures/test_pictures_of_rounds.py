@@ -289,3 +289,9 @@ def test_a_large_heat_map_loses_no_link():
     schedule = design("ring", 600)
     cells = plot_weights(schedule).axes[0].images[0].get_array().filled(0)
     np.testing.assert_array_equal(cells, schedule.round(0).to_dense().reshape(200, 3, 200, 3).max(axis=(1, 3)))
+
+
+def test_empty_rounds_of_a_long_trace_are_skipped():
+    busy = design("ring", 4).round(0).to_dense()
+    trace = Schedule.cyclic([busy if t in (7, 29) else np.eye(4) for t in range(30)])
+    assert [axes.get_xlabel() for axes in plot_graph(trace).axes] == ["round 7 of 30", "round 29 of 30"]

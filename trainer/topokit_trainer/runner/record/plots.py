@@ -15,7 +15,7 @@ from topokit.matrix import FloatArray
 from topokit.network import Network, allreduce_seconds, bytes_per_node, parse_seconds, round_seconds
 from topokit.pictures.bands import Band, band_title, draw_mean, spread_of
 from topokit.pictures.figures import CAPTIONS, WIDE, add_legend, canvas, fitted, scale_to, topology_styles
-from topokit.pictures.style import DASHES, line_styles, save_figure, styled
+from topokit.pictures.style import DASHES, SCREEN_DPI, line_styles, save_figure, styled
 from topokit.trees import gather_seconds
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, readers
@@ -39,7 +39,7 @@ BASELINES = ("dsgd", "allreduce")
 def plot_run(folder: Path, report: Callable[[str], None]) -> None:
     """Save ``plot.png`` in the folder of a finished run. If that fails, report why instead of raising."""
     try:
-        save_figure(plot_details(folder.resolve().name, read_metrics(folder)), folder / "plot.png")
+        save_figure(plot_details(folder.resolve().name, read_metrics(folder)), folder / "plot.png", SCREEN_DPI)
     except InputError as error:
         report(f"note: no plot was drawn: {error}")
 
@@ -228,7 +228,7 @@ def _fit_axes(axes: Any, key: str, against: str, last: Sequence[Metrics], points
         heights = heights[~is_noise]
         scale_to(axes.yaxis, heights[:, 0].tolist())
         if is_noise.any() and axes.get_yscale() == "log":
-            CAPTIONS[axes] = f"Consensus distances below {ROUNDING:g} are rounding errors, and lie below the axis."
+            CAPTIONS[axes] = f"Consensus distances below {ROUNDING:g} count as rounding errors, and lie below the axis."
         elif is_noise.any():
             heights = np.append(heights, 0)  # a linear axis can show them
     if axes.get_yscale() == "log":
