@@ -23,6 +23,7 @@ from topokit.convergence.sustained import rate_over, sustained_contraction
 from topokit.errors import GraphError, count, factor
 from topokit.kinds.failing import Failing
 from topokit.matrix import EPS, FloatArray, MixingMatrix
+from topokit.schedule.claims import KEPT_PROOFS
 from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, is_normal, period_product, spectrum
 from topokit.spectral.one_matrix import SYMMETRIC
 from topokit.spectral.periods import FEW_NODES, common_group
@@ -315,6 +316,8 @@ class Rates(Structure):
     @cached_property
     def exact_averaging(self) -> AveragingProof | None:
         """The result of checking whether one period averages exactly, that is, whether its product is J."""
+        if self._rule in KEPT_PROOFS:
+            return KEPT_PROOFS[self._rule]
         prove = partial(prove_exact_averaging, self._cycle, copies=self.copies, max_work=MAX_PROOF_WORK)
         return self._attempt("exact averaging", prove) if self._averages else None
 

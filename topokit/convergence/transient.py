@@ -106,6 +106,8 @@ class Transient:
         >>> transient_iterations(16, 4).sentence()
         'linear speed-up after about 6.55e+04 iterations with i.i.d. data, 1.05e+06 with non-i.i.d. (unit constants)'
         """
+        if self.h == inf:
+            return "no linear speed-up is guaranteed, because the consensus error may not shrink"
         units = (self.smoothness, self.initial_gap, self.noise, self.heterogeneity) == (1, 1, 1, 1)
         given = f"L {self.smoothness:g}, r0 {self.initial_gap:g}, sigma {self.noise:g}, zeta {self.heterogeneity:g}"
         return (

@@ -306,7 +306,10 @@ class MixingMatrix:
     @cached_property
     def denominators(self) -> list[int]:
         """The distinct denominators of exact weights, in ascending order."""
-        return [] if self.denominator is None else np.unique(self.denominator).tolist()
+        if self.denominator is None:
+            return []
+        few = self.denominator if self.nodes <= DENSE_ROWS else np.unique(self.denominator)
+        return sorted(set(few.tolist()))
 
     def to_csr(self) -> sparse.csr_array:
         """Return a copy of W as a SciPy CSR array of float64.

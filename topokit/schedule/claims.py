@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
 from topokit.convergence.acid import acid_constants
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging
 from topokit.convergence.expectation import expected_contraction
+from topokit.convergence.proofs.exact import LONG
 from topokit.errors import ConvergenceError, ScheduleError
 from topokit.kinds import Cyclic, Drawn, Kind, Pairwise, Sampled, Teleport
 from topokit.kinds.failing import Failing
@@ -24,6 +26,9 @@ MAX_ITERATED_ROWS = 10_000  # above this, the norm of rounds without a symmetry 
 MAX_ACID_NODES = 3000  # above this, effective resistances take more than a few seconds
 EXACT = {"proved": True, "numerical": None, "false": False}  # exactness that holds only up to rounding is not claimed
 ACID = ("chi1", "chi2", "eta", "alpha", "alpha_tilde")
+
+# The proofs of long periods, which a report would otherwise repeat.
+KEPT_PROOFS: WeakKeyDictionary[Kind, AveragingProof] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
@@ -166,9 +171,12 @@ def _proof(kind: Cyclic) -> AveragingProof | None:
     if rows > MAX_ITERATED_ROWS and _falls_short(kind) and squared_symbols(kind.rounds) is None:
         return AveragingProof("false", kind.nodes, kind.period, witness=None, contraction=None)
     try:
-        return prove_exact_averaging(kind.rounds, copies=kind.copies, max_work=MAX_PROOF_WORK)
+        proof = prove_exact_averaging(kind.rounds, copies=kind.copies, max_work=MAX_PROOF_WORK)
     except ConvergenceError:
         return None
+    if kind.period > LONG and proof.norm is not None and proof.norm.accurate:
+        KEPT_PROOFS[kind] = proof
+    return proof
 
 
 def _falls_short(kind: Cyclic) -> bool:

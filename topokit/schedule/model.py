@@ -126,14 +126,17 @@ class Schedule:
         >>> round(Schedule.of(Pairwise(3, [(0, 1), (1, 2)], [1, 1], seed=0)).claims.chi1, 12)
         1.0
         """
+        places = None if placement is None else tuple(placement)
+        schedule = cls(rule, _plain(provenance or {}), placement=places)
+        rule = schedule.rule  # labelled rounds are copies, and an analysis reuses what the checks compute for them
         _check_sums(rule)
         # Nodes that never communicate are a usual baseline. Any other disconnected schedule is a mistake.
         if _communicates(rule) and (connections := rule.connections()) is not None:
             check_connected(connections, rule.copies)
         unchecked = () if claims is None else check_claims(rule, claims)
-        places = None if placement is None else tuple(placement)
         _check_placement(places or (), rule.nodes)
-        return cls(rule, _plain(provenance or {}), claims or compute_claims(rule), places, unchecked)
+        vars(schedule).update(claims=claims or compute_claims(rule), unchecked=unchecked)
+        return schedule
 
     @classmethod
     def cyclic(

@@ -21,7 +21,6 @@ from topokit.spectral.one_matrix import SUMS, is_normal, is_symmetric
 from topokit.spectral.periods import PRODUCT_LIMIT, Rounds, common_group, period_product
 
 SMALL, LARGE = 1e-6, 1e50  # between these sizes of the error, a plain product is accurate
-LOG_RANGE = log(1e300)
 ACCURACY = 1e-7  # the largest relative error of a result that counts as accurate
 EXACT_WORK = 2e10  # limit on the bits that exact arithmetic multiplies, which takes about two seconds
 INTEGER_OVERHEAD = 1000  # fixed cost of multiplying two Python integers, in bits
@@ -44,7 +43,7 @@ def log_of(size: float) -> float:
 
 def bounded_exp(logarithm: float) -> float:
     """Invert `log_of`, within 1e-300 to 1e300. A tiny number must not become 0, which means exact averaging."""
-    return 0.0 if logarithm == -inf else exp(min(max(logarithm, -LOG_RANGE), LOG_RANGE))
+    return 0.0 if logarithm == -inf else max(exp(min(logarithm, log(1e300))), 1e-300)
 
 
 def sums_are_one(rounds: Rounds, *, columns: bool = True) -> bool:
