@@ -3,6 +3,7 @@
 import pytest
 
 from topokit.network.shares import Pace
+from topokit_trainer.mixer.split.messages import Announcer
 from topokit_trainer.mixer.split.phases import Rules, next_plan
 from topokit_trainer.mixer.split.plan import SplitPlan
 from topokit_trainer.mixer.split.status import Link, Status
@@ -59,3 +60,18 @@ def test_a_run_stays_exact_if_the_backward_pass_hides_a_long_transfer(overlaps, 
         own = Status(plan.first + plan.steps, 10_000, pace, link=Link(0.0, 10.0, 0.0), exchange=exchange)
         plan, _ = next_plan(plan, {"a": own, "b": own}, RULES._replace(overlaps=overlaps))
     assert (plan.way, plan.is_exact, plan.measured.transfer) == (way, way == "exact", 10.0)
+
+
+@pytest.mark.parametrize("compressor", ["int:4", "bf16"])
+def test_only_four_bits_come_with_advice_for_gradients_of_unequal_size(compressor):
+    plan = SplitPlan()
+    announcer = Announcer()
+    told = ""
+    while plan.first < 50:
+        exchange = (1.4 if plan.compressor else 10.0) if plan.steps >= 3 else None
+        own = Status(plan.first + plan.steps, 10_000, Pace(0.3, 12), link=Link(0.0, 10.0, 0.0), exchange=exchange)
+        statuses = {"a": own, "b": own}
+        plan, choice = next_plan(plan, statuses, RULES._replace(compressor=compressor))
+        told += announcer.line(plan, choice, statuses)
+    assert f"compressed with {compressor}" in told
+    assert ('pass compressor="bf16"' in told) == (compressor == "int:4")
