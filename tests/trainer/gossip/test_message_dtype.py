@@ -86,6 +86,9 @@ def test_ranks_must_agree(found):
     ("topology", "options", "way_out"),
     [
         ("ring", {"message_dtype": "int4"}, "must be 'int8', 'bfloat16'"),
+        ("ring", {"message_dtype": "int:8"}, "message_dtype='int8' to round"),
+        ("ring", {"message_dtype": None, "compressor": "int8"}, "is written 'int:8'"),
+        ("ring", {"message_dtype": None, "compressor": torch.bfloat16}, "is written 'bf16'"),
         ("ring", {"compressor": "sign"}, "use only one"),
         ("ring", {"trigger": "constant:1"}, "use only one"),
         ("ring", {"outer": "auto"}, "compressor='int:8'"),
@@ -98,6 +101,12 @@ def test_ranks_must_agree(found):
 def test_what_is_refused(topology, options, way_out):
     with pytest.raises(InputError, match=way_out):
         GossipMixer(nn.Linear(2, 2), topology, **{"message_dtype": "int8"} | options)
+
+
+@pytest.mark.parametrize(("spelling", "meant"), [("bf16", "bfloat16"), ("INT8", "int8"), ("auto", None)])
+def test_other_spellings(spelling, meant):
+    mixer = GossipMixer(nn.Linear(2, 2), "ring", message_dtype=spelling)
+    assert mixer.state_dict()["settings"]["message_dtype"] == meant
 
 
 def test_a_run_resumes_with_another_dtype():

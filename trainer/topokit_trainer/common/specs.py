@@ -123,12 +123,15 @@ NUMBERS: Mapping[str, tuple[Number, ...]] = {
         Number("a decay from 0 to 1", lambda value: 0 <= value <= 1, optional=True),
     ),
 }
+FOR_DTYPES = {"bfloat16": "bf16", "float16": "fp16", "int8": "int:8", "int4": "int:4"}
 CHOOSING = ("top-k", "rand-k", "low-rank")  # compressors that can be followed by an encoding of the values
 WRITING = {"low-rank": ("bf16", "fp16")}  # compressors that only support some encodings
 
 
 def parse_compressor(text: str, option: str = "--compressor") -> tuple[Stage, ...]:
     """Parse a compressor."""
+    if meant := FOR_DTYPES.get(str(text).removeprefix("torch.")):
+        raise InputError(f"{option} {text!r} is the name of a dtype; the compressor is written {meant!r}")
     stages = tuple(parse_stage(part, option, COMPRESSORS, NUMBERS) for part in text.split("+"))
     if len(stages) > 2:
         raise InputError(

@@ -23,6 +23,7 @@ ADJUSTABLE = frozenset(
     {EVERY, "outer lr", "outer momentum", "outer overlap", "trigger", "message_dtype", "momentum_mixing"}
 )
 MESSAGE_DTYPES = ("int8", "bfloat16")
+OTHER_SPELLINGS = {"bf16": "bfloat16", "auto": None, "none": None}  # those of compressors and of the command line
 MOMENTUM_MIXINGS = ("local", "mixed", "quasi-global")
 
 
@@ -51,6 +52,11 @@ class Settings:
     momentum_floor: float = field(default=0.0, compare=False)  # of short rounds; only a split batch's plan sets it
 
     def __post_init__(self) -> None:
+        if str(self.message_dtype).startswith("int:"):
+            raise InputError(
+                f"message_dtype is {self.message_dtype!r}, which is a compressor; pass message_dtype='int8' to round "
+                f"the weights, or compressor={self.message_dtype!r} to compress their changes"
+            )
         if self.message_dtype not in (None, *MESSAGE_DTYPES):
             raise InputError(
                 f"message_dtype is {self.message_dtype!r}; it must be 'int8', 'bfloat16', or None for the dtype of the "
@@ -95,7 +101,8 @@ class Settings:
             every = 1 if outer is None else LOCAL_STEPS
         step = outer if outer is None or isinstance(outer, OuterStep) else OuterStep(outer)
         parsed = None if trigger in (None, "none") else parse_trigger(str(trigger), "trigger")
-        dtype = None if message_dtype is None else str(message_dtype).removeprefix("torch.")
+        spelling = str(message_dtype).lower().removeprefix("torch.")
+        dtype = OTHER_SPELLINGS.get(spelling, spelling)
         every = positive("every", every, "steps")
         return cls(every, step, compressor, bool(split_batch), adapts, parsed, bool(acid), dtype, momentum_mixing)
 
