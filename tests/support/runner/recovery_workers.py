@@ -40,6 +40,10 @@ def train_and_note(topology, nodes, settings, end=None):
             under_way[:] = [start_mixing(round_number)]
             return under_way[0]
 
+        def numbered_descent(step, others):
+            current[0] = step
+            type(here).descend_while_mixing(here, step, others)
+
         def noting(act, tensors):
             number, overlap = current[0], list(under_way)
 
@@ -63,6 +67,7 @@ def train_and_note(topology, nodes, settings, end=None):
             run_round(noted_act, tensors)
 
         here.mix, here.start_mixing, here.run_round = numbered_mix, numbered_start, noting
+        here.descend_while_mixing = numbered_descent
         result = trainer.run()
         return {
             "noted": [note for note in noted if note[1] == here.lost][:3],

@@ -44,6 +44,14 @@ def lose(topology, nodes, ranks, end, **settings):
     [
         ("ring", 4, [(1, 3, "before", KILL), (3, 3, "sent", KILL)], {"local_steps": 2, "order": "awc"}),
         pytest.param("one-peer-exponential", 4, [(1, 7, "sent", KILL)], {"order": "cta"}, marks=pytest.mark.slow),
+        pytest.param(
+            "ring",
+            4,
+            [(1, 7, "before", KILL)],
+            {"order": "awc", "momentum": 0.9, "momentum_mixing": "mixed"},
+            marks=pytest.mark.slow,
+            id="overlapped momentum",
+        ),
         pytest.param("random-matching", 4, [(1, 7, "before", KILL)], {}, marks=pytest.mark.slow),
     ],
 )
