@@ -157,6 +157,8 @@ def _show_step(cost: StepCost) -> list[str]:
         words += ["--jitter", f"{cost.jitter:.2g}"]
     if cost.pass_seconds:
         words += ["--pass-time", format_seconds(_rounded(cost.pass_seconds))]
+    if cost.device == "cuda":
+        words += ["--device", cost.device]
     return words
 
 

@@ -93,8 +93,12 @@ def _note_assumptions(plans: Plans, options: DesignOptions, note: Callable[[str]
     if options.noise_scale is None:
         assumed = f"--noise-scale {plans.best.task.noise_scale:g}, which `topokit measure --model` estimates"
         note(f"assumed: {assumed}; {plans.sensitivity()}")
-    if options.pass_time is None and plans.best.method.has_outer_momentum:
-        note("assumed: outer steps run on one CPU core; measure --pass-time with `topokit measure --model`")
+    method = plans.best.method
+    if options.pass_time is None and plans.device == "cpu":
+        if method.has_outer_momentum:
+            note("assumed: outer steps run on one CPU core; measure --pass-time with `topokit measure --model`")
+        elif method.is_compressed or "message_dtype" in method.options:
+            note("assumed: compression runs on one CPU core; for a GPU, pass --device cuda")
     if options.batch_size is None and plans.best.shares:
         least = ceil(round(1 / min(plans.best.shares), 3))
         note(f"assumed: a batch of at least {least} samples; for a smaller one, pass --batch-size")
@@ -336,6 +340,7 @@ def _plans(options: DesignOptions, note: Callable[[str], None]) -> Plans:
         frozen_bytes=options.frozen_size or 0,
         jitter=options.jitter,
         pass_seconds=options.pass_time,
+        device=options.device,
         max_degree=options.max_degree,
         undirected=options.undirected,
         seed=options.seed,

@@ -23,15 +23,15 @@ from topokit.kinds.trees import MOST_NODES as MOST_EVEN_TREES
 from topokit.matrix import FloatArray
 from topokit.network import Network, parse_seconds, parse_size
 from topokit.network.names import of_nodes
+from topokit.planner.devices import Device, device_named
 from topokit.planner.exchanges import INT8, SIGNS, Exchanges
 from topokit.planner.machines import Machines
 from topokit.planner.methods import (
     ALL_REDUCE,
-    HOOK_SECONDS,
     METHODS,
-    PASS_SECONDS,
     STATE,
     STEP_PASSES,
+    TREE_LAUNCHES,
     UNPACKED,
     Exchange,
     PlanMethod,
@@ -72,6 +72,7 @@ class Workload(NamedTuple):
     jitter: float
     pass_seconds: float
     batch_size: float
+    device: Device
 
 
 def checked_speeds(speeds: Sequence[float] | None, nodes: int) -> FloatArray:
@@ -90,6 +91,7 @@ def checked_workload(
     jitter: float,
     pass_seconds: str | float | None,
     batch_size: int | None,
+    device: str = "cpu",
 ) -> Workload:
     """Parse and check these arguments of `topokit.plan`."""
     size = parse_size(message_bytes, "the size of the model")
@@ -104,9 +106,11 @@ def checked_workload(
     if batch_size is not None and not batch_size >= 1:
         raise InputError(f"the batch size is {batch_size}; expected at least 1")
     seconds = step / pace
+    costs = device_named(device)
     if pass_seconds is None:
-        pass_seconds = min(PASS_SECONDS * size, float(seconds.min()) / STEP_PASSES)
-    return Workload(size, frozen, seconds, jitter, parse_seconds(pass_seconds, "the time of a pass"), batch_size or inf)
+        pass_seconds = min(costs.pass_seconds * size, float(seconds.min()) / STEP_PASSES)
+    one_pass = parse_seconds(pass_seconds, "the time of a pass")
+    return Workload(size, frozen, seconds, jitter, one_pass, batch_size or inf, costs)
 
 
 @dataclass(frozen=True)
@@ -208,9 +212,11 @@ class Cluster:
         compute = self.compute * waiting_factor(method, work.jitter, self.replicas, peers)
         if method.exchange == "pairs":  # fast nodes take more steps, so speeds add up
             compute = float(1 / (1 / work.seconds[list(self.machines)]).mean())
-        processing = method.processing_seconds(work.size, work.pass_seconds, self.team)
+        processing = method.processing_seconds(work.size, work.pass_seconds, self.team, work.device)
         if method.exchange == "hook":
-            processing += buckets * HOOK_SECONDS
+            processing += buckets * work.device.bucket_seconds
+        elif method.exchange == "trees" and method.is_compressed:
+            processing += TREE_LAUNCHES * work.size / self.team * self.replicas * work.device.launch_seconds
         memory = method.models(self.task.optimizer, peers) * work.size + work.frozen
         if self.sharded:
             memory /= self.team

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
 from topokit.network.strategies import COMPRESSOR, LOCAL_STEPS
+from topokit.planner.devices import DEVICES, Device
 
 Exchange = Literal["exact", "trees", "sparse", "round", "hidden", "tokens", "signs", "pairs", "ddp", "hook"]
 
@@ -43,7 +44,6 @@ STATE = {"sgd": 3, "adamw": 4}  # model sizes: parameters, gradients, and the op
 # Processing is counted in passes: the time to multiply the trained parameters by a number, in place. The source of
 # these values is `make bench NAME=real-size`, with the shapes of GPT-2 on one CPU core.
 REAL_SIZE = 496e6  # bytes of that model
-PASS_SECONDS = 1e-10  # per byte
 PASSES: dict[str, int] = {"exact": 22, "trees": 43, "signs": 54, "sparse": 54}
 ISOTROPY_PASSES = 123  # on top of those
 GRADIENT_PASSES = 6  # counted, not measured: those that replace the outer step if gradients are averaged
@@ -51,9 +51,9 @@ STREAMED = 0.7  # model sizes by which the memory of an outer step peaks above w
 CODEC_SECONDS = 3e-3  # of every compressed exchange, however small the model is
 STEP_PASSES = 20  # assumed: a training step takes at least this many passes, which bounds a pass on a faster device
 # From the CPU time of two ranks with a transformer of 5 million parameters; `make bench NAME=step` times these ways.
-HOOK_PASSES = {FP16_HOOK: 5, POWER_SGD: 17, TREE_HOOK: 4}
-QUANTIZATION_PASSES = {COMPRESSOR: 5, "int8": 3}  # in topokit's hook, and in gossip
-HOOK_SECONDS = 1.5e-3  # that topokit's hook takes for each bucket, however small it is
+HOOK_PASSES = {FP16_HOOK: 5, POWER_SGD: 17}
+# Per byte and replica, counted on an emulated GPU: outside of the hook, each tree's share is compressed separately.
+TREE_LAUNCHES = 330 / (25 * 2**20)
 
 
 class PlanMethod(NamedTuple):
@@ -115,11 +115,16 @@ class PlanMethod(NamedTuple):
         """Whether the method uses more local steps than any run that the predictions were fitted to."""
         return self.local_steps > TRAINED
 
-    def processing_seconds(self, size: float, pass_seconds: float, team: int = 1) -> float:
+    def processing_seconds(
+        self, size: float, pass_seconds: float, team: int = 1, device: Device = DEVICES["cpu"]
+    ) -> float:
         """Return the time of the outer step, compression and isotropy in one exchange of `size` bytes."""
+        if self.exchange == "hook":
+            return device.hook_passes[self.options.get("compressor")] * pass_seconds
+        if self.options.get("message_dtype") == "int8":
+            return device.int8_passes * pass_seconds
         if self.algorithm == "allreduce" or self.exchange not in PASSES:
-            codec = self.options.get("compressor") or self.options.get("message_dtype", "")
-            return (HOOK_PASSES.get(self.algorithm, 0) + QUANTIZATION_PASSES.get(codec, 0)) * pass_seconds
+            return HOOK_PASSES.get(self.algorithm, 0) * pass_seconds
         if self.algorithm == GRADIENTS:
             compression = CODEC_SECONDS + (PASSES["trees"] - PASSES["exact"]) * pass_seconds
             return GRADIENT_PASSES * pass_seconds + (compression if self.is_compressed else 0.0)

@@ -71,6 +71,7 @@ def plan(
     most_steps: float = MOST_STEPS,
     batch_size: int | None = None,
     elastic: bool = False,
+    device: str = "cpu",
 ) -> Plans:
     """Rank training plans by the predicted time to reach a target loss.
 
@@ -106,7 +107,7 @@ def plan(
         The standard deviation of a node's step time, divided by its mean.
     pass_seconds : str or float, optional
         The time to multiply the trained parameters by a number, in place. The times of compression and isotropy are
-        multiples of it. Default: the time on one CPU core, and at most a twentieth of a step.
+        multiples of it. Default: the time on one CPU core, or at 1 TB/s on a GPU, and at most a twentieth of a step.
     schedules : sequence of Schedule, optional
         The gossip schedules to try on all nodes: doubly stochastic, with one state per node. Default: eight families.
     max_degree, undirected, seed
@@ -118,6 +119,9 @@ def plan(
         waiting. Default: a batch that is large enough.
     elastic : bool, default False
         Plan an elastic run with an invitation, in which each host is a site, instead of one torchrun job.
+    device : {"cpu", "cuda"}
+        The device that trains, which sets the cost of compression. The costs of ``"cuda"`` are counted or assumed, and
+        were never measured.
 
     Returns
     -------
@@ -145,7 +149,7 @@ def plan(
     if elastic:
         network = _between_sites(network, schedules)
     pace = checked_speeds(speeds, nodes)
-    work = checked_workload(message_bytes, frozen_bytes, step_seconds, pace, jitter, pass_seconds, batch_size)
+    work = checked_workload(message_bytes, frozen_bytes, step_seconds, pace, jitter, pass_seconds, batch_size, device)
     task = _checked_task(optimizer, heterogeneity, noise_scale, iterations)
     room = inf if memory == inf else parse_size(memory, "the memory")
 
@@ -159,7 +163,7 @@ def plan(
             found += split_plans(part)
     fastest = float(work.seconds.min())
     found.sort(key=lambda one: (round(one.rank / fastest, 9), one.exchange_seconds))
-    plans = Plans(tuple(found), network, whole.compute, room, most_steps)
+    plans = Plans(tuple(found), network, whole.compute, room, most_steps, device)
     if not plans.plans:
         raise InputError(_why_none_is_allowed(found, room))
     return plans

@@ -11,6 +11,7 @@ from typing import Any
 from topokit.compat import old_keywords, plans_keywords
 from topokit.errors import InputError, count
 from topokit.network import Network, format_rate, format_seconds, format_size
+from topokit.planner.devices import device_named
 from topokit.planner.machines import GAP, sampled_pairs
 from topokit.planner.one_plan import DERIVED, HOOK_MARGIN, MARGIN, Plan
 from topokit.planner.steps import LOSS_RANGE, MOST_OUTER_NODES, PESSIMISTIC, Task
@@ -38,6 +39,8 @@ class Plans:
         The seconds of a step on the slowest node, without communication.
     memory, most_steps : float
         The limits that were passed to `topokit.plan`.
+    device : str
+        The device whose costs the plans assume.
     """
 
     considered: tuple[Plan, ...] = field(default=(), repr=False)
@@ -45,6 +48,7 @@ class Plans:
     compute_seconds: float = 0.0
     memory: float = inf
     most_steps: float = inf
+    device: str = "cpu"
 
     def __post_init__(self) -> None:
         if not self.considered:
@@ -177,6 +181,7 @@ class Plans:
         """Return warning lines about the TCP window, the ending, a split batch, uncertainty and the rendezvous."""
         costs = self._window_lines() + self._final_average_lines()
         uncertainty = self._extrapolation_lines() + self._unchecked_lines()
+        uncertainty += device_named(self.device).caveat.splitlines()
         return costs + self._split_lines() + uncertainty + self._rendezvous_lines()
 
     def _promising(self) -> list[Plan]:

@@ -12,8 +12,9 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit.network import Host, Link, Network, Site
 from topokit.planner import candidates, plan
+from topokit.planner.devices import DEVICES
 from topokit.planner.exchanges import Exchanges
-from topokit.planner.methods import ALL_REDUCE, POWER_SGD, QUANTIZATION_PASSES, TREE_HOOK, PlanMethod
+from topokit.planner.methods import ALL_REDUCE, POWER_SGD, TREE_HOOK, PlanMethod
 from topokit.planner.steps import PESSIMISTIC, PUBLISHED
 from topokit.planner.timing import bucketed_step, waiting_factor
 from topokit.trees import even_trees, tree_seconds
@@ -130,7 +131,7 @@ def test_a_round_that_hides_costs_no_time():
 def test_gossip_in_8_bits_sends_a_quarter_and_waits_for_its_codec():
     found = plan(2, network=Network.uniform(2, "100Mbit/s"), pass_seconds=0.1, **TASK)
     rounded = next(one for one in found.plans if "message_dtype" in one.options)
-    assert rounded.step_seconds == pytest.approx(8 / 4 * (1 + 8 / 256) + 0.1 * QUANTIZATION_PASSES["int8"])
+    assert rounded.step_seconds == pytest.approx(8 / 4 * (1 + 8 / 256) + 0.1 * DEVICES["cpu"].int8_passes)
     assert rounded.script_lines("ring")[1] == 'mixer = GossipMixer(model, "ring", message_dtype="int8")'
 
 
@@ -218,6 +219,7 @@ def test_missing_links_leave_what_goes_along_the_others():
         ({"iterations": 10**400}, "at most 1e30"),
         ({"jitter": float("nan")}, "the jitter is nan"),
         ({"frozen_bytes": "7G"}, "the size of the frozen parameters is '7G'"),
+        ({"device": "tpu"}, "expected cpu or cuda"),
         ({"pass_seconds": -1}, "the time of a pass is -1"),
         ({"message_bytes": 0}, "above 0"),
         ({"network": Network.uniform(5, 1e9)}, "expected 4"),
@@ -447,3 +449,17 @@ def test_what_does_not_fit_is_named_and_sharded():
     assert all(one.sharded and one.memory <= 250e6 for one in found.plans)
     assert found.too_large()[0].startswith("does not fit: DDP inside 2 sites")
     assert found.too_large()[1] == "does not fit: alone needs 300MB"
+
+
+def test_each_device_is_charged_its_own_costs():
+    given = {"network": Network.uniform(2, "100Mbit/s"), "pass_seconds": 0.01, **TASK}
+    cpu, gpu = (plan(2, device=device, **given) for device in ("cpu", "cuda:0"))
+
+    def extra_seconds(**options):
+        on_cpu, on_gpu = (next(one for one in each.considered if one.options == options) for each in (cpu, gpu))
+        return on_gpu.exchange_seconds - on_cpu.exchange_seconds
+
+    assert extra_seconds(compressor="int:4") == pytest.approx((6 - 9) * 0.01 + 16 * (160e-6 - 1.5e-3))
+    assert extra_seconds(order="awc", message_dtype="int8") == pytest.approx((6 - 3) * 0.01)
+    assert extra_seconds(local_steps=15, outer_compressor="int:4") == pytest.approx(2518 * 10e-6, rel=1e-3)
+    assert ["never measured" in "".join(each.caveats()) for each in (cpu, gpu)] == [False, True]

@@ -68,6 +68,7 @@ def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) 
         frozen_bytes=_frozen_bytes(nodes),
         jitter=world.gather(stdev(times) / mean(times))[each.index(max(each))],
         pass_seconds=max(world.gather(_pass_seconds(nodes))),
+        device=world.device.type,
     )
 
 

@@ -71,6 +71,7 @@ class StepCost(NamedTuple):
     frozen_bytes: int = 0  # the size of the frozen parameters, which `model_bytes` excludes
     jitter: float = 0.0  # the standard deviation of the step time divided by its mean, on the slowest rank
     pass_seconds: float | None = None  # the time to scale the trained parameters once, on the slowest rank
+    device: str = "cpu"  # the type of the device that trained
 
 
 @dataclass(frozen=True)
