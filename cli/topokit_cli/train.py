@@ -249,8 +249,7 @@ def train(
 
     \b
     More examples:
-      topokit train run.toml --lr 0.05
-      topokit train ring --nodes 8 --link-failures 0,0.3
+      topokit train run.toml --lr 0.05 --link-failures 0,0.3
       torchrun --nproc-per-node 4 -m topokit_trainer schedule.json --out run
     """
     if launch.restarts is not None and not launch.survive:

@@ -114,7 +114,7 @@ REFUSED = """
 2 | compare ring -n 8 --links l.csv --duplex half | already describes the network
 1 | plot ring.json -o ring.bmp | the name must end in .png, .svg or .pdf
 1 | plot ring.json -o x.png --rounds 3:3 | --rounds must be a:b with 0 <= a < b, such as 0:4
-2 | plot ring.json -o x.png --rounds 0:2 --what consensus | only applies to --what graph, not to --what consensus
+2 | plot ring.json -o x.png --rounds 0:2 --what spectrum | a spectrum is that of the whole period
 2 | plot ring.json -o x.png --layout star | 'star' is not one of
 2 | plot ring.json -o x.png --figure-width 3.3in | expected a number without a unit
 2 | plot ring.json | Missing option '--out' / '-o'

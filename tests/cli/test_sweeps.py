@@ -29,7 +29,7 @@ def planned(run, monkeypatch):
     row |= dict.fromkeys(("accuracy", "node_accuracy_mean", "node_accuracy_worst"), 1)
     started = {}
 
-    def record(launch, one):
+    def record(launch, one, brief=False):
         started[one.name] = one
         return [row]
 

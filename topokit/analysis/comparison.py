@@ -166,17 +166,14 @@ def compare(
     rules: list[str | None] = [None] if weights is None else _listed(weights, str)
     swept = len(sizes) > 1 or seeds > 1
     failures = _failure_grid(link_failures, node_failures)
-    if failures and not columns:
-        columns = [*UNDER_FAILURES, *([] if network is None else ["seconds_to_shrink"])]
-    chosen = columns_named(columns or ["gap_per_round"]) if swept or columns else ()
+    chosen = _chosen_columns(columns, swept, has_failures=bool(failures), has_network=network is not None)
     _check_constants(chosen, sigma, zeta)
     size = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
     on_network: dict[str, Any] = {} if network is None or size is None else {"network": network, "message_bytes": size}
     draws = range(seed, seed + seeds)
     items = _read_items(what, rules[0], directed)
-    own_sizes = [item.content.nodes for item in items if not isinstance(item.content, str)]
-    _check_sizes(items, sizes)
-    families = [_family(item, sizes or own_sizes[:1], rules, draws, on_network) for item in items]
+    sizes = _sizes_for(items, sizes)
+    families = [_family(item, sizes, rules, draws, on_network) for item in items]
     search: Search[None] = Search(tell=progress)
     total = sum(len(family.points) for family in families)
 
@@ -188,12 +185,22 @@ def compare(
             rows.append(_analysed(name, schedule, probabilities, chosen, seed, network, size))
             search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
-    if not chosen or any(column.key == "gap_per_round" for column in chosen):
-        left_out += _notes_on_gaps([row.report for row in rows if row.report is not None and row.report.period])
+    left_out += _notes_on_gaps(rows, chosen)
     if network is not None and size is not None and not failures:  # an all-reduce needs every message
         rows += _competitors(schedules, network, size, sigma, zeta, left_out)
     notes = (*_notes_on_input(rows), *_notes_on_failures(rows), *left_out)
     return Comparison(tuple(rows), _shown_columns(rows, schedules, chosen, swept), notes, bool(chosen))
+
+
+def _chosen_columns(
+    names: Sequence[str] | None, swept: bool, *, has_failures: bool, has_network: bool
+) -> Sequence[Column]:
+    """Return the columns to compute, or nothing for all of them."""
+    if names:
+        return columns_named(names)
+    if has_failures:
+        return columns_named([*UNDER_FAILURES, *(["seconds_to_shrink"] if has_network else [])])
+    return columns_named(["gap_per_round"]) if swept else ()
 
 
 def _listed(given: Any, kind: type) -> list[Any]:
@@ -307,8 +314,11 @@ def _notes_on_failures(rows: Sequence[Compared]) -> list[str]:
     return list(dict.fromkeys(f"{name} {each.pace()}" for name, each in found if each and each.rounds is None))
 
 
-def _notes_on_gaps(reports: Sequence[Report]) -> list[str]:
+def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[str]:
     """Return notes on the gaps that are too small, and on the first pair that the gap ranks unlike the rounds."""
+    if chosen and all(column.key != "gap_per_round" for column in chosen):
+        return []
+    reports = [row.report for row in rows if row.report is not None and row.report.period]
     notes = list(dict.fromkeys(f"{report.name}: {LOWER_BOUND}" for report in reports if LOWER_BOUND in report.notes))
     counted = [report for report in reports if LOWER_BOUND not in report.notes]
     for one, other in permutations(counted, 2):
@@ -404,10 +414,12 @@ def _read_items(what: Any, weights: str | None, directed: bool | None) -> list[_
     return items
 
 
-def _check_sizes(items: Sequence[_Item], sizes: Sequence[int]) -> None:
+def _sizes_for(items: Sequence[_Item], sizes: list[int]) -> list[int]:
+    """Check the numbers of nodes against the files. Without any, return that of the first graph or schedule."""
     for _, name, content, is_file in items:
         if is_file and isinstance(content, Schedule) and len(sizes) == 1 and content.nodes != sizes[0]:
             raise InputError(f"{name} has {content.nodes} nodes, but --nodes asks for {sizes[0]}")
+    return sizes or [item.content.nodes for item in items if not isinstance(item.content, str)][:1]
 
 
 class _Family(NamedTuple):

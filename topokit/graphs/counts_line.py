@@ -44,13 +44,20 @@ def without_counts(rows: list[Row], notes: list[str]) -> list[Row]:
         return edges
     if fits and not names.issuperset(_ends(cells)):  # the two readings differ even in the number of nodes
         raise GraphError(f"line {line}: {' '.join(cells)} may count the nodes and edges, or be an edge; {SETTLE}")
-    if numbers == [len(edges)] * 2 and len(edges) > 2 and all(len(row) == len(edges) for _, row in edges):
-        raise GraphError(f"line {line} gives the size of the matrix below it; delete that line")
-    # Counts do not fit if a node has no edges, or if somebody has since added or deleted an edge.
-    nearly_fits = (counts[0] == len(names) <= counts[1] + 1) or (counts[1] in sizes and counts[0] > len(names))
-    if fits or nearly_fits:
+    _refuse_size_of_matrix(line, numbers, edges)
+    if fits or _nearly_fit(counts, len(names), sizes):
         notes.append(f"line {line}: {' '.join(cells)} was read as an edge, but may count the nodes and edges; {SETTLE}")
     return rows
+
+
+def _refuse_size_of_matrix(line: int, numbers: list[int], rows: list[Row]) -> None:
+    if numbers == [len(rows)] * 2 and len(rows) > 2 and all(len(row) == len(rows) for _, row in rows):
+        raise GraphError(f"line {line} gives the size of the matrix below it; delete that line")
+
+
+def _nearly_fit(counts: list[int], nodes: int, sizes: tuple[int, int]) -> bool:
+    """Return whether the counts would fit, but for nodes without edges, or edges that were added or deleted since."""
+    return (counts[0] == nodes <= counts[1] + 1) or (counts[1] in sizes and counts[0] > nodes)
 
 
 def _is_count(cell: str) -> bool:

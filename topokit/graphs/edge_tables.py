@@ -83,7 +83,7 @@ def _ends(names: list[str], other_rows: list[Row]) -> tuple[str, ...] | None:
         return ends
     pairs: list[tuple[str, ...]] = [pair for pair in HEADERS if set(pair) <= set(names)]
     others = tuple(name for name in names if not _clock(name))
-    if len(names) == 3 and len(set(others)) == len(others) == 2:  # such as t,i,j
+    if len(names) == 3 and len(set(others)) == len(others) == 2 and not _clock(names[1]):  # t,i,j, but not s,t,w
         pairs.append(others)
     if not pairs or not other_rows or any(map(NUMBER.fullmatch, names)):
         return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 
 import numpy as np
 
@@ -14,10 +15,9 @@ from topokit.registry import WEIGHTS
 from topokit.sizes import TRACE_NODES
 from topokit.weights.given import matrix_of_edges
 
-RULES = (  # the rules that need no connected graph
-    *("metropolis-hastings", "metropolis-boyd", "max-degree", "max-degree-plus-one", "uniform", "neighbour-mean"),
-    *("balanced", "push-sum", "given"),
-)
+LOCAL = ("metropolis-hastings", "metropolis-boyd", "neighbour-mean", "push-sum")  # only an edge's ends set its weight
+RULES = (*LOCAL, "max-degree", "max-degree-plus-one", "uniform", "balanced", "given")  # these need no connected graph
+BATCH = 100  # the rounds that get their weights at once
 
 
 def weighted_rounds(nodes: int, rounds: Sequence[Edges], rule: str, *, directed: bool) -> list[MixingMatrix]:
@@ -31,16 +31,35 @@ def weighted_rounds(nodes: int, rounds: Sequence[Edges], rule: str, *, directed:
     if rule not in RULES:
         raise GraphError(f"{rule} weights need one fixed graph; for several rounds, use {', '.join(RULES)} or fmmc")
     TRACE_NODES.check(nodes * len(rounds))
-    matrices = {}  # rounds with the same edges share one matrix
-    for t, edges in enumerate(rounds):
-        if tuple(edges) in matrices:
+    matrices: list[MixingMatrix] = []
+    for first in range(0, len(rounds), BATCH):
+        batch = rounds[first : first + BATCH]
+        if rule in LOCAL and (together := _side_by_side(nodes, batch, rule, directed)):
+            matrices += together
             continue
-        with located(f"round {t}", GraphError):
-            if rule == "given":
-                matrices[tuple(edges)] = matrix_of_edges(nodes, edges, directed)
-            else:
-                matrices[tuple(edges)] = WEIGHTS[rule].build(_messages(nodes, edges, directed))
-    return [matrices[tuple(edges)] for edges in rounds]
+        for t, edges in enumerate(batch, first):
+            with located(f"round {t}", GraphError):
+                if rule == "given":
+                    matrices.append(matrix_of_edges(nodes, edges, directed))
+                else:
+                    matrices.append(WEIGHTS[rule].build(_messages(nodes, edges, directed)))
+    return matrices
+
+
+def _side_by_side(nodes: int, rounds: Sequence[Edges], rule: str, directed: bool) -> list[MixingMatrix]:
+    """Weight rounds as the disjoint parts of one graph, which saves the fixed cost of each small matrix.
+
+    Return nothing if one round has no exact weights, so that the others can still get theirs.
+    """
+    shifted = [(t * nodes + u, t * nodes + v, None) for t, edges in enumerate(rounds) for u, v, _ in edges]
+    W = WEIGHTS[rule].build(_messages(nodes * len(rounds), shifted, directed))
+    if W.numerator is None or W.denominator is None:
+        return []
+    starts = np.searchsorted(W.target, nodes * np.arange(len(rounds) + 1))
+    target, source = W.target % nodes, W.source % nodes
+    target.flags.writeable = source.flags.writeable = False
+    parts = (slice(start, end) for start, end in pairwise(starts))
+    return [MixingMatrix(nodes, target[k], source[k], W.weight[k], W.numerator[k], W.denominator[k]) for k in parts]
 
 
 def _messages(nodes: int, edges: Edges, directed: bool) -> Messages:

@@ -33,7 +33,8 @@ def read(tmp_path):
         ("neighbour-mean", lambda degree, i, _: 1 + degree[i]),
     ],
 )
-def test_each_round_has_the_weights_of_its_own_degrees(rule, denominator):
+def test_each_round_has_the_weights_of_its_own_degrees(rule, denominator, monkeypatch):
+    monkeypatch.setattr("topokit.weights.by_round.BATCH", 5)
     graphs = [nx.gnm_random_graph(7, edges, seed=edges) for edges in range(12)]
     for graph, W in zip(graphs, as_schedule(graphs, weights=rule).rounds, strict=True):
         expected = np.zeros((7, 7))
@@ -95,6 +96,7 @@ def test_connected_graphs_are_compared_with_each_other_and_give_their_size():
         ("round,source,target\n0,a,a\n1,b,b", "a cannot reach b"),
         ("time,source,target\n01/02/2024,a,b", "line 2: the time '01/02/2024'"),
         ("start,end,source,target\n0,2,a,b\n1,5,b,c", "one row for each round"),
+        ("s,t,w\n0,1,2\n1,2,1\n2,3,1\n3,0,2", "name the two node columns"),
         ("0 0 1\n0 2 3\n1 1 2\n1 3 0", "add the header round,source,target"),
     ],
 )

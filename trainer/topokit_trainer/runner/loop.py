@@ -200,7 +200,7 @@ class Trainer:
             notes.append(
                 f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"
             )
-        notes += notes_on_baseline(schedule, config.algorithm)
+        notes += notes_on_baseline(schedule, config)
         notes += self.algorithm.notes()
         if self._resumes and self.checkpoints:
             revived = self.checkpoints.load(self.nodes)
