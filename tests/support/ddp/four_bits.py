@@ -38,7 +38,10 @@ def follows_the_equations(trees, pieces):
     for step in range(3):
         x = np.random.default_rng(step).standard_normal(shape) * np.logspace(-3, 0, 9)
         sums = [sent_by(tree.root, tree, x[:, k], errors[:, k]) for k, tree in enumerate(trees * pieces)]
-        with mock.patch.object(layout, "BLOCK", x.size), mock.patch.object(four_bit_mean, "SMALLEST_PIECE", 450):
+        with (
+            mock.patch.object(layout, "BLOCK", x.size),
+            mock.patch.object(four_bit_mean, "piece_count", return_value=pieces),
+        ):
             found = step_of(model, torch.from_numpy(x).view(n, -1))
         # float32 rounds a few values near a tie to the other side.
         assert np.isclose(found, np.ravel(sums) / n, rtol=1e-5, atol=0).mean() > 0.995

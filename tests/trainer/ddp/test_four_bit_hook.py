@@ -71,7 +71,7 @@ def test_ranks_with_and_without_triton_get_the_bits_of_the_cpu():
 @needs_emulator
 @needs_triton
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("ranks", [2, 8, 16])
+@pytest.mark.parametrize("ranks", [2, 8, pytest.param(16, marks=pytest.mark.slow)])
 def test_the_launches_and_passes_of_a_bucket(ranks):
     few = [(256, 256)]
     many = [(20, 30), (30,)] * 100
@@ -80,7 +80,7 @@ def test_the_launches_and_passes_of_a_bucket(ranks):
     print(f"{ranks} ranks, with and without Triton: {launches[:2]} launches, {passes[:2].round(1)} passes")
     assert launches[0] <= 16
     assert passes[0] <= 6
-    assert launches[1] == launches[2] <= 150
+    assert launches[1] == launches[2] <= 150 - (16 - ranks)  # each rank adds one
     assert not waits.any()
 
 

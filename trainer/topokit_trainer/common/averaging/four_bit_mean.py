@@ -19,7 +19,7 @@ from torch import Tensor
 
 from topokit.kinds.trees import Tree
 from topokit.matrix import IntArray
-from topokit.network.tree_cost import SMALLEST_PIECE
+from topokit.network.tree_cost import piece_count
 from topokit_trainer.common.averaging.tree_routes import TreeRoute, is_all_to_all
 from topokit_trainer.common.compression.four_bits.layout import Batch, Run, message_bytes, split_tiles
 from topokit_trainer.common.ranks.world import World
@@ -78,8 +78,8 @@ class FourBitMean:
         self._world = world
         self._kernels = kernels
         size = int(message_bytes(tiles).sum())
-        most = 1 if is_all_to_all(trees) else PIECES
-        pieces = max(1, min(most, size // (len(trees) * SMALLEST_PIECE)))
+        depth = max(tree.depth for tree in trees)
+        pieces = 1 if is_all_to_all(trees) else min(PIECES, piece_count(size, len(trees), depth))
         ends = [int(end * size / pieces) for end in accumulate([tree.share for tree in trees] * pieces)]
         levels: dict[int, _Level] = defaultdict(_Level)
         sums = [
