@@ -28,6 +28,8 @@ MAIN_COLUMNS = {
     "gap_per_round": "spectral gap",
     "max_degree": "peers",
     "worst_case_rounds": "rounds",
+    "expected_rounds": "expected rounds",
+    "drift": "drift",
     "messages_to_shrink": "messages",
     "seconds_to_shrink": "seconds",
     "exact_averaging": "exact",

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Literal
 
 from topokit.errors import InputError
-from topokit_cli.options import NODES, SEED, WEIGHTS, argument, option, parse_rounds
+from topokit_cli.options import DIRECTED, NODES, SEED, WEIGHTS, argument, option, parse_rounds
 from topokit_cli.output import out
-from topokit_cli.sources import resolve
+from topokit_cli.sources import Source, check_direction, noted
 
 MAX_ROUNDS = 100_000
 
@@ -16,6 +16,7 @@ def export(
     source: str = argument("Topology name or schedule file; '-' reads standard input.", "NAME|FILE"),
     nodes: int | None = NODES,
     weights: str | None = WEIGHTS,
+    directed: bool | None = DIRECTED,
     to: Literal["csv", "graphml", "node-link", "npz", "sendrecv", "schedule"] = option(..., "--to", "Format to write."),
     output: str = option(..., "--out -o", "File to write; '-' for stdout.", "FILE"),
     rounds: str | None = option(
@@ -59,7 +60,8 @@ def export(
     chosen = parse_rounds(rounds)
     if chosen is not None and len(chosen) > MAX_ROUNDS:
         raise InputError(f"--rounds {rounds} selects {len(chosen)} rounds; at most {MAX_ROUNDS} can be written at once")
-    schedule = resolve(source, nodes, weights, seed)
+    check_direction([source], directed)
+    schedule = noted(Source.read(source, directed, weights).schedule(nodes, weights, seed), source)
     if schedule.trees is not None:
         out.note(
             f"note: this exports the mixing matrix of {source}, in which all pairs of nodes exchange whole vectors, "
