@@ -3,6 +3,7 @@
     rate      gossip's learning rate with AdamW and with Decent-DP's AccumAdamW, on virtual nodes
     messages  int8 messages against float32 messages, on non-i.i.d. data and in a full fine-tuning
     hook      the 4-bit hook against DDP, on real ranks
+    tasks     the same on eight small tasks of other kinds, which need no TEXT
     tuning    the learning rates of the timed runs; the loss does not depend on the link, so these runs have none
     time      the timed runs on two hosts; they need root and an idle machine
 
@@ -15,11 +16,13 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from math import floor, log10
 from pathlib import Path
 
 import numpy as np
 import outer_tasks
 import rank_runs
+import varied_tasks
 from matplotlib.figure import Figure
 from results_page import FOLDERS, command, documented, folder_of
 from torch import nn, optim
@@ -80,11 +83,13 @@ OPTIMIZERS = {"AdamW": outer_tasks.adamw, "AccumAdamW": accum_adamw}
 
 
 def perform(run: Run, text: str) -> Result:
-    folder = folder_of(text, "reproduce NAME=ways", "TEXT")
-    if run.experiment == "ranks":
-        result = rank_runs.perform(run, folder)
+    folder = partial(folder_of, text, "reproduce NAME=ways", "TEXT")
+    if run.data in varied_tasks.TASKS:
+        result = varied_tasks.perform(run)
+    elif run.experiment == "ranks":
+        result = rank_runs.perform(run, folder())
     else:
-        result = outer_tasks.perform(run, folder, OPTIMIZERS[run.method])
+        result = outer_tasks.perform(run, folder(), OPTIMIZERS[run.method])
     what = f"{run.data}, {run.method}, {run.nodes} nodes, lr {run.lr:g}, seed {run.seed}"
     print(f"{what}: loss {result.last('loss'):.4f}, {result.seconds:.0f} s", flush=True)
     return result
@@ -120,7 +125,7 @@ def scaled(run: Run, factor: float) -> Run:
 
 
 def above(loss: Spread, reference: Spread) -> str:
-    return f"{100 * (loss.mean / reference.mean - 1):+.1f} %"
+    return f"{100 * (loss.mean / reference.mean - 1):+z.1f} %"
 
 
 def rate_table(runs: Runs, seeds: int = 2) -> Table:
@@ -166,6 +171,16 @@ def hook_table(runs: Runs) -> Table:
     return Table(["task", "ranks", "DDP", "4-bit hook", "difference"], rows)
 
 
+def tasks_table(runs: Runs, nodes: int = 4) -> Table:
+    rows = []
+    for name, task in varied_tasks.TASKS.items():
+        ddp = Setup(name, name, 400, 128, task.lr).on_ranks("ddp", nodes)
+        plain, hooked = runs.loss(ddp, 3), runs.loss(replace(ddp, method="hook-int4"), 3)
+        decimals = 2 - floor(log10(plain.mean))
+        rows.append([name, plain.text(decimals), hooked.text(decimals), above(hooked, plain)])
+    return Table(["task", "DDP", "4-bit hook", "difference"], rows)
+
+
 def tuning_table(runs: Runs) -> Table:
     rows = []
     for way in TIMED:
@@ -202,7 +217,14 @@ def time_figure(runs: Runs) -> Figure:
     return figure
 
 
-PARTS = {"rate": rate_table, "messages": messages_table, "hook": hook_table, "tuning": tuning_table, "time": time_table}
+PARTS = {
+    "rate": rate_table,
+    "messages": messages_table,
+    "hook": hook_table,
+    "tasks": tasks_table,
+    "tuning": tuning_table,
+    "time": time_table,
+}
 
 
 def write_into_manual(part: str, runs: Runs) -> None:
