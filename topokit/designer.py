@@ -144,7 +144,7 @@ def _of_built(
 def _links(what: Any, nodes: int | None, weights: str | None, parameters: Mapping[str, Any]) -> Links:
     """Read the arguments of `design` if the first one is not a name."""
     links: Links | Schedule | None = None
-    if sparse.issparse(what) and is_weighted(what):  # as in `design_graph`, its values are ignored
+    if isinstance(what, sparse.sparray | sparse.spmatrix) and is_weighted(what):  # as in `design_graph`
         links = Links(what)
     elif not isinstance(what, int | None):
         links = read_input(what, directed=parameters.get("directed"), weights=weights)

@@ -409,7 +409,8 @@ def _read(name: str, text: str, annotation: str) -> Any:
             try:
                 return kind(text)
             except ValueError:
-                raise InputError(f"the parameter {name} must be {noun}, got {text!r}") from None
+                advice = "; to compare several values, name the topology once for each" if "," in text else ""
+                raise InputError(f"the parameter {name} must be {noun}, got {text!r}{advice}") from None
     return text
 
 

@@ -141,11 +141,6 @@ def check_direction(sources: Sequence[str], directed: bool | None) -> None:
         refuse("--directed" if directed else "--undirected", why)
 
 
-def resolve(source: str, nodes: int | None = None, weights: str | None = None, seed: int = 0) -> topokit.Schedule:
-    """Return the schedule for a topology name, a file or ``-``, and print how it was read."""
-    return noted(Source.read(source, weights=weights).schedule(nodes, weights, seed), source)
-
-
 def weight_rules(weights: Sequence[str]) -> list[str]:
     """Return the names in the values of ``--weights``, which may be repeated and may hold commas."""
     return [rule.strip() for value in weights for rule in value.split(",")]

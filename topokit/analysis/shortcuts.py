@@ -42,7 +42,7 @@ def _are_weights(what: Any) -> bool:
     """Return whether `what` is matrices to use as they are, which allows weights that no schedule may have."""
     if isinstance(what, NOT_MATRICES) or are_graphs(what):
         return False
-    return isinstance(what, Kind | Iterator) or not is_adjacency(what, as_weights=True)
+    return isinstance(what, Iterator) or not is_adjacency(what, as_weights=True)
 
 
 def prove_exact_averaging(
@@ -109,7 +109,7 @@ def simulate_consensus(
     >>> simulate_consensus("complete", 1, nodes=2, start=[1, 3]).tolist()
     [1.0, 0.0]
     """
-    rule: Any = rounds if _are_weights(rounds) else as_schedule(rounds, nodes).rule
+    rule: Any = rounds if isinstance(rounds, Kind) or _are_weights(rounds) else as_schedule(rounds, nodes).rule
     return averaging.simulate_consensus(rule, steps, dim=dim, seed=seed, start=start)
 
 

@@ -126,7 +126,8 @@ def _read_matrices(found: Matrices, name: str, weights: str | None, is_file: boo
     if mixing_of(rounds) is not None:
         found = found._replace(notes=[*found.notes, "if the ones are mixing weights, pass --weights given"])
     if len(rounds) == 1 and sparse.issparse(first) and not is_file:  # it may be too large for networkx
-        without_loops = sparse.csr_array(sparse.triu(first, 1) + sparse.tril(first, -1))
+        adjacency = rounds[0].to_csr()
+        without_loops = sparse.csr_array(sparse.triu(adjacency, 1) + sparse.tril(adjacency, -1))
         return Links(without_loops, form="adjacency matrix", notes=found.notes)
     if len(rounds) == 1:
         return links_of_matrix(found._replace(rounds=[rounds[0].to_csr()]))

@@ -289,9 +289,10 @@ def small_world_graph(nodes: int, degree: int = 4, probability: float = 0.1, see
     40
     """
     try:
-        return nx.connected_watts_strogatz_graph(nodes, degree, probability, MAX_DRAWS, _plain(seed))
+        graph: Graph = nx.connected_watts_strogatz_graph(nodes, degree, probability, MAX_DRAWS, _plain(seed))
     except nx.NetworkXError:
         raise GraphError(f"none of {MAX_DRAWS} small-world graphs of degree {degree} was connected") from None
+    return graph
 
 
 def _no_scale_free(nodes: int, links: int = 2, **_: Any) -> str | None:
