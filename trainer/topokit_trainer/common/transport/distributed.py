@@ -12,7 +12,7 @@ from torch import Tensor
 
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.world import World, collective
-from topokit_trainer.common.transport.interface import Arrivals, Receive, Send
+from topokit_trainer.common.transport.interface import Receive, Send
 
 SMALL = 1 << 16  # bytes; messages up to this size for the same rank are concatenated
 AHEAD = 1 << 24  # the number of bytes of announced receives to post in advance
@@ -55,7 +55,7 @@ class RankTransport:
             self._posted.append((inboxes, Transfers(self._world, [], inboxes.tensors, self._tag)))
             self._posted_bytes += inboxes.size
 
-    def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Arrivals:
+    def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Callable[[], list[Tensor]]:
         """Start the sends and receives. Return a function that waits for them, and returns the received bytes."""
         world = self._world
         outgoing = self._bundled(sends)

@@ -33,7 +33,7 @@ def _magnitude(value: Any) -> Any:
 @inlined
 def _read_header(messages: Any, at: Any, height: Any, width: Any, factor: Any, scales: Any) -> Any:
     """Fill `scales` with c_j / 7, r_i / 7 and f_i, and return the position of the codes."""
-    bits = 0
+    bits = int32(0)
     for byte in range(UNIT_BYTES):
         bits |= int32(messages[at + byte]) << 8 * int32(byte)
     unit = int32(bits).view(float32) * factor
