@@ -123,7 +123,7 @@ def assert_same(one, other, paths):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("case", [case for case in CASES if case != "drawn"])  # a sampler names no nodes
+@pytest.mark.parametrize("case", [case for case in CASES if "drawn" not in case])  # a sampler names no nodes
 def test_renumbering_the_nodes(case, seed):
     schedule, report = analysed(case, seed)
     other = topokit.analyze(Schedule.of(renumbered_rule(schedule.rule, seed)))
