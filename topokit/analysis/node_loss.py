@@ -55,7 +55,7 @@ class NodeLoss:
         remaining = _links(before)[living][:, living]
         parts: dict[int, list[Name]] = {}
         for node, part in zip(living, connected_components(remaining, connection="strong")[1], strict=True):
-            parts.setdefault(part, []).append(names[node])
+            parts.setdefault(int(part), []).append(names[node])
         added = sorted(zip(*(_links(after) > remaining).nonzero(), strict=True))
         return cls(
             tuple(names[node] for node in lost),

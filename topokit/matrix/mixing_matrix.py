@@ -218,7 +218,7 @@ class MixingMatrix:
             return cls._from_objects(entries)
         if entries.dtype.kind not in "buif":
             raise InputError(f"a mixing matrix must contain real numbers, got {entries.dtype}")
-        if not sparse.issparse(entries):
+        if not sparse.issparse(matrix):
             target, source = np.nonzero(entries)
             return cls.from_entries(len(entries), target, source, entries[target, source])
         coo = sparse.coo_array(entries.astype(np.float64))
