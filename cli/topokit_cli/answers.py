@@ -9,7 +9,7 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 import topokit
-from topokit.answers import answer, gap_sentence, main_lines, pace, winner
+from topokit.answers import gap_sentence, pace, winner
 from topokit.errors import count, listed
 from topokit.tables import is_number
 from topokit_cli.output import out
@@ -129,6 +129,8 @@ def _has_searched_weights(schedule: Schedule) -> bool:
 
 def show_report(report: Report, everything: bool) -> None:
     """Print how fast a schedule mixes, and its main metrics."""
+    from topokit.analysis.report import answer, main_lines
+
     out.answer(f"{answer(report)}\n")
     out.facts(report.lines() if everything else main_lines(report))
 

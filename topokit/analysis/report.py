@@ -15,6 +15,7 @@ from topokit.analysis.figures import FACTOR, FIGURES, columns
 from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
+from topokit.answers import gap_sentence, gap_words, pace
 from topokit.convergence.acid import AcidConstants, Resistances
 from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.expectation import Expectation
@@ -23,7 +24,6 @@ from topokit.convergence.neighbours import EffectiveNeighbours
 from topokit.convergence.proofs.push_pull import PushPullProof
 from topokit.convergence.proofs.windows import Windows
 from topokit.convergence.transient import MixingTime, Transient
-from topokit.errors import count
 from topokit.network import Prediction
 from topokit.skew import DataDisagreement
 from topokit.spectral import Spectrum
@@ -31,7 +31,13 @@ from topokit.tables import show, to_html
 from topokit.trees.proof import TreeProof
 from topokit.weights.optimal.recheck import Optimality
 
-__all__ = ["Degree", "Report", "RoundReport"]
+__all__ = ["Degree", "Report", "RoundReport", "answer", "main_lines"]
+
+FIRST_LINES = ("lost nodes", "added links", "expected rounds", "drift")  # these come before the spectral gap
+MAIN_LINES = (
+    *("exact averaging", "push-pull", "trees", "peers per node", "messages", "weights", "optimal weights"),
+    *("seconds", "disagreement", "note"),
+)
 
 
 def _computed() -> Any:
@@ -192,7 +198,7 @@ class Report(Costs):
     __repr__ = __str__
 
     def _repr_html_(self) -> str:
-        return f"<p>{escape(verdict(self))}</p>{to_html(['', self.name], list(key_figures(self).items()))}"
+        return f"<p>{escape(answer(self))}</p>{to_html(['', self.name], list(key_figures(self).items()))}"
 
     def lines(self) -> list[tuple[str, str]]:
         """Return the lines of the printed report as (label, text) pairs, with the notes last.
@@ -207,40 +213,56 @@ class Report(Costs):
         return [(label, text) for label, text in said if text] + [("note", note) for note in self.notes]
 
 
-def verdict(r: Report) -> str:
-    """Summarise in two sentences how well a schedule averages, and how many peers it needs."""
-    return f"{_quality(r)} Each node sends to at most {count(r.out_degree.max, 'peer')} per round."
+def answer(report: Report) -> str:
+    """Say how fast a schedule mixes and, before that, what the loss of nodes has done to it.
+
+    Examples
+    --------
+    >>> from topokit import analyze, design
+    >>> answer(analyze(design("ring", 12)))
+    'ring-12 needs 74 rounds to reduce the consensus error 1000-fold.'
+    """
+    sentence = _speed_sentence(report)
+    return sentence if report.without is None else f"{report.without.headline()} {sentence}"
 
 
-def _quality(r: Report) -> str:
-    if r.failures is not None:
-        return f"It {r.failures.pace()}."
-    proof = r.exact_averaging
-    if proof is not None and proof.status == "numerical":
-        return f"Exact up to rounding: after {count(proof.period, 'round')} every node holds the average."
-    proved = proof.period if proof is not None and proof.status == "proved" else None
-    if (rounds := r.exact_after or proved) is not None:
-        return f"Exact: every node provably holds the average after {count(rounds, 'round')}."
-    if r.push_pull is not None:
-        return f"For push-pull methods: {r.push_pull.sentence()}."
-    if r.gap_per_round == 0 and not r.connected:
-        return (
-            f"The nodes never agree, because they {'are not connected' if r.out_degree.max else 'do not communicate'}."
-        )
-    if r.period is not None and r.gap_per_round is not None:
-        rate = f"Not exact: the consensus error is multiplied by {1 - r.gap_per_round:.4g} per round"
-        worst = r.worst_case_rounds
-        return rate + (
-            f", and drops 1000-fold within {count(worst, 'round')} in the worst case." if worst is not None else "."
-        )
-    if r.expected_contraction is not None:
-        return (
-            "Rounds are random: each round multiplies the expected squared consensus error by at most "
-            f"{r.expected_contraction:.4g}."
-        )
-    if r.period is None:
-        return "Rounds are random."
-    return "The convergence rates of plain averaging do not apply to these weights."
+def _speed_sentence(report: Report) -> str:
+    if report.failures is not None:
+        return f"{report.name} {report.failures.pace()}."
+    if report.gap_per_round == 0 and not report.connected:
+        return f"{report.name} has a spectral gap of 0: its nodes never agree, because they are not connected."
+    proof = report.exact_averaging
+    if report.exact_after is not None:
+        return f"{report.name} {pace(report.exact_after, exact=True)} (proved)."
+    if proof is not None and proof.status != "false":
+        how = "proved" if proof.status == "proved" else "up to rounding"
+        return f"{report.name} {pace(proof.period, exact=True)} ({how})."
+    if report.worst_case_rounds is not None:
+        return f"{report.name} {pace(report.worst_case_rounds, exact=False)}."
+    if report.gap_per_round is not None:
+        return f"{gap_sentence(report.name, report.gap_per_round, report.period)}."
+    return f"{report.name}: {_without_gap(report)}."
+
+
+def _without_gap(report: Report) -> str:
+    if report.push_pull is not None:
+        return f"for push-pull methods, {report.push_pull.sentence()}"
+    if (factor := report.expected_contraction) is not None:
+        return f"each random round multiplies the expected squared consensus error by at most {factor:.4g}"
+    if report.period is None:
+        return "its rounds are random"
+    return "the convergence rates of plain averaging do not apply to these weights"
+
+
+def main_lines(report: Report) -> list[tuple[str, str]]:
+    """Return the spectral gap and the few other lines of a report that explain its `answer`, as (label, text)."""
+    every = report.lines()
+    lines = [line for label in MAIN_LINES for line in every if line[0] == label]
+    if report.gap_per_round is not None:
+        is_exact = report.gap_per_round == 1 and report.period
+        scale = "as for every schedule that averages exactly" if is_exact else "0 never mixes, 1 is best"
+        lines.insert(0, ("spectral gap", f"{gap_words(report.gap_per_round, report.period)} ({scale})"))
+    return [line for line in every if line[0] in FIRST_LINES] + lines
 
 
 def key_figures(r: Report) -> dict[str, str]:

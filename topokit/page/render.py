@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 from topokit import __version__
 from topokit.analysis.comparison import incomparable
 from topokit.analysis.figures import FIGURES
-from topokit.analysis.report import Report, key_figures
-from topokit.answers import answer, main_lines, winner
+from topokit.analysis.report import Report, answer, key_figures, main_lines
+from topokit.answers import winner
 from topokit.errors import InputError, count
 from topokit.files import write_text
 from topokit.page.command import design_command

@@ -13,8 +13,7 @@ import networkx as nx
 import pytest
 
 from topokit import analyze
-from topokit.analysis.report import verdict
-from topokit.answers import answer
+from topokit.analysis.report import answer
 from topokit.designer import design, design_graph
 from topokit.errors import InputError
 from topokit.page import PageEntry, render_page, save_page
@@ -139,18 +138,14 @@ def test_pictures_are_those_that_exist(pages):
 @pytest.mark.parametrize(
     ("name", "nodes", "words"),
     [
-        ("base-2", 6, "Exact: every node provably holds the average after 4 rounds."),
-        (
-            "ring",
-            16,
-            "Not exact: the consensus error is multiplied by 0.9493 per round, and drops 1000-fold within 133",
-        ),
-        ("random-matching", 6, "Rounds are random: each round multiplies the expected squared consensus error"),
-        ("tree-push-pull", 7, "For push-pull methods: "),
+        ("base-2", 6, "base-2-6 averages exactly in 4 rounds (proved)."),
+        ("ring", 16, "ring-16 needs 133 rounds to reduce the consensus error 1000-fold."),
+        ("random-matching", 6, "random-matching-6 has a spectral gap of 0.3675 per round."),
+        ("tree-push-pull", 7, "tree-push-pull-7: for push-pull methods, "),
     ],
 )
 def test_a_sentence_says_how_good_a_schedule_is(name, nodes, words):
-    assert verdict(analyze(design(name, nodes))).startswith(words)
+    assert analyze(design(name, nodes))._repr_html_().startswith(f"<p>{words}")
 
 
 def test_the_same_entries_give_the_same_page(pages, tmp_path):
