@@ -16,7 +16,7 @@ from scipy import sparse
 from topokit import __version__
 from topokit.compat import moved_names
 from topokit.errors import GraphError, InputError, by_name, count
-from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
+from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.edge_weights import is_weighted, warn
 from topokit.graphs.files import relabel
 from topokit.graphs.links import Links
@@ -171,7 +171,7 @@ def design_links(links: Links, weights: str | None = None, weight_options: Mappi
         raise GraphError("; ".join([str(error), *links.notes])) from None
     if not links.form:
         return schedule
-    form = f"a directed {links.form}" if _is_directed(links.graph) else f"an undirected {links.form}"
+    form = f"a directed {links.form}" if links.directed else f"an undirected {links.form}"
     rounds = f" and {count(len(links.rounds), 'round')}" if links.rounds else ""
     reading = f"read as {form} of {count(links.nodes, 'node')}{rounds}, with {schedule.provenance['weights']} weights"
     if form == "an undirected edge list":
@@ -203,7 +203,7 @@ def _design_rounds(links: Links, weights: str | None, options: Mapping[str, Any]
 
 def _rule_and_rounds(links: Links, chosen: Weighting | None) -> tuple[str, list[MixingMatrix]]:
     """Apply the chosen rule to each round, or else the default rule."""
-    directed = _is_directed(links.graph)
+    directed = links.directed
     if chosen is None and directed:
         with suppress(GraphError):  # these weights exist only if every link lies on a cycle within its round
             return "balanced", weighted_rounds(links.nodes, links.rounds, "balanced", directed=True)
@@ -271,7 +271,7 @@ def design_graph(
     >>> design_graph(triangle, "uniform", name="triangle").claims.exact_averaging
     True
     """
-    rule = WEIGHTS[weights or ("balanced" if _is_directed(graph) else "metropolis-hastings")]
+    rule = WEIGHTS[weights or ("balanced" if Links(graph).directed else "metropolis-hastings")]
     title = graph.name if isinstance(graph, nx.Graph) else ""
     provenance = {"topology": name or str(title or "graph"), **_notes(graph, rule.name, is_chosen=weights is not None)}
     if isinstance(graph, nx.Graph) and set(graph) != set(range(len(graph))):
@@ -285,7 +285,7 @@ def _weighted(
     """Apply a weighting to a graph, and return the schedule. An optimality proof is stored in the provenance."""
     provenance["weights"] = rule.name
     if not rule.sparse and not isinstance(graph, nx.Graph):
-        graph = nx.from_scipy_sparse_array(graph, create_using=nx.DiGraph if _is_directed(graph) else nx.Graph)
+        graph = nx.from_scipy_sparse_array(graph, create_using=nx.DiGraph if Links(graph).directed else nx.Graph)
     check_option_names(options or {})
     if rule.optimise is None and options:
         raise InputError(
@@ -352,12 +352,6 @@ def _mixing(rule: str, rounds: Sequence[MixingMatrix]) -> Mixing:
     if mixing == "row-stochastic" and first_fault(rounds, "doubly_stochastic") is None:
         return "doubly-stochastic"
     return mixing
-
-
-def _is_directed(graph: GraphLike) -> bool:
-    if isinstance(graph, nx.Graph):
-        return graph.is_directed()
-    return asymmetric_pair(pattern_of(graph)) is not None
 
 
 def _labels(graph: object) -> dict[str, Any]:

@@ -68,13 +68,18 @@ def located(place: str, kind: type[InputError] = InputError) -> Iterator[None]:
 
 
 def by_name(message: str, labels: Sequence[int | str] | None) -> str:
-    """Replace "node 1" in a message by the label of that node."""
+    """Replace the numbers in "node 1" and "1 -> 2" by the labels of these nodes."""
+
+    def label(number: str) -> int | str:
+        return labels[int(number)] if labels and int(number) < len(labels) else int(number)
 
     def name(found: re.Match[str]) -> str:
-        label = labels[int(found[1])] if labels and int(found[1]) < len(labels) else int(found[1])
-        return label if isinstance(label, str) else f"node {label}"
+        if found[1] is None:
+            return f"{label(found[2])} -> {label(found[3])}"
+        node = label(found[1])
+        return node if isinstance(node, str) else f"node {node}"
 
-    return re.sub(r"\bnode ([0-9]+)\b", name, message)
+    return re.sub(r"\bnode ([0-9]+)\b|\b([0-9]+) -> ([0-9]+)\b", name, message)
 
 
 def did_you_mean(name: object, known: Iterable[str]) -> str:

@@ -12,12 +12,14 @@ from topokit.analysis.report import Report
 from topokit.analysis.shortcuts import NOT_MATRICES
 from topokit.convergence.averaging import AveragingProof
 from topokit.errors import InputError, ScheduleError, located
+from topokit.graphs.edge_weights import warn
 from topokit.kinds import Cyclic
 from topokit.kinds.faults import mixing_fault
 from topokit.kinds.kind import is_matrix, rounds_of
 from topokit.kinds.rounding import notes_on_rounding, unrounded
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
+from topokit.schedule.given import ONES_ARE_LINKS
 from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
 from topokit.trees.proof import prove_trees
 from topokit.weights.optimal.recheck import check_optimality
@@ -158,6 +160,8 @@ def spectral_gap(matrix: ScheduleLike, nodes: int | None = None, *, weights: str
     (0.4, 1.0)
     """
     schedule = _schedule_of(matrix, nodes, weights)
+    if ONES_ARE_LINKS in schedule.notes and weights is None and schedule is not matrix:  # a number shows no notes
+        warn(f"{schedule.notes[0]}; {ONES_ARE_LINKS}")
     measured = Report.of(schedule.rule)
     if measured.gap_per_round is None:
         why = measured.notes[-1] if measured.notes else f"its rounds are for {schedule.mixing} methods"

@@ -53,7 +53,7 @@ def prove_exact_averaging(
     Parameters
     ----------
     rounds, nodes
-        A periodic schedule, in any form that `topokit.as_schedule` accepts. Matrices need not be stochastic.
+        A periodic schedule, in any form that `topokit.as_schedule` accepts. Matrices are used as they are.
     copies : {1, 2}, default 1
         For matrices, the number of values that each node keeps: row c * n + i is copy c of node i.
     max_work : float, optional
@@ -64,7 +64,9 @@ def prove_exact_averaging(
     >>> [bool(prove_exact_averaging("one-peer-exponential", n)) for n in (8, 12)]
     [True, False]
     """
-    period, copies = _period(rounds, nodes, copies)
+    period: Any = rounds  # a proof must be about the user's own matrices, even if they hold only 0 and 1
+    if isinstance(rounds, NOT_MATRICES) or are_graphs(rounds):
+        period, copies = _period(rounds, nodes, copies)
     return averaging.prove_exact_averaging(period, copies=copies, max_work=max_work)
 
 

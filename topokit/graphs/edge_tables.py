@@ -166,7 +166,16 @@ def lists_edges(rows: list[Row]) -> bool:
     is_narrow = all(len(cells) <= 3 or cells[2].startswith("{") for _, cells in body)
     # With no other nodes than 0 and 1, the rows may be small matrices.
     ends = {read_number(cell) for _, cells in body for cell in cells[:2]}
-    return is_narrow and not ends <= {0, 1} and not _begins_with_weights(body)
+    return is_narrow and not ends <= {0, 1} and not _begins_with_weights(body) and not _has_unusual_weights(body)
+
+
+def _has_unusual_weights(rows: list[Row]) -> bool:
+    """Return whether the first two columns hold percentages, or negative numbers in rows that sum to 1."""
+    ends = [cell for _, cells in rows for cell in cells[:2]]
+    if any(cell.endswith("%") for cell in ends):
+        return True
+    sums = (sum(read_number(cell) or 0 for cell in cells) for _, cells in rows)
+    return any(cell.startswith("-") for cell in ends) and all(0.98 < total < 1.02 for total in sums)
 
 
 def _may_be_weights(rows: list[Row], header: Header) -> bool:

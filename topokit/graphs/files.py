@@ -38,7 +38,7 @@ from topokit.graphs.links import ONE_WAY_HEADER, ROWS_SEND, Edges, Links, node_o
 from topokit.graphs.matrix_files import NUMBER, Matrices, named_numbers
 from topokit.graphs.pajek import Pajek
 from topokit.graphs.table_extras import beside_matrix, explained, refuse, totals_row, units_row
-from topokit.graphs.traces import rounds_of_table
+from topokit.graphs.traces import rounds_of_table, with_readable_clock
 from topokit.matrix import Graph
 
 __all__ = ["READERS", "links_of_file", "links_of_matrix", "read_graph", "relabel"]
@@ -297,8 +297,9 @@ def _read_table(draft: _Draft, data: bytes) -> None:
 def _read_edges(draft: _Draft, table: Table) -> None:
     header = header_of(table, draft.notes)
     rows = table.rows[header.first :]
+    header, unreadable = with_readable_clock(rows, header)
     columns = header.columns
-    if doubt := doubt_about_rounds(rows, header):
+    if doubt := unreadable or doubt_about_rounds(rows, header):
         if not draft.is_graph:
             raise GraphError(f"{doubt}; if the file is one graph, pass a rule such as --weights metropolis")
         draft.notes.append(doubt)

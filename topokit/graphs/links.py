@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any, TypeAlias
 
 import networkx as nx
 import numpy as np
 
 from topokit.errors import count
-from topokit.graphs.adjacency import GraphLike, pattern_of
+from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
 from topokit.matrix import Graph
 
 Edges: TypeAlias = list[tuple[Any, Any, Any]]  # source, target, and the user's weight or None
@@ -44,12 +45,25 @@ class Links:
         """Number of nodes."""
         return len(self.graph) if isinstance(self.graph, nx.Graph) else int(pattern_of(self.graph).shape[0])
 
+    @property
+    def directed(self) -> bool:
+        """Whether the links are one-way."""
+        if isinstance(self.graph, nx.Graph):
+            return self.graph.is_directed()
+        return asymmetric_pair(pattern_of(self.graph)) is not None
+
     def merged(self) -> Graph:
         """Return the links of a file as one graph, with the notes in ``graph["notes"]``."""
         assert isinstance(self.graph, nx.Graph)
         merging = [f"the links of {count(len(self.rounds), 'round')} were merged into one graph"] if self.rounds else []
         self.graph.graph["notes"] = [*self.notes, *merging]
-        return self.graph
+        graph = self.graph.copy() if self.rounds else self.graph
+        weights: dict[tuple[int, int], set[Any]] = {}
+        for u, v, weight in chain.from_iterable(self.rounds):
+            weights.setdefault((u, v) if graph.is_directed() or u < v else (v, u), set()).add(weight)
+        if all(len(values) == 1 for values in weights.values()):  # weights that change by round cannot be merged
+            graph.add_weighted_edges_from((u, v, weight) for (u, v), (weight,) in weights.items() if weight is not None)
+        return graph
 
 
 def node_order(graph: Graph) -> list[Any]:

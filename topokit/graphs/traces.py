@@ -21,6 +21,24 @@ from topokit.sizes import TRACE
 TIME_OF_DAY = re.compile(r"([0-9]{1,4}):([0-5][0-9])(?::([0-5][0-9](?:\.[0-9]+)?))?")
 
 
+def with_readable_clock(rows: list[Row], header: Header) -> tuple[Header, str | None]:
+    """Ignore a column of rounds or times that holds none. Also say why, unless it is empty, as Gephi writes it."""
+    if header.clock is None:
+        return header, None
+    column = header.columns.index(header.clock)
+    doubt = None
+    for line, cells in rows:
+        if column < len(cells) and cells[column]:
+            try:
+                _time(cells[column], line)
+            except GraphError as error:
+                doubt = doubt or f"{error}, so its column cannot be read as rounds"
+            else:
+                return header, None
+    header = header._replace(columns=["" if name == header.clock else name for name in header.columns])
+    return with_readable_clock(rows, header) if header.clock else (header, doubt)
+
+
 def rounds_of_table(rows: list[Row], header: Header, notes: list[str]) -> tuple[list[Edges], list[Row]]:
     """Return the edges of each round, and the first row of each link. A row without nodes marks an empty round."""
     width = len(header.columns)

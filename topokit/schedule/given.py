@@ -31,6 +31,7 @@ from topokit.matrix import MixingMatrix
 from topokit.schedule.model import Schedule
 
 OTHER_FILES = "expected a schedule, a matrix or an edge list; pass bandwidths and latencies with --links FILE"
+ONES_ARE_LINKS = "if the ones are mixing weights, pass --weights given (in Python, weights='given')"
 NODE_LINK = re.compile(rb'"nodes"\s*:\s*\[\s*\{')  # in a schedule file, "nodes" is a number
 
 
@@ -53,6 +54,16 @@ def read_input(
     >>> read_input([[0, 1], [1, 0]]).form, read_input([[0.5, 0.5], [0.5, 0.5]]).period
     ('adjacency matrix', 1)
     """
+    found = _read(what, directed, weights, as_graph)
+    if directed is False and isinstance(found, Links) and found.directed:
+        raise InputError(
+            f"{found.name} has one-way links, and only an edge list can be read as undirected; add the reverse links, "
+            "or omit the option"
+        )
+    return found
+
+
+def _read(what: Any, directed: bool | None, weights: str | None, as_graph: bool) -> Schedule | Links:
     if isinstance(what, Schedule | Links):
         return what
     if isinstance(what, nx.Graph):
@@ -124,7 +135,7 @@ def _read_matrices(found: Matrices, name: str, weights: str | None, is_file: boo
             notes.append(f"the matrices were read as a period of {count(len(rounds), 'round')}")
         return _schedule_of_weights(rounds, name, found.names, notes)
     if mixing_of(rounds) is not None:
-        found = found._replace(notes=[*found.notes, "if the ones are mixing weights, pass --weights given"])
+        found = found._replace(notes=[*found.notes, ONES_ARE_LINKS])
     if len(rounds) == 1 and sparse.issparse(first) and not is_file:  # it may be too large for networkx
         adjacency = rounds[0].to_csr()
         without_loops = sparse.csr_array(sparse.triu(adjacency, 1) + sparse.tril(adjacency, -1))

@@ -132,3 +132,42 @@ def test_damaged_files_are_read_or_refused_in_one_line(read, cases):
             assert topokit.Schedule.loads(schedule.dumps()) == schedule
             outcomes["read"] += 1
     assert set(outcomes) == {"read", "refused"}
+
+
+def test_a_column_of_times_that_holds_none_leaves_one_graph(read):
+    path = as_schedule(nx.path_graph(3))
+    assert read("Source,Target,timestamp\na,b,\nb,c,") == path
+    delays = "source,target,time\na,b,5ms\nb,c,2ms"
+    with pytest.raises(InputError, match="--weights metropolis"):
+        read(delays)
+    assert read(delays, weights="metropolis") == path
+    with pytest.raises(InputError, match="line 3"):  # one mistake in a trace does not make it one graph
+        read(delays.replace("5ms", "5"), weights="metropolis")
+
+
+@pytest.mark.parametrize(("last", "weights"), [(0.25, [0.25, 0.5]), (0.1, [None, None])])
+def test_merged_rounds_keep_weights_that_do_not_change(tmp_path, last, weights):
+    (tmp_path / "trace.csv").write_text(f"source,target,weight,step\na,b,0.25,0\nb,c,0.5,1\nb,a,{last},2")
+    assert [weight for *_, weight in topokit.read_graph(tmp_path / "trace.csv").edges(data="weight")] == weights
+
+
+def test_unusual_weights_are_not_read_as_the_names_of_nodes(read):
+    assert read("1.5,-0.5\n-0.5,1.5").round(0).to_dense()[0, 1] == -0.5
+    assert read("-1,0\n0,1").nodes == 3
+    with pytest.raises(InputError, match="no row of numbers"):
+        read("75%,25%\n25%,75%")
+
+
+def test_ones_do_not_silently_become_other_weights():
+    assert not topokit.prove_exact_averaging(np.ones((4, 4)))
+    swap = [[0, 1], [1, 0]]
+    assert topokit.spectral_gap(swap, weights="given") == 0
+    with pytest.warns(UserWarning, match="weights='given'"):
+        assert topokit.spectral_gap(swap) == 1
+
+
+def test_errors_about_one_way_links(read):
+    with pytest.raises(InputError, match="only an edge list can be read as undirected"):
+        read("0,1,0\n0,0,1\n1,0,0", directed=False)
+    with pytest.raises(InputError, match=r"the edge 1 -> 2 lies on no cycle.* such as 2 -> 1"):
+        read("sender,receiver\n1,2\n2,3\n3,2")
