@@ -101,26 +101,28 @@ def analyze(
         flag = next(iter(links.failures), "label_counts").replace("_", "-")
         refuse(f"--{flag}", "it cannot be combined with --without")
     counts = read_label_counts(label_counts)
+    linked = None
     if counts is not None and nodes is not None:
         counts.of_nodes(nodes)  # fail before a large schedule is designed
     elif counts is not None and any(map(is_name, sources)):
         nodes = counts.nodes
-    elif nodes is None and any(map(is_name, sources)):
-        nodes = _nodes_of_links(network, without)
+    elif nodes is None and any(map(is_name, sources)) and network.links and without is None:
+        linked = network.read(None)  # with --without, this file would describe only the survivors
+        nodes = None if linked is None else linked.nodes
     schedules, origins = resolve_all(sources, graph, nodes, weights, seed, links)
     outcomes = [_survivors(schedule, without, require) for schedule in schedules]
     schedules = [schedule for schedule, _ in outcomes]
     if (most := max(schedule.nodes for schedule in schedules)) > LARGE:
         out.note(f"analysing {most} nodes, which may take minutes")
     named = labelled(schedules, origins)
-    networks = [network.read(schedule.nodes) for schedule in schedules]
+    networks = {size: linked or network.read(size) for size in {schedule.nodes for schedule in schedules}}
     if network.model_size is not None and network.given is None:
         refuse("--model-size", "it requires a network: pass --bandwidth or --links")
     reports = []
-    for (label, schedule), hosts, (_, loss) in zip(named.items(), networks, outcomes, strict=True):
+    for (label, schedule), (_, loss) in zip(named.items(), outcomes, strict=True):
         out.status(f"analysing {label}")
         report = topokit.analyze(schedule, label, seed=seed, label_counts=counts)
-        if hosts is not None:
+        if (hosts := networks[schedule.nodes]) is not None:
             report = report.having(prediction=predict(schedule, hosts, network.model_size or "", report=report))
         reports.append(_with_loss(report, loss))
     _print(reports, schedules, json, everything)
@@ -168,12 +170,6 @@ def _check(
         raise CheckError("\n".join(unmet))
 
 
-def _nodes_of_links(network: NetworkOptions, without: str | None) -> int | None:
-    """Return the number of nodes in a links file. With lost nodes, the file describes only the survivors."""
-    hosts = network.read(None) if network.links and without is None else None
-    return None if hosts is None else hosts.nodes
-
-
 def _survivors(
     schedule: topokit.Schedule, without: str | None, required: list[Property]
 ) -> tuple[topokit.Schedule, NodeLoss | None]:
@@ -184,7 +180,14 @@ def _survivors(
 
     if without is None:
         return schedule, None
-    left = Survivors(schedule, [_node_number(schedule, word.strip()) for word in without.split(",")])
+    lost = [_node_number(schedule, word.strip()) for word in without.split(",")]
+    if schedule.mixing != "doubly-stochastic" and schedule.copies == 1 and set(lost) < set(range(schedule.nodes)):
+        loss = NodeLoss.between(schedule, None, lost)
+        error = CheckError if Property.connected in required and not loss.connected else InputError
+        raise error(
+            f"{loss.sentence()}; new weights need doubly stochastic rounds, but {schedule.name} is {schedule.mixing}"
+        )
+    left = Survivors(schedule, lost)
     if schedule.trees is not None:  # trees are redesigned for the remaining nodes
         after = trees_among(schedule, list(left.living))
     elif Property.connected in required and len(left.parts()) > 1:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from dataclasses import replace
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import topokit
@@ -132,6 +133,7 @@ def _prepared(links: Links, options: DesignOptions, network: Network | None) -> 
     graph.name = links.name
     if options.learn or options.topology:
         out.notes(str(options.graph), graph.graph["notes"])
+        links = replace(links, graph=graph, rounds=())
     elif links.rounds and network is not None:
         refuse(str(options.network.given), "designing for a network needs one graph, but these links change by round")
     return links if network is None else replace(links, graph=graph_by_name(graph, network))
@@ -148,7 +150,7 @@ def _report_on_terminal(schedule: Schedule, options: DesignOptions, ranking: Rec
         schedule.save(options.out)  # first, so that Ctrl-C during the analysis below does not lose it
     if ranking is not None:
         show_ranking(ranking, options.everything)
-        _note_best_gossip(ranking)
+        _note_best_gossip(ranking, options)
         advise_placing(schedule, options)
     else:
         metrics = dict(topokit.analyze(schedule).lines()) if options.everything else {}
@@ -172,7 +174,7 @@ def _report(schedule: Schedule, options: DesignOptions, ranking: Recommendation 
     """Print the result, and write the schedule."""
     if ranking is not None:
         print_ranking(ranking, options)
-        _note_best_gossip(ranking)
+        _note_best_gossip(ranking, options)
         advise_placing(schedule, options)
     if options.json:
         out.json(_facts(schedule, options.out, ranking), indent=2)
@@ -186,7 +188,7 @@ def _report(schedule: Schedule, options: DesignOptions, ranking: Recommendation 
         return
     out.note("no file was written: add -o FILE to save the schedule")
     if ranking is not None:
-        out.advise("to create the best schedule directly, run", _command(ranking.candidates[0]))
+        out.advise("to create the best schedule directly, run", _command(ranking.candidates[0], options))
 
 
 def _made(nodes: int, options: DesignOptions, links: Links | None, network: Network | None) -> Schedule:
@@ -238,7 +240,7 @@ def _with_failures(schedule: Schedule, options: DesignOptions) -> Schedule:
     return schedule
 
 
-def _note_best_gossip(ranking: Recommendation) -> None:
+def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
     """If trees rank first, note what they do not support, and how to get the best gossip schedule."""
     best, *others = (candidate for candidate in ranking.candidates if candidate.ranked)
     if best.schedule is None or best.schedule.trees is None:
@@ -246,7 +248,16 @@ def _note_best_gossip(ranking: Recommendation) -> None:
     out.note("trees work with the mixers, local-sgd and outer steps, but not with dsgd or `topokit export`")
     gossip = next((candidate for candidate in others if candidate.schedule is not None), None)
     if gossip is not None:
-        out.advise("for the best gossip schedule, run", _command(gossip))
+        # With --place, the ranking omits trees, and no longer depends on the order of the hosts.
+        command = f"{_without_output()} --place -o gossip.json" if options.network.links else _command(gossip, options)
+        out.advise("for the best gossip schedule, run", command)
+
+
+def _without_output() -> str:
+    """Return the running command without its output file."""
+    words = shlex.split(out.command)
+    kept = [word for before, word in pairwise(["", *words]) if not {before, word} & {"-o", "--out"}]
+    return shlex.join(kept)
 
 
 def _check_limits(schedule: Schedule, options: DesignOptions) -> None:
@@ -307,14 +318,14 @@ def _details(schedule: Schedule) -> dict[str, str]:
     return details
 
 
-def _command(best: Candidate) -> str:
+def _command(best: Candidate, options: DesignOptions) -> str:
     """Return the command that designs the best topology by its name, or by the search that found it."""
     from topokit.page.command import design_command
 
     assert best.schedule is not None
-    if best.schedule.trees is not None:
+    if best.schedule.trees is not None or options.place or options.keep:
         return f"{out.command} -o {best.schedule.name}.json"
     if (command := design_command(best.schedule)) is not None:
         return command
-    options = " ".join(f"--{name.replace('_', '-')} {value}" for name, value in best.parameters.items())
-    return f"topokit design --learn --nodes {best.schedule.nodes} {options} -o {best.schedule.name}.json"
+    limits = " ".join(f"--{name.replace('_', '-')} {value}" for name, value in best.parameters.items())
+    return f"topokit design --learn --nodes {best.schedule.nodes} {limits} -o {best.schedule.name}.json"

@@ -12,6 +12,7 @@ import pytest
 from scipy import sparse
 
 import topokit
+from topokit_trainer.runner.launch.command import main
 from topokit_trainer.runner.record.telemetry import read_metrics
 
 from support.commands.quick_commands import leave_unpainted
@@ -182,3 +183,21 @@ def test_a_trace_is_analysed_plotted_and_trained_in_processes_as_in_simulation(r
         simulated, real = ([row[key] for row in read_metrics(Path(folder))] for folder in ("simulated", "ranks"))
         assert len(real) >= 9
         assert real == pytest.approx(simulated, rel=1e-9)
+
+
+def test_a_links_file_is_read_once(run):
+    Path("ping.tsv").write_text("\ta\tb\na\t1ms\t200ms\nb\t200ms\t1ms\n")
+    done = run("analyze", "ring", "star", "--links", "ping.tsv", "--bandwidth", "1Gbit/s", "--model-size", "1GB")
+    assert (done.status, done.stderr.count("read as round trips")) == (0, 1)
+
+
+def test_the_module_for_torchrun_reads_direction_and_failures(tmp_path, monkeypatch, capsys):
+    file = tmp_path / "own.csv"
+    file.write_text(csv("source,target", CYCLE))
+    train = Mock()
+    monkeypatch.setattr(COMMANDS["train"][1], train)
+    assert main([str(file), "--directed", "--link-failures", "0.3", "--node-failures", "0.1"]) == 0
+    ring = np.array(OF_CYCLE[1]) / 12
+    assert train.call_args.args[0] == topokit.with_failures(ring, link_failures=0.3, node_failures=0.1)
+    assert main([str(file)]) == 0
+    assert "read as an undirected edge list" in capsys.readouterr().err

@@ -78,6 +78,7 @@ def test_the_next_steps_say_what_trees_cannot_do(run):
     trees = Schedule.load("trees.json").trees
     command = next(line for line in designed.stderr.splitlines() if line.startswith("for the best gossip"))
     words = shlex.split(command.removeprefix("for the best gossip schedule, run: topokit "))
+    assert words == ["design", *NETWORK, "--place", "-o", "gossip.json"]
     assert run(*words).status == 0
     assert Schedule.load(words[-1]).trees is None
 

@@ -67,3 +67,9 @@ def test_a_links_file_gives_the_number_of_nodes(run, tmp_path):
     assert (
         json.loads(run("analyze", "ring", "--links", "links.csv", "--model-size", "1MB", "--json").stdout)["nodes"] == 4
     )
+
+
+@pytest.mark.parametrize(("node", "status", "verdict"), [(0, 3, "do not connect"), (1, 1, "still connect")])
+def test_connectivity_is_reported_for_weights_that_cannot_be_repaired(run, node, status, verdict):
+    done = run("analyze", "star", "-n", 4, "--weights", "push-sum", "--without", node, "--require", "connected")
+    assert (done.status, verdict in done.stderr) == (status, True)

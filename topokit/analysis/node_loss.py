@@ -39,8 +39,8 @@ class NodeLoss:
     added_links: tuple[tuple[Name, Name], ...]
 
     @classmethod
-    def between(cls, before: Schedule, after: Schedule, lost: Sequence[int]) -> NodeLoss:
-        """Compare a schedule with the schedule of its survivors.
+    def between(cls, before: Schedule, after: Schedule | None, lost: Sequence[int]) -> NodeLoss:
+        """Compare a schedule with the schedule of its survivors, if they have one.
 
         Examples
         --------

@@ -65,8 +65,8 @@ class PushSum(LocalUpdates):
         if lowest[node] < 0.1:
             self._notes = [
                 f"the weight of node {node} falls to {lowest[node]:.2g}, which makes its steps up to "
-                f"{1 / lowest[node]:.0f} times as long; if training diverges, lower --lr or use doubly stochastic "
-                "weights"
+                f"{np.rint(1 / lowest[node]):g} times as long; if training diverges, lower --lr or use doubly "
+                "stochastic weights"
             ]
 
     def prepare(self, nodes: Nodes, step: int) -> None:

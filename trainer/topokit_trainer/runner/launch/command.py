@@ -96,7 +96,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 parsed = argparse.Namespace(**dict.fromkeys(SCHEDULE) | overridden(settings, typed))
             config = config_from_arguments(parsed)
             report = None if parsed.quiet else _report
-            run_schedule(_named(schedule, parsed), config, report, brief=parsed.brief)
+            source = _named(schedule, parsed)
+            if report and isinstance(source, Schedule):
+                _say_how_read(schedule, source)
+            run_schedule(source, config, report, brief=parsed.brief)
         except (TopokitError, RuntimeError) as error:
             return _explain(error)
     except KeyboardInterrupt:
@@ -107,14 +110,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _named(source: str, parsed: argparse.Namespace) -> str | Schedule:
-    """Design the schedule that the options describe, identically on every rank. Without any, return the path."""
+    """Design the schedule that the options describe, identically on every rank."""
     failures = {name: value for name in FAILURES if (value := getattr(parsed, name))}
     if (parsed.nodes, parsed.weights, parsed.directed) == (None, None, None) and not failures:
-        return source
+        with suppress(TopokitError):
+            return as_schedule(source)
+        return source  # `run_schedule` reads it again, so that all ranks raise the error together
     if parsed.nodes is not None and not is_name(source):
         raise InputError("--nodes only applies to a topology name, as in: ring --nodes 8")
     schedule = as_schedule(source, parsed.nodes, weights=parsed.weights, directed=parsed.directed)
     return with_failures(schedule, **failures)
+
+
+def _say_how_read(name: str, schedule: Schedule) -> None:
+    """Print the schedule's notes on rank 0, unless a launcher has printed them."""
+    if os.environ.get("RANK", "0") == "0" and LAUNCHED not in os.environ:
+        for note in schedule.notes:
+            _report(f"{name}: {note}")
 
 
 def _report(line: str) -> None:
