@@ -207,6 +207,17 @@ def momentum_after_a_load():
     return loop.optimizer.state[loop.model.bias]["momentum_buffer"].tolist()
 
 
+def with_low_rate(step, rate):
+    """Return the warnings of a run in which one step has another learning rate."""
+    loop = Loop({"momentum_mixing": "quasi-global", "every": 1})
+    (group,) = loop.optimizer.param_groups
+    loop.train(0, step)
+    group["lr"] = rate
+    loop.train(step, step + 1)
+    group["lr"] = 0.1
+    return said(lambda: loop.train(step + 1, step + 4))
+
+
 def with_sparse_gradients():
     model = nn.Embedding(4, 2, sparse=True)
     optimizer = SGD(model.parameters(), 0.1, momentum=0.9)

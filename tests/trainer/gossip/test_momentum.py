@@ -67,6 +67,7 @@ class TestUnusualLoops:
             options = {"momentum_mixing": mixing, "every": every, "message_dtype": "int8"}
             calls["resumed", mixing] = overlapped.interrupted, options
             calls["uneven", mixing] = overlapped.uneven, options, True
+        calls |= {case: (momentum.with_low_rate, *case) for case in [(3, 1e-9), (0, 1e-9), (3, 0), (3, 0.01)]}
         return run_all(
             3, calls | {"load": (momentum.momentum_after_a_load,), "sparse": (momentum.with_sparse_gradients,)}
         )
@@ -88,6 +89,10 @@ class TestUnusualLoops:
 
     def test_loaded_weights_are_no_step(self, found):
         np.testing.assert_allclose(found["load"], 0, atol=1e-4)
+
+    def test_only_a_return_from_a_tiny_learning_rate_gets_a_warning(self, found):
+        assert all("can diverge" in warning for (warning,) in found[3, 1e-9])
+        assert found[0, 1e-9] == found[3, 0] == found[3, 0.01] == ([], [], [])
 
     def test_sparse_gradients_are_refused(self, found):
         assert all("sparse=False" in error for (error,) in found["sparse"])

@@ -13,6 +13,7 @@ from torch.optim import SGD, Optimizer
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundUnderWay
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.momentum import BUFFER, update_quasi_global_
 from topokit_trainer.common.parameters.rows import StateRows, real_values
 from topokit_trainer.common.ranks.world import World
@@ -21,6 +22,8 @@ from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.mixer.loaded_weights import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
+
+JUMP = 100  # with momentum 0.9, a learning rate that rises by this factor repeats a round's change ten times in a step
 
 
 class MomentumBuffers:
@@ -128,6 +131,7 @@ class QuasiGlobalGroup(GossipGroup):
         self._momentum = StateRows(replica.rows, wide=True)
         self._descent = StateRows(replica.rows, wide=True)  # x - x+ since the last update of the momentum
         self._rates: dict[tuple[int, int], float] = {}  # each group's sum of learning rates since then
+        self._earlier_rates: dict[tuple[int, int], tuple[float, float]] = {}  # its last and its largest such sum
         self._is_stepping = False
         for optimizer in buffers.optimizers:
             before = optimizer.register_step_pre_hook(WeakHook(self._before_step))
@@ -179,8 +183,22 @@ class QuasiGlobalGroup(GossipGroup):
             momenta = [self._momentum.places[p] for p in parameters]
             descents = [self._descent.places[p] for p in parameters]
             update_quasi_global_(momenta, descents, group["momentum"], self._rates.get(key, 0.0))
+            self._warn_of_jump(key)
         zero_each_(self._descent.stacks)
         self._rates = {}
+
+    def _warn_of_jump(self, key: tuple[int, int]) -> None:
+        """Warn if a group's rate jumps back up. The first warm-up is harmless, because the ranks still agree."""
+        if not (rate := self._rates.get(key)):
+            return
+        last, largest = self._earlier_rates.get(key, (rate, rate))
+        self._earlier_rates[key] = rate, max(largest, rate)
+        if min(rate, largest) > JUMP * last:
+            warn(
+                f"the learning rate has risen more than {JUMP}-fold between two rounds. Quasi-global momentum divides "
+                "a round's change by the earlier rate, so the run can diverge; raise the schedule's lowest rate, or "
+                "pass momentum_mixing='mixed'"
+            )
 
     def end_step(self) -> None:
         """Let the optimizer's next step start from the quasi-global momentum."""
