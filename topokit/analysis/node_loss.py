@@ -56,7 +56,7 @@ class NodeLoss:
         parts: dict[int, list[Name]] = {}
         for node, part in zip(living, connected_components(remaining, connection="strong")[1], strict=True):
             parts.setdefault(int(part), []).append(names[node])
-        added = sorted(zip(*(_links(after) > remaining).nonzero(), strict=True))
+        added = [] if after is None else sorted(zip(*(_links(after) > remaining).nonzero(), strict=True))
         return cls(
             tuple(names[node] for node in lost),
             len(parts) == 1,
