@@ -85,9 +85,11 @@ class Schedule:
     unchecked: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        if self.labels is not None and isinstance(self.rule, Cyclic):
+        labels = self.labels
+        # Rounds that already have the labels are not copied, so that they keep what was computed for them.
+        if labels is not None and isinstance(self.rule, Cyclic) and any(W.labels != labels for W in self.rule.rounds):
             labelled = copy(self.rule)
-            labelled.rounds = tuple(replace(W, labels=self.labels) for W in self.rule.rounds)
+            labelled.rounds = tuple(replace(W, labels=labels) for W in self.rule.rounds)
             object.__setattr__(self, "rule", labelled)
 
     def __eq__(self, other: object) -> bool:

@@ -171,3 +171,9 @@ def test_errors_about_one_way_links(read):
         read("0,1,0\n0,0,1\n1,0,0", directed=False)
     with pytest.raises(InputError, match=r"the edge 1 -> 2 lies on no cycle.* such as 2 -> 1"):
         read("sender,receiver\n1,2\n2,3\n3,2")
+
+
+def test_a_long_trace_with_names_is_proved_only_once(monkeypatch):
+    schedule = as_schedule([nx.path_graph("abc")] * 70)
+    monkeypatch.setattr("topokit.analysis.rates.prove_exact_averaging", lambda *_, **__: pytest.fail("proved again"))
+    assert topokit.analyze(schedule).exact_averaging.labels == tuple("abc")
