@@ -182,7 +182,12 @@ class _Request(NamedTuple):
         is_cheap = found.period is not None and self.nodes <= MAX_ALL_FAILING
         if not is_cheap and leader is not None and cost > HOPELESS * cost_of(leader, self.fewest):
             return replace(unranked, why=f"not measured: it needs {cost:.4g} {self.fewest} even without failures")
-        result = under_failures(Failing(found.schedule.rule, *self.failures, self.seed))
+        rule = Failing(found.schedule.rule, *self.failures, self.seed)
+        result = under_failures(rule, rough=True)
+        if result.method == "simulated" and result.rounds is not None:
+            least_cost = cost * (result.rounds - (result.margin or 0)) / found.rounds
+            if leader is None or least_cost < cost_of(leader, self.fewest):  # only a possible winner needs all runs
+                result = under_failures(rule)
         why = f"{result.pace()}; {result.drift_sentence()}" if result.drift else result.pace()
         if result.rounds is None:
             return replace(unranked, why=why, failures=result)

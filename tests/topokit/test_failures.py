@@ -173,3 +173,13 @@ def test_the_base_in_a_file_is_checked(change, words):
     content["base"] |= change
     with pytest.raises(ScheduleError, match=words):
         Schedule.loads(json.dumps(content))
+
+
+def test_a_rough_simulation_agrees_with_the_exact_result_within_its_margin(monkeypatch):
+    rule = with_failures("one-peer-exponential", 12, link_failures=0.2).rule
+    exact = under_failures(rule)
+    monkeypatch.setattr("topokit.convergence.failures._exact_limit", lambda _: 0)
+    rough = under_failures(rule, rough=True)
+    assert (exact.method, rough.method) == ("exact", "simulated")
+    assert abs(rough.rounds - exact.rounds) <= rough.margin <= exact.rounds / 5
+    assert rough.drift == pytest.approx(exact.drift, rel=0.25)

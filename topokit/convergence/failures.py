@@ -25,6 +25,7 @@ DIVERGED = 1e30
 MAX_WORK = 3e9  # operations that each method may use, which take a few seconds
 LEAST_ROUNDS = 100  # the exact method is skipped if it cannot afford these rounds, and a simulation always may
 GROUPS = 8  # independent groups of simulated runs; their spread gives the error
+ROUGH_RUNS = 4  # in each group of a rough simulation
 STUDENT = 2.365  # the half-width of a 95% interval from that many groups, in standard errors
 COORDINATES = 8  # of each node's value in a simulated run
 APART = 1 << 24  # periods between the first rounds of two simulated runs, so that they share no draws
@@ -91,8 +92,10 @@ class UnderFailures:
         return f"the mean moves by {about}{self.drift:.2g} times the initial consensus error"
 
 
-def under_failures(rule: Failing) -> UnderFailures:
+def under_failures(rule: Failing, *, rough: bool = False) -> UnderFailures:
     """Compute how many rounds a schedule with failures needs, and how far its mean drifts.
+
+    A `rough` simulation has fewer runs, and therefore a wider margin.
 
     Examples
     --------
@@ -108,7 +111,8 @@ def under_failures(rule: Failing) -> UnderFailures:
             return replace(found, without_failures=_computed(Failing(rule.base, 0, 0, 0), exact).rounds)
         if found.diverges or simulated < 2 * exact:
             return found
-    return _simulated(rule, simulated)
+    size = _runs_per_group(rule)
+    return _simulated(rule, simulated, min(size, ROUGH_RUNS) if rough else size)
 
 
 def gap_under_failures(rule: Failing, found: UnderFailures) -> float:
@@ -181,9 +185,9 @@ def _simulated_limit(rule: Failing) -> int:
     return max(LEAST_ROUNDS, int(MAX_WORK / (work * GROUPS * _runs_per_group(rule))))
 
 
-def _simulated(rule: Failing, limit: int) -> UnderFailures:
+def _simulated(rule: Failing, limit: int, size: int) -> UnderFailures:
     found = UnderFailures(rule.link_failures, rule.node_failures, "simulated")
-    groups = [_group_errors(rule, group) for group in range(GROUPS)]
+    groups = [_group_errors(rule, group, size) for group in range(GROUPS)]
     for rounds, estimates in enumerate(islice(zip(*groups, strict=True), limit), start=1):
         error = float(np.mean(estimates))
         if error > DIVERGED:
@@ -192,26 +196,28 @@ def _simulated(rule: Failing, limit: int) -> UnderFailures:
             spread = STUDENT * float(np.std(estimates, ddof=1)) / sqrt(GROUPS) / GOAL
             # The error falls about geometrically, which converts its relative uncertainty to rounds.
             margin = ceil(rounds * spread / -log(GOAL))
+            if size < _runs_per_group(rule):
+                margin *= 2  # small groups tend to miss the rare runs with large errors
             if min(estimates) < GOAL**4 and (rule.link_failures or rule.node_failures):
                 margin = max(margin, rounds)  # a whole group averaged exactly, so it missed the failures that matter
-            return replace(found, rounds=rounds, margin=margin, drift=_simulated_drift(rule, rounds))
+            return replace(found, rounds=rounds, margin=margin, drift=_simulated_drift(rule, rounds, size))
     return replace(found, more_than=limit)
 
 
-def _group_errors(rule: Failing, group: int) -> Iterator[float]:
+def _group_errors(rule: Failing, group: int, size: int) -> Iterator[float]:
     """Yield an unbiased estimate of the expected squared error after each round, from one group of runs.
 
     Rare runs with many failures dominate the expectation, and independent runs would miss them. After each round, the
     runs are therefore resampled in proportion to their errors, as in a particle filter.
     """
-    size = _runs_per_group(rule)
     random = np.random.default_rng([rule.seed, group])
     # The last column holds the weights of push-sum, which stay 1 if the rows sum to 1.
     states = np.ones((size, rule.nodes, COORDINATES + 1))
     states[..., :-1] = [_initial_values(rule.nodes, random) for _ in range(size)]
     shares = np.full(size, 1 / size)
     for t in count():
-        states = np.array([_round_of_run(rule, group * size + run, t) @ state for run, state in enumerate(states)])
+        rounds = (_round_of_run(rule, group * size + run, t) for run in range(size))
+        states = np.array([W.operator @ state for W, state in zip(rounds, states, strict=True)])
         sums, weights = states[..., :-1], states[..., -1:]
         values = np.divide(sums, weights, out=np.zeros_like(sums), where=weights != 0)
         squares = rule.nodes * values.var(axis=1).sum(axis=1)
@@ -223,12 +229,12 @@ def _group_errors(rule: Failing, group: int) -> Iterator[float]:
             shares = estimate / size / squares[chosen]
 
 
-def _simulated_drift(rule: Failing, rounds: int) -> float:
+def _simulated_drift(rule: Failing, rounds: int, size: int) -> float:
     """Estimate the drift from independent runs."""
     if rule.mixing != "row-stochastic":
         return 0.0
     squares = []
-    for run in range(GROUPS * ceil(_runs_per_group(rule) / 4)):
+    for run in range(GROUPS * ceil(size / 4)):
         influence = np.full(rule.nodes, 1 / rule.nodes)  # of each node's value on the final mean
         for t in reversed(range(rounds)):
             W = _round_of_run(rule, run, t)
