@@ -83,7 +83,8 @@ def analyze(
     shrinks and how that affects training. With a network (--bandwidth or --links), it also predicts seconds.
 
     The spectral gap is the fraction of the consensus error that a round removes in the worst case (1 - SLEM for one
-    symmetric matrix). If a check fails, the analysis is still printed, and the exit status is 3.
+    symmetric matrix). For other schedules it is an average over many rounds, and a single round or period may remove
+    less. If a check fails, the analysis is still printed, and the exit status is 3.
 
     \b
     More examples:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Literal
 
 from topokit.errors import InputError
-from topokit_cli.options import DIRECTED, NODES, SEED, WEIGHTS, argument, option, parse_rounds
+from topokit_cli.options import DIRECTED, NODES, SEED, WEIGHTS, argument, option, parse_rounds, refuse
 from topokit_cli.output import out
 from topokit_cli.sources import Source, check_direction, noted
 
@@ -17,8 +18,10 @@ def export(
     nodes: int | None = NODES,
     weights: str | None = WEIGHTS,
     directed: bool | None = DIRECTED,
-    to: Literal["csv", "graphml", "node-link", "npz", "sendrecv", "schedule"] = option(..., "--to", "Format to write."),
-    output: str = option(..., "--out -o", "File to write; '-' for stdout.", "FILE"),
+    to: Literal["csv", "graphml", "node-link", "npz", "sendrecv", "schedule"] | None = option(
+        None, "--to", "Format to write; default: by the suffix .csv, .graphml or .npz."
+    ),
+    output: str = option("-", "--out -o", "File to write; '-' for stdout.", "FILE"),
     rounds: str | None = option(
         None,
         "--rounds",
@@ -54,9 +57,14 @@ def export(
       topokit export random.json --to schedule --rounds 0:200 -o fixed.json
       topokit export schedule.json --to sendrecv -o - | jq '.rounds[0].nodes[0]'
     """
+    from topokit.schedule.export import FORMATS, render
     from topokit.schedule.export import export as export_schedule
-    from topokit.schedule.export import render
 
+    form = to or Path(output).suffix.lower().removeprefix(".")
+    if to is None and form not in ("csv", "graphml", "npz"):
+        refuse("--to", f"pass one of {', '.join(FORMATS)}")
+    if form == "npz" and output == "-" and out.terminal:
+        refuse("--out", "npz is a binary format: pass a file")
     chosen = parse_rounds(rounds)
     if chosen is not None and len(chosen) > MAX_ROUNDS:
         raise InputError(f"--rounds {rounds} selects {len(chosen)} rounds; at most {MAX_ROUNDS} can be written at once")
@@ -68,13 +76,13 @@ def export(
             "not its trees; for gossip on your links, run `topokit design` with --topology or --learn"
         )
     if output != "-":
-        for path in export_schedule(schedule, to, output, chosen):
+        for path in export_schedule(schedule, form, output, chosen):
             out.note(f"wrote {path}")
         return
-    files = render(schedule, to, chosen)
+    files = render(schedule, form, chosen)
     if len(files) > 1:
         raise InputError(
-            f"{len(files)} rounds need {len(files)} {to} files, but standard output holds only one: select one round, "
-            "such as --rounds 0:1"
+            f"{len(files)} rounds need {len(files)} {form} files, but standard output holds only one: select one "
+            "round, such as --rounds 0:1"
         )
     out.binary(next(iter(files.values())))

@@ -247,6 +247,8 @@ def train(
     To run a sweep, pass several schedules, or comma-separated values for any option. Each combination is one run. The
     table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest validation loss.
 
+    Random topologies and failures are the same for every --seed; `topokit design --seed` draws others.
+
     \b
     More examples:
       topokit train run.toml --lr 0.05 --link-failures 0,0.3

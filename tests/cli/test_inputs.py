@@ -201,3 +201,10 @@ def test_the_module_for_torchrun_reads_direction_and_failures(tmp_path, monkeypa
     assert train.call_args.args[0] == topokit.with_failures(ring, link_failures=0.3, node_failures=0.1)
     assert main([str(file)]) == 0
     assert "read as an undirected edge list" in capsys.readouterr().err
+
+
+def test_export_needs_only_a_format_or_a_suffix(run):
+    pair = ("export", "complete", "-n", 2)
+    assert run(*pair, "-o", "weights.csv").status == 0
+    assert run(*pair, "--to", "csv").stdout == Path("weights.csv").read_text() == "0.5,0.5\n0.5,0.5\n"
+    assert "sendrecv" in run(*pair, "-o", "weights.json").stderr

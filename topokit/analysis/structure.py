@@ -154,7 +154,8 @@ class Structure:
         facts = {self.mixing.replace("-stochastic", " stochastic"): sums, "nonnegative": self.nonnegative}
         facts |= {"symmetric": self.symmetric, "connected": None if self.connected or self.without else False}
         words = (what if holds else f"not {what}" for what, holds in facts.items() if holds is not None)
-        rule = f"{self.weighting}: " if self.weighting else ""
+        repaired = " before the loss, then repaired" if self.without else ""
+        rule = f"{self.weighting}{repaired}: " if self.weighting else ""
         return rule + ", ".join(words).replace("not nonnegative", "some negative")
 
     @property
@@ -166,7 +167,8 @@ class Structure:
     @cached_property
     def _flows(self) -> list[Traffic]:
         if self._random:
-            self._note(f"peers and messages are counted in rounds 0 to {DRAWN - 1}")
+            lost = ", including those of failed links" if isinstance(self._rule, Failing) else ""
+            self._note(f"peers and messages are counted in rounds 0 to {DRAWN - 1}{lost}")
         return [self._rule.traffic(t) for t in range(self.period or DRAWN)]
 
     @cached_property
