@@ -4,9 +4,9 @@
 
 It is meant to take about ten minutes. The report names no host, user or folder.
 
-`bench_virtual` and `bench_mixing` say what the first two tables are. With several GPUs, a training step with
-`GossipMixer` is then timed beside DDP, and from four ranks on beside FSDP2, as in `bench_step`. The last table is the
-memory that a mixer takes, in models.
+One GPU is enough to check and time the Triton kernels (`gpu_codecs`), and for the tables of `bench_virtual` and
+`bench_mixing`. With several GPUs, a training step with topokit's hook and with gossip is then timed beside DDP and its
+hooks, and from four ranks on beside FSDP2, as in `bench_step`. The last table is the memory of a mixer, in models.
 
 ``--device emulated`` uses the emulated CUDA device of the tests and small sizes; its times mean nothing.
 ``--device cpu`` runs only the benchmarks, and measures memory a second time with tensors laid out as on a GPU.
@@ -33,17 +33,21 @@ from xml.etree import ElementTree
 
 import bench_mixing
 import bench_virtual
+import gpu_codecs
 import torch
-from bench_step import ROOT, run_job, table
-from step_variants import DDP, SITES, VARIANTS
+from bench_step import ROOT, join, run_job, table
+from step_models import case_of
+from step_variants import SITES, Loss, Work, measure, variant_of, warmed_up
 
 from support.devices import build
 from support.devices.gpus import GPUS, REAL_GPUS
+from support.gossip.ways import LABELS
 from support.processes.forked_commands import said_by
 from support.processes.ranks import run_ranks
 
 Memory = dict[str, dict[str, tuple[float, float]]]
 PACKAGES = ("topokit", "triton", "torchft", "transformers", "peft", "bitsandbytes", "lightning")
+WAYS = ("local", "ddp", "fp16", "powersgd", "hook", "hook-int4", "mix", "overlap", "overlap-int8")
 NO_CUDA = (
     "this machine or this PyTorch ({version}) has no CUDA. If nvidia-smi shows a GPU, run `{python} -m pip uninstall "
     "torch`, install the build that pytorch.org recommends for the driver's CUDA version with the same pip, and start "
@@ -117,14 +121,38 @@ def print_table(benchmark: Callable[[list[str]], None], options: list[str], is_e
     print(f"```\n{output}```")
 
 
+def print_kernels(device: str, turns: int, is_emulated: bool) -> None:
+    if is_emulated:
+        (rows,) = run_ranks(gpu_codecs.measure, 1, device, 64, turns, gpus=1, timeout=600)
+    else:
+        rows = gpu_codecs.measure(device, gpu_codecs.SIDE, turns)
+    print("| | Triton | same bits as a CPU | ms | ms without Triton |\n| --- | --- | --- | --- | --- |")
+    for row in rows:
+        answers = " | ".join("yes" if answer else "no" for answer in (row.is_fused, row.is_right))
+        print(f"| {row.name} | {answers} | {1e3 * row.seconds:.2f} | {1e3 * row.unfused_seconds:.2f} |")
+    for warning in (warning for row in rows for warning in row.warnings):
+        print(f"\n{anonymous(warning)}")
+    if not all(row.is_right and (row.is_fused or device == "cpu") for row in rows):
+        raise RuntimeError("a kernel cannot be used, or its results differ from the CPU's")
+
+
+def time_steps(kind: str, model: str, turns: int) -> dict[str, list[float]]:
+    """Measure the steps of one model, as a rank."""
+    work = Work(case_of(model), Loss(), join(kind))
+    variants = {LABELS[way]: warmed_up(variant_of(way, work)) for way in WAYS}
+    if torch.distributed.get_world_size() >= 4:
+        variants |= {name: warmed_up(make(work)) for name, make in SITES.items()}
+    return measure(variants, work.loss, 1 if kind == "cuda" and not REAL_GPUS else work.case.steps, turns)
+
+
 def measure_ranks(
     kind: str, processes: int, models: Sequence[str], turns: int, values: int
 ) -> tuple[dict[str, dict[str, list[float]]], Memory]:
     """Give the seconds of steps by model and variant, and the memory of operations by where they are done."""
-    names = ["local", DDP, *(name for name in VARIANTS if name.startswith("GossipMixer"))]
-    names += SITES if processes >= 4 else ()
-    job = {"device": kind, "variants": names, "turns": turns, "late": 0.0}
-    steps = {model: run_job(processes, None, job | {"model": model})["seconds"] for model in models}
+    gpus = processes if kind == "cuda" else 0
+    steps = {
+        model: run_ranks(time_steps, processes, kind, model, turns, timeout=3600, gpus=gpus)[0] for model in models
+    }
     places = {"on a GPU": True} if kind == "cuda" else {"on a CPU": False, "laid out as on a GPU": True}
     memory = {
         place: run_job(2, None, {"device": kind, "values": values, "as_gpu": as_gpu})
@@ -160,6 +188,7 @@ def parts_of(given: argparse.Namespace) -> dict[str, Callable[[], None]]:
     common = ["--device", device, "--turns", str(turns), "--nodes", *nodes]
     parts = {
         "Tests": partial(run_tests, given.tests),
+        "Kernels": partial(print_kernels, device, turns, is_emulated),
         "Virtual nodes": partial(print_table, bench_virtual.main, [*common, "--batches", "32"], is_emulated),
         "Mixing": partial(print_table, bench_mixing.main, common, is_emulated),
         "Ranks": partial(print_ranks, kind, processes, models, turns, values),

@@ -70,13 +70,16 @@ def test_the_gpu_report_says_that_its_device_is_emulated(capsys):
     assert status == 0, report
     for part in ("devices are emulated", "1 passed, 0 failed", "### Virtual nodes", "| DDP |", "| `mix()` | 2.0 |"):
         assert part in report
+    assert report.count("| yes | yes |") == 6
+    for way in ("PowerSGD", "hook, 4 bits", "gossip, 8 bits"):
+        assert way in report
 
 
 @pytest.mark.slow
 @pytest.mark.dist
 def test_ranks_measure_their_memory():
     steps, memory = bench_gpu.measure_ranks("cpu", 2, ["mlp-8"], turns=1, values=4_000_000)
-    assert list(steps["mlp-8"]) == ["local", "DDP", "GossipMixer, mix", "GossipMixer, start and finish"]
+    assert list(steps["mlp-8"]) == [bench_gpu.LABELS[way] for way in bench_gpu.WAYS]
     kept = {place: [models for models, _ in operations.values()] for place, operations in memory.items()}
     assert kept["on a CPU"] == pytest.approx([0, 0, 0, 0, 2], abs=0.3), "slow weights and momentum of outer steps"
     # A row, and what a peer sends. Outer steps receive in blocks, so they keep a row, slow weights and momentum.

@@ -1,0 +1,96 @@
+"""Check each Triton kernel against the CPU on one device, and time it beside PyTorch's operations. Nothing is sent."""
+
+from collections.abc import Callable
+from itertools import product
+from statistics import median
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from topokit import design
+from topokit_trainer.common.compression import four_bits
+from topokit_trainer.common.compression.four_bits.layout import Batch, Run, message_bytes, tiles_of
+from topokit_trainer.common.mixing.operators import gpu_kernel
+from topokit_trainer.common.mixing.rounding import Int8
+from topokit_trainer.common.mixing.rounds import plan_round
+from topokit_trainer.common.timing import seconds_when_done
+
+from support.devices.triton_kernels import without_triton
+from support.processes.ranks import caught
+
+SIDE = 2560  # of a matrix with 25 MiB of float32
+Prepared = tuple[Callable[[], object], bool]  # a function that changes the matrix, and whether it uses Triton
+
+
+class Row(NamedTuple):
+    name: str
+    is_fused: bool
+    is_right: bool
+    seconds: float
+    unfused_seconds: float
+    warnings: list[str]
+
+
+def mixing(matrix: Tensor) -> Prepared:
+    x = matrix.view(1, -1)
+    plan = plan_round(design("complete", 2).round(0), 0, 2)
+    received = x.flip(1)
+    return lambda: plan.mix_(x, received), gpu_kernel(x.device) is not None
+
+
+def in_8_bits(matrix: Tensor) -> Prepared:
+    x = matrix.view(1, -1)
+    plan = plan_round(design("complete", 2).round(0), 0, 2)
+    rounding = Int8(x, [])
+    received = rounding.encode(x.flip(1))
+    return lambda: rounding.mix_(plan, x, received, rounding.encode(x)), rounding._gpu_kernels is not None
+
+
+def in_4_bits(matrix: Tensor) -> Prepared:
+    x = matrix.view(-1)
+    kernels = four_bits.kernels_for(x.device, x.dtype)
+    tiles = tiles_of([tuple(matrix.shape)])
+    batch = Batch([Run(tiles, 0)], x.device)
+    errors = torch.zeros_like(x, dtype=torch.float32)
+    messages = x.new_empty(int(message_bytes(tiles).sum()), dtype=torch.uint8)
+
+    def round_trip() -> None:
+        kernels.encode(x, errors, messages, batch)
+        kernels.decode(x, messages, batch, 1.0)
+
+    return round_trip, x.is_cuda and kernels is not four_bits.operations
+
+
+CODECS = {"mix": mixing, "encode and mix 8 bits": in_8_bits, "encode and decode 4 bits": in_4_bits}
+
+
+def _run(prepare: Callable[[Tensor], Prepared], matrix: Tensor, device: str, turns: int) -> tuple[Tensor, bool, float]:
+    """Return the result of the first call, whether it has used Triton, and the seconds of a later call."""
+    x = matrix.to(device, copy=True)
+    call, is_fused = prepare(x)
+    call()
+    result = x.to("cpu", copy=True)
+    seconds = []
+    with torch.cuda.device_of(x):
+        for _ in range(turns):
+            start = seconds_when_done()
+            call()
+            seconds.append(seconds_when_done() - start)
+    return result, is_fused, median(seconds)
+
+
+def measure(device: str, side: int, turns: int) -> list[Row]:
+    matrix = torch.randn((side, side), generator=torch.Generator().manual_seed(0))
+    matrix[::7, 0] = -1e4
+    matrix[1] = 0
+    rows = []
+    for (name, prepare), dtype in product(CODECS.items(), ("float32", "bfloat16")):
+        values = matrix.to(getattr(torch, dtype))
+        expected, _, _ = _run(prepare, values, "cpu", 1)
+        (found, is_fused, seconds), warnings = caught(_run, prepare, values, device, turns)
+        with without_triton():
+            unfused, _, unfused_seconds = _run(prepare, values, device, turns)
+        is_right = torch.equal(found, expected) and torch.equal(unfused, expected)
+        rows.append(Row(f"{name}, {side} x {side} {dtype}", is_fused, is_right, seconds, unfused_seconds, warnings))
+    return rows
