@@ -1,6 +1,7 @@
 """Triton's kernels without a GPU: in its interpreter on the emulated device, and compiled for real GPUs.
 
-The interpreter takes some milliseconds for each program, so inputs must be small.
+The interpreter takes some milliseconds for each program, so inputs must be small. Only for mixing, which many tests do
+with larger models, the CPU's kernel stands in above `MOST_INTERPRETED` values.
 """
 
 import os
@@ -19,11 +20,13 @@ import torch
 from torch import Tensor
 
 from topokit_trainer.common import fused
+from topokit_trainer.common.mixing.operators import MixingOperator
 
 from support.devices import build
 from support.devices.runtime import extent, host_view, library, use
 
 HAS_TRITON = find_spec("triton") is not None
+MOST_INTERPRETED = 1 << 13
 ARCHITECTURES = (80, 90)
 # PTX instructions that round differently from PyTorch's separate operations on a CPU.
 INEXACT = re.compile(r"\b(?:fma\.\w+\.f\d+|div\.full|\w+\.approx|\w+(?:\.\w+)?\.ftz)\b")
@@ -105,6 +108,19 @@ def interpret() -> None:
     interpreter.GridExecutor._restore_args_dev = lambda *_: None
     interpreter._convert_float = _convert_bfloat16
     interpreter.ReduceOps.min_max = _reduce_without_warnings(interpreter.ReduceOps.min_max)
+    mixing = import_module("topokit_trainer.common.mixing.gpu_kernel")
+    mixing.mix_columns = partial(_mix_columns, mixing.mix_columns)
+
+
+def _mix_columns(interpreted, x: Tensor, received: Tensor, out: Tensor, edges) -> None:
+    if x.numel() <= MOST_INTERPRETED:
+        interpreted(x, received, out, edges)
+        return
+    assert {tensor.device for tensor in (x, received, *edges)} == {out.device}
+    use("_change_of_rows", [x, received, *edges], [out])
+    operator = MixingOperator(len(x), *(host_view(part).numpy() for part in edges))
+    host_view(out).copy_(operator.correction(host_view(x), host_view(received)))
+    library().count_launch(b"_change_of_rows", x.nbytes + len(edges[1]) * x[0].nbytes + out.nbytes)
 
 
 def _convert_bfloat16(values, source, target, rounding):

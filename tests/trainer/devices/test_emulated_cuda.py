@@ -67,6 +67,16 @@ def test_launches_synchronizations_and_memory_are_counted():
     assert counts.launches == {"add_": 1, "_foreach_mul_": 2, "neg_": 4, "copy_": 1}
     assert not counts.synchronizations
     with counted() as counts:
+        y = x + x  # two reads and a write
+        y.mul_(x[:1].expand_as(x))
+        y.copy_(x)
+    assert counts.passes(x.nbytes) == pytest.approx(1.5 + 1.005 + 1)
+    repeats = torch.ones(3, dtype=torch.int64, device="cuda")
+    for size, waits in ((3, 0), (None, 1)):
+        with counted() as counts:
+            torch.repeat_interleave(repeats, output_size=size)
+        assert counts.synchronizations.total() == waits
+    with counted() as counts:
         x[0, 0].item()
         x[x > 0]
         x.cpu().cuda()
