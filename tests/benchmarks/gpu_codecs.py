@@ -56,8 +56,11 @@ def in_4_bits(matrix: Tensor) -> Prepared:
     messages = x.new_empty(int(message_bytes(tiles).sum()), dtype=torch.uint8)
 
     def round_trip() -> None:
-        kernels.encode(x, errors, messages, batch)
-        kernels.decode(x, messages, batch, 1.0)
+        values = x.float() if x.is_cpu else x  # numba has no bfloat16
+        kernels.encode(values, errors, messages, batch)
+        kernels.decode(values, messages, batch, 1.0)
+        if values is not x:
+            x.copy_(values)
 
     return round_trip, x.is_cuda and kernels is not four_bits.operations
 

@@ -42,7 +42,7 @@ def _is_plainly_finite(stack: Tensor) -> bool:
 
 def _finite_rows_of(stack: Tensor) -> Tensor:
     if stack.is_cpu:  # aminmax runs at memory speed over a whole tensor, but not with `dim`
-        low, high = torch.stack([torch.stack(row.aminmax()) for row in stack]).split(1, dim=1)
+        low, high = torch.stack([torch.stack(row.aminmax()) for row in stack]).chunk(2, dim=1)
     else:
         low, high = stack.aminmax(dim=1, keepdim=True)
     return (low > -torch.inf) & (high < torch.inf)

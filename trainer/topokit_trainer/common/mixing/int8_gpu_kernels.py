@@ -26,18 +26,18 @@ OF_LARGEST = tl.constexpr(int8_grids.OF_LARGEST)
 OF_LARGEST_SMALL = tl.constexpr(int8_grids.OF_LARGEST_SMALL)
 
 
-@triton.jit  # type: ignore[untyped-decorator]
+@triton.jit
 def _rounded(x):  # type: ignore[no-untyped-def]
     """Round to the nearest integer, and ties to even. Near 1.5 * 2**23, float32 has only integers."""
     return (x + 12582912.0) - 12582912.0
 
 
-@triton.jit  # type: ignore[untyped-decorator]
+@triton.jit
 def _inverse(x):  # type: ignore[no-untyped-def]
     return tl.div_rn(tl.full(x.shape, 1.0, tl.float32), x)  # Triton's `/` is approximate
 
 
-@triton.jit  # type: ignore[untyped-decorator]
+@triton.jit
 def _tile(bounds, buckets):  # type: ignore[no-untyped-def]
     """Return this program's row, its buckets of shape (TILE, 1), their columns, and which of these exist."""
     program = tl.program_id(0).to(tl.int64)
@@ -49,12 +49,12 @@ def _tile(bounds, buckets):  # type: ignore[no-untyped-def]
     return program // tiles, bucket, column, column < stop
 
 
-@triton.jit  # type: ignore[untyped-decorator]
+@triton.jit
 def _codes_of(message, buckets):  # type: ignore[no-untyped-def]
     return (message + 2 * buckets).to(tl.pointer_type(tl.uint8))
 
 
-@triton.jit  # type: ignore[untyped-decorator]
+@triton.jit
 def _encode_int8(stack, row_stride, column_stride, messages, length, bounds, buckets):  # type: ignore[no-untyped-def]
     row, bucket, column, inside = _tile(bounds, buckets)
     x = tl.load(stack + row * row_stride + column * column_stride, mask=inside, other=0.0).to(tl.float32)
@@ -87,7 +87,7 @@ def _encode_int8(stack, row_stride, column_stride, messages, length, bounds, buc
     tl.store(_codes_of(message, buckets) + column, codes.to(tl.int32).to(tl.uint8), mask=inside)
 
 
-@triton.jit  # type: ignore[untyped-decorator]
+@triton.jit
 def _decoded(message, buckets, bucket, column, inside):  # type: ignore[no-untyped-def]
     step = tl.load(message + 2 * bucket, mask=bucket < buckets, other=0.0)
     second = tl.load(message + 2 * bucket + 1, mask=bucket < buckets, other=0.0)

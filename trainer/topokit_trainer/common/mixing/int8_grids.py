@@ -59,7 +59,7 @@ def encode_buckets(x: Tensor, is_padding: Tensor) -> tuple[Tensor, Tensor]:
 
 def values_of_codes(headers: Tensor) -> Tensor:
     """Return the values of all 256 codes for each header along the last axis."""
-    step, second = headers.split(1, dim=-1)
+    step, second = headers.chunk(2, dim=-1)
     is_split = step < 0
     codes = torch.arange(256, dtype=torch.float32, device=headers.device)
     values = (codes + second.masked_fill(is_split, -OUTLIER_ZERO)).mul_(step.abs())

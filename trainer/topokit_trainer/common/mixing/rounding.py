@@ -160,7 +160,7 @@ class Int8(Rounding):
         codes.copy_(padded_codes.flatten(1).index_select(1, places))
 
     def _bounds_of(self, block: Block) -> Tensor:
-        return (self._bounds[block.buckets.start : block.buckets.stop + 1] - block.columns.start).int()
+        return self._bounds[block.buckets.start : block.buckets.stop + 1].sub(block.columns.start).int()
 
     def _bucket_of_columns(self, block: Block) -> Tensor:
         # Without `output_size`, the host would wait for the device.
