@@ -90,6 +90,17 @@ def test_rows_follow_the_memory_format():
     assert layout.matrices_of(torch.empty(8, 64, 3, 3, memory_format=torch.channels_last)) == [(72, 64)]
 
 
+def test_pytorch_pads_only_some_tiles_at_a_time_with_the_same_bits():
+    x = awkward_values()[0]
+    expected = results_of(operations, x)
+    with (
+        mock.patch.object(layout, "MOST_PADDED", 2),
+        mock.patch.object(operations, "_steps", wraps=operations._steps) as steps,
+    ):
+        assert_same(results_of(operations, x), expected)
+    assert max(call.args[0].numel() for call in steps.call_args_list) == 2
+
+
 def test_numba_gives_the_bits_of_pytorch():
     for x in awkward_values():
         assert_same(results_of(cpu_kernels, x), results_of(operations, x))

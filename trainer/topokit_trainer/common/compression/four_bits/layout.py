@@ -31,6 +31,7 @@ UNIT_BYTES = 4
 POSITION, SOURCES = 4, 5  # the further columns of `Batch.table`
 TINY = 2.0**-120  # replaces a smaller c_j, whose inverse could overflow
 THIN, LARGE = 8, 1 << 16  # a side and a number of values; see `matrices_of`
+MOST_PADDED = 12_000  # tiles at a time in `operations`, where even a thin one takes 130 kB of temporary memory
 
 # Zero, and the 255 largest numbers up to 1 that have three bits of mantissa. They span a factor of 4e9.
 TOP_SCALE, SCALE_SHIFT = 255, 20
@@ -119,6 +120,7 @@ class Run(NamedTuple):
 class Padding(NamedTuple):
     """Indices with which PyTorch's operations treat all tiles as whole ones, by repeating their last row and column."""
 
+    table: Tensor  # a part of `Batch.table`
     rows: Tensor
     columns: Tensor
     header: Tensor  # the offsets of the unit and the scales in the message
@@ -148,23 +150,29 @@ class Batch:
         self.table = to_device(torch.from_numpy(np.vstack(tables)).contiguous(), device)
 
     @cached_property
-    def padding(self) -> Padding:
-        """The indices for `operations`. As bytes, they take 3 % of the memory of the values."""
-        heights, widths = self.table[:, 2:POSITION].byte().split(1, dim=1)
-        steps = torch.arange(SIDE, dtype=torch.uint8, device=self.table.device)
-        rows = steps.minimum(heights - 1)
-        row_bytes = (widths + 1) // 2
-        pairs = steps[: SIDE // 2].minimum(row_bytes - 1)
-        has_second = (2 * pairs + 1 < widths).byte()
-        columns = torch.stack([2 * pairs, 2 * pairs + has_second], dim=2).flatten(1)
-        scales = torch.cat([columns, widths + rows, widths + heights + rows], dim=1)
-        return Padding(
-            rows=rows[:, :, None],
-            columns=columns[:, None],
-            header=torch.cat([steps[:UNIT_BYTES].expand(len(rows), -1), UNIT_BYTES + scales], dim=1),
-            first_code=(UNIT_BYTES + widths + 2 * heights)[:, None],
-            row_bytes=row_bytes[:, None],
-            pairs=pairs[:, None],
-            high=16 * has_second[:, None],
-            shifts=(columns % 2 * 4).view(-1, 1, SIDE // 2, 2),
-        )
+    def paddings(self) -> list[Padding]:
+        """The indices for `operations`, in parts. As bytes, they take 3 % of the memory of whole tiles."""
+        sources = max(self.table.shape[1] - SOURCES, 1)
+        return [_padding_of(part) for part in self.table.split(max(MOST_PADDED // sources, 1))]
+
+
+def _padding_of(table: Tensor) -> Padding:
+    heights, widths = table[:, 2:POSITION].byte().split(1, dim=1)
+    steps = torch.arange(SIDE, dtype=torch.uint8, device=table.device)
+    rows = steps.minimum(heights - 1)
+    row_bytes = (widths + 1) // 2
+    pairs = steps[: SIDE // 2].minimum(row_bytes - 1)
+    has_second = (2 * pairs + 1 < widths).byte()
+    columns = torch.stack([2 * pairs, 2 * pairs + has_second], dim=2).flatten(1)
+    scales = torch.cat([columns, widths + rows, widths + heights + rows], dim=1)
+    return Padding(
+        table=table,
+        rows=rows[:, :, None],
+        columns=columns[:, None],
+        header=torch.cat([steps[:UNIT_BYTES].expand(len(rows), -1), UNIT_BYTES + scales], dim=1),
+        first_code=(UNIT_BYTES + widths + 2 * heights)[:, None],
+        row_bytes=row_bytes[:, None],
+        pairs=pairs[:, None],
+        high=16 * has_second[:, None],
+        shifts=(columns % 2 * 4).view(-1, 1, SIDE // 2, 2),
+    )

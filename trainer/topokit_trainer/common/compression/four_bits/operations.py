@@ -1,4 +1,4 @@
-"""The 4-bit codec in PyTorch's operations, for devices without its kernels. Each operation covers all tiles."""
+"""The 4-bit codec in PyTorch's operations, for devices without its kernels. Each operation covers many tiles."""
 
 from __future__ import annotations
 
@@ -23,10 +23,14 @@ from topokit_trainer.common.compression.four_bits.layout import (
 
 def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: Batch) -> None:
     """Write the message of the sum of each tile's values and sources, and update the tile's errors."""
-    padding = batch.padding
-    places = _places_of_values(batch)
+    for padding in batch.paddings:
+        _encode_part(values, errors, messages, padding)
+
+
+def _encode_part(values: Tensor, errors: Tensor, messages: Tensor, padding: Padding) -> None:
+    places = _places_of_values(padding)
     x = values[places].float()
-    sources = batch.table.T[SOURCES:, :, None]
+    sources = padding.table.T[SOURCES:, :, None]
     if len(sources):
         for source in _read(messages, sources, padding, 1.0).masked_fill_(sources[..., None] < 0, 0):
             x += source  # sum() would leave the order to the device
@@ -37,15 +41,16 @@ def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: Batch) -> No
     levels = (x / steps).nan_to_num_().clamp_(-LEVELS, LEVELS).round_()
     errors[places] = x.sub_(steps.mul_(levels)).nan_to_num_(0, 0, 0)
     codes = levels.add_(ZERO_CODE).byte()
-    positions = batch.table[:, POSITION, None]
+    positions = padding.table[:, POSITION, None]
     messages[positions + padding.header] = torch.cat([units.view(torch.uint8), scales.byte()], dim=1)
     messages[_places_of_codes(positions, padding)] = codes[..., ::2].addcmul(codes[..., 1::2], padding.high)
 
 
 def decode(values: Tensor, messages: Tensor, batch: Batch, factor: float) -> None:
     """Replace each tile's values by `factor` times those of its message."""
-    decoded = _read(messages, batch.table[:, POSITION, None], batch.padding, factor)
-    values[_places_of_values(batch)] = decoded.to(values.dtype)
+    for padding in batch.paddings:
+        decoded = _read(messages, padding.table[:, POSITION, None], padding, factor)
+        values[_places_of_values(padding)] = decoded.to(values.dtype)
 
 
 def _measure(sizes: Tensor) -> tuple[Tensor, Tensor]:
@@ -73,9 +78,9 @@ def _read(messages: Tensor, positions: Tensor, padding: Padding, factor: float) 
     return _steps(units, header[..., UNIT_BYTES:].long()).mul_(levels)
 
 
-def _places_of_values(batch: Batch) -> Tensor:
-    starts, strides = batch.table.T[:2, :, None, None]
-    return torch.addcmul(starts, strides, batch.padding.rows) + batch.padding.columns
+def _places_of_values(padding: Padding) -> Tensor:
+    starts, strides = padding.table.T[:2, :, None, None]
+    return torch.addcmul(starts, strides, padding.rows) + padding.columns
 
 
 def _places_of_codes(positions: Tensor, padding: Padding) -> Tensor:
