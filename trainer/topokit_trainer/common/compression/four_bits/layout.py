@@ -153,7 +153,7 @@ class Batch:
     def paddings(self) -> list[Padding]:
         """The indices for `operations`, in parts. As bytes, they take 3 % of the memory of whole tiles."""
         sources = max(self.table.shape[1] - SOURCES, 1)
-        return [_padding_of(part) for part in self.table.split(max(MOST_PADDED // sources, 1))]
+        return [_padding_of(part) for part in torch.split(self.table, max(MOST_PADDED // sources, 1))]
 
 
 def _padding_of(table: Tensor) -> Padding:
