@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import replace
 from math import isfinite
+from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
 import topokit
@@ -184,6 +185,23 @@ def _means(values: dict[str, list[Any]]) -> dict[str, float]:
     return {name: mean for name, mean in means.items() if isfinite(mean)}
 
 
+def doubt_about_lead(leaders: list[list[Any]]) -> str:
+    """Return a sentence if the means of the two best methods differ by less than a standard deviation over seeds.
+
+    Examples
+    --------
+    >>> doubt_about_lead([[0.3, 0.4], [0.3, 0.38]])
+    ' The two best do not differ beyond their spread over the seeds.'
+    >>> doubt_about_lead([[0.8, 0.9], [0.3, 0.4]]), doubt_about_lead([[0.4], [0.39]])
+    ('', '')
+    """
+    seeds = [[value for value in values if is_number(value) and isfinite(value)] for values in leaders]
+    if len(seeds) < 2 or min(map(len, seeds)) < 2:
+        return ""
+    is_close = abs(fmean(seeds[0]) - fmean(seeds[1])) < max(map(stdev, seeds))
+    return " The two best do not differ beyond their spread over the seeds." if is_close else ""
+
+
 def show_runs(runs: Runs, everything: bool, columns: list[str] | None = None) -> None:
     """Print the table of training runs. A terminal gets the best run first, and then the main columns."""
     from topokit_trainer.runner.record.telemetry import quality_of
@@ -193,8 +211,11 @@ def show_runs(runs: Runs, everything: bool, columns: list[str] | None = None) ->
         out.table(headings, rows)
         return
     quality = quality_of(run.rows[-1] for run in runs.records)
-    if scores := _means({name: [run.rows[-1].get(quality) for run in own] for name, own in runs.methods.items()}):
-        out.answer(winner(scores, f"test {quality}", "highest" if quality == "accuracy" else "lowest") + ".\n")
+    finals = {name: [run.rows[-1].get(quality) for run in own] for name, own in runs.methods.items()}
+    if scores := _means(finals):
+        best = winner(scores, f"test {quality}", "highest" if quality == "accuracy" else "lowest")
+        leaders = sorted(scores, key=scores.__getitem__, reverse=quality == "accuracy")[:2]
+        out.answer(f"{best}.{doubt_about_lead([finals[name] for name in leaders])}\n")
     if everything or columns:
         out.table(headings, rows)
         return

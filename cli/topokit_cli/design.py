@@ -323,7 +323,7 @@ def _command(best: Candidate, options: DesignOptions) -> str:
     from topokit.page.command import design_command
 
     assert best.schedule is not None
-    if best.schedule.trees is not None or options.place or options.keep:
+    if best.schedule.trees is not None or options.place or options.keep or options.network.avoid:
         return f"{out.command} -o {best.schedule.name}.json"
     if (command := design_command(best.schedule)) is not None:
         return command

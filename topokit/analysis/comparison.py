@@ -218,8 +218,10 @@ def _failure_grid(link_failures: Any, node_failures: Any) -> list[dict[str, Any]
 
 
 def _labelled(what: Any) -> list[tuple[str | None, Comparable]]:
-    """Return the items to compare as (label, item) pairs. The label is None unless the user passed a mapping."""
-    if isinstance(what, str | nx.Graph) or are_rounds(what) or (not isinstance(what, Mapping) and is_matrix(what)):
+    """Return the items to compare as (label, item) pairs. The label is None if the item's own name will do."""
+    if are_rounds(what):  # the user may have expected one row for each
+        return [(f"sequence of {count(len(what), 'graph')}", what)]
+    if isinstance(what, str | nx.Graph) or (not isinstance(what, Mapping) and is_matrix(what)):
         return [(None, what)]
     if isinstance(what, Mapping):
         return list(what.items())

@@ -30,6 +30,7 @@ from topokit.schedule import Schedule
 if TYPE_CHECKING:
     from topokit.pictures.panel import Panel
 
+MAX_UNFRAMED = 8  # more rounds are hard to tell apart without lines between them
 MAX_EDGES = 300_000  # drawing this many edges takes seconds
 MAX_NAMED = 40  # node names are shown only up to this many nodes
 
@@ -90,6 +91,10 @@ def plot_graph(
         panels = {cell: Panel(cell.axes, drawings[cell.label].layout, cell.side) for cell in cells}
         for cell, panel in panels.items():
             _draw_all_but_mixing(panel, named[cell.label], drawings[cell.label], cell.position)
+            if len(shown[cell.label]) > MAX_UNFRAMED:
+                cell.axes.set_frame_on(True)
+                cell.axes.spines[:].set(visible=True, color="0.8", linewidth=0.6)
+                cell.axes.spines[["top", "bottom"]].set_visible(False)  # they would cross the names of nodes
         mixing = [cell for cell in cells if drawings[cell.label].edges]
         _draw_mixing({panels[cell]: drawings[cell.label].edges[cell.position] for cell in mixing})
         if ax is None and any(drawing.active for drawing in drawings.values()):

@@ -177,3 +177,7 @@ def test_a_long_trace_with_names_is_proved_only_once(monkeypatch):
     schedule = as_schedule([nx.path_graph("abc")] * 70)
     monkeypatch.setattr("topokit.analysis.rates.prove_exact_averaging", lambda *_, **__: pytest.fail("proved again"))
     assert topokit.analyze(schedule).exact_averaging.labels == tuple("abc")
+
+
+def test_a_comparison_says_why_graphs_are_one_row():
+    assert "sequence of 2 graphs" in str(topokit.compare(PAIRS, columns=["gap"]))
