@@ -58,7 +58,7 @@ def test_known_optima_are_found(nodes, degree, second, smallest):
     found = learn(Limits(nodes, max_degree=degree), searches=1 if nodes <= 50 else None)
     assert slem_of(found, nodes, degree) == pytest.approx((second - smallest) / (2 * degree - second - smallest))
     if nodes >= 50:  # the report says where the search started
-        assert "Z_" in found.sentence()
+        assert "Z_" in found.method
 
 
 @pytest.mark.slow
