@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping
+from contextlib import nullcontext
 
 import numpy as np
 
@@ -21,8 +22,11 @@ from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
 from topokit.schedule.given import ONES_ARE_LINKS
 from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
+from topokit.threads import few_threads
 from topokit.trees.proof import prove_trees
 from topokit.weights.optimal.recheck import check_optimality
+
+MANY_ROUNDS = 50  # for fewer, limiting the threads of BLAS takes longer than they can lose
 
 
 def analyze(
@@ -90,7 +94,9 @@ def analyze(
         trees = prove_trees(what)
     counts = None if label_counts is None else as_label_counts(label_counts)
     disagreement = None if counts is None else data_disagreement(what, counts)
-    figures = Report.of(what.rule, name=name, seed=seed, hash=digest, optimality=optimality, trees=trees).figures()
+    lazy = Report.of(what.rule, name=name, seed=seed, hash=digest, optimality=optimality, trees=trees)
+    with few_threads(what.nodes) if (what.period or 0) > MANY_ROUNDS else nullcontext():
+        figures = lazy.figures()
     if isinstance(rule := what.provenance.get("weights"), str) and rule != "given":
         figures["weighting"] = rule
     figures["disagreement"] = disagreement
