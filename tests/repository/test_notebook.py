@@ -80,7 +80,6 @@ def test_a_schedule_is_taken_by_itself_by_name_and_from_a_file(name, tmp_path):
 @pytest.mark.parametrize(
     ("what", "words"),
     [
-        (nx.to_numpy_array(nx.cycle_graph(4)), "row 0 sums to 2.0, expected 1; this is an adjacency matrix"),
         (design("tree-push-pull", 7), "for push-pull methods"),
         ("ring", "specify the number of nodes"),
         ("rnig", "did you mean 'ring'"),
@@ -90,6 +89,10 @@ def test_a_schedule_is_taken_by_itself_by_name_and_from_a_file(name, tmp_path):
 def test_what_has_no_spectral_gap_is_refused(what, words):
     with pytest.raises(InputError, match=words):
         spectral_gap(what)
+
+
+def test_an_adjacency_matrix_has_the_gap_of_its_graph():
+    assert spectral_gap(nx.to_numpy_array(nx.cycle_graph(4))) == pytest.approx(2 / 3)
 
 
 def test_random_rounds_have_a_spectral_gap():

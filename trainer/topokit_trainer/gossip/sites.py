@@ -22,7 +22,7 @@ from topokit_trainer.common.ranks.raw_bytes import as_bytes, fingerprint
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.exchange import Exchange, Parts, PendingMessages
-from topokit_trainer.common.transport.interface import Arrivals, Receive, Send
+from topokit_trainer.common.transport.interface import Receive, Send
 from topokit_trainer.gossip.ranks import world_of
 from topokit_trainer.mixer.model_tensors import ModelTensors
 
@@ -108,7 +108,7 @@ class SiteTransport(RankTransport):
     def _own_shares(self, receives: Sequence[Receive]) -> list[Receive]:
         return [(peer, ceil(size / self._site.size)) for peer, size in receives]
 
-    def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Arrivals:
+    def start(self, sends: Sequence[Send], receives: Sequence[Receive]) -> Callable[[], list[Tensor]]:
         """Start sending and receiving this rank's shard of each message."""
         site = self._site
         outgoing = [(peer, as_bytes(x)[_share(x.nbytes, site.size, site.rank)]) for peer, x in sends if x is not None]

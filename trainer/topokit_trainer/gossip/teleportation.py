@@ -159,7 +159,7 @@ class TeleportGroup(GossipGroup):
         """Send `tensors` along the route, and return the messages of `sizes` bytes that arrive along it."""
         sends = [(peer, to_device(x, self.world.device)) for peer in route.sends for x in tensors]
         receives = [(peer, size) for peer in route.receives for size in sizes]
-        return cast(list[Tensor], self._transport.start(sends, receives)())
+        return self._transport.start(sends, receives)()
 
     @contextmanager
     def _waiting(self) -> Iterator[None]:
