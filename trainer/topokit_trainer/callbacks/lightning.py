@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.nn.parallel import DistributedDataParallel
 
@@ -90,6 +91,9 @@ class GossipCallback(Callback):
                 f"the strategy is {type(strategy).__name__}; gossip needs the whole model on every rank, as "
                 "with DistributedDataParallel: use strategy='ddp'"
             )
+        if strategy.root_device.type == "cuda":
+            # Lightning lets DDP broadcast the weights on another stream, and does not wait for it.
+            torch.cuda.synchronize(strategy.root_device)
         self._fit.prepare()
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
