@@ -86,7 +86,7 @@ def predicted(cell, seconds=SECONDS):
 
 
 def grid():
-    """Yield the lines of the table in docs/unequal.md."""
+    """Yield the lines of the table in tests/reproductions/results/README.md."""
     yield f"| step | network | {' | '.join(SPEEDS)} |"
     yield "| --- " * (2 + len(SPEEDS)) + "|"
     for step, links in product(WORKS, LINKS):
