@@ -37,43 +37,7 @@ settings.load_profile("seeded")
 
 os.fsync = lambda _: None  # no test cuts the power, and runs would wait for the disk longer than they compute
 
-
-# Tests and doctests whose paths begin like this run in `make test-integrations`, as do those marked `gpu`.
-INTEGRATIONS = (
-    # Other libraries, and the emulated GPU.
-    "tests/trainer/callbacks",
-    "tests/trainer/devices",
-    "trainer/topokit_trainer/callbacks",
-    # Sites, and what they share with fixed ranks: the split batch, outer steps, and the checks of users' scripts.
-    "tests/trainer/common/averaging/test_sparse",
-    "tests/trainer/common/averaging/test_tree",
-    "tests/trainer/common/outer",
-    "tests/trainer/elastic",
-    "tests/trainer/mixer",
-    # DDP, FSDP and fine-tuning.
-    "tests/trainer/ddp",
-    "tests/trainer/gossip/test_fine_tuning",
-    "tests/trainer/gossip/test_odd_models",
-    "tests/trainer/gossip/test_sites",
-    "tests/trainer/gossip/test_unfreezing",
-    # Launchers, lost ranks and firewalls.
-    "tests/trainer/common/ranks",
-    "tests/trainer/runner/launch",
-    "tests/trainer/runner/ranks",
-    # The planner.
-    "tests/cli/test_plan",
-    "tests/topokit/planner",
-    # The manual, its measurements, the wheel, and what earlier releases have stored.
-    "tests/benchmarks",
-    "tests/repository/test_notebook",
-    "tests/repository/test_released",
-    "tests/repository/test_site",
-    "tests/repository/test_snippets",
-    "tests/repository/test_wheel",
-    "tests/reproductions",
-    "tests/trainer/common/test_released",
-    "tests/trainer/compat",
-)
+MARKS_WHOLE_FILE = re.compile(r"^pytestmark = [\[\s\w.,]*pytest\.mark\.integration\b", re.MULTILINE)
 # `make test` does not install these.
 LIBRARIES = re.compile("(?i)accelerate|bitsandbytes|lightning|pandas|peft|tensorboard|transformers|triton|trl")
 
@@ -114,9 +78,12 @@ def pytest_make_collect_report(collector):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Do not import files whose tests would all be deselected."""
-    is_integration = collection_path.relative_to(config.rootpath).as_posix().startswith(INTEGRATIONS)
-    if is_integration and config.option.markexpr.endswith("and not integration"):
+    """Save `make test` the seconds that it takes to import the files of this folder in which it would run nothing."""
+    if not config.option.markexpr.endswith("and not integration") or collection_path.suffix != ".py":
+        return None
+    text = collection_path.read_text(encoding="utf-8")
+    has_tests = collection_path.name.startswith("test_") or ">>>" in text
+    if not has_tests or MARKS_WHOLE_FILE.search(text):
         return True
     return None
 
@@ -124,7 +91,7 @@ def pytest_ignore_collect(collection_path, config):
 @pytest.hookimpl(tryfirst=True)  # before -m selects by markers
 def pytest_collection_modifyitems(items):
     for item in items:
-        if item.nodeid.startswith(INTEGRATIONS) or item.get_closest_marker("gpu"):
+        if item.get_closest_marker("gpu"):
             item.add_marker("integration")
 
 

@@ -4,6 +4,8 @@ import bench_proofs
 import bench_spectral
 import pytest
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", bench_proofs.CASES)

@@ -8,6 +8,8 @@ import pytest
 
 from topokit.errors import InputError
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def schedules():

@@ -11,6 +11,8 @@ from topokit.planner import plan
 
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 
 def test_thirty_networks_are_held_out():
     others = [case.varied(random.Random(0)) for case in CASES]

@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 from bench_search import anneal, best_named, circulant_offsets, main, random_regular, slem
 
+pytestmark = pytest.mark.integration
+
 
 def value_of(graph):
     return slem(len(graph), np.array(graph.edges))

@@ -9,6 +9,8 @@ from support.callbacks.example_script import save_model
 from support.cases.words import VOCABULARY, chain_of_words
 from support.processes.hosts import namespaces_allowed
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.slow
 @pytest.mark.namespaces

@@ -14,6 +14,8 @@ from support.gossip.step_workers import learn, note_pauses
 from support.processes.hosts import namespaces_allowed
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 OWN = [name for name in VARIANTS if name != DECENT_DP]
 
 

@@ -11,6 +11,8 @@ from topokit.network import Network
 
 from support.processes.hosts import Pair, network_hosts
 
+pytestmark = pytest.mark.integration
+
 
 def test_rivals_take_part_where_the_network_has_their_links():
     scene = bench_trees.scenes(None)["missing links"]

@@ -9,6 +9,8 @@ from topokit.planner import split_batch_seconds
 from support.cases.grids import fast_only
 from support.mixer.virtual_sites import VALUES, Links, VirtualRun, Work
 
+pytestmark = pytest.mark.integration
+
 FAST = (Cell("5 s", "LAN", "1:1:1"), *(Cell("5 s", "home", speeds) for speeds in ("1:1:1", "1:0.3", "1:0.02")))
 ONE_BOX = Links((1e11,) * 3, 1e11, 0.0)
 

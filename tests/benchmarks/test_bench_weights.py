@@ -5,6 +5,8 @@ import numpy as np
 import pytest
 from bench_weights import METHODS, bench, build, judge
 
+pytestmark = pytest.mark.integration
+
 
 def test_matrices_are_judged_by_their_entries():
     graph = nx.cycle_graph(4)

@@ -13,6 +13,8 @@ from timing import emulated_hosts, show
 
 from support.devices.gpus import needs_emulator, require
 
+pytestmark = pytest.mark.integration
+
 QUICK = {
     "bench_virtual": ["--nodes", "4", "--batches", "2", "--turns", "1"],
     "bench_mixing": ["--nodes", "8", "--values", "8000", "--turns", "1"],

@@ -7,6 +7,8 @@ import pytest
 
 from support.cases.grids import fast_only
 
+pytestmark = pytest.mark.integration
+
 PAGE = (Path(__file__).parents[2] / "docs" / "planner.md").read_text()
 SECTION = PAGE.partition("## What the planner recommends")[2].partition("\n## ")[0]
 ROWS = [line.strip("| ").split(" | ") for line in SECTION.splitlines() if line.startswith("| ")][2:]

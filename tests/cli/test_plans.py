@@ -32,6 +32,8 @@ from support.gossip.network_workers import weight_after, weights_after_lines
 from support.processes.ranks import in_turn, run_ranks
 from support.released.runs import free_port
 
+pytestmark = pytest.mark.integration
+
 
 def test_plans_with_their_reason_and_commands(run, tmp_path):
     outcome = run("design", "--nodes", 4, "--step-time", "100ms")

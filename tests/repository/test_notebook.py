@@ -15,6 +15,8 @@ from topokit_cli.main import main
 
 from support.commands.quick_commands import leave_unpainted
 
+pytestmark = pytest.mark.integration
+
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 
 

@@ -24,7 +24,7 @@ from support.processes.ranks import run_ranks
 from support.released.runs import RELEASES
 from support.released.surface import entry, options_of, public_names
 
-pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")]
 
 RELEASED = Path(__file__).parents[1] / "data" / "released"
 SURFACES = {release: json.loads((RELEASED / f"surface-{release}.json").read_text()) for release in RELEASES}

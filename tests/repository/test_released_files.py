@@ -25,6 +25,8 @@ from support.released import runs, trainers
 from support.released.resumed import resume_mixer
 from support.released.runs import ELASTIC, FOURTH, MIXERS, RELEASES, RUNS, SCHEDULES, THIRD, cases_of
 
+pytestmark = pytest.mark.integration
+
 # Leaves room for another order of sums. A lost momentum, error feedback or message changes results by 1e-3 or more.
 CLOSE = {"rel": 1e-4, "abs": 1e-5}
 

@@ -32,6 +32,8 @@ from support.callbacks.page_workers import ROUNDS, run_blocks
 from support.commands.quick_commands import build_once, leave_unpainted
 from support.processes.ranks import run_ranks, start_server
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "topokit" / "schedule" / "draws.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)

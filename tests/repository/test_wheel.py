@@ -12,6 +12,8 @@ import pytest
 from hatchling.build import build_editable, build_wheel
 from packaging.requirements import Requirement
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[2]
 PACKAGES = [ROOT / "topokit", ROOT / "trainer" / "topokit_trainer", ROOT / "cli" / "topokit_cli"]
 

@@ -7,6 +7,8 @@ import pytest
 from reproduce_labels import PAGE, RESULTS, Results, stl_fw, table
 from results_page import documented
 
+pytestmark = pytest.mark.integration
+
 COUNTS = np.random.default_rng(0).dirichlet([0.3] * 3, 5)
 
 

@@ -11,6 +11,8 @@ from results_page import documented
 
 from topokit import as_schedule
 
+pytestmark = pytest.mark.integration
+
 DIGITS = {"data": "digits", "model": "mlp", "steps": 4, "eval_every": 2, "nodes": 4}
 
 

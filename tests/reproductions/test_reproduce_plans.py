@@ -27,6 +27,8 @@ from tuned_steps import Counts, best_rate
 
 from topokit.planner.steps import CALIBRATION, EXACT, GOSSIP, ISOTROPY_STEPS, SCALING, Effect
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def results():

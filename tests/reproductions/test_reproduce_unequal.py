@@ -5,6 +5,8 @@ from pathlib import Path
 import pytest
 import reproduce_unequal as unequal
 
+pytestmark = pytest.mark.integration
+
 PAGE = Path(__file__).parents[2] / "docs" / "unequal.md"
 
 

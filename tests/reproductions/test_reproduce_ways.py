@@ -11,6 +11,8 @@ from training_runs import Result, Results
 
 from support.processes.hosts import namespaces_allowed
 
+pytestmark = pytest.mark.integration
+
 
 def with_best_rate(best, tmp_path):
     """Return runs whose loss is the distance from the best rate in doublings, plus their seed."""

@@ -13,6 +13,8 @@ import reproduce_training
 from results_page import documented, run
 from training_runs import FIGURES, Results, Run, load, perceptron, perform
 
+pytestmark = pytest.mark.integration
+
 REPRODUCTIONS = {
     module.__name__.removeprefix("reproduce_"): module.REPRODUCTION for module in (reproduce_training, reproduce_outer)
 }

@@ -12,6 +12,8 @@ from topokit.planner import plan
 from topokit.planner.machines import subsets
 from topokit.planner.steps import FITTED_LENGTH, ISOTROPY_STEPS
 
+pytestmark = pytest.mark.integration
+
 CLEARLY = 1.1  # a simpler plan may win by its margins, which come to 1.06
 HEAD_START = 1 + ISOTROPY_STEPS / FITTED_LENGTH  # what isotropy gains in a short run, and not in an endless one
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))]

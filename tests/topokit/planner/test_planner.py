@@ -21,6 +21,8 @@ from topokit.trees import even_trees, tree_seconds
 
 from support.cases.grids import grid
 
+pytestmark = pytest.mark.integration
+
 TASK = {"message_bytes": "100MB", "step_seconds": "200ms"}
 H15 = {"local_steps": 15}
 

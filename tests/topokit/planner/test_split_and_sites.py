@@ -8,6 +8,8 @@ from topokit.errors import InputError
 from topokit.network import Host, Link, Network
 from topokit.planner import plan, split_batch_seconds
 
+pytestmark = pytest.mark.integration
+
 RUN = {"message_bytes": "10MB", "step_seconds": 1.0, "iterations": 300, "noise_scale": 5, "pass_seconds": 0}
 FAST = {"network": Network.uniform(3, "100Gbit/s"), **RUN}
 HOMES = {"step_seconds": 1.0, "message_bytes": "8MB", "upload": "10Mbit/s", "latency": "30ms"}

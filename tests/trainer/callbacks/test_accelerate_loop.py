@@ -20,7 +20,11 @@ from support.callbacks.accelerate_workers import (
 from support.elastic.sites import lighthouses
 from support.processes.ranks import in_turn, run_ranks
 
-pytestmark = [pytest.mark.dist, pytest.mark.skipif(find_spec("accelerate") is None, reason="needs accelerate")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.dist,
+    pytest.mark.skipif(find_spec("accelerate") is None, reason="needs accelerate"),
+]
 
 
 def on_two_ranks(function, *arguments):

@@ -68,7 +68,7 @@ def story(library, folder):
     return lambda name: [rank[name] for rank in ranks]
 
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 
 def steps_of(job):

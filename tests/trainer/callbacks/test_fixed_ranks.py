@@ -26,7 +26,7 @@ WORKERS = {
     "lightning": ("support.callbacks.lightning_workers", "lightning.pytorch"),
 }
 BLOCKS = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.DOTALL | re.MULTILINE)
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module", params=WORKERS)

@@ -19,6 +19,7 @@ EPOCH = 5  # steps
 STEPS = 3 * EPOCH
 
 pytestmark = [
+    pytest.mark.integration,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not all(map(find_spec, LIBRARIES)), reason=f"needs {', '.join(LIBRARIES)}"),
 ]

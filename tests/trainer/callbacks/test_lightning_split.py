@@ -38,6 +38,7 @@ ON_SITES = ON_BOTH | {f"killed at {step}": Script(killed_at=(1, step)) for step 
 ON_SITES |= {"joins": Script(last_site_joins_at=4)}
 
 pytestmark = [
+    pytest.mark.integration,
     pytest.mark.dist,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not all(map(find_spec, ["lightning", "torchft"])), reason="needs Lightning and torchft"),

@@ -16,7 +16,10 @@ SITE = {"schedule": "tree-packing", "every": 3, "lighthouse": "127.0.0.1:9", "si
 DATA = [{"number": number} for number in range(40)]
 
 slow = pytest.mark.slow
-pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning")  # of the libraries
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning"),  # of the libraries
+]
 
 
 @pytest.fixture(autouse=True)

@@ -14,9 +14,12 @@ from topokit_trainer.callbacks.private_names import TORCH, TRANSFORMERS, TRL, Li
 from support.commands.at_floors import floors_of_extra
 
 ROOT = Path(__file__).parents[3]
-pytestmark = pytest.mark.skipif(
-    not all(map(find_spec, ["transformers", "lightning"])), reason="needs transformers and Lightning"
-)
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(
+        not all(map(find_spec, ["transformers", "lightning"])), reason="needs transformers and Lightning"
+    ),
+]
 
 
 @pytest.fixture

@@ -19,6 +19,7 @@ BLOCKS = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.DOTALL | re.
 MODEL = re.search(r'name = "(.*)"', SCRIPT)[1]
 
 pytestmark = [
+    pytest.mark.integration,
     pytest.mark.slow,
     pytest.mark.dist,
     pytest.mark.timeout(600),

@@ -11,7 +11,7 @@ from support.callbacks.sites import QUIET
 from support.callbacks.split_workers import has_one_group_for_all_runs
 from support.processes.ranks import run_ranks
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore")]
 
 
 def fit(lengths, *, averages=False):

@@ -10,6 +10,8 @@ from support.callbacks.split_workers import EVERY, SAMPLES, STEPS, train_and_res
 from support.mixer.split import expected_weights
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 LOADED = {"transformers": "transformers.trainer", "lightning": "lightning.pytorch"}
 
 

@@ -11,6 +11,7 @@ from support.cases.grids import fast_only
 from support.processes.ranks import run_ranks
 
 pytestmark = [
+    pytest.mark.integration,
     pytest.mark.dist,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not find_spec("transformers"), reason="needs transformers"),

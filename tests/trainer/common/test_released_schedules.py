@@ -14,6 +14,8 @@ from support.cases.problems import blobs, linear, settings
 from support.gossip.released_workers import resume_by_name
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 RELEASED = "sha256:1c0a38b725c11f4932495bedb90c8b379bbeb29e3131a22e52bf2bc7f7a986f6"  # of matcha on 6 nodes
 
 

@@ -10,6 +10,8 @@ from topokit_trainer.elastic.quorum.replay import REPLAY
 
 from support.released import runs
 
+pytestmark = pytest.mark.integration
+
 EACH_PAIR_ONCE = """from,to,bandwidth,latency
 a,b,1Mbit/s,1ms
 a,c,1Gbit/s,2ms

@@ -11,6 +11,8 @@ from topokit.errors import InputError
 
 from support.released import qlora, runs
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_released_checkpoint_is_refused_with_other_codes(tmp_path):
     path = runs.unpack(runs.FOURTH, tmp_path) / "elastic" / "exact.pt"

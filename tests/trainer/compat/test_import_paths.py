@@ -9,6 +9,8 @@ import pytest
 
 from topokit_trainer import compat
 
+pytestmark = pytest.mark.integration
+
 MOVED = {  # each released path, its present path, and one of its public names
     "algorithms": ("runner.algorithms", "Algorithm"),
     "catalog": ("runner.catalog", "ALGORITHMS"),

@@ -8,6 +8,8 @@ from topokit_trainer.compat.formats import current_gossip_state
 from topokit_trainer.mixer.split.plan import Broadcast, SplitPlan
 from topokit_trainer.mixer.split.status import Measurements
 
+pytestmark = pytest.mark.integration
+
 KEPT = {
     "way": "compressed",
     "first": 31,

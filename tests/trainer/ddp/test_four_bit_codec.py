@@ -14,6 +14,8 @@ from support.devices.triton_kernels import compiled, needs_triton
 from support.oracles.four_bits import rounded
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 MATRICES = [(65, 67), (1, 1), (1, 33), (5, 2)]
 DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
 

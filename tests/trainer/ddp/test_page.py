@@ -8,6 +8,8 @@ import pytest
 from support.ddp import page
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 TEXT = (Path(__file__).parents[3] / "docs" / "ddp.md").read_text()
 BLOCKS = re.findall(r"^```python\n(.*?)^```$", TEXT, re.DOTALL | re.MULTILINE)
 LOADED = {page.plain: (), page.transformers: ("transformers.trainer",), page.lightning: ("lightning.pytorch",)}

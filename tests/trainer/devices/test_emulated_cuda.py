@@ -12,7 +12,7 @@ from support.devices.emulated_cuda import counted
 from support.devices.gpus import needs_emulator
 from support.processes.ranks import run_ranks
 
-pytestmark = [pytest.mark.gpu, needs_emulator]
+pytestmark = [pytest.mark.integration, pytest.mark.gpu, needs_emulator]
 
 
 def test_the_device_keeps_the_rules_of_cuda():

@@ -21,7 +21,7 @@ from support.devices.gpus import needs_emulator
 from support.runner.breaking import break_off
 from support.runner.workers import final_parameters
 
-pytestmark = pytest.mark.gpu
+pytestmark = [pytest.mark.integration, pytest.mark.gpu]
 
 MODELS = {
     "mlp": (lambda: mlp((FEATURES,), CLASSES, hidden=16), blobs),

@@ -21,7 +21,7 @@ from topokit_trainer.common.compression.sparse_codec import SparseCodec
 
 from support.oracles.compressors import DTYPES, SHAPE, normal
 
-pytestmark = [pytest.mark.gpu, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.gpu, pytest.mark.slow]
 
 SAME = ["identity", "bf16", "fp16", "top-k:0.1", "top-k:0.4+bf16", "top-k:0.8+fp16", "rand-k:0.1", "rand-k:0.7+bf16"]
 SAME += ["int:4", "int:8,100", "int:16"]

@@ -13,7 +13,7 @@ from support.mixer.isotropic import SPECTRA, with_spectrum
 from support.oracles.compressors import normal
 from support.oracles.equations import iso
 
-pytestmark = pytest.mark.gpu
+pytestmark = [pytest.mark.integration, pytest.mark.gpu]
 
 
 def error_of(found, expected):

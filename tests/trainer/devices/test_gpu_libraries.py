@@ -12,6 +12,7 @@ from support.callbacks.example_script import make_inputs
 from support.processes.ranks import run_ranks
 
 pytestmark = [
+    pytest.mark.integration,
     pytest.mark.gpu,
     pytest.mark.dist,
     pytest.mark.timeout(300),

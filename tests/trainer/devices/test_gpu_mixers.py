@@ -26,6 +26,8 @@ from support.mixer.trees import random_trees
 from support.processes.blocked_pairs import backend_with_firewall
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 RANKS = 4 if GPUS >= 4 else 2
 MIXED = "cpu:gloo,cuda:nccl"
 HALF, SINGLE = torch.bfloat16, torch.float32

@@ -18,7 +18,7 @@ from support.processes.ranks import run_ranks
 from support.runner.async_workers import train_here
 from support.runner.workers import final_parameters, tokens_of_all, train_all
 
-pytestmark = [pytest.mark.gpu, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.gpu, pytest.mark.slow]
 
 CONFIG = TrainConfig(steps=6, batch_size=8, dtype="float64", momentum=0.9, lr=0.05, device="cuda", checkpoint_every=0)
 SMALL = {"model": partial(mlp, (FEATURES,), CLASSES, hidden=8), "data": blobs()}

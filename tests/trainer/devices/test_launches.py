@@ -8,7 +8,7 @@ from support.devices.triton_kernels import needs_triton
 from support.mixer.launches import adapter, count_split_step, growth_on_ranks, growth_with_shards, most_of_a_round
 from support.processes.ranks import in_turn, run_ranks
 
-pytestmark = [pytest.mark.gpu, pytest.mark.dist, needs_emulator]
+pytestmark = [pytest.mark.integration, pytest.mark.gpu, pytest.mark.dist, needs_emulator]
 
 FEW = 4
 MANY = 64  # a launch for each tensor, or for each second one, would add 30 or more

@@ -24,7 +24,7 @@ from topokit_trainer.runner.nodes import Nodes
 from support.cases.own_schedules import ASYNCHRONOUS, PACKED, own_schedules
 from support.cases.problems import CLASSES, FEATURES, blobs, settings
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 NODES = 8
 SCHEDULES = own_schedules(NODES, active=4)

@@ -17,7 +17,7 @@ from support.devices import stream_cases
 from support.devices.gpus import needs_emulator
 from support.processes.ranks import run_ranks
 
-pytestmark = [pytest.mark.gpu, needs_emulator]
+pytestmark = [pytest.mark.integration, pytest.mark.gpu, needs_emulator]
 
 
 def race():

@@ -6,6 +6,8 @@ from topokit_trainer.gossip import OuterStep
 
 from support.elastic.threads import EVERY, are_equal, run_sites
 
+pytestmark = pytest.mark.integration
+
 SAVED = EVERY + 3
 STEPS = 16
 

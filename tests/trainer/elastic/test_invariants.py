@@ -15,6 +15,8 @@ from topokit_trainer.gossip import OuterStep
 from support.cases.grids import for_missing_pairs
 from support.elastic.threads import EVERY, assert_replays, run_sites, socket_reads, two_layers, vector
 
+pytestmark = pytest.mark.integration
+
 COMPRESSORS = (None, "bf16", "fp16", "int:4", "qsgd:16", "sign", "top-k:0.25", "rand-k:0.25", "low-rank:8")
 DTYPES = ("float32", "bfloat16", "float16", "float64")
 DIAGONAL = (("gossip-diloco", None, "bfloat16", True), ("isoloco", "int:4", "float32", True))

@@ -36,7 +36,7 @@ from support.elastic.sites import CONTEXT, FEW, FOREVER, by_equations, led_site,
 from support.elastic.threads import without_optimizer_hook
 from support.processes.ranks import run_ranks
 
-pytestmark = pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")
+pytestmark = [pytest.mark.integration, pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")]
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from support.elastic.invited import run_of
 from support.elastic.sites import FEW, X, Y, by_equations, train
 from support.elastic.threads import without_optimizer_hook
 
-pytestmark = pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")
+pytestmark = [pytest.mark.integration, pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")]
 
 # The module of `train` needs Linux.
 SCRIPT = f"""

@@ -25,6 +25,8 @@ from support.elastic.sites import by_equations, fall_behind, train
 from support.elastic.threads import without_optimizer_hook
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 needs_torchft = pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")
 BOTH = ({"a": 4, "b": 4}, {})
 

@@ -24,7 +24,7 @@ from support.elastic.split import (
 from support.elastic.threads import assert_replays, cut_stream, run_sites
 from support.mixer.split import Centre, targets
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest.fixture(autouse=True)

@@ -37,6 +37,8 @@ from support.elastic.split import (
 from support.elastic.threads import assert_replays, cut_stream, events, on_send, run_sites, vector
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 slow = pytest.mark.slow
 needs_torchft = pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")
 BATCH = split.SIZE * split.ACCUMULATION

@@ -14,7 +14,7 @@ from support.gossip.fine_tuning import MEMORIES
 from support.gossip.workers import run_all
 from support.processes.ranks import run_ranks
 
-pytestmark = pytest.mark.dist
+pytestmark = [pytest.mark.integration, pytest.mark.dist]
 
 PLAIN_OUTER = {"every": 4, "outer": OuterStep(lr=1.0, momentum=0.0)}
 OTHER_SETTINGS = {  # the saved options, the new ones, and what the user is told

@@ -10,6 +10,8 @@ from support.gossip.odd_models import Odd, accelerated, begin, mixed, summed, to
 from support.gossip.workers import run_all
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 COMPRESSORS = ["top-k:0.1", "sign", "qsgd:16"]
 
 

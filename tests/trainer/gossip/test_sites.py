@@ -10,6 +10,8 @@ from topokit_trainer.gossip import OuterStep
 from support.cases.grids import fast_only
 from support.gossip.workers import Case, equal_steps, run_all, train
 
+pytestmark = pytest.mark.integration
+
 SHARED = {
     "mix": Case(model="DDP"),
     "start": Case(how="start", model="DDP"),

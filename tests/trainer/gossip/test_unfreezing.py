@@ -7,7 +7,7 @@ from numpy.testing import assert_array_equal
 from support.gossip.unfreezing import CASES, EVERY, rounds_after_resuming, whole_and_resumed, with_bad_first_step
 from support.processes.ranks import run_ranks
 
-pytestmark = pytest.mark.dist
+pytestmark = [pytest.mark.integration, pytest.mark.dist]
 
 FAST = {"trees", "overlap", "CHOCO"}
 

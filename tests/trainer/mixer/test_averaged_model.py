@@ -24,6 +24,8 @@ from support.mixer.averaged_model import (
 )
 from support.oracles.compressors import by_hand
 
+pytestmark = pytest.mark.integration
+
 STREAMED = OuterStep("auto", fragments=2, overlap=1)
 FAST = {"int:4": Case("average"), "streamed": Case(STREAMED)}
 WITHIN_TWO_ROUNDS = FAST | {

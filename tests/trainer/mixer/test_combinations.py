@@ -22,6 +22,8 @@ from topokit_trainer.mixer.settings import Settings
 from support.elastic.threads import run_sites
 from support.processes.ranks import error_of
 
+pytestmark = pytest.mark.integration
+
 PAGE = (Path(__file__).parents[3] / "docs" / "elastic.md").read_text(encoding="utf-8")
 SECTION = PAGE.partition("## Differences from fixed ranks")[2].partition("\n## ")[0]
 TABLE = {name: cells for name, *cells in re.findall(r"^\| (.+) \| (.+) \| (.+) \|$", SECTION, re.MULTILINE)}

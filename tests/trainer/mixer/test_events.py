@@ -10,6 +10,8 @@ from torch import nn
 from topokit_trainer import ElasticMixer
 from topokit_trainer.common import messages
 
+pytestmark = pytest.mark.integration
+
 EVENT = "oslo trains alone: neither TOPOKIT_INVITE nor TORCHFT_LIGHTHOUSE is set"
 
 

@@ -23,6 +23,8 @@ from support.mixer.exploding import (
     train_on_rare_positives,
 )
 
+pytestmark = pytest.mark.integration
+
 STREAMED = {"fragments": 2, "overlap": 1}
 METHODS = {
     "trees": {"topology": "tree-packing", "outer": "auto"},

@@ -43,7 +43,7 @@ REFUSED = {  # a part of the error, and the options that cause it with a split b
     "did you mean 'ring'": {"schedule": "rign", "outer": "diloco"},
 }
 
-pytestmark = pytest.mark.dist
+pytestmark = [pytest.mark.integration, pytest.mark.dist]
 
 
 def skip_without_package(front):

@@ -24,6 +24,7 @@ from support.mixer.invariants import (
 )
 
 pytestmark = [
+    pytest.mark.integration,
     pytest.mark.dist,
     pytest.mark.timeout(660),
     pytest.mark.skipif(sys.platform != "linux", reason="reads the counters of sockets"),

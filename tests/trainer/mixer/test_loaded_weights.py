@@ -1,11 +1,14 @@
 """Weights that are written in place before the first step count as loaded, even without a backward pass."""
 
+import pytest
 import torch
 from torch import nn
 
 from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import Settings
+
+pytestmark = pytest.mark.integration
 
 
 def test_the_loaded_weights_are_those_before_the_first_optimizer_step():

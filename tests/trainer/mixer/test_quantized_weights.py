@@ -15,6 +15,8 @@ from support.elastic.threads import EVERY, assert_replays, run_sites
 from support.gossip.quantized import KINDS, on_two_ranks, quantized_model
 from support.processes.ranks import in_turn, run_ranks
 
+pytestmark = pytest.mark.integration
+
 OTHER_BASES = [{"seed": 100}, {"tuned": 0.1}, {"tuned": 0.01}, {"pruned": True}]
 
 

@@ -2,10 +2,13 @@
 
 from threading import Thread
 
+import pytest
 import torch
 
 from topokit_trainer.mixer.split import backward
 from topokit_trainer.mixer.split.backward import after_backward
+
+pytestmark = pytest.mark.integration
 
 
 def in_a_thread(function):

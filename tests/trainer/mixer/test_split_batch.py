@@ -36,6 +36,8 @@ from support.mixer.split import (
 )
 from support.processes.ranks import error_of, in_turn, run_ranks
 
+pytestmark = pytest.mark.integration
+
 BATCH = 24
 EVERY = 10
 STEPS = 60

@@ -16,7 +16,7 @@ from support.mixer.conditions import Classifying, LearnedLoss, Prepared, Slightl
 from support.mixer.own_loops import Adversarial, Training, alone, error_relative_to_change, on_rank
 from support.processes.ranks import run_ranks
 
-pytestmark = [pytest.mark.dist, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(300)]
 
 CLAIM = "the result is that of one machine"
 SHORT = {"steps": 4, "costs": (1e-5, 1e-5)}

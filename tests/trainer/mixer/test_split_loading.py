@@ -17,6 +17,8 @@ from topokit_trainer.mixer.split.order import KEPT_EPOCHS, ScriptOrder
 
 from support.cases.grids import fast_only
 
+pytestmark = pytest.mark.integration
+
 DATA = range(14)
 EPOCHS = KEPT_EPOCHS + 2
 

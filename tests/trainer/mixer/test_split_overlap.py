@@ -10,7 +10,7 @@ from support.gossip.workers import run_all
 from support.mixer import overlap, own_loops
 from support.mixer.own_loops import Training, alone
 
-pytestmark = [pytest.mark.dist, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(300)]
 
 STEPS = 8
 WAITING = {

@@ -14,7 +14,7 @@ from support.mixer import own_loops
 from support.mixer.own_loops import Training, alone, error_relative_to_change, on_rank, vector
 from support.processes.ranks import error_of, mortal_ranks, run_ranks
 
-pytestmark = [pytest.mark.dist, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(600)]
 
 ROUNDING = 1e-10
 # All have several epochs, whose last batch has 4 samples.

@@ -8,6 +8,8 @@ from topokit_trainer.mixer.split.phases import Rules, next_plan
 from topokit_trainer.mixer.split.plan import SplitPlan
 from topokit_trainer.mixer.split.status import Link, Status
 
+pytestmark = pytest.mark.integration
+
 RULES = Rules("int:4", 0.14, skips_steps=False)
 PACE = Pace(speed=12, batch=12)
 

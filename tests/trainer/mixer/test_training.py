@@ -15,7 +15,7 @@ from support.gossip.workers import run_all, said
 from support.mixer import checked_loops as loops
 from support.mixer import other_loops as others
 
-pytestmark = pytest.mark.dist
+pytestmark = [pytest.mark.integration, pytest.mark.dist]
 
 FRONTS = ("mix", "gossip")
 RIGHT = (loops.NestedStep, loops.Sam, loops.NewOptimizer, loops.SharedLayer, loops.Critic, loops.AdversarialInputs)

@@ -20,7 +20,7 @@ NEVER_AGREE = ("GossipMixer on a ring", "topokit train on a ring")
 FRONTS = [front for front in ON_RANKS | ON_SITES if front != "DDP"]
 CELLS = [pytest.param(*cell, marks=() if cell == FAST else pytest.mark.slow) for cell in product(FRONTS, KINDS)]
 
-pytestmark = pytest.mark.dist
+pytestmark = [pytest.mark.integration, pytest.mark.dist]
 
 
 @cache

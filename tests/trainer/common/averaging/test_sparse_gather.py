@@ -33,6 +33,8 @@ from support.processes.blocked_pairs import connected_pairs
 from support.processes.ranks import run_ranks
 from support.runner.workers import final_parameters
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("method", ["sparseloco", "sparse-isoloco"])
 @pytest.mark.parametrize(("compressor", "settings"), [(None, ()), ("sparse:0.3,4,0.5", (0.3, 4, 0.5))])

@@ -27,6 +27,8 @@ from support.mixer.trees import (
 from support.processes.ranks import run_ranks
 from support.runner.workers import final_parameters
 
+pytestmark = pytest.mark.integration
+
 WIDTH, TURNS = 200, 3
 
 

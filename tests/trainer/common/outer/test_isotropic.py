@@ -30,6 +30,8 @@ from support.mixer.isotropic import EVERY, MATRICES, SPECTRA, STEPS, model_of, n
 from support.oracles.compressors import normal
 from support.oracles.equations import iso
 
+pytestmark = pytest.mark.integration
+
 METHODS = ("isotropic", "isoloco", "gossip-isoloco")
 
 

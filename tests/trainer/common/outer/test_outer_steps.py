@@ -23,6 +23,8 @@ from support.oracles.equations import Outer
 from support.processes.ranks import in_turn, run_ranks
 from support.runner.workers import final_parameters
 
+pytestmark = pytest.mark.integration
+
 NODES = 4
 METHODS = ("gossip-diloco", "diloco", "noloco", "gasloc")
 SCHEDULE = design("one-peer-exponential", NODES)

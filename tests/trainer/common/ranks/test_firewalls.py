@@ -22,6 +22,8 @@ from support.processes.blocked_pairs import connected_pairs, exact_means, in_sit
 from support.processes.hosts import namespaces_allowed, network_hosts
 from support.processes.ranks import error_of, run_ranks
 
+pytestmark = pytest.mark.integration
+
 SHORT = TrainConfig(**TASK | {"steps": 4})
 lazy_gloo = pytest.mark.skipif(torch.__version__ < "2.8", reason="needs gloo's lazy connections")
 

@@ -12,6 +12,8 @@ from topokit_trainer.common.ranks import interfaces
 from support.gossip.workers import gossip_on_hosts, start_of
 from support.processes.hosts import network_hosts
 
+pytestmark = pytest.mark.integration
+
 
 def test_an_interface_that_is_not_there_is_named_with_those_that_are(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth7,lo")

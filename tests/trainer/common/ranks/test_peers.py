@@ -15,6 +15,8 @@ from topokit_trainer.common.ranks.peers import Peers
 from support.processes.ranks import mortal_ranks
 from support.runner.async_workers import watch
 
+pytestmark = pytest.mark.integration
+
 LOST_AFTER = 0.6  # seconds
 
 

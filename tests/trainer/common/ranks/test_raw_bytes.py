@@ -7,6 +7,8 @@ import torch
 
 from topokit_trainer.common.ranks.raw_bytes import BLOCK, range_fingerprints
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("length", [40, 3 * BLOCK // 4, 5 * BLOCK // 4 + 7])
 def test_a_changed_value_changes_the_fingerprint_of_its_range_only(length):

@@ -12,6 +12,8 @@ from topokit_trainer.mixer.checks import long_waits
 from support.gossip.waiting import reports
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.dist
 def test_each_wait_names_its_call_and_the_missing_rank_and_goes_on(tmp_path):

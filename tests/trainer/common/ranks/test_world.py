@@ -16,6 +16,8 @@ from support.processes.ranks import KILL, STOP, error_of, mortal_ranks, run_rank
 from support.runner.script_workers import sum_with_a_loss
 from support.runner.workers import LATE, PATIENCE, wait_for_the_late
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.slow  # it waits
 @pytest.mark.dist

@@ -11,6 +11,8 @@ from topokit_trainer.elastic.connections import routes
 from support.elastic.invited import WAIT, Loopback, read
 from support.elastic.threads import EVERY, Killed, on_send, run_sites
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def opened(monkeypatch):

@@ -22,7 +22,7 @@ from topokit_trainer.elastic.quorum.reports import SiteReport
 from support.elastic.invited import WAIT, Loopback, run_of
 from support.elastic.sites import train
 
-pytestmark = pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")
+pytestmark = [pytest.mark.integration, pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")]
 
 
 def ask(run, site, timeout=WAIT, through=None, **fields):

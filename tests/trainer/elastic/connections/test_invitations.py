@@ -11,6 +11,8 @@ from topokit.errors import InputError
 from topokit_trainer.elastic.connections.addresses import interfaces_for, split_address
 from topokit_trainer.elastic.connections.invitation import Invitation, kept_invitation
 
+pytestmark = pytest.mark.integration
+
 INVITATION = Invitation(("oslo.example.org", 29510), bytes(range(100, 120)))
 TEXT = INVITATION.text()
 

@@ -21,6 +21,8 @@ from topokit_trainer.elastic.connections.tls import tls_of
 
 from support.elastic.invited import LOOPBACK, WAIT, Loopback, answer_to, framed, read
 
+pytestmark = pytest.mark.integration
+
 MODEL = random.Random(0).randbytes(100_000)
 FETCH = Greeting(purpose="fetch", name="b")
 REQUEST = Request(transfer="1", path="model")

@@ -22,6 +22,8 @@ from topokit_trainer.elastic.connections.uploads import END, FRAME, LARGEST_FRAM
 
 from support.elastic.invited import LOOPBACK, WAIT, Loopback, read
 
+pytestmark = pytest.mark.integration
+
 DATA = random.Random(0).randbytes(1 << 20)
 
 

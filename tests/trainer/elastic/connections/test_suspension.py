@@ -21,6 +21,8 @@ from topokit_trainer.elastic.site.access import Access
 
 from support.elastic.invited import WAIT, Loopback, read, run_of
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def suspend(monkeypatch):

@@ -22,6 +22,8 @@ from topokit_trainer.mixer.sampling import IndexedLoader
 from support.elastic import threads
 from support.elastic.threads import Killed, run_sites, set_gradients
 
+pytestmark = pytest.mark.integration
+
 SAMPLES = 1000
 STEPS = 24
 

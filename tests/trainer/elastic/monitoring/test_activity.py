@@ -13,6 +13,8 @@ from topokit_trainer.elastic.quorum.entries import read_log
 
 from support.elastic.threads import EVERY, run_sites, two_layers
 
+pytestmark = pytest.mark.integration
+
 
 def test_the_log_has_losses_seconds_and_bytes(tmp_path):
     def hook(site):

@@ -1,8 +1,11 @@
 """Messages of an elastic run beside a progress bar."""
 
+import pytest
 from tqdm.auto import tqdm
 
 from topokit_trainer.common.messages import logger
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_message_does_not_stick_to_a_progress_bar(capsys):

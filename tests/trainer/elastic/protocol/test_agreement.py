@@ -21,6 +21,8 @@ from topokit_trainer.elastic.quorum.reports import SiteReport
 
 from support.elastic.threads import EVERY, LR, Meeting, assert_replays, events, run_sites, seeded, two_layers, vector
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def _without_pauses(monkeypatch):

@@ -41,6 +41,8 @@ from support.elastic.threads import (
 from support.gossip.workers import run_all
 from support.oracles.sparse import sparse_round
 
+pytestmark = pytest.mark.integration
+
 COMPRESSORS = (None, "bf16", "fp16", "int:4", "qsgd:16", "sign", "top-k:0.25", "rand-k:0.25", "low-rank:2")
 DIAGONAL = (("isoloco", "int:4"), ("gasloc", "low-rank:2"), ("isotropic", "rand-k:0.25"))
 DENSE = tuple(name for name in METHODS if not OuterStep(name).is_sparse)

@@ -25,6 +25,8 @@ from support.elastic.threads import (
     vector,
 )
 
+pytestmark = pytest.mark.integration
+
 WIDE = partial(two_layers, 100)
 WIDE_BYTES = 4 * 2 * (100 * 100 + 100)
 

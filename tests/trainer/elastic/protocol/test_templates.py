@@ -15,6 +15,8 @@ from topokit_trainer.elastic.transfers import encoding
 
 from support.elastic.threads import run_sites, two_layers
 
+pytestmark = pytest.mark.integration
+
 LARGE = torch.zeros(10_000)
 
 

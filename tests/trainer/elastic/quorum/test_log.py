@@ -17,6 +17,8 @@ from topokit_trainer.elastic.transfers import encoding
 
 from support.elastic.threads import EVERY, Killed, are_equal, assert_replays, run_sites
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def three_recent_lines(monkeypatch):

@@ -21,6 +21,8 @@ from topokit_trainer.mixer.agreement import Description
 from support.elastic.invited import WAIT, run_of
 from support.elastic.threads import Meeting
 
+pytestmark = pytest.mark.integration
+
 needs_torchft = pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")
 LIMIT = 1 << 16  # stands for `ALL_REPORTS`
 

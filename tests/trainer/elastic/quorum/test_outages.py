@@ -23,7 +23,7 @@ from topokit_trainer.elastic.site import access
 from support.elastic.invited import LOOPBACK, WAIT, Loopback
 from support.elastic.sites import FOREVER, train
 
-pytestmark = pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")
+pytestmark = [pytest.mark.integration, pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra elastic")]
 
 NAME = "lighthouse.invalid"
 DEAD = "127.0.0.2"

@@ -12,6 +12,8 @@ from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.schedules import QuorumSchedules, schedule_of
 from topokit_trainer.elastic.site.shares import Shares, samples_of
 
+pytestmark = pytest.mark.integration
+
 
 def report(site, **fields):
     return SiteReport(

@@ -21,6 +21,8 @@ from topokit_trainer.elastic.routing.schedules import QuorumSchedules
 
 from support.elastic.threads import EVERY, LR, are_equal, assert_replays, events, run_sites, two_layers
 
+pytestmark = pytest.mark.integration
+
 SIZE = 10**7
 RATE = 1e6
 AB = {("a", "b"), ("b", "a")}

@@ -27,6 +27,8 @@ from support.elastic.threads import (
     vector,
 )
 
+pytestmark = pytest.mark.integration
+
 MEAN = {"outer": "diloco", "compressor": "int:4"}
 KINDS = [pytest.param({}, id="gossip", marks=pytest.mark.slow), pytest.param(MEAN, id="mean")]
 

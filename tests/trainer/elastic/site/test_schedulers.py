@@ -5,6 +5,8 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from support.elastic.threads import EVERY, LR, run_sites, sgd, two_layers
 
+pytestmark = pytest.mark.integration
+
 
 class Wrapper:
     """A scheduler of another library."""

@@ -17,6 +17,8 @@ from support.elastic import threads
 from support.elastic.threads import EVERY, WAIT, Killed, assert_replays, noise, run_sites, seeded, vector
 from support.gossip.untrained_state import FOLLOWED, Stateful
 
+pytestmark = pytest.mark.integration
+
 AMOUNTS = {"a": 1, "b": 2, "c": 3, "d": 4}
 STEPS = 3 * EVERY
 

@@ -19,6 +19,8 @@ from topokit_trainer.elastic.transfers import encoding
 from topokit_trainer.elastic.transfers.fetching import Inflow, Source, fetch
 from topokit_trainer.elastic.transfers.outbox import Outbox
 
+pytestmark = pytest.mark.integration
+
 VALUE = {
     "numbers": [1, -0.5, float("inf"), 2**70, True, None, 1j, "text", b"\x00\xff"],
     (1, 2): OrderedDict(a=Counter({3: 2}), b={4}, c=torch.Size([2, 3])),

@@ -3,8 +3,12 @@
 import io
 import sys
 
+import pytest
+
 from topokit_trainer.elastic.connections.flow_clock import FlowClock
 from topokit_trainer.elastic.transfers.meter import Meter
+
+pytestmark = pytest.mark.integration
 
 
 class Clock:

@@ -16,6 +16,8 @@ from topokit_trainer.elastic.transfers.outbox import Outbox
 
 from support.elastic.threads import EVERY, run_sites, seeded
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("what", ["layers", "stream/gossip/b"])
 def test_a_request_during_the_change_of_quorums_waits_instead_of_being_refused(what):

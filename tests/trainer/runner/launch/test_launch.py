@@ -27,6 +27,8 @@ from support.processes.ranks import run_ranks, start_server
 from support.runner.async_workers import last_step, summary_of
 from support.runner.workers import train_on
 
+pytestmark = pytest.mark.integration
+
 SETTINGS = {"steps": 40, "eval_every": 20, "batch_size": 4, "dtype": "float64", "gradients": "loop", "device": "cpu"}
 OPTIONS = options_of(SETTINGS)
 

@@ -19,6 +19,8 @@ from support.runner.script_workers import (
     train_in_own_group,
 )
 
+pytestmark = pytest.mark.integration
+
 RING, EXPONENTIAL = design("ring", 4), design("one-peer-exponential", 4)
 CONFIG = settings(eval_every=10, timeout=10)
 

@@ -24,7 +24,7 @@ from support.processes.ranks import start_server
 from support.runner.async_workers import eventually, summary_of, whole_lines
 
 LINUX = pytest.mark.skipif(sys.platform != "linux", reason="the states of processes are read from /proc")
-pytestmark = pytest.mark.dist
+pytestmark = [pytest.mark.integration, pytest.mark.dist]
 
 
 @pytest.fixture(autouse=True)

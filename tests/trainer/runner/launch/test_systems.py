@@ -11,6 +11,8 @@ from topokit_trainer.runner.launch.launcher import start_ranks
 
 from support.processes.launched import python
 
+pytestmark = pytest.mark.integration
+
 HIDDEN = """
 import os, signal, socket, sys
 import matplotlib.pyplot, torch  # whose own way to other systems is not what is tried here

@@ -10,6 +10,8 @@ import pytest
 from topokit.errors import TopokitError
 from topokit_trainer.runner.ranks.agreement import Agreement, Outcome
 
+pytestmark = pytest.mark.integration
+
 
 class Heartbeats:
     """What ranks of one process say to each other; ``deaf`` pairs hear nothing of one another."""

@@ -25,6 +25,8 @@ from support.processes.launched import TORCHRUN, python
 from support.processes.ranks import in_turn, run_ranks
 from support.runner.workers import lose_a_rank, measure_here
 
+pytestmark = pytest.mark.integration
+
 
 @given(st.lists(st.integers(1, 3), min_size=1, max_size=7), st.booleans())
 def test_every_pair_comes_once_and_no_host_is_disturbed(sizes, every_pair):

@@ -17,7 +17,7 @@ from topokit_trainer.runner.record.telemetry import read_metrics
 from support.processes.ranks import KILL, STOP, error_of, mortal_ranks
 from support.runner.recovery_workers import check_rounds, train_and_note
 
-pytestmark = pytest.mark.dist
+pytestmark = [pytest.mark.integration, pytest.mark.dist]
 
 SETTINGS = {
     **{
