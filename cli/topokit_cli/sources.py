@@ -191,6 +191,8 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
     if not name:
         raise InputError("the schedule is empty; pass the name of a topology or a file")
     topology, colon, _ = name.partition(":")
+    if colon and Path(name).is_file():
+        return Path(name)
     if re.fullmatch(r"[0-9.,]*[0-9](e-?[0-9]+)?,?", name) and not Path(name).is_file():
         raise InputError(
             f"{name} is neither a topology nor a file; separate several values of an option with commas, as in "

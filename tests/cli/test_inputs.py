@@ -208,3 +208,11 @@ def test_export_needs_only_a_format_or_a_suffix(run):
     assert run(*pair, "-o", "weights.csv").status == 0
     assert run(*pair, "--to", "csv").stdout == Path("weights.csv").read_text() == "0.5,0.5\n0.5,0.5\n"
     assert "sendrecv" in run(*pair, "-o", "weights.json").stderr
+
+
+@pytest.mark.parametrize("name", ["saved-12:30.json", "ring:old.json"])
+def test_compare_reads_a_file_with_a_colon_in_its_name(run, name):
+    topokit.design("hypercube", 8).save(name)
+    done = run("compare", name, "--columns", "gap", "--json")
+    assert done.status == 0, done.stderr
+    assert json.loads(done.stdout)[0]["gap_per_round"] == pytest.approx(0.5)
