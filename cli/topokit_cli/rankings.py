@@ -6,7 +6,8 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from topokit.errors import InputError, count
+from topokit.answers import pace
+from topokit.errors import InputError
 from topokit.tables import is_terminal
 from topokit_cli.answers import COSTS, gap_of
 from topokit_cli.output import Ticker, out
@@ -91,13 +92,9 @@ def show_ranking(ranking: Recommendation, everything: bool) -> None:
 
 def _pace(best: Candidate) -> str:
     time = "" if best.seconds is None else f" ({best.seconds:.4g} s)"
-    rounds = count(best.rounds or 0, "round")
     if best.failures is not None:
         return f"{best.failures.pace()}{time}"
-    if best.exact:
-        return f"averages exactly in {rounds}{time}"
-    about = "about " if best.period is None else ""
-    return f"needs {about}{rounds} to reduce the consensus error 1000-fold{time}"
+    return pace(best.rounds or 0, exact=bool(best.exact), random=best.period is None) + time
 
 
 def _row(candidate: Candidate) -> dict[str, object]:
