@@ -30,6 +30,8 @@ from topokit_cli.sources import check_figure, check_folder, is_name, labelled, r
 
 if TYPE_CHECKING:
     from topokit.analysis.node_loss import NodeLoss
+    from topokit.network import Network
+    from topokit.skew import LabelCounts
 
 
 class Property(StrEnum):
@@ -92,24 +94,10 @@ def analyze(
       topokit design --nodes 24 -o - | topokit analyze - --plot spectrum.png
     """
     from topokit.network import predict
-    from topokit.pictures.style import require_matplotlib
 
-    check_figure(plot)
-    check_folder(html)
-    if html is not None:
-        require_matplotlib()
-    if without is not None and (label_counts is not None or links.failures):
-        flag = next(iter(links.failures), "label_counts").replace("_", "-")
-        refuse(f"--{flag}", "it cannot be combined with --without")
+    _check_options(plot, html, without, label_counts, links)
     counts = read_label_counts(label_counts)
-    linked = None
-    if counts is not None and nodes is not None:
-        counts.of_nodes(nodes)  # fail before a large schedule is designed
-    elif counts is not None and any(map(is_name, sources)):
-        nodes = counts.nodes
-    elif nodes is None and any(map(is_name, sources)) and network.links and without is None:
-        linked = network.read(None)  # with --without, this file would describe only the survivors
-        nodes = None if linked is None else linked.nodes
+    nodes, linked = _nodes_from_files(nodes, sources, counts, network, without)
     schedules, origins = resolve_all(sources, graph, nodes, weights, seed, links)
     outcomes = [_survivors(schedule, without, require) for schedule in schedules]
     schedules = [schedule for schedule, _ in outcomes]
@@ -137,6 +125,35 @@ def analyze(
     _check(reports, require, min_gap, max_contraction)
     if not any((json, plot, html, "-" in sources)):
         _advise_plot(reports)
+
+
+def _check_options(
+    plot: str | None, html: str | None, without: str | None, label_counts: str | None, links: LinkOptions
+) -> None:
+    from topokit.pictures.style import require_matplotlib
+
+    check_figure(plot)
+    check_folder(html)
+    if html is not None:
+        require_matplotlib()
+    if without is not None and (label_counts is not None or links.failures):
+        flag = next(iter(links.failures), "label_counts").replace("_", "-")
+        refuse(f"--{flag}", "it cannot be combined with --without")
+
+
+def _nodes_from_files(
+    nodes: int | None, sources: list[str], counts: LabelCounts | None, network: NetworkOptions, without: str | None
+) -> tuple[int | None, Network | None]:
+    """Return the number of nodes for topology names, and the network if its file had to be read for that."""
+    if counts is not None and nodes is not None:
+        counts.of_nodes(nodes)  # fail before a large schedule is designed
+    if nodes is not None or not any(map(is_name, sources)):
+        return nodes, None
+    if counts is not None:
+        return counts.nodes, None
+    # With --without, the links file would describe only the survivors.
+    linked = network.read(None) if network.links and without is None else None
+    return None if linked is None else linked.nodes, linked
 
 
 def _advise_plot(reports: list[topokit.Report]) -> None:

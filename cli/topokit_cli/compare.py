@@ -162,17 +162,13 @@ def compare(
         progress=Ticker() if swept or is_terminal(sys.stderr) else None,
     )
     if json:
-        out.json(table.rows if table.selected else [row.to_dict() for row in table.compared], indent=2)
+        _print_json(table)
     elif csv:
         _print_csv(table, eigenvalues)
     elif latex:
         _print_latex(table)
-    elif links.failures and out.terminal and not (everything or columns):
-        from topokit_cli.compare_failures import show_failures
-
-        show_failures(table)
     elif links.failures:
-        out.table(*table.table())
+        _print_failures(table, everything or bool(columns))
     else:
         _print_text(table, swept, everything)
     brief = out.terminal and not any((json, csv, latex, everything, table.selected))
@@ -180,9 +176,7 @@ def compare(
     if brief and plot is None and "-" not in names:
         out.advise("Plot it", f"{out.command} --plot comparison.png")
     if plot is not None:
-        write_figure(
-            _figure(table, swept or bool(links.failures), figure_width or 7.2, seed, band, shorten=not labels), plot
-        )
+        write_figure(_figure(table, swept or bool(links.failures), figure_width, seed, band, shorten=not labels), plot)
 
 
 def _check_formats(json: bool, csv: bool, latex: bool, eigenvalues: bool) -> None:
@@ -232,6 +226,10 @@ def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) 
     return defaults["sigma"] if sigma is None else sigma, defaults["zeta"] if zeta is None else zeta
 
 
+def _print_json(table: Comparison) -> None:
+    out.json(table.rows if table.selected else [row.to_dict() for row in table.compared], indent=2)
+
+
 def _print_csv(table: Comparison, eigenvalues: bool) -> None:
     from topokit.analysis.table import EIGENVALUES
 
@@ -246,6 +244,15 @@ def _print_latex(table: Comparison) -> None:
         out.note("only the main columns are shown, so that the table fits a page; select others with --columns")
     elif len(table.columns) > PAGE:
         out.note(f"{len(table.columns)} columns do not fit on a page: select fewer, such as --columns gap,exact")
+
+
+def _print_failures(table: Comparison, everything: bool) -> None:
+    from topokit_cli.compare_failures import show_failures
+
+    if out.terminal and not everything:
+        show_failures(table)
+    else:
+        out.table(*table.table())
 
 
 def _print_text(table: Comparison, swept: bool, everything: bool) -> None:
@@ -267,9 +274,10 @@ def _print_left_out(table: Comparison, brief: bool) -> None:
             out.note(note)
 
 
-def _figure(table: Comparison, swept: bool, width: float, seed: int, band: Band, *, shorten: bool) -> Any:
+def _figure(table: Comparison, swept: bool, width: float | None, seed: int, band: Band, *, shorten: bool) -> Any:
     from topokit.pictures.comparison import plot_comparison, plot_sweep, short_labels
 
+    width = width or 7.2
     if swept:
         return plot_sweep(table, width=width, band=band)
     schedules = {row.name: row.schedule for row in table.compared if row.schedule is not None}

@@ -66,12 +66,7 @@ def design(options: DesignOptions) -> None:
         return
     directed = options.directed if options.directed or options.undirected else None
     links = None if options.graph is None else read_links(options.graph, options.nodes, directed)
-    graph = None if links is None else links.merged()
-    counts = read_label_counts(options.label_counts)
-    nodes, network = _nodes_and_network(options, graph, counts)
-    if counts is not None:
-        names = None if graph is None else [graph.nodes[node].get("label", node) for node in sorted(graph)]
-        counts = counts.of_nodes(nodes, names)
+    nodes, network, counts = _nodes_network_and_counts(options, None if links is None else links.merged())
     pinned = pinned_nodes(options.pin, nodes, network, None if counts is None else counts.names)
     ranking = ranked(nodes, options, network, pinned) if options.ranks else None
     schedule = _schedule(nodes, options, links, network, counts) if ranking is None else ranking.candidates[0].schedule
@@ -93,10 +88,11 @@ def design(options: DesignOptions) -> None:
         raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
 
 
-def _nodes_and_network(
-    options: DesignOptions, graph: Graph | None, counts: LabelCounts | None
-) -> tuple[int, Network | None]:
-    """Return the number of nodes, from --nodes or one of the files, and the network if there is one."""
+def _nodes_network_and_counts(
+    options: DesignOptions, graph: Graph | None
+) -> tuple[int, Network | None, LabelCounts | None]:
+    """Return the number of nodes, from --nodes or one of the files, and their network and label counts, if any."""
+    counts = read_label_counts(options.label_counts)
     nodes = options.nodes if graph is None else graph.number_of_nodes()
     if nodes is None and counts is not None:
         nodes = counts.nodes
@@ -106,10 +102,13 @@ def _nodes_and_network(
         network_options = replace(network_options, nodes_per_host=None)
     network = network_options.read(nodes)
     if network is not None:
-        return network.nodes, network
+        nodes = network.nodes
     if nodes is None:
         refuse("--nodes' / '-n", "pass the number of nodes, or --graph FILE")
-    return nodes, None
+    if counts is not None:
+        names = None if graph is None else [graph.nodes[node].get("label", node) for node in sorted(graph)]
+        counts = counts.of_nodes(nodes, names)
+    return nodes, network, counts
 
 
 def _schedule(

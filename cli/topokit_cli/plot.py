@@ -65,11 +65,7 @@ def plot(
 
     check_figure(output)
     what = "spectrum" if spectra or what == "spectra" else what
-    chosen = parse_rounds(rounds)
-    if what == "consensus" and rounds is not None and ":" not in rounds:
-        chosen = range(int(rounds or 0))  # a single round is no curve
-    if what == "spectrum" and chosen is not None:
-        refuse("--rounds", "a spectrum is that of the whole period")
+    chosen = _chosen_rounds(what, rounds)
     if what != "graph" and layout != "auto":
         refuse("--layout", f"it only applies to --what graph, not to --what {what}")
     found, origins = resolve_all(sources, graph, nodes, weights, seed, links)
@@ -88,6 +84,15 @@ def plot(
     else:
         figure = topokit.plot_consensus(schedules, rounds=chosen, seed=seed, width=figure_width or 7.2)
     write_figure(figure, output)
+
+
+def _chosen_rounds(what: str, rounds: str | None) -> range | None:
+    chosen = parse_rounds(rounds)
+    if what == "consensus" and rounds is not None and ":" not in rounds:
+        chosen = range(int(rounds or 0))  # a single round is no curve
+    if what == "spectrum" and chosen is not None:
+        refuse("--rounds", "a spectrum is that of the whole period")
+    return chosen
 
 
 def _label(schedule: topokit.Schedule, origin: str) -> str:

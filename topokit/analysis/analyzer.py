@@ -103,14 +103,7 @@ def analyze(
     figures["notes"] = (*what.notes, *figures["notes"], *_advice_on_proof(what, figures["exact_averaging"]))
     if counts is not None and counts is not label_counts:  # the caller has not seen how they were read
         figures["notes"] += tuple(f"label counts: {note}" for note in counts.notes)
-    if what.unchecked:
-        figures["notes"] += (
-            f"these claims were not checked, because that would take too long: {', '.join(what.unchecked)}",
-        )
-    for part, told in (("optimality", "weights"), ("search", "learned")):
-        found = what.provenance.get(part)
-        if isinstance(found, Mapping) and "summary" in found and not (part == "optimality" and optimality):
-            figures["notes"] += (f"{told}, according to the file: {found['summary']}",)
+    figures["notes"] += _unverified_claims(what, is_certified=optimality is not None)
     return Report(**figures)  # a new report, because the lazy one keeps all mixing matrices in memory
 
 
@@ -138,6 +131,18 @@ def _advice_on_proof(schedule: Schedule, proof: AveragingProof | None) -> list[s
     if not all(unrounded(W, schedule.mixing).is_exact for W in schedule.rounds):
         return []
     return ["for a proof, pass the matrices to topokit.as_schedule, which recognises fractions such as 1/3"]
+
+
+def _unverified_claims(schedule: Schedule, *, is_certified: bool) -> tuple[str, ...]:
+    """Return notes on what a schedule says of itself, and the analysis has not checked."""
+    notes = []
+    if unchecked := ", ".join(schedule.unchecked):
+        notes.append(f"these claims were not checked, because that would take too long: {unchecked}")
+    for part, told in (("optimality", "weights"), ("search", "learned")):
+        found = schedule.provenance.get(part)
+        if isinstance(found, Mapping) and "summary" in found and not (part == "optimality" and is_certified):
+            notes.append(f"{told}, according to the file: {found['summary']}")
+    return tuple(notes)
 
 
 def spectral_gap(matrix: ScheduleLike, nodes: int | None = None, *, weights: str | None = None) -> float:

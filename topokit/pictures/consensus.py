@@ -115,13 +115,7 @@ def draw_consensus(
     from matplotlib.lines import Line2D
     from matplotlib.ticker import MaxNLocator, NullLocator
 
-    for label, schedule in named.items():
-        if schedule.nodes == 1:
-            raise InputError(f"{label} has a single node, and so no consensus distance")
-        if schedule.mixing == "push-pull":
-            raise InputError(
-                f"{label} is a push-pull schedule, whose mixing alone does not average; plot its rounds instead"
-            )
+    _require_consensus(named)
     measured = reports_of(named)
     first, horizon = _span(_horizon(named, measured) if rounds is None else rounds)
     curves = [_distances(schedule, horizon, seed) for schedule in named.values()]
@@ -165,6 +159,16 @@ def draw_consensus(
         lines.setdefault("exact", Line2D([], [], color=MUTED, markersize=8, **RING))
         CAPTIONS[axes] += " A ring on the axis marks exact averaging."
     add_legend(axes, lines, own)
+
+
+def _require_consensus(named: Mapping[str, Schedule]) -> None:
+    for label, schedule in named.items():
+        if schedule.nodes == 1:
+            raise InputError(f"{label} has a single node, and so no consensus distance")
+        if schedule.mixing == "push-pull":
+            raise InputError(
+                f"{label} is a push-pull schedule, whose mixing alone does not average; plot its rounds instead"
+            )
 
 
 def _span(rounds: int | range) -> tuple[int, int]:
