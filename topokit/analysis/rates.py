@@ -238,11 +238,12 @@ class Rates(Structure):
         if isinstance(self._rule, Failing) and self.failures is not None:
             return self._attempt("the spectral gap", gap_under_failures, self._rule, self.failures)
         if self.spectrum is not None and self.spectrum.gap is not None:
-            gap = self.spectrum.gap  # more accurate than a subtraction, if it is small
-        elif (rate := self._sustained_rate()) is not None:
-            gap = 1 - rate
-        else:
-            return None
+            return self._without_rounding(self.spectrum.gap)  # more accurate than a subtraction, if it is small
+        rate = self._sustained_rate()
+        return None if rate is None else self._without_rounding(1 - rate)
+
+    def _without_rounding(self, gap: float) -> float:
+        """Return exactly 0 or 1 for a gap that differs from it only by rounding errors."""
         if gap > 1 - ROUNDING and self._averages and not self.exact_averaging and self._sustained_rate():
             return min(gap, 1 - EPS)  # the gap 1 means exact averaging
         return float(round(gap)) if abs(gap - round(gap)) < ROUNDING else gap

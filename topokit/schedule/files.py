@@ -1,4 +1,4 @@
-"""Reading and writing schedule files.
+"""Reading, writing and hashing schedule files.
 
 Reading is strict, because a slightly wrong mixing matrix would silently distort training. Every error is one sentence
 that names the file, the location, what was found and what was expected.
@@ -7,8 +7,10 @@ that names the file, the location, what was found and what was expected.
 from __future__ import annotations
 
 import gzip
+import hashlib
 import json
 import zlib
+from collections.abc import Iterator
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
@@ -19,7 +21,7 @@ from topokit.errors import InputError, ScheduleError, located
 from topokit.files import as_text, read_json, write_bytes
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport, Tree, Trees
 from topokit.kinds.failing import Failing
-from topokit.kinds.kind import FIELDS, round_content
+from topokit.kinds.kind import FIELDS, round_content, round_definition
 from topokit.matrix import MixingMatrix
 from topokit.matrix.null_filter import NullFilter
 from topokit.schedule.binary import Content, Stored, decode, encode
@@ -39,6 +41,9 @@ from topokit.schedule.formats import (
 SUFFIXES = (".json", ".json.gz", ".npz")
 GZIP_MAGIC = b"\x1f\x8b"
 ZIP_MAGIC = b"PK\x03\x04"
+CHUNK = 1 << 16  # entries of a round that are hashed at a time
+# Placeholder for a round's array in the JSON text, which `canonical_text` replaces chunk by chunk.
+ARRAY = {"an array\0": None}
 
 
 def check_suffix(path: Path) -> None:
@@ -170,3 +175,35 @@ def _matrix(nodes: int, entries: RoundFile) -> MixingMatrix:
     if any(isinstance(weight, float) for weight in entries.weight):
         return MixingMatrix.from_entries(nodes, entries.target, entries.source, list(map(float, weights)))
     return MixingMatrix.from_fractions(nodes, entries.target, entries.source, weights)
+
+
+def hash_of(content: Content) -> str:
+    """Return the SHA-256 hash of the `canonical_text`."""
+    digest = hashlib.sha256()
+    for piece in canonical_text(content):
+        digest.update(piece.encode("ascii"))
+    return f"sha256:{digest.hexdigest()}"
+
+
+def canonical_text(content: Content) -> Iterator[str]:
+    """Yield the canonical JSON text of a schedule (compact, sorted keys) in chunks, for hashing.
+
+    The whole text of a large schedule would take gigabytes.
+    """
+    arrays: list[tuple[MixingMatrix, str]] = []
+
+    def apart(W: MixingMatrix) -> dict[str, Any]:
+        arrays.extend((W, name) for name in sorted(FIELDS))
+        return round_definition(W) | dict.fromkeys(FIELDS, ARRAY)
+
+    *texts, end = _dumped(content(apart)).split(_dumped(ARRAY))
+    for text, (W, name) in zip(texts, arrays, strict=False):
+        yield f"{text}["
+        for low in range(0, W.nonzeros, CHUNK):
+            yield ("," if low else "") + _dumped(FIELDS[name](W, slice(low, low + CHUNK)))[1:-1]
+        yield "]"
+    yield end
+
+
+def _dumped(value: Any) -> str:
+    return json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False)

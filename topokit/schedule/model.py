@@ -5,9 +5,8 @@ Everything that designs a topology produces a `Schedule`, everything that analys
 
 from __future__ import annotations
 
-import hashlib
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from copy import copy
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
@@ -24,17 +23,12 @@ from topokit.files import read_bytes
 from topokit.kinds import Cyclic, Kind, Mixing, Sampled, Teleport, Tree, Trees
 from topokit.kinds.failing import Failing, failure_words
 from topokit.kinds.faults import check_connected, mixing_fault
-from topokit.kinds.kind import FIELDS, Encoder, round_content, round_definition
+from topokit.kinds.kind import Encoder, round_content
 from topokit.kinds.rounding import given_rounds, notes_on_rounding, repaired
 from topokit.matrix import MatrixLike, MixingMatrix
-from topokit.schedule.binary import Content
 from topokit.schedule.claims import Claims, check_claims, compute_claims
-from topokit.schedule.files import from_bytes, from_text, to_text, write
+from topokit.schedule.files import from_bytes, from_text, hash_of, to_text, write
 from topokit.schedule.formats import ScheduleFile
-
-CHUNK = 1 << 16  # entries of a round that are hashed at a time
-# Placeholder for a round's array in the JSON text, which `canonical_text` replaces chunk by chunk.
-ARRAY = {"an array\0": None}
 
 
 @dataclass(frozen=True)
@@ -355,7 +349,7 @@ class Schedule:
         SHA-256 over the JSON text of ``kind``, ``nodes`` and the fields specific to the kind, with sorted keys and
         without spaces, in ASCII.
         """
-        return _sha256(lambda encode: {"kind": self.kind, "nodes": self.nodes, **self.rule.content(encode)})
+        return hash_of(lambda encode: {"kind": self.kind, "nodes": self.nodes, **self.rule.content(encode)})
 
     def has_hash(self, stored: str | None) -> bool:
         """Return whether a stored hash matches this schedule. Hashes written by topokit 0.1.0 are also recognised.
@@ -371,7 +365,7 @@ class Schedule:
         if stored in (None, self.content_hash):
             return stored is not None
         by_first = replace(self, provenance={**self.provenance, "topokit": "0.1.0"})
-        return any(stored == _sha256(each.content) for each in (self, by_first))
+        return any(stored == hash_of(each.content) for each in (self, by_first))
 
 
 def _communicates(rule: Kind) -> bool:
@@ -418,34 +412,3 @@ def _check_placement(places: Iterable[Place], nodes: int) -> None:
                 f"placement[{k}] is for node {place.node}, which is already placed; expected one entry per node"
             )
         seen.add(place.node)
-
-
-def _sha256(content: Content) -> str:
-    digest = hashlib.sha256()
-    for piece in canonical_text(content):
-        digest.update(piece.encode("ascii"))
-    return f"sha256:{digest.hexdigest()}"
-
-
-def canonical_text(content: Content) -> Iterator[str]:
-    """Yield the canonical JSON text of a schedule (compact, sorted keys) in chunks, for hashing.
-
-    The whole text of a large schedule would take gigabytes.
-    """
-    arrays: list[tuple[MixingMatrix, str]] = []
-
-    def apart(W: MixingMatrix) -> dict[str, Any]:
-        arrays.extend((W, name) for name in sorted(FIELDS))
-        return round_definition(W) | dict.fromkeys(FIELDS, ARRAY)
-
-    *texts, end = _dumped(content(apart)).split(_dumped(ARRAY))
-    for text, (W, name) in zip(texts, arrays, strict=False):
-        yield f"{text}["
-        for low in range(0, W.nonzeros, CHUNK):
-            yield ("," if low else "") + _dumped(FIELDS[name](W, slice(low, low + CHUNK)))[1:-1]
-        yield "]"
-    yield end
-
-
-def _dumped(value: Any) -> str:
-    return json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False)

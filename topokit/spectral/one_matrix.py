@@ -117,7 +117,8 @@ def spectrum(
 
 def _spectrum(W: sparse.csr_array, goal: Goal) -> Spectrum:
     skew = abs(W - W.T)
-    symmetric, apart = bool(skew.max() <= SYMMETRIC), float(skew.sum(axis=1).max())  # at least ||W - W^T||_2
+    symmetric = bool(skew.max() <= SYMMETRIC)
+    apart = float(skew.sum(axis=1).max())  # at least ||W - W^T||_2
     if (shape := group_shape(W)) is not None:
         return _by_symbol(W, shape, symmetric)
     ones = np.ones(W.shape[0])
@@ -126,9 +127,7 @@ def _spectrum(W: sparse.csr_array, goal: Goal) -> Spectrum:
         # W is symmetric only up to rounding. Symmetrising moves it by at most `apart` / 2, which the bounds allow for.
         W = as_csr((W + W.T) / 2)
     normal = symmetric or is_normal(W, SYMMETRIC)
-    cover: Any = [[None, W], [W.T, None]]
-    if error <= SUMS and (W.data >= 0).all() and connected_components(sparse.block_array(cover), directed=False)[0] > 1:
-        # If the receivers split into groups that share no sender, W preserves the norm of a group's indicator vector.
+    if error <= SUMS and (W.data >= 0).all() and _receivers_split(W):
         return _result(1.0, _around(1.0, error, "groups of nodes that share no sender"), normal, "components")
     slack = apart if symmetric else 0.0
     if W.shape[0] <= DENSE_LIMIT:
@@ -136,6 +135,12 @@ def _spectrum(W: sparse.csr_array, goal: Goal) -> Spectrum:
     if symmetric and error <= SUMS:
         return _by_laplacian(W, error + slack, goal)
     return _by_square(W, normal, error + slack, goal)
+
+
+def _receivers_split(W: sparse.csr_array) -> bool:
+    """Return whether groups of receivers share no sender. W then preserves the norm of a group's indicator vector."""
+    receivers_and_senders: Any = [[None, W], [W.T, None]]
+    return bool(connected_components(sparse.block_array(receivers_and_senders), directed=False)[0] > 1)
 
 
 def slem(matrix: MatrixLike) -> float:

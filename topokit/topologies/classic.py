@@ -380,11 +380,11 @@ def _distances(nodes: int, offsets: Sequence[int], directed: bool) -> list[int]:
 
 def circulant_edges(nodes: int, offsets: Sequence[int], directed: bool = False) -> IntArray:
     """Return the edges i + s -> i for all offsets s. For an undirected graph, each edge is listed once."""
-    distances = np.array(_distances(nodes, offsets, directed))
-    if not directed:
-        distances = distances[2 * distances <= nodes]  # distance n - d gives the same edges as distance d
-    own = np.arange(nodes)
-    edges = np.stack(((own + distances[:, None]) % nodes, np.broadcast_to(own, (distances.size, nodes))), axis=2)
-    edges = edges.reshape(-1, 2)
-    # At distance n/2, each undirected edge was generated twice, so drop the duplicates.
-    return edges if directed or 2 * distances[-1] < nodes else edges[: edges.shape[0] - nodes // 2]
+    edges = []
+    for distance in _distances(nodes, offsets, directed):
+        if not directed and 2 * distance > nodes:
+            break  # distance n - d gives the same edges as distance d
+        is_opposite = not directed and 2 * distance == nodes  # the other half of the nodes would repeat these edges
+        i = np.arange(nodes // 2 if is_opposite else nodes)
+        edges.append(np.column_stack(((i + distance) % nodes, i)))
+    return np.concatenate(edges)

@@ -20,7 +20,7 @@ from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Claims, Place, Schedule, formats
 from topokit.schedule.export import materialise
-from topokit.schedule.model import canonical_text
+from topokit.schedule.files import canonical_text
 from topokit.topologies import one_peer_exponential
 
 from support.cases.every_kind import RULES, exchange
@@ -45,7 +45,7 @@ def assert_same(first, second):
 @pytest.mark.parametrize("suffix", [".json", ".json.gz", ".npz"])
 @pytest.mark.parametrize("name", RULES)
 def test_every_kind_comes_back_from_every_format(name, suffix, tmp_path, monkeypatch):
-    monkeypatch.setattr("topokit.schedule.model.CHUNK", 7)
+    monkeypatch.setattr("topokit.schedule.files.CHUNK", 7)
     schedule = Schedule.of(RULES[name], provenance={"topology": "déjà vu"}, placement=[Place(0, "host", 1, "cpu")])
     schedule.save(tmp_path / f"s{suffix}")
     again = Schedule.load(tmp_path / f"s{suffix}")
