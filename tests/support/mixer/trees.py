@@ -93,7 +93,7 @@ def small_pieces(active=True):
     """Stream a small model as a large one: in many blocks, and many pieces of each."""
     stack = ExitStack()
     if active:
-        stack.enter_context(mock.patch.multiple(layout, BLOCK=64, BUCKET=8))
+        stack.enter_context(mock.patch.multiple(layout, BLOCK=64, ALIGNMENT=8))
         stack.enter_context(mock.patch.object(tree_means, "piece_count", return_value=32))
     return stack
 
@@ -119,7 +119,7 @@ def start_and_finish(schedule, every, width):
 
 def streamed_and_whole(outer, sharded, compressor=None):
     """Return the weights after the same outer steps in one block, and in many."""
-    with mock.patch.multiple(layout, BLOCK=8, BUCKET=2):
+    with mock.patch.multiple(layout, BLOCK=8, ALIGNMENT=2):
         streamed = take_steps(outer, compressor, sharded, stop=7)
     return streamed, take_steps(outer, compressor, sharded)
 

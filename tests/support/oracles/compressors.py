@@ -56,10 +56,10 @@ def to_fp16(x: np.ndarray) -> np.ndarray:
     return (x * power).astype(np.float16).astype(np.float64) / power
 
 
-def qsgd(x: np.ndarray, draw: int, levels: int, bucket: int = 1024) -> np.ndarray:
-    """Rounded at random to levels of the norm of the bucket, and scaled down by tau."""
+def qsgd(x: np.ndarray, draw: int, levels: int, group: int = 1024) -> np.ndarray:
+    """Rounded at random to levels of the norm of the group, and scaled down by tau."""
     out, u = np.zeros_like(x), uniform_numbers(draw, x.size).double().numpy()
-    b = min(bucket, x.size)
+    b = min(group, x.size)
     tau = 1 + min(b / levels**2, sqrt(b) / levels)
     for first in range(0, x.size, b):
         part = x[first : first + b]
@@ -99,8 +99,8 @@ def by_hand(text: str, x: np.ndarray, draw: int, shape: Sequence[int] = SHAPE) -
     if name == "qsgd":
         return qsgd(x, draw, *map(int, numbers.split(",")))
     if name == "int":
-        bits, bucket = [*map(int, numbers.split(",")), 64][:2]
-        parts = np.split(x, range(bucket, x.size, bucket))
+        bits, group = [*map(int, numbers.split(",")), 64][:2]
+        parts = np.split(x, range(group, x.size, group))
         unit = np.concatenate([np.full(p.size, np.abs(p).max() or 1) for p in parts]) / (2 ** (bits - 1) - 1)
         return np.sign(x) * np.floor(np.abs(x) / unit + 0.5) * unit
     if name == "low-rank":
@@ -124,11 +124,11 @@ def bytes_by_hand(text: str, shape: Sequence[int], itemsize: int) -> int:
     if name == "sign":
         return ceil(d / 8) + scalar
     if name == "qsgd":
-        levels, bucket = [*map(int, numbers.split(",")), 1024][:2]
-        return (1 + ceil(log2(levels + 1))) * ceil(d / 8) + scalar * ceil(d / min(bucket, d))
+        levels, group = [*map(int, numbers.split(",")), 1024][:2]
+        return (1 + ceil(log2(levels + 1))) * ceil(d / 8) + scalar * ceil(d / min(group, d))
     if name == "int":
-        bits, bucket = [*map(int, numbers.split(",")), 64][:2]
-        return bits * ceil(d / 8) + scalar * ceil(d / bucket)
+        bits, group = [*map(int, numbers.split(",")), 64][:2]
+        return bits * ceil(d / 8) + scalar * ceil(d / group)
     if name == "low-rank":
         whole, r = bytes_by_hand(rest or "identity", (d,), itemsize), int(numbers)
         sides = shape[0], d // shape[0]

@@ -1,13 +1,13 @@
-"""Rounded messages in NumPy, one bucket at a time."""
+"""Rounded messages in NumPy, one group at a time."""
 
 import numpy as np
 
 TINY = np.finfo(np.float32).tiny
 
 
-def steps_of(bucket):
+def steps_of(group):
     """Return the step of each row's grid."""
-    return np.maximum(np.ptp(bucket, axis=1) * np.float32(1 / 254), np.abs(bucket).max(axis=1) / 2**20)[:, None]
+    return np.maximum(np.ptp(group, axis=1) * np.float32(1 / 254), np.abs(group).max(axis=1) / 2**20)[:, None]
 
 
 def on_grid(values, step):
@@ -15,21 +15,21 @@ def on_grid(values, step):
     return np.rint(values * (1 / step)) * step
 
 
-def has_outliers(bucket):
-    sizes = np.abs(bucket[bucket != 0])
+def has_outliers(group):
+    sizes = np.abs(group[group != 0])
     small = sizes[sizes < sizes.max(initial=0) / 16]
     return len(small) > 0 and (len(small) > 0.75 * len(sizes) or small.max() < sizes.max() / 64)
 
 
-def on_two_grids(bucket):
+def on_two_grids(group):
     """Round outliers to 64ths of the largest, and each small value to the nearest of 64 squares, by search."""
-    sizes = np.abs(bucket)
+    sizes = np.abs(group)
     is_small = sizes < sizes.max() / 16
     step = max(sizes[is_small].max() * np.float32(1 / 63**2), TINY)
     squares = np.arange(64, dtype=np.float32) ** 2
     nearest = np.abs(np.rint(sizes[is_small, None] * (1 / step)) - squares).argmin(axis=1)
-    values = on_grid(bucket, sizes.max() / 64)
-    values[is_small] = np.sign(bucket[is_small]) * squares[nearest] * step
+    values = on_grid(group, sizes.max() / 64)
+    values[is_small] = np.sign(group[is_small]) * squares[nearest] * step
     return values
 
 
@@ -43,8 +43,8 @@ def rounded(X, sizes, dtype):
         return np.ldexp(np.rint(256 * fraction), exponent - 8).astype(float)
     for parameter in np.split(Q, np.cumsum(sizes)[:-1], axis=1):
         for start in range(0, parameter.shape[1], 256):
-            for bucket in parameter[:, start : start + 256]:
-                bucket[:] = on_two_grids(bucket) if has_outliers(bucket) else on_grid(bucket, steps_of(bucket[None])[0])
+            for group in parameter[:, start : start + 256]:
+                group[:] = on_two_grids(group) if has_outliers(group) else on_grid(group, steps_of(group[None])[0])
     return Q.astype(float)
 
 

@@ -36,7 +36,7 @@ def test_compressors_are_read():
         ("top-k:nan", "got nan"),
         ("top-k:0.1,0.2", "top-k takes a fraction above 0, at most 1; got '0.1,0.2'"),
         ("qsgd:2.5", "levels.*; got 2.5"),
-        ("qsgd:4,0", "bucket.*; got 0"),
+        ("qsgd:4,0", "group.*; got 0"),
         ("sign+bf16", "before the plus must be one of top-k, rand-k, low-rank"),
         ("low-rank:1+sign", "after low-rank must be one of bf16, fp16"),
         ("top-k:0.1+sign+bf16", "has 3 parts"),

@@ -49,7 +49,7 @@ def test_rounds_are_their_equation_and_the_average_is_exact(found, case):
 
 @pytest.mark.dist
 def test_the_bytes_of_a_round(found):
-    columns = 608 + 16 + 16  # parameters are aligned, and the three gaps are buckets too
+    columns = 608 + 16 + 16  # parameters are aligned, and the three gaps are groups too
     assert [found[case][0][1] for case in CASES[:2]] == [columns + 8 * (5 + 3), 2 * columns]
 
 

@@ -45,16 +45,16 @@ COMPRESSORS: dict[str, CompressorFacts] = {
         source="Bernstein et al. 2018; Karimireddy et al. 2019",
     ),
     "qsgd": CompressorFacts(
-        summary="randomly rounded to s levels of each bucket's norm, then scaled down to make it a contraction",
-        written="qsgd:S (buckets of 1024) or qsgd:S,BUCKET",
-        contraction="1 / (1 + min(b/s^2, sqrt(b)/s)), b numbers in a bucket",
+        summary="randomly rounded to s levels of each group's norm, then scaled down to make it a contraction",
+        written="qsgd:S (groups of 1024) or qsgd:S,GROUP",
+        contraction="1 / (1 + min(b/s^2, sqrt(b)/s)), b numbers in a group",
         bits="d (1 + ceil(log2(s + 1))) + 32 d/b",
         source="Alistarh et al. 2017",
     ),
     "int": CompressorFacts(
-        summary="rounded to signed integers of B bits, scaled by the largest absolute value of each bucket",
-        written="int:B (buckets of 64) or int:B,BUCKET",
-        contraction="1 / (1 + (b - 1)/(2^B - 2)^2), b numbers in a bucket",
+        summary="rounded to signed integers of B bits, scaled by the largest absolute value of each group",
+        written="int:B (groups of 64) or int:B,GROUP",
+        contraction="1 / (1 + (b - 1)/(2^B - 2)^2), b numbers in a group",
         bits="d B + 32 d/b",
     ),
     "top-k": CompressorFacts(
@@ -110,12 +110,12 @@ def _whole(value: float) -> bool:
 
 
 FRACTION = Number("a fraction above 0, at most 1", lambda value: 0 < value <= 1)
-BUCKET = Number("a whole number of values in a bucket from 1 to 2^24", _whole, optional=True)
+GROUP = Number("a whole number of values in a group from 1 to 2^24", _whole, optional=True)
 NUMBERS: Mapping[str, tuple[Number, ...]] = {
     "top-k": (FRACTION,),
     "rand-k": (FRACTION,),
-    "qsgd": (Number("a whole number of levels from 1 to 2^24", _whole), BUCKET),
-    "int": (Number("a whole number of bits from 2 to 16", lambda value: value in range(2, 17)), BUCKET),
+    "qsgd": (Number("a whole number of levels from 1 to 2^24", _whole), GROUP),
+    "int": (Number("a whole number of bits from 2 to 16", lambda value: value in range(2, 17)), GROUP),
     "low-rank": (Number("a whole rank of at least 1", _whole),),
     "sparse": (
         Number("a density above 0, at most 1", FRACTION.fits),

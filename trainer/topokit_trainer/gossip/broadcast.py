@@ -17,8 +17,8 @@ from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.mixer.description import form_of
 from topokit_trainer.mixer.fingerprints import differing, digests
 
-# Tensors are sent in buckets of this many bytes, so that small tensors do not each pay the link's latency.
-BUCKET = 1 << 26
+# Tensors are sent in bundles of this many bytes, so that small tensors do not each pay the link's latency.
+BUNDLE_BYTES = 1 << 26
 ONLY_ROW = np.array([0])
 
 
@@ -48,21 +48,21 @@ def copy_from(world: World, tensors: Sequence[Tensor], receivers: Mapping[int, t
         groups.setdefault((root, *ranks), []).append(tensors[index])
     for members, group in groups.items():
         steps = _binomial_steps(world.rank, members) if world.firewalled is None else _linked_steps(world, members)
-        for bucket in _buckets(group) if steps else ():
-            _pass_down(world, steps, bucket)
+        for bundle in _bundles(group) if steps else ():
+            _pass_down(world, steps, bundle)
 
 
-def _buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
-    bucket: list[Tensor] = []
+def _bundles(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+    bundle: list[Tensor] = []
     size = 0
     for tensor in tensors:
-        if bucket and size + tensor.nbytes > BUCKET:
-            yield bucket
-            bucket = []
+        if bundle and size + tensor.nbytes > BUNDLE_BYTES:
+            yield bundle
+            bundle = []
             size = 0
-        bucket.append(tensor)
+        bundle.append(tensor)
         size += tensor.nbytes
-    yield bucket
+    yield bundle
 
 
 def _binomial_steps(rank: int, members: tuple[int, ...]) -> list[Route]:

@@ -177,8 +177,8 @@ def test_quantisation_without_its_factor_is_unbiased(text):
     compressor, draws = make_compressor(text)((50,), torch.float64), 4000
     x = normal(50, seed=5).expand(draws, -1)
     found = round_trip(compressor, x, range(draws)) * compressor.tau
-    for bucket in range(0, 50, compressor.bucket):
-        part, mean = (y[..., bucket : bucket + compressor.bucket] for y in (x[0], found.mean(dim=0)))
+    for start in range(0, 50, compressor.group_size):
+        part, mean = (y[..., start : start + compressor.group_size] for y in (x[0], found.mean(dim=0)))
         unit = part.norm() / compressor.levels
         above = (part.abs() / unit).frac()  # the probability to be rounded up
         assert ((mean - part).abs() <= unit * (5 * (above * (1 - above) / draws).sqrt() + 5 / draws)).all()

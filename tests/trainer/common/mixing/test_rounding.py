@@ -80,7 +80,7 @@ def test_no_code_overflows(int8):
     assert (error <= limit + 2**-126).all()
 
 
-def test_buckets_with_outliers_are_rounded_as_defined(int8):
+def test_groups_with_outliers_are_rounded_as_defined(int8):
     x, sizes, places = difficult_rows(3, torch.float32)
     form = int8(x, places)
     np.testing.assert_array_equal(form.decode(form.encode(x)), rounded(x.numpy(), sizes, "int8"))

@@ -89,7 +89,7 @@ class TreeMean(Averaging):
         connect_along(trees, members.world)
         sample = self._make((SAMPLE,), torch.float32)
         self.unit = "tensors" if sample.needs_matrices else "numbers"
-        self.hides_overflow = not isinstance(sample, Integers)  # which sends the largest value of each bucket
+        self.hides_overflow = not isinstance(sample, Integers)  # which sends the largest value of each group
         # If the positions are drawn, the broadcast uses those of the reduction. With new positions, each value would
         # need twice as many exchanges to arrive.
         self._downward_draw = 0 if sample.draws_places else 1

@@ -79,15 +79,17 @@ def _add_run(target: Any, at: Any, codes: Any, first: Any, count: Any, top: Any,
 
 
 @numba.njit(forceinline=True)
-def _add_block(target: Any, start: Any, count: Any, codes: Any, top: Any, norms: Any, step: Any, bucket: Any) -> None:
+def _add_block(
+    target: Any, start: Any, count: Any, codes: Any, top: Any, norms: Any, step: Any, group_size: Any
+) -> None:
     first = ZERO
-    for number in range(start // bucket, (start + count - ONE) // bucket + ONE):
-        length = min(count, (number + ONE) * bucket - start) - first
+    for number in range(start // group_size, (start + count - ONE) // group_size + ONE):
+        length = min(count, (number + ONE) * group_size - start) - first
         _add_run(target, start + first, codes, first, length, top, norms[number] * step)
         first += length
 
 
-def _add_codes(target: Any, planes: Any, norms: Any, step: Any, bucket: Any, overwrite: Any) -> None:
+def _add_codes(target: Any, planes: Any, norms: Any, step: Any, group_size: Any, overwrite: Any) -> None:
     codes = np.empty(CODES, np.uint8)
     words = np.empty(WORDS, np.uint64)
     octets = words.view(np.uint8)
@@ -103,7 +105,7 @@ def _add_codes(target: Any, planes: Any, norms: Any, step: Any, bucket: Any, ove
         if overwrite:
             for q in range(count):
                 target[start + q] = 0
-        _add_block(target, start, count, codes, top, norms, step, bucket)
+        _add_block(target, start, count, codes, top, norms, step, group_size)
 
 
 @numba.njit(forceinline=True, error_model="numpy")
@@ -114,7 +116,9 @@ def _code_run(x: Any, uniform: Any, codes: Any, first: Any, count: Any, norm: An
         codes[first + q] = np.int32(level) | (sign if value < 0 else np.int32(0))
 
 
-def _pack_codes(x: Any, uniform: Any, norms: Any, levels: Any, planes: Any, bucket: Any, error: Any, step: Any) -> None:
+def _pack_codes(
+    x: Any, uniform: Any, norms: Any, levels: Any, planes: Any, group_size: Any, error: Any, step: Any
+) -> None:
     codes = np.empty(CODES, np.uint8)
     words = np.empty(WORDS, np.uint64)
     octets = words.view(np.uint8)
@@ -126,8 +130,8 @@ def _pack_codes(x: Any, uniform: Any, norms: Any, levels: Any, planes: Any, buck
         offsets = uniform[start:] if uniform.size == x.size else uniform  # `HALVES` serves every block
         codes[count:] = 0
         first = ZERO
-        for number in range(start // bucket, (start + count - ONE) // bucket + ONE):
-            length = min(count, (number + ONE) * bucket - start) - first
+        for number in range(start // group_size, (start + count - ONE) // group_size + ONE):
+            length = min(count, (number + ONE) * group_size - start) - first
             norm = norms[number] if norms[number] != 0 else np.float32(1)
             _code_run(values, offsets, codes, first, length, norm, most, sign)
             first += length
@@ -139,15 +143,15 @@ def _pack_codes(x: Any, uniform: Any, norms: Any, levels: Any, planes: Any, buck
         if error.size:
             for q in range(count):
                 error[start + q] = values[q]
-            _add_block(error, start, count, codes, np.uint8(sign - 1), norms, -step, bucket)
+            _add_block(error, start, count, codes, np.uint8(sign - 1), norms, -step, group_size)
 
 
-def _largest(bits: Any, bucket: Any, found: Any) -> None:
+def _largest(bits: Any, group_size: Any, found: Any) -> None:
     # Compare floats as integers without the sign bit, which vectorizes. The order is by magnitude, with NaN on top.
     count = np.uint64(bits.size)
     for number in range(np.uint64(found.size)):
         most = np.uint32(0)
-        for q in range(number * bucket, min(count, (number + ONE) * bucket)):
+        for q in range(number * group_size, min(count, (number + ONE) * group_size)):
             most = max(most, np.uint32(bits[q] & MAGNITUDE))
         found[number] = most
 
@@ -165,12 +169,12 @@ def _compiled() -> tuple[Callable[..., None], ...]:
     )
 
 
-def add_levels(target: Floats, planes: Octets, norms: Floats, step: float, bucket: int, *, overwrite: bool) -> None:
-    """Decode quantized values, and add them to `target` or overwrite it. A level is worth `step` of its bucket's norm.
+def add_levels(target: Floats, planes: Octets, norms: Floats, step: float, group_size: int, *, overwrite: bool) -> None:
+    """Decode quantized values, and add them to `target` or overwrite it. A level is worth `step` of its group's norm.
 
     `planes` holds the bit planes of the levels, followed by the sign bits.
     """
-    _compiled()[0](target, planes, norms, np.float32(step), np.uint64(bucket), overwrite)
+    _compiled()[0](target, planes, norms, np.float32(step), np.uint64(group_size), overwrite)
 
 
 def pack_levels(
@@ -179,22 +183,22 @@ def pack_levels(
     norms: Floats,
     levels: int,
     planes: Octets,
-    bucket: int,
+    group_size: int,
     error: Floats | None,
     step: float,
 ) -> None:
-    """Quantize `x` relative to each bucket's norm, and write the bit planes of levels and signs into `planes`.
+    """Quantize `x` relative to each group's norm, and write the bit planes of levels and signs into `planes`.
 
     `uniform` holds the random offsets for stochastic rounding. With None, values are rounded to the nearest level.
     `error` gets the difference between `x` and what `add_levels` decodes with `step`.
     """
     uniform = HALVES if uniform is None else uniform
     error = x[:0] if error is None else error
-    _compiled()[1](x, uniform, norms, levels, planes, np.uint64(bucket), error, np.float32(step))
+    _compiled()[1](x, uniform, norms, levels, planes, np.uint64(group_size), error, np.float32(step))
 
 
-def largest_values(x: Floats, bucket: int) -> Floats:
-    """Return the largest absolute value of each bucket."""
-    found = np.empty(-(-x.size // bucket), dtype=np.float32)
-    _compiled()[2](x.view(np.uint32), bucket, found.view(np.uint32))
+def largest_values(x: Floats, group_size: int) -> Floats:
+    """Return the largest absolute value of each group."""
+    found = np.empty(-(-x.size // group_size), dtype=np.float32)
+    _compiled()[2](x.view(np.uint32), group_size, found.view(np.uint32))
     return found

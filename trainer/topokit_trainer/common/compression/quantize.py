@@ -28,7 +28,7 @@ from topokit_trainer.common.compression.bits import (
 from topokit_trainer.common.compression.compressor import Compressor, on_cpu
 from topokit_trainer.common.mixing.operators import cpu_kernels
 
-MANY = 1 << 14  # the norms of buckets with more values than this are computed in float64
+MANY = 1 << 14  # the norms of groups with more values than this are computed in float64
 LONG = 1 << 11  # compiled kernels are worth loading for rows longer than this
 # The constants of SplitMix64, as signed integers: its increment, and the shift and factor of each mixing step.
 INCREMENT = 0x9E3779B97F4A7C15 - (1 << 64)
@@ -61,9 +61,9 @@ def hashed_numbers(draws: Sequence[int], count: int, device: torch.device) -> Te
 
 
 class Quantize(Compressor):
-    """QSGD quantization in buckets, scaled by 1 / tau so that it is a contraction.
+    """QSGD quantization in groups, scaled by 1 / tau so that it is a contraction.
 
-    ``C(x)_i = (||x|| / (s tau)) sign(x_i) floor(s |x_i| / ||x|| + u_i)``, where ||x|| is the norm of the bucket that
+    ``C(x)_i = (||x|| / (s tau)) sign(x_i) floor(s |x_i| / ||x|| + u_i)``, where ||x|| is the norm of the group that
     contains entry i, and u_i is uniform in [0, 1).
 
     The unscaled quantizer Q is unbiased, and E ||Q(x)||^2 <= tau ||x||^2 with ``tau = 1 + min(b / s^2, sqrt(b) / s)``.
@@ -76,24 +76,24 @@ class Quantize(Compressor):
     ----------
     levels : int
         The number s of nonzero levels.
-    bucket : int
-        The number b of values per bucket. The last bucket may be smaller.
+    group_size : int
+        The number b of values per group. The last group may be smaller.
     """
 
     random = True
 
-    def __init__(self, shape: Sequence[int], dtype: torch.dtype, levels: int, bucket: int = 1024) -> None:
+    def __init__(self, shape: Sequence[int], dtype: torch.dtype, levels: int, group_size: int = 1024) -> None:
         super().__init__(shape, dtype)
-        self.levels, self.bucket = levels, min(bucket, self.columns)
-        self.tau = 1 + min(self.bucket / levels**2, sqrt(self.bucket) / levels)
+        self.levels, self.group_size = levels, min(group_size, self.columns)
+        self.tau = 1 + min(self.group_size / levels**2, sqrt(self.group_size) / levels)
         self.contraction = 1 / self.tau
         self._bits = levels.bit_length()  # = ceil(log2(s + 1))
-        self._head = -(-self.columns // self.bucket) * self._wide.itemsize
+        self._head = -(-self.columns // self.group_size) * self._wide.itemsize
         self._plane = -(-self.columns // 8)
         self.size = self._head + (1 + self._bits) * self._plane
 
     def encode(self, x: Tensor, draws: Sequence[int]) -> Tensor:
-        """Return, for each row, the norms of its buckets, followed by the quantization levels and the signs."""
+        """Return, for each row, the norms of its groups, followed by the quantization levels and the signs."""
         if not draws:
             return x.new_empty((0, self.size), dtype=torch.uint8)
         if kernels := self._kernels_for(x):
@@ -114,52 +114,52 @@ class Quantize(Compressor):
             uniform, norms = self._rounding_of(numbers, draw, kernels)
             data[: self._head] = norms.view(np.uint8)
             planes = self._planes(data)
-            kernels.pack_levels(numbers, uniform, norms, self.levels, planes, self.bucket, error, self._step)
+            kernels.pack_levels(numbers, uniform, norms, self.levels, planes, self.group_size, error, self._step)
         return torch.from_numpy(packed)
 
     @property
     def _step(self) -> float:
-        """The decoded value of one level, as a fraction of its bucket's norm."""
+        """The decoded value of one level, as a fraction of its group's norm."""
         return 1 / (self.levels * self.tau)
 
     def _codes(self, x: Tensor, offsets: Tensor | float) -> tuple[Tensor, Tensor]:
-        """Return the norm of each bucket, and the level of each value with its sign as the highest bit, in buckets."""
-        buckets = in_groups(x.to(self._wide), self.bucket)
-        sizes = buckets.abs()
+        """Return the norm of each group, and the level of each value with its sign as the highest bit, in groups."""
+        groups = in_groups(x.to(self._wide), self.group_size)
+        sizes = groups.abs()
         norms = self._norms(sizes)
-        sizes /= norms + (norms == 0)  # a bucket of zeros stays zero
+        sizes /= norms + (norms == 0)  # a group of zeros stays zero
         levels = sizes.mul_(self.levels).add_(offsets).clamp_(max=self.levels).to(integer_type(self._bits + 1))
-        return norms, levels.add_((buckets < 0).view(torch.uint8), alpha=1 << self._bits)
+        return norms, levels.add_((groups < 0).view(torch.uint8), alpha=1 << self._bits)
 
     def _rounding_of(self, numbers: Floats, draw: int, kernels: ModuleType) -> tuple[Floats | None, Floats]:
-        """Return the random rounding offsets and the bucket norms of one row, as the compiled kernel needs them."""
-        norms = self._norms(in_groups(torch.from_numpy(numbers)[None], self.bucket))
+        """Return the random rounding offsets and the group norms of one row, as the compiled kernel needs them."""
+        norms = self._norms(in_groups(torch.from_numpy(numbers)[None], self.group_size))
         return uniform_numbers(draw, self.columns).numpy(), norms[0, :, 0].numpy()
 
     def _planes(self, data: NDArray[np.uint8]) -> NDArray[np.uint8]:
         return data[self._head :].reshape(self._bits + 1, self._plane)
 
     def _offsets(self, draws: Sequence[int], device: torch.device) -> Tensor | float:
-        """Return what is added to the levels before they are rounded down, in buckets."""
+        """Return what is added to the levels before they are rounded down, in groups."""
         if device.type == "cpu":
-            return in_groups(torch.stack([uniform_numbers(draw, self.columns) for draw in draws]), self.bucket)
-        return in_groups(hashed_numbers(draws, self.columns, device), self.bucket)
+            return in_groups(torch.stack([uniform_numbers(draw, self.columns) for draw in draws]), self.group_size)
+        return in_groups(hashed_numbers(draws, self.columns, device), self.group_size)
 
     def _norms(self, x: Tensor) -> Tensor:
-        """Return the norm of each bucket of absolute values."""
+        """Return the norm of each group of absolute values."""
         norms: Tensor = torch.linalg.vector_norm(x, dim=2, keepdim=True)
         if x.dtype == torch.float32:
             # Fall back to float64 if the squares could overflow or underflow, or are too many to sum accurately.
-            fits = (norms > 1e-15) & (norms < 1e15) & (self.bucket <= MANY)
+            fits = (norms > 1e-15) & (norms < 1e15) & (self.group_size <= MANY)
             if not on_cpu(x) or not fits.all():  # reading `fits` would wait for a GPU
                 wide = torch.linalg.vector_norm(x, dim=2, keepdim=True, dtype=torch.float64).float()
                 norms = torch.where(fits, norms, wide)
         return norms
 
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
-        """Multiply each level by the step size of its bucket."""
+        """Multiply each level by the step size of its group."""
         norms = numbers_of(packed[:, : self._head], self._wide)
-        units = norms.unsqueeze(2).expand(-1, -1, self.bucket) * self._step
+        units = norms.unsqueeze(2).expand(-1, -1, self.group_size) * self._step
         bits = unpack_bits(packed[:, self._head :].unflatten(1, (self._bits + 1, self._plane)), self.columns)
         values = units.flatten(1)[:, : self.columns].mul_(integers_of_(bits[:, : self._bits]))
         return values.mul_(signs_of(bits[:, self._bits])).to(self.dtype)
@@ -185,7 +185,9 @@ class Quantize(Compressor):
         messages = packed.numpy()
         for row, data in zip(range(len(messages)) if rows is None else rows.tolist(), messages, strict=True):
             norms = data[: self._head].copy().view(np.float32)  # copying aligns the bytes
-            kernels.add_levels(targets[row], self._planes(data), norms, self._step, self.bucket, overwrite=overwrite)
+            kernels.add_levels(
+                targets[row], self._planes(data), norms, self._step, self.group_size, overwrite=overwrite
+            )
 
     def _kernels_for(self, x: Tensor) -> ModuleType | None:
         """Return the compiled CPU kernels if they support `x`, and its rows are long enough to benefit from them.
@@ -201,23 +203,23 @@ class Quantize(Compressor):
 
 
 class Integers(Quantize):
-    """Quantizes to signed integers of `bits` bits, by rounding to the nearest multiple of max |x| / s per bucket.
+    """Quantizes to signed integers of `bits` bits, by rounding to the nearest multiple of max |x| / s per group.
 
-    Here s = 2^(bits - 1) - 1, and a bucket has b values. The largest value of a bucket is exact. The error of any other
+    Here s = 2^(bits - 1) - 1, and a group has b values. The largest value of a group is exact. The error of any other
     value is at most half a level, and at most the value's own magnitude. Hence ``omega = 1 / (1 + (b - 1) / (4 s^2))``.
     """
 
     random = False
 
-    def __init__(self, shape: Sequence[int], dtype: torch.dtype, bits: int, bucket: int = 64) -> None:
-        super().__init__(shape, dtype, 2 ** (bits - 1) - 1, bucket)
-        self.tau, self.contraction = 1.0, 1 / (1 + (self.bucket - 1) / (4 * self.levels**2))
+    def __init__(self, shape: Sequence[int], dtype: torch.dtype, bits: int, group_size: int = 64) -> None:
+        super().__init__(shape, dtype, 2 ** (bits - 1) - 1, group_size)
+        self.tau, self.contraction = 1.0, 1 / (1 + (self.group_size - 1) / (4 * self.levels**2))
 
     def _offsets(self, draws: Sequence[int], device: torch.device) -> Tensor | float:
         return 0.5
 
     def _rounding_of(self, numbers: Floats, draw: int, kernels: ModuleType) -> tuple[Floats | None, Floats]:
-        return None, kernels.largest_values(numbers, self.bucket)
+        return None, kernels.largest_values(numbers, self.group_size)
 
     def _norms(self, x: Tensor) -> Tensor:
         return x.amax(dim=2, keepdim=True)

@@ -12,9 +12,9 @@ from torch import Tensor
 from topokit_trainer.common.fused import launch
 from topokit_trainer.common.mixing import int8_grids
 
-TILE = tl.constexpr(8)  # the buckets of one row that each program handles
+TILE = tl.constexpr(8)  # the groups of one row that each program handles
 # Kernels can only read globals of this type.
-BUCKET = tl.constexpr(int8_grids.BUCKET)
+GROUP = tl.constexpr(int8_grids.GROUP)
 OF_RANGE = tl.constexpr(int8_grids.OF_RANGE)
 OF_MAGNITUDE = tl.constexpr(int8_grids.OF_MAGNITUDE)
 SMALLEST = tl.constexpr(int8_grids.SMALLEST)
@@ -38,25 +38,25 @@ def _inverse(x):  # type: ignore[no-untyped-def]
 
 
 @triton.jit
-def _tile(bounds, buckets):  # type: ignore[no-untyped-def]
-    """Return this program's row, its buckets of shape (TILE, 1), their columns, and which of these exist."""
+def _tile(bounds, groups):  # type: ignore[no-untyped-def]
+    """Return this program's row, its groups of shape (TILE, 1), their columns, and which of these exist."""
     program = tl.program_id(0).to(tl.int64)
-    tiles = (buckets + TILE - 1) // TILE
-    bucket = program % tiles * TILE + tl.arange(0, TILE)[:, None]
-    start = tl.load(bounds + bucket, mask=bucket < buckets, other=0)
-    stop = tl.load(bounds + bucket + 1, mask=bucket < buckets, other=0)
-    column = start + tl.arange(0, BUCKET)[None, :]
-    return program // tiles, bucket, column, column < stop
+    tiles = (groups + TILE - 1) // TILE
+    group = program % tiles * TILE + tl.arange(0, TILE)[:, None]
+    start = tl.load(bounds + group, mask=group < groups, other=0)
+    stop = tl.load(bounds + group + 1, mask=group < groups, other=0)
+    column = start + tl.arange(0, GROUP)[None, :]
+    return program // tiles, group, column, column < stop
 
 
 @triton.jit
-def _codes_of(message, buckets):  # type: ignore[no-untyped-def]
-    return (message + 2 * buckets).to(tl.pointer_type(tl.uint8))
+def _codes_of(message, groups):  # type: ignore[no-untyped-def]
+    return (message + 2 * groups).to(tl.pointer_type(tl.uint8))
 
 
 @triton.jit
-def _encode_int8(stack, row_stride, column_stride, messages, length, bounds, buckets):  # type: ignore[no-untyped-def]
-    row, bucket, column, inside = _tile(bounds, buckets)
+def _encode_int8(stack, row_stride, column_stride, messages, length, bounds, groups):  # type: ignore[no-untyped-def]
+    row, group, column, inside = _tile(bounds, groups)
     x = tl.load(stack + row * row_stride + column * column_stride, mask=inside, other=0.0).to(tl.float32)
     x = tl.where(x == x, x, float("inf"))  # min and max would skip a NaN
     low = tl.min(tl.where(inside, x, float("inf")), 1)[:, None]
@@ -82,16 +82,16 @@ def _encode_int8(stack, row_stride, column_stride, messages, length, bounds, buc
     codes = tl.where(is_split & is_small, tl.where(x < 0, -roots, roots) + FINE_ZERO, codes)
 
     message = messages + row * length
-    tl.store(message + 2 * bucket, tl.where(is_split, -step, step), mask=bucket < buckets)
-    tl.store(message + 2 * bucket + 1, tl.where(is_split, fine_step, lowest), mask=bucket < buckets)
-    tl.store(_codes_of(message, buckets) + column, codes.to(tl.int32).to(tl.uint8), mask=inside)
+    tl.store(message + 2 * group, tl.where(is_split, -step, step), mask=group < groups)
+    tl.store(message + 2 * group + 1, tl.where(is_split, fine_step, lowest), mask=group < groups)
+    tl.store(_codes_of(message, groups) + column, codes.to(tl.int32).to(tl.uint8), mask=inside)
 
 
 @triton.jit
-def _decoded(message, buckets, bucket, column, inside):  # type: ignore[no-untyped-def]
-    step = tl.load(message + 2 * bucket, mask=bucket < buckets, other=0.0)
-    second = tl.load(message + 2 * bucket + 1, mask=bucket < buckets, other=0.0)
-    codes = tl.load(_codes_of(message, buckets) + column, mask=inside, other=0).to(tl.float32)
+def _decoded(message, groups, group, column, inside):  # type: ignore[no-untyped-def]
+    step = tl.load(message + 2 * group, mask=group < groups, other=0.0)
+    second = tl.load(message + 2 * group + 1, mask=group < groups, other=0.0)
+    codes = tl.load(_codes_of(message, groups) + column, mask=inside, other=0).to(tl.float32)
     is_split = step < 0
     values = (codes + tl.where(is_split, -OUTLIER_ZERO, second)) * tl.abs(step)
     roots = codes - FINE_ZERO
@@ -108,37 +108,37 @@ def _mix_int8(  # type: ignore[no-untyped-def]
     rows,
     length,
     bounds,
-    buckets,
+    groups,
     indptr,
     index,
     weight,
     KIND: tl.constexpr,
 ):
-    row, bucket, column, inside = _tile(bounds, buckets)
-    mine = _decoded(own + row * length, buckets, bucket, column, inside).to(KIND)
-    total = tl.zeros((TILE, BUCKET), dtype=KIND)
+    row, group, column, inside = _tile(bounds, groups)
+    mine = _decoded(own + row * length, groups, group, column, inside).to(KIND)
+    total = tl.zeros((TILE, GROUP), dtype=KIND)
     for entry in range(tl.load(indptr + row), tl.load(indptr + row + 1)):
         neighbour = tl.load(index + entry)
         message = own + neighbour * length if neighbour < rows else received + (neighbour - rows) * length
-        total += tl.load(weight + entry) * (_decoded(message, buckets, bucket, column, inside).to(KIND) - mine)
+        total += tl.load(weight + entry) * (_decoded(message, groups, group, column, inside).to(KIND) - mine)
     target = stack + row * row_stride + column * column_stride
     tl.store(target, tl.load(target, mask=inside, other=0.0).to(KIND) + total, mask=inside)
 
 
-def _programs(stack: Tensor, buckets: int) -> int:
-    return len(stack) * int(triton.cdiv(buckets, TILE.value))
+def _programs(stack: Tensor, groups: int) -> int:
+    return len(stack) * int(triton.cdiv(groups, TILE.value))
 
 
 def encode(stack: Tensor, messages: Tensor, bounds: Tensor) -> None:
-    """Write each row's message into a contiguous tensor. The buckets lie between the columns `bounds`."""
-    buckets = len(bounds) - 1
+    """Write each row's message into a contiguous tensor. The groups lie between the columns `bounds`."""
+    groups = len(bounds) - 1
     length = messages.shape[1]
-    launch(_encode_int8, _programs(stack, buckets), stack, *stack.stride(), messages, length, bounds, buckets)
+    launch(_encode_int8, _programs(stack, groups), stack, *stack.stride(), messages, length, bounds, groups)
 
 
 def mix(stack: Tensor, own: Tensor, received: Tensor, bounds: Tensor, edges: tuple[Tensor, ...]) -> None:
     """Add a round's change to `stack`, given contiguous messages and the result of `MixingOperator.edges_on`."""
-    buckets = len(bounds) - 1
+    groups = len(bounds) - 1
     kind: Any = tl.float64 if stack.dtype == torch.float64 else tl.float32
     messages = own, received, *own.shape
-    launch(_mix_int8, _programs(stack, buckets), stack, *stack.stride(), *messages, bounds, buckets, *edges, KIND=kind)
+    launch(_mix_int8, _programs(stack, groups), stack, *stack.stride(), *messages, bounds, groups, *edges, KIND=kind)

@@ -1,15 +1,15 @@
 """The format of 8-bit messages, in PyTorch's operations. The kernels for CPUs and GPUs give the same bits.
 
-A bucket of values has a header of two float32, and one byte per value. Zeros stay exact.
+A group of values has a header of two float32, and one byte per value. Zeros stay exact.
 
-- Usually, one grid of 256 consecutive multiples of a step spans the bucket's range, so that values near one, such as
+- Usually, one grid of 256 consecutive multiples of a step spans the group's range, so that values near one, such as
   LayerNorm's weights, get a fine step. The header has the step and the lowest multiple.
-- A bucket with outliers, such as a CRF's scores of -10000, is split. One grid would round its small values to zero, and
+- A group with outliers, such as a CRF's scores of -10000, is split. One grid would round its small values to zero, and
   they would never mix. The outliers take the codes up to 128, for the multiples from -64 to 64 of a step. The other
   codes stand for k |k| times a fine step, with k from -63 to 63; squares also resolve small values of unequal size.
   The header has the negated step and the fine step.
 
-The step of a bucket with NaN or Inf is NaN.
+The step of a group with NaN or Inf is NaN.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-BUCKET = 256  # values that share a header; its 8 bytes add 3 % to the message
+GROUP = 256  # values that share a header; its 8 bytes add 3 % to the message
 # The step of a single grid is the largest of these three.
-OF_RANGE = 1 / 254  # both ends of the bucket's range may be rounded outwards, which needs the last of 256 codes
+OF_RANGE = 1 / 254  # both ends of the group's range may be rounded outwards, which needs the last of 256 codes
 OF_MAGNITUDE = 2.0**-20  # float32 then holds the number of steps from zero with a few bits to spare
 SMALLEST = 2.0**-126  # its inverse is finite
-# A bucket is split if most of its nonzero values are small, or if all its small values are within the outliers' step.
+# A group is split if most of its nonzero values are small, or if all its small values are within the outliers' step.
 SMALL = 1 / 16  # of the largest magnitude
 MOST = 3 / 4
 OUTLIER_ZERO = 64  # the code of zero on the outliers' grid
@@ -31,8 +31,8 @@ OF_LARGEST = 1 / OUTLIER_ZERO  # the outliers' step; a power of two keeps the la
 OF_LARGEST_SMALL = 1 / 63**2  # the fine step
 
 
-def encode_buckets(x: Tensor, is_padding: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the headers and the codes of float32 buckets along the last axis. Padding repeats a bucket's value."""
+def encode_groups(x: Tensor, is_padding: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the headers and the codes of float32 groups along the last axis. Padding repeats a group's value."""
     low, high = x.aminmax(dim=-1, keepdim=True)
     largest = torch.maximum(high, -low)
     step = torch.maximum((high - low) * OF_RANGE, largest * OF_MAGNITUDE)

@@ -48,7 +48,7 @@ def _ends(bits: Any, start: Any, stop: Any) -> Any:
 
 @numba.njit(nogil=True)
 def _fine_step(bits: Any, start: Any, stop: Any, largest: Any) -> Any:
-    """Return the fine step of a bucket, or zero if the bucket is not split."""
+    """Return the fine step of a group, or zero if the group is not split."""
     limit = float32(largest * float32(SMALL)).view(int32)
     zeros = below = largest_below = int32(0)
     for q in range(start, stop):
@@ -65,8 +65,8 @@ def _fine_step(bits: Any, start: Any, stop: Any, largest: Any) -> Any:
 
 def _encode(x: Any, bounds: Any, grids: Any, codes: Any) -> None:
     bits = x.view(int32)
-    for bucket in range(len(bounds) - 1):
-        start, stop = bounds[bucket], bounds[bucket + 1]
+    for group in range(len(bounds) - 1):
+        start, stop = bounds[group], bounds[group + 1]
         low, high = _ends(bits, start, stop)
         largest = np.maximum(high, -low)
         fine_step = _fine_step(bits, start, stop, largest)
@@ -75,8 +75,8 @@ def _encode(x: Any, bounds: Any, grids: Any, codes: Any) -> None:
         step += float32(0) * step  # Inf becomes NaN
         inverse = float32(1) / step
         if fine_step:
-            grids[bucket, 0] = -step
-            grids[bucket, 1] = fine_step
+            grids[group, 0] = -step
+            grids[group, 1] = fine_step
             fine_inverse = float32(1) / fine_step
             for q in range(start, stop):
                 root = np.rint(np.sqrt(np.rint(abs(x[q]) * fine_inverse)))
@@ -85,15 +85,15 @@ def _encode(x: Any, bounds: Any, grids: Any, codes: Any) -> None:
                 codes[q] = np.uint8(int32(fine if abs(x[q]) < largest * float32(SMALL) else outlier))
         else:
             lowest = np.rint(low * inverse) + float32(0)  # turns -0 into 0
-            grids[bucket, 0] = step
-            grids[bucket, 1] = lowest
+            grids[group, 0] = step
+            grids[group, 1] = lowest
             for q in range(start, stop):
                 codes[q] = np.uint8(int32(np.rint(x[q] * inverse) - lowest))
 
 
 @numba.njit(nogil=True)
 def _decoded(code: Any, step: Any, second: Any) -> Any:
-    """Return the value of a code, given its bucket's header."""
+    """Return the value of a code, given its group's header."""
     if step < 0:
         root = float32(code) - float32(FINE_ZERO)
         return root * abs(root) * second if code > 2 * OUTLIER_ZERO else (float32(code) - float32(OUTLIER_ZERO)) * -step
@@ -104,10 +104,10 @@ def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bou
     first_grid, first_code = at
     own_codes = own.view(np.uint8)
     received_codes = received.view(np.uint8)
-    for bucket in range(len(bounds) - 1):
-        start = bounds[bucket]
-        count = bounds[bucket + 1] - start
-        grid = first_grid + 2 * bucket
+    for group in range(len(bounds) - 1):
+        start = bounds[group]
+        count = bounds[group + 1] - start
+        grid = first_grid + 2 * group
         code = first_code + start
         own_step, own_second = own[row, grid], own[row, grid + 1]
         for edge in range(len(index)):
@@ -129,7 +129,7 @@ def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bou
                     else:
                         total[q] = change
                 continue
-            for q in range(count):  # the same for buckets that are not split, in half the time
+            for q in range(count):  # the same for groups that are not split, in half the time
                 mine = (float32(own_codes[row, code + q]) + own_second) * own_step
                 theirs = (float32(codes[source, code + q]) + second) * step
                 change = (total[q] if edge else float32(0)) + factor * (theirs - mine)
@@ -141,7 +141,7 @@ def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bou
 
 @lru_cache
 def encode() -> Callable[..., None]:
-    """Return the kernel that writes the grids and the codes of the buckets of `x`, which lie between `bounds`."""
+    """Return the kernel that writes the grids and the codes of the groups of `x`, which lie between `bounds`."""
     signature = "void(float32[::1], uint64[::1], float32[:, ::1], uint8[::1])"
     return compile_kernel(_encode, signature, "encode_int8")
 
@@ -151,7 +151,7 @@ def mix() -> Callable[..., None]:
     """Return the kernel that adds the change of one local `row` to `x`, which is a block of that row.
 
     `own` and `received` are whole messages, and `at` has the positions of the block's first grid and code in them. The
-    row must have a neighbour. `total` is scratch space for a bucket.
+    row must have a neighbour. `total` is scratch space for a group.
     """
     values = "float32[::1]"
     messages = "float32[:, ::1]"

@@ -20,7 +20,7 @@ from torch import Tensor
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.fused import checked_kernels
 from topokit_trainer.common.mixing.consensus import sum_type
-from topokit_trainer.common.mixing.int8_grids import BUCKET, encode_buckets, values_of_codes
+from topokit_trainer.common.mixing.int8_grids import GROUP, encode_groups, values_of_codes
 from topokit_trainer.common.mixing.operators import GPU_SCRATCH, SCRATCH, MixingOperator, cpu_kernels
 from topokit_trainer.common.mixing.rounds import RoundPlan, Route
 
@@ -72,21 +72,21 @@ class Bfloat16(Rounding):
 
 def _scratch_columns(stack: Tensor) -> int:
     """Return the number of columns to decode at a time."""
-    return max((SCRATCH if stack.device.type == "cpu" else GPU_SCRATCH) // len(stack), BUCKET)
+    return max((SCRATCH if stack.device.type == "cpu" else GPU_SCRATCH) // len(stack), GROUP)
 
 
 class Block(NamedTuple):
-    """Consecutive buckets that are processed together. `bounds` counts from the first of their columns."""
+    """Consecutive groups that are processed together. `bounds` counts from the first of their columns."""
 
-    buckets: slice
+    groups: slice
     columns: slice
     bounds: NDArray[np.uint64]
 
 
 class Int8(Rounding):
-    """Rounds each bucket of values to 256 levels, as `int8_grids` describes.
+    """Rounds each group of values to 256 levels, as `int8_grids` describes.
 
-    No bucket has values of two parameters, whose scales may differ by orders of magnitude. A message has the headers of
+    No group has values of two parameters, whose scales may differ by orders of magnitude. A message has the headers of
     all grids, followed by one byte per value. It is viewed as float32, so that `finite` can mark it like any other.
 
     Parameters
@@ -105,11 +105,11 @@ class Int8(Rounding):
     def __init__(self, stack: Tensor, parameters: Iterable[slice]) -> None:
         self._columns = stack.shape[1]
         cuts = sorted({0, self._columns, *(end for each in parameters for end in (each.start, each.stop))})
-        bounds = np.concatenate([*(np.arange(start, stop, BUCKET) for start, stop in pairwise(cuts)), cuts[-1:]])
+        bounds = np.concatenate([*(np.arange(start, stop, GROUP) for start, stop in pairwise(cuts)), cuts[-1:]])
         self._bounds = to_device(torch.from_numpy(bounds), stack.device)
         self._head = 2 * (len(bounds) - 1)
         self._kernels = _kernels() if stack.device.type == "cpu" and stack.dtype != torch.float64 else None
-        self._blocks = _blocks_of(bounds, self._block_columns(stack) // BUCKET)
+        self._blocks = _blocks_of(bounds, self._block_columns(stack) // GROUP)
 
     @cached_property
     def _gpu_kernels(self) -> ModuleType | None:
@@ -126,8 +126,8 @@ class Int8(Rounding):
         return messages[:, : self._head]
 
     def _parts(self, messages: Tensor, block: Block) -> tuple[Tensor, Tensor]:
-        """Return views of a block's grids, of shape (rows, buckets, 2), and of its codes."""
-        grids = messages[:, 2 * block.buckets.start : 2 * block.buckets.stop].unflatten(1, (-1, 2))
+        """Return views of a block's grids, of shape (rows, groups, 2), and of its codes."""
+        grids = messages[:, 2 * block.groups.start : 2 * block.groups.stop].unflatten(1, (-1, 2))
         return grids, messages[:, self._head :].view(torch.uint8)[:, block.columns]
 
     def encode(self, x: Tensor) -> Tensor:
@@ -149,20 +149,20 @@ class Int8(Rounding):
 
     def _encode_block(self, x: Tensor, block: Block, grids: Tensor, codes: Tensor) -> None:
         bounds = self._bounds_of(block)
-        columns = bounds[:-1, None] + torch.arange(BUCKET, device=x.device, dtype=torch.int32)
+        columns = bounds[:-1, None] + torch.arange(GROUP, device=x.device, dtype=torch.int32)
         last = bounds[1:, None] - 1
         padded = x.index_select(1, torch.minimum(columns, last).flatten()).unflatten(1, columns.shape)
-        headers, padded_codes = encode_buckets(padded, columns > last)
+        headers, padded_codes = encode_groups(padded, columns > last)
         grids.copy_(headers)
-        padding_before = BUCKET * torch.arange(len(columns), device=x.device, dtype=torch.int32) - bounds[:-1]
+        padding_before = GROUP * torch.arange(len(columns), device=x.device, dtype=torch.int32) - bounds[:-1]
         places = torch.arange(x.shape[1], device=x.device, dtype=torch.int32)
-        places += padding_before.index_select(0, self._bucket_of_columns(block))
+        places += padding_before.index_select(0, self._group_of_columns(block))
         codes.copy_(padded_codes.flatten(1).index_select(1, places))
 
     def _bounds_of(self, block: Block) -> Tensor:
-        return self._bounds[block.buckets.start : block.buckets.stop + 1].sub(block.columns.start).int()
+        return self._bounds[block.groups.start : block.groups.stop + 1].sub(block.columns.start).int()
 
-    def _bucket_of_columns(self, block: Block) -> Tensor:
+    def _group_of_columns(self, block: Block) -> Tensor:
         # Without `output_size`, the host would wait for the device.
         return torch.repeat_interleave(self._bounds_of(block).diff(), output_size=int(block.bounds[-1]))
 
@@ -176,7 +176,7 @@ class Int8(Rounding):
     def _decode_block(self, messages: Tensor, block: Block) -> Tensor:
         grids, codes = self._parts(messages, block)
         values = values_of_codes(grids)
-        places = codes.long().add_(self._bucket_of_columns(block), alpha=values.shape[2])
+        places = codes.long().add_(self._group_of_columns(block), alpha=values.shape[2])
         return values.flatten(1).gather(1, places)
 
     def mix_(self, plan: RoundPlan, target: Tensor, received: Tensor | None, own: Tensor) -> None:
@@ -199,20 +199,20 @@ class Int8(Rounding):
 
     def _mix_compiled(self, kernels: ModuleType, plan: RoundPlan, target: Tensor, others: Tensor, own: Tensor) -> None:
         messages = own.numpy(), others.numpy()
-        scratch = np.empty(BUCKET, np.float32)
+        scratch = np.empty(GROUP, np.float32)
         for row, index, weight in plan.operator.neighbours():
             for block in self._blocks:
                 part = target[row, block.columns]
                 wide = part.float()
-                at = 2 * block.buckets.start, 4 * self._head + block.columns.start
+                at = 2 * block.groups.start, 4 * self._head + block.columns.start
                 kernels.mix()(wide.numpy(), row, *messages, index, weight, block.bounds, at, scratch)
                 part.copy_(wide)  # in float32, this only tells autograd of the change
 
 
-def _blocks_of(bounds: NDArray[np.int64], buckets: int) -> list[Block]:
+def _blocks_of(bounds: NDArray[np.int64], groups: int) -> list[Block]:
     blocks = []
-    for first in range(0, len(bounds) - 1, buckets):
-        own = bounds[first : first + buckets + 1]
+    for first in range(0, len(bounds) - 1, groups):
+        own = bounds[first : first + groups + 1]
         columns = slice(int(own[0]), int(own[-1]))
         blocks.append(Block(slice(first, first + len(own) - 1), columns, (own - own[0]).astype(np.uint64)))
     return blocks

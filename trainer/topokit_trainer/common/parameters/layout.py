@@ -23,7 +23,7 @@ from topokit_trainer.common.embeddings import embeddings_of
 from topokit_trainer.common.parameters.rows import ParameterRows
 
 BLOCK = 1 << 20  # the number of values in a block, which is the unit of streaming: 4 MB in float32
-BUCKET = 1024  # blocks begin at multiples of this, so that they line up with the compressors' default buckets
+ALIGNMENT = 1024  # blocks begin at multiples of this, so that they line up with the compressors' default groups
 WIDEST_KERNEL = 15  # without the model, a 3-D parameter counts as a convolution if its last dimension is at most this
 CONVOLUTIONS = (nn.Conv1d, nn.ConvTranspose1d)
 
@@ -181,7 +181,7 @@ class Fragment:
             return [replace(self, columns=[slice(0, width) for width in widths])]
         if by_tensor:
             return [_fragment_of(group, len(widths)) for group in _groups(self.layout.entries, BLOCK * usual // count)]
-        lengths = [ceil(width / count / BUCKET) * BUCKET for width in widths]
+        lengths = [ceil(width / count / ALIGNMENT) * ALIGNMENT for width in widths]
         found = []
         for k in range(count):
             columns = [_within(k * n, (k + 1) * n, width) for n, width in zip(lengths, widths, strict=True)]
