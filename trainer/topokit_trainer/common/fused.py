@@ -19,6 +19,7 @@ from topokit_trainer.common.messages import warn
 
 Trial = Callable[[ModuleType | None, torch.device], Sequence[Tensor]]
 OPTIONS = {"enable_fp_fusion": False}  # a fused multiply-add would round differently from separate operations
+ROUNDER = 1.5 * 2**23  # float32 has only integers near it, so adding and subtracting it rounds, with ties to even
 
 
 def checked_kernels(module: str, trial: Trial, device: torch.device, task: str) -> ModuleType | None:

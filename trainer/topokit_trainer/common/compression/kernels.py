@@ -8,8 +8,6 @@ This module imports numba, so it is loaded only on first use.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import lru_cache
 from typing import Any
 
 import numba
@@ -18,16 +16,14 @@ from llvmlite import ir
 from numba.extending import intrinsic
 from numpy.typing import NDArray
 
-from topokit_trainer.common.mixing.cpu_kernels import compile_kernel
+from topokit_trainer.common.mixing.cpu_kernels import ONE, ZERO, compile_kernel, inlined, magnitude
 
 Floats = NDArray[np.float32]
 Octets = NDArray[np.uint8]
 
 CODES = 4096  # the number of values quantized at a time, small enough to stay in the L1 cache
 HALVES = np.full(CODES, 0.5, dtype=np.float32)
-MAGNITUDE = np.uint32(0x7FFFFFFF)
-# Indices are unsigned, because the handling of negative indices keeps LLVM from using vector instructions.
-ZERO, ONE, EIGHT = np.uint64(0), np.uint64(1), np.uint64(8)
+EIGHT = np.uint64(8)
 WORD = np.uint64(64)  # the number of codes whose bits of one plane fill a word
 WORDS = CODES // int(WORD)
 VECTOR = ir.VectorType(ir.IntType(8), int(WORD))
@@ -70,7 +66,7 @@ def _set_bits(typing: Any, codes: Any, start: Any, mask: Any, word: Any) -> Any:
     return numba.void(codes, numba.uint64, numba.uint8, numba.uint64), generate
 
 
-@numba.njit(forceinline=True)
+@inlined
 def _add_run(target: Any, at: Any, codes: Any, first: Any, count: Any, top: Any, unit: Any) -> None:
     for q in range(count):
         code = codes[first + q]
@@ -78,7 +74,7 @@ def _add_run(target: Any, at: Any, codes: Any, first: Any, count: Any, top: Any,
         target[at + q] += (-level if code > top else level) * unit
 
 
-@numba.njit(forceinline=True)
+@inlined
 def _add_block(
     target: Any, start: Any, count: Any, codes: Any, top: Any, norms: Any, step: Any, group_size: Any
 ) -> None:
@@ -108,7 +104,7 @@ def _add_codes(target: Any, planes: Any, norms: Any, step: Any, group_size: Any,
         _add_block(target, start, count, codes, top, norms, step, group_size)
 
 
-@numba.njit(forceinline=True, error_model="numpy")
+@inlined
 def _code_run(x: Any, uniform: Any, codes: Any, first: Any, count: Any, norm: Any, most: Any, sign: Any) -> None:
     for q in range(count):
         value = x[first + q]
@@ -146,27 +142,20 @@ def _pack_codes(
             _add_block(error, start, count, codes, np.uint8(sign - 1), norms, -step, group_size)
 
 
-def _largest(bits: Any, group_size: Any, found: Any) -> None:
-    # Compare floats as integers without the sign bit, which vectorizes. The order is by magnitude, with NaN on top.
-    count = np.uint64(bits.size)
+def _largest(x: Any, group_size: Any, found: Any) -> None:
+    count = np.uint64(x.size)
     for number in range(np.uint64(found.size)):
-        most = np.uint32(0)
+        most = np.int32(0)
         for q in range(number * group_size, min(count, (number + ONE) * group_size)):
-            most = max(most, np.uint32(bits[q] & MAGNITUDE))
+            most = max(most, magnitude(x[q]))
         found[number] = most
 
 
-@lru_cache
-def _compiled() -> tuple[Callable[..., None], ...]:
-    real = "float32[::1]"
-    octets = "uint8[:, ::1]"
-    return (
-        compile_kernel(_add_codes, f"void({real}, {octets}, {real}, float32, uint64, boolean)", "add_levels"),
-        compile_kernel(
-            _pack_codes, f"void({real}, {real}, {real}, int64, {octets}, uint64, {real}, float32)", "pack_levels"
-        ),
-        compile_kernel(_largest, "void(uint32[::1], uint64, uint32[::1])", "largest_values"),
-    )
+ROW = "float32[::1]"
+PLANES = "uint8[:, ::1]"
+_add = compile_kernel(_add_codes, f"void({ROW}, {PLANES}, {ROW}, float32, uint64, boolean)", "add_levels")
+_pack = compile_kernel(_pack_codes, f"void({ROW}, {ROW}, {ROW}, int64, {PLANES}, uint64, {ROW}, float32)", "pack_codes")
+_find_largest = compile_kernel(_largest, f"void({ROW}, uint64, int32[::1])", "largest_values")
 
 
 def add_levels(target: Floats, planes: Octets, norms: Floats, step: float, group_size: int, *, overwrite: bool) -> None:
@@ -174,7 +163,7 @@ def add_levels(target: Floats, planes: Octets, norms: Floats, step: float, group
 
     `planes` holds the bit planes of the levels, followed by the sign bits.
     """
-    _compiled()[0](target, planes, norms, np.float32(step), np.uint64(group_size), overwrite)
+    _add(target, planes, norms, np.float32(step), np.uint64(group_size), overwrite)
 
 
 def pack_levels(
@@ -194,11 +183,11 @@ def pack_levels(
     """
     uniform = HALVES if uniform is None else uniform
     error = x[:0] if error is None else error
-    _compiled()[1](x, uniform, norms, levels, planes, np.uint64(group_size), error, np.float32(step))
+    _pack(x, uniform, norms, levels, planes, np.uint64(group_size), error, np.float32(step))
 
 
 def largest_values(x: Floats, group_size: int) -> Floats:
     """Return the largest absolute value of each group."""
     found = np.empty(-(-x.size // group_size), dtype=np.float32)
-    _compiled()[2](x.view(np.uint32), group_size, found.view(np.uint32))
+    _find_largest(x, group_size, found.view(np.int32))
     return found

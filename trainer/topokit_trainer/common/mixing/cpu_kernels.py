@@ -1,4 +1,4 @@
-"""Compiled CPU kernels for mixing in float32 and float64.
+"""Compiled CPU kernels for mixing in float32 and float64, and the helpers that all kernels in numba share.
 
 PyTorch's CSR and dense products move several times more bytes than mixing needs. This kernel reads and writes each row
 once: it copies a block of columns of all rows into a scratch buffer that stays in the L2 cache, and computes the new
@@ -42,7 +42,16 @@ PIECES_PER_THREAD = 8
 
 # Indices in compiled code are unsigned: a signed index could be negative and count from the end, and handling that case
 # keeps LLVM from using vector instructions.
-ONE, TWO, THREE, FOUR = np.uint64(1), np.uint64(2), np.uint64(3), np.uint64(4)
+ZERO, ONE, TWO, THREE, FOUR = map(np.uint64, range(5))
+
+inlined = numba.njit(forceinline=True, error_model="numpy")
+
+
+@inlined
+def magnitude(value: Any) -> Any:
+    """Return the bits of a float32's absolute value. They keep the order, with NaN on top; their maxima vectorize."""
+    return np.float32(abs(value)).view(np.int32)
+
 
 # Neighbours are added strictly in order and without fast-math. With reassociation or fused multiply-adds, results would
 # depend on the processor and on block boundaries, and would differ from PyTorch's. Handling four neighbours at a time
@@ -113,7 +122,7 @@ def _mix(  # compiled by _compiled
             if add:
                 _add(out, start, total, k)
             else:
-                _copy(out, start, total, np.uint64(0), k)
+                _copy(out, start, total, ZERO, k)
             continue
         for i in range(rows):
             _copy(s, i * pitch, x, i * strides[0] + start, k)
@@ -138,7 +147,7 @@ def _mix(  # compiled by _compiled
             if add:
                 _add(out, i * strides[2] + start, total, k)
             else:
-                _copy(out, i * strides[2] + start, total, np.uint64(0), k)
+                _copy(out, i * strides[2] + start, total, ZERO, k)
 
 
 @lru_cache

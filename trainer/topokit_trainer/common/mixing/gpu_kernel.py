@@ -3,49 +3,34 @@
 PyTorch's own operations make about ten passes over memory per neighbour.
 """
 
+# mypy: disable-error-code="no-untyped-def, untyped-decorator"
+
 from __future__ import annotations
 
-from typing import Any
-
-import torch
 import triton
 import triton.language as tl
 from torch import Tensor
 
 from topokit_trainer.common.fused import launch
 
-BLOCK = 1024  # the number of columns of one row that each Triton program handles
+BLOCK = tl.constexpr(1024)  # the number of columns of one row that each Triton program handles
 
 
-@triton.jit  # type: ignore[untyped-decorator]
-def _change_of_rows(  # type: ignore[no-untyped-def]
-    x,
-    x_stride,
-    received,
-    received_stride,
-    out,
-    out_stride,
-    indptr,
-    index,
-    weight,
-    rows,
-    columns,
-    KIND: tl.constexpr,
-    WIDTH: tl.constexpr,
-):
-    program, blocks = tl.program_id(0).to(tl.int64), tl.cdiv(columns, WIDTH)
+@triton.jit
+def _change_of_rows(x, x_stride, received, received_stride, out, out_stride, indptr, index, weight, rows, columns):
+    program, blocks = tl.program_id(0).to(tl.int64), tl.cdiv(columns, BLOCK)
     row = program // blocks
-    column = program % blocks * WIDTH + tl.arange(0, WIDTH)
+    column = program % blocks * BLOCK + tl.arange(0, BLOCK)
     inside = column < columns
-    own = tl.load(x + row * x_stride + column, mask=inside, other=0.0).to(KIND)
-    total = tl.zeros((WIDTH,), dtype=KIND)
+    own = tl.load(x + row * x_stride + column, mask=inside, other=0.0).to(weight.dtype.element_ty)
+    total = tl.zeros((BLOCK,), dtype=own.dtype)
     for entry in range(tl.load(indptr + row), tl.load(indptr + row + 1)):
         neighbour = tl.load(index + entry)
         if neighbour < rows:
             value = tl.load(x + neighbour * x_stride + column, mask=inside, other=0.0)
         else:
             value = tl.load(received + (neighbour - rows) * received_stride + column, mask=inside, other=0.0)
-        total += tl.load(weight + entry) * (value.to(KIND) - own)
+        total += tl.load(weight + entry) * (value.to(own.dtype) - own)
     tl.store(out + row * out_stride + column, total, mask=inside)
 
 
@@ -59,7 +44,6 @@ def mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, T
         `MixingOperator`.
     """
     rows, columns = x.shape
-    kind: Any = tl.float64 if out.dtype == torch.float64 else tl.float32
     received = received if len(received) else x
     tensors = x, x.stride(0), received, received.stride(0), out, out.stride(0)
-    launch(_change_of_rows, rows * triton.cdiv(columns, BLOCK), *tensors, *edges, rows, columns, KIND=kind, WIDTH=BLOCK)
+    launch(_change_of_rows, rows * triton.cdiv(columns, BLOCK.value), *tensors, *edges, rows, columns)

@@ -1,19 +1,19 @@
 """Triton kernels for 8-bit messages. Each makes one pass over the parameters, and matches `int8_grids` bit for bit."""
 
+# mypy: disable-error-code="no-untyped-def, untyped-decorator"
+
 from __future__ import annotations
 
-from typing import Any
-
-import torch
 import triton
 import triton.language as tl
 from torch import Tensor
 
-from topokit_trainer.common.fused import launch
+from topokit_trainer.common import fused
 from topokit_trainer.common.mixing import int8_grids
 
 TILE = tl.constexpr(8)  # the groups of one row that each program handles
 # Kernels can only read globals of this type.
+ROUNDER = tl.constexpr(fused.ROUNDER)
 GROUP = tl.constexpr(int8_grids.GROUP)
 OF_RANGE = tl.constexpr(int8_grids.OF_RANGE)
 OF_MAGNITUDE = tl.constexpr(int8_grids.OF_MAGNITUDE)
@@ -27,18 +27,17 @@ OF_LARGEST_SMALL = tl.constexpr(int8_grids.OF_LARGEST_SMALL)
 
 
 @triton.jit
-def _rounded(x):  # type: ignore[no-untyped-def]
-    """Round to the nearest integer, and ties to even. Near 1.5 * 2**23, float32 has only integers."""
-    return (x + 12582912.0) - 12582912.0
+def _rounded(x):
+    return (x + ROUNDER) - ROUNDER
 
 
 @triton.jit
-def _inverse(x):  # type: ignore[no-untyped-def]
+def _inverse(x):
     return tl.div_rn(tl.full(x.shape, 1.0, tl.float32), x)  # Triton's `/` is approximate
 
 
 @triton.jit
-def _tile(bounds, groups):  # type: ignore[no-untyped-def]
+def _tile(bounds, groups):
     """Return this program's row, its groups of shape (TILE, 1), their columns, and which of these exist."""
     program = tl.program_id(0).to(tl.int64)
     tiles = (groups + TILE - 1) // TILE
@@ -50,12 +49,12 @@ def _tile(bounds, groups):  # type: ignore[no-untyped-def]
 
 
 @triton.jit
-def _codes_of(message, groups):  # type: ignore[no-untyped-def]
+def _codes_of(message, groups):
     return (message + 2 * groups).to(tl.pointer_type(tl.uint8))
 
 
 @triton.jit
-def _encode_int8(stack, row_stride, column_stride, messages, length, bounds, groups):  # type: ignore[no-untyped-def]
+def _encode_int8(stack, row_stride, column_stride, messages, length, bounds, groups):
     row, group, column, inside = _tile(bounds, groups)
     x = tl.load(stack + row * row_stride + column * column_stride, mask=inside, other=0.0).to(tl.float32)
     x = tl.where(x == x, x, float("inf"))  # min and max would skip a NaN
@@ -88,7 +87,7 @@ def _encode_int8(stack, row_stride, column_stride, messages, length, bounds, gro
 
 
 @triton.jit
-def _decoded(message, groups, group, column, inside):  # type: ignore[no-untyped-def]
+def _decoded(message, groups, group, column, inside):
     step = tl.load(message + 2 * group, mask=group < groups, other=0.0)
     second = tl.load(message + 2 * group + 1, mask=group < groups, other=0.0)
     codes = tl.load(_codes_of(message, groups) + column, mask=inside, other=0).to(tl.float32)
@@ -98,31 +97,17 @@ def _decoded(message, groups, group, column, inside):  # type: ignore[no-untyped
     return tl.where(is_split & (codes > 2 * OUTLIER_ZERO), roots * tl.abs(roots) * second, values)
 
 
-@triton.jit  # type: ignore[untyped-decorator]
-def _mix_int8(  # type: ignore[no-untyped-def]
-    stack,
-    row_stride,
-    column_stride,
-    own,
-    received,
-    rows,
-    length,
-    bounds,
-    groups,
-    indptr,
-    index,
-    weight,
-    KIND: tl.constexpr,
-):
+@triton.jit
+def _mix_int8(stack, row_stride, column_stride, own, received, rows, length, bounds, groups, indptr, index, weight):
     row, group, column, inside = _tile(bounds, groups)
-    mine = _decoded(own + row * length, groups, group, column, inside).to(KIND)
-    total = tl.zeros((TILE, GROUP), dtype=KIND)
+    mine = _decoded(own + row * length, groups, group, column, inside).to(weight.dtype.element_ty)
+    total = tl.zeros((TILE, GROUP), dtype=mine.dtype)
     for entry in range(tl.load(indptr + row), tl.load(indptr + row + 1)):
         neighbour = tl.load(index + entry)
         message = own + neighbour * length if neighbour < rows else received + (neighbour - rows) * length
-        total += tl.load(weight + entry) * (_decoded(message, groups, group, column, inside).to(KIND) - mine)
+        total += tl.load(weight + entry) * (_decoded(message, groups, group, column, inside).to(mine.dtype) - mine)
     target = stack + row * row_stride + column * column_stride
-    tl.store(target, tl.load(target, mask=inside, other=0.0).to(KIND) + total, mask=inside)
+    tl.store(target, tl.load(target, mask=inside, other=0.0).to(mine.dtype) + total, mask=inside)
 
 
 def _programs(stack: Tensor, groups: int) -> int:
@@ -133,12 +118,11 @@ def encode(stack: Tensor, messages: Tensor, bounds: Tensor) -> None:
     """Write each row's message into a contiguous tensor. The groups lie between the columns `bounds`."""
     groups = len(bounds) - 1
     length = messages.shape[1]
-    launch(_encode_int8, _programs(stack, groups), stack, *stack.stride(), messages, length, bounds, groups)
+    fused.launch(_encode_int8, _programs(stack, groups), stack, *stack.stride(), messages, length, bounds, groups)
 
 
 def mix(stack: Tensor, own: Tensor, received: Tensor, bounds: Tensor, edges: tuple[Tensor, ...]) -> None:
     """Add a round's change to `stack`, given contiguous messages and the result of `MixingOperator.edges_on`."""
     groups = len(bounds) - 1
-    kind: Any = tl.float64 if stack.dtype == torch.float64 else tl.float32
     messages = own, received, *own.shape
-    launch(_mix_int8, _programs(stack, groups), stack, *stack.stride(), *messages, bounds, groups, *edges, KIND=kind)
+    fused.launch(_mix_int8, _programs(stack, groups), stack, *stack.stride(), *messages, bounds, groups, *edges)

@@ -5,15 +5,13 @@ This module imports numba, so it is loaded only on first use.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import lru_cache
 from typing import Any
 
 import numba
 import numpy as np
 from numpy import float32, int32
 
-from topokit_trainer.common.mixing.cpu_kernels import compile_kernel
+from topokit_trainer.common.mixing.cpu_kernels import compile_kernel, magnitude
 from topokit_trainer.common.mixing.int8_grids import (
     FINE_ZERO,
     MOST,
@@ -47,15 +45,15 @@ def _ends(bits: Any, start: Any, stop: Any) -> Any:
 
 
 @numba.njit(nogil=True)
-def _fine_step(bits: Any, start: Any, stop: Any, largest: Any) -> Any:
+def _fine_step(x: Any, start: Any, stop: Any, largest: Any) -> Any:
     """Return the fine step of a group, or zero if the group is not split."""
     limit = float32(largest * float32(SMALL)).view(int32)
     zeros = below = largest_below = int32(0)
     for q in range(start, stop):
-        magnitude = int32(bits[q] & MAGNITUDE)
-        zeros = int32(zeros + (magnitude == 0))
-        below = int32(below + (magnitude < limit))
-        largest_below = max(largest_below, magnitude if magnitude < limit else int32(0))
+        size = magnitude(x[q])
+        zeros = int32(zeros + (size == 0))
+        below = int32(below + (size < limit))
+        largest_below = max(largest_below, size if size < limit else int32(0))
     small = below - zeros
     largest_small = int32(largest_below).view(float32)
     if small > 0 and (small > MOST * (stop - start - zeros) or largest_small < largest * float32(OF_LARGEST)):
@@ -64,12 +62,13 @@ def _fine_step(bits: Any, start: Any, stop: Any, largest: Any) -> Any:
 
 
 def _encode(x: Any, bounds: Any, grids: Any, codes: Any) -> None:
+    """Write the grids and the codes of the groups of `x`, which lie between `bounds`."""
     bits = x.view(int32)
     for group in range(len(bounds) - 1):
         start, stop = bounds[group], bounds[group + 1]
         low, high = _ends(bits, start, stop)
         largest = np.maximum(high, -low)
-        fine_step = _fine_step(bits, start, stop, largest)
+        fine_step = _fine_step(x, start, stop, largest)
         step = np.maximum((high - low) * float32(OF_RANGE), largest * float32(OF_MAGNITUDE))
         step = np.maximum(largest * float32(OF_LARGEST) if fine_step else step, float32(SMALLEST))
         step += float32(0) * step  # Inf becomes NaN
@@ -101,6 +100,11 @@ def _decoded(code: Any, step: Any, second: Any) -> Any:
 
 
 def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bounds: Any, at: Any, total: Any) -> None:
+    """Add the change of one local `row` to `x`, which is a block of that row.
+
+    `own` and `received` are whole messages, and `at` has the positions of the block's first grid and code in them. The
+    row must have a neighbour. `total` is scratch space for a group.
+    """
     first_grid, first_code = at
     own_codes = own.view(np.uint8)
     received_codes = received.view(np.uint8)
@@ -139,22 +143,11 @@ def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bou
                     total[q] = change
 
 
-@lru_cache
-def encode() -> Callable[..., None]:
-    """Return the kernel that writes the grids and the codes of the groups of `x`, which lie between `bounds`."""
-    signature = "void(float32[::1], uint64[::1], float32[:, ::1], uint8[::1])"
-    return compile_kernel(_encode, signature, "encode_int8")
-
-
-@lru_cache
-def mix() -> Callable[..., None]:
-    """Return the kernel that adds the change of one local `row` to `x`, which is a block of that row.
-
-    `own` and `received` are whole messages, and `at` has the positions of the block's first grid and code in them. The
-    row must have a neighbour. `total` is scratch space for a group.
-    """
-    values = "float32[::1]"
-    messages = "float32[:, ::1]"
-    edges = f"int64[::1], {values}"
-    signature = f"void({values}, int64, {messages}, {messages}, {edges}, uint64[::1], Tuple((int64, uint64)), {values})"
-    return compile_kernel(_mix, signature, "mix_int8")
+ROW = "float32[::1]"
+ROWS = "float32[:, ::1]"
+encode = compile_kernel(_encode, f"void({ROW}, uint64[::1], {ROWS}, uint8[::1])", "encode_int8")
+mix = compile_kernel(
+    _mix,
+    f"void({ROW}, int64, {ROWS}, {ROWS}, int64[::1], {ROW}, uint64[::1], Tuple((int64, uint64)), {ROW})",
+    "mix_int8",
+)

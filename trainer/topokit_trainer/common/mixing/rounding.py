@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cached_property
+from importlib import import_module
 from itertools import pairwise
 from types import ModuleType
 from typing import NamedTuple
@@ -108,7 +109,8 @@ class Int8(Rounding):
         bounds = np.concatenate([*(np.arange(start, stop, GROUP) for start, stop in pairwise(cuts)), cuts[-1:]])
         self._bounds = to_device(torch.from_numpy(bounds), stack.device)
         self._head = 2 * (len(bounds) - 1)
-        self._kernels = _kernels() if stack.device.type == "cpu" and stack.dtype != torch.float64 else None
+        has_kernels = stack.is_cpu and stack.dtype != torch.float64 and cpu_kernels()
+        self._kernels = import_module("topokit_trainer.common.mixing.int8_kernels") if has_kernels else None
         self._blocks = _blocks_of(bounds, self._block_columns(stack) // GROUP)
 
     @cached_property
@@ -144,7 +146,7 @@ class Int8(Rounding):
                 self._encode_block(x[:, block.columns].float(), block, grids, codes)
                 continue
             for row, *parts in zip(x[:, block.columns], grids.numpy(), codes.numpy(), strict=True):
-                self._kernels.encode()(row.float().numpy(), block.bounds, *parts)
+                self._kernels.encode(row.float().numpy(), block.bounds, *parts)
         return messages
 
     def _encode_block(self, x: Tensor, block: Block, grids: Tensor, codes: Tensor) -> None:
@@ -205,7 +207,7 @@ class Int8(Rounding):
                 part = target[row, block.columns]
                 wide = part.float()
                 at = 2 * block.groups.start, 4 * self._head + block.columns.start
-                kernels.mix()(wide.numpy(), row, *messages, index, weight, block.bounds, at, scratch)
+                kernels.mix(wide.numpy(), row, *messages, index, weight, block.bounds, at, scratch)
                 part.copy_(wide)  # in float32, this only tells autograd of the change
 
 
@@ -216,16 +218,6 @@ def _blocks_of(bounds: NDArray[np.int64], groups: int) -> list[Block]:
         columns = slice(int(own[0]), int(own[-1]))
         blocks.append(Block(slice(first, first + len(own) - 1), columns, (own - own[0]).astype(np.uint64)))
     return blocks
-
-
-def _kernels() -> ModuleType | None:
-    if cpu_kernels() is None:
-        return None
-    from topokit_trainer.common.mixing import int8_kernels
-
-    int8_kernels.encode()  # load both now, so that the time of a round does not include that
-    int8_kernels.mix()
-    return int8_kernels
 
 
 def _trial(kernels: ModuleType | None, device: torch.device) -> list[Tensor]:

@@ -1,33 +1,20 @@
-"""The 4-bit codec in numba, for float32 values. A tile stays in the cache from its first pass to its last.
-
-Indices are unsigned, because the handling of negative indices keeps LLVM from using vector instructions. For the same
-reason, magnitudes are compared as integers. That keeps their order, with NaN on top.
-"""
+"""The 4-bit codec in numba, for float32 values. A tile stays in the cache from its first pass to its last."""
 
 from __future__ import annotations
 
 from typing import Any
 
-import numba
 import numpy as np
 from numpy import float32, int32, uint64
 from torch import Tensor
 
 from topokit_trainer.common.compression.four_bits import layout
 from topokit_trainer.common.compression.four_bits.layout import POSITION, SCALES, SOURCES, ZERO_CODE
-from topokit_trainer.common.mixing.cpu_kernels import compile_kernel
+from topokit_trainer.common.mixing.cpu_kernels import ONE, TWO, ZERO, compile_kernel, inlined, magnitude
 
-ZERO, ONE, TWO = uint64(0), uint64(1), uint64(2)
 SIDE = uint64(layout.SIDE)
 UNIT_BYTES = uint64(layout.UNIT_BYTES)
 LEVELS = float32(layout.LEVELS)
-
-inlined = numba.njit(forceinline=True, error_model="numpy")
-
-
-@inlined
-def _magnitude(value: Any) -> Any:
-    return float32(abs(value)).view(int32)
 
 
 @inlined
@@ -70,30 +57,30 @@ def _measure(x: Any, height: Any, width: Any, sizes: Any, inverses: Any) -> Any:
         sizes[j] = 0
     for i in range(height):
         for j in range(width):
-            sizes[j] = max(sizes[j], _magnitude(x[i * SIDE + j]))
+            sizes[j] = max(sizes[j], magnitude(x[i * SIDE + j]))
     top = int32(0)
     for j in range(width):
         top = max(top, sizes[j])
         inverses[j] = float32(1) / max(int32(sizes[j]).view(float32), float32(layout.TINY))
-    largest = int32(top).view(float32) if top < _magnitude(np.inf) else float32(np.nan)
+    largest = int32(top).view(float32) if top < magnitude(np.inf) else float32(np.nan)
     for i in range(height):
         row = row_factor = int32(0)
         for j in range(width):
-            row = max(row, _magnitude(x[i * SIDE + j]))
-            row_factor = max(row_factor, _magnitude(x[i * SIDE + j] * inverses[j]))
+            row = max(row, magnitude(x[i * SIDE + j]))
+            row_factor = max(row_factor, magnitude(x[i * SIDE + j] * inverses[j]))
         sizes[width + i] = row
-        sizes[width + height + i] = _magnitude(int32(row_factor).view(float32) * largest)
+        sizes[width + height + i] = magnitude(int32(row_factor).view(float32) * largest)
     return largest
 
 
 @inlined
 def _write_header(messages: Any, at: Any, sizes: Any, count: Any, largest: Any) -> None:
-    unit = _magnitude(largest * float32(1 / layout.LEVELS))
+    unit = magnitude(largest * float32(1 / layout.LEVELS))
     for byte in range(UNIT_BYTES):
         messages[at + byte] = unit >> 8 * int32(byte)
     for k in range(count):
         ratio = int32(sizes[k]).view(float32) / largest
-        index = ((_magnitude(ratio) - layout.SCALE_BASE - 1) >> layout.SCALE_SHIFT) + 1
+        index = ((magnitude(ratio) - layout.SCALE_BASE - 1) >> layout.SCALE_SHIFT) + 1
         messages[at + UNIT_BYTES + k] = min(max(index, 1), layout.TOP_SCALE) if ratio > 0 else 0
 
 

@@ -8,8 +8,8 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
+from topokit_trainer.common import fused
 from topokit_trainer.common.compression.four_bits import layout
-from topokit_trainer.common.fused import launch
 
 # A kernel can read only those global names that are marked as constants.
 SIDE = tl.constexpr(layout.SIDE)
@@ -22,7 +22,7 @@ TINY = tl.constexpr(layout.TINY)
 TOP_SCALE = tl.constexpr(layout.TOP_SCALE)
 SCALE_SHIFT = tl.constexpr(layout.SCALE_SHIFT)
 SCALE_BASE = tl.constexpr(layout.SCALE_BASE)
-ROUNDER = tl.constexpr(1.5 * 2**23)  # a sum with this number is rounded to an integer
+ROUNDER = tl.constexpr(fused.ROUNDER)
 WARPS = 8  # 16 values for each thread
 
 
@@ -136,10 +136,10 @@ def _decode_tiles(values, messages, table, entries, factor):
 def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: layout.Batch) -> None:
     """Do what `operations.encode` does, in one launch."""
     tiles, entries = batch.table.shape
-    launch(_encode_tiles, tiles, values, errors, messages, batch.table, entries, num_warps=WARPS)
+    fused.launch(_encode_tiles, tiles, values, errors, messages, batch.table, entries, num_warps=WARPS)
 
 
 def decode(values: Tensor, messages: Tensor, batch: layout.Batch, factor: float) -> None:
     """Do what `operations.decode` does, in one launch."""
     tiles, entries = batch.table.shape
-    launch(_decode_tiles, tiles, values, messages, batch.table, entries, factor, num_warps=WARPS)
+    fused.launch(_decode_tiles, tiles, values, messages, batch.table, entries, factor, num_warps=WARPS)
