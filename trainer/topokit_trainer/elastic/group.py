@@ -180,7 +180,7 @@ class SiteGroup(Group):
             admission.describe(describe_site(described, state, self.ranks, admission.description))
         with ExitStack() as stack:
             connected = self.ranks.connected(self._options.access, participant.identity, self._replica.frozen_tensors)
-            participant.listen_at(stack.enter_context(connected))
+            participant.identity.addresses = stack.enter_context(connected)
             stack.callback(self._disconnect)
             participant.round()
             self._open = stack.pop_all()

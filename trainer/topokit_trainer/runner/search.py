@@ -189,29 +189,25 @@ def search_active(
     The runs hold out validation data, as with ``validate=True``, and the best candidate is the one whose averaged model
     has the lowest loss on it. To choose a learning rate too, search with each, and compare ``best.validation_loss``.
     """
-    world, say = world or World(), report or (lambda line: None)
+    world = world or World()
+    say = report if report and world.rank == 0 else lambda line: None
     with world.agreed():
         settings = settings_of_runs(config)
         plan = plan_search(schedule, all_powers=all_powers)
-        if config.out and (config.out / "metrics.jsonl").exists():
-            raise InputError(f"{config.out} already holds a single run; pass a different --out for the search")
-        if _began_without_validation(config):
-            settings = replace(settings, validate=False)
+        settings = _fitting_the_folder(settings, config)
     metrics: dict[str, list[Metrics]] = {}
     for name, part in plan.runs.items():
-        if world.rank == 0:
-            say(f"{' + '.join(map(str, team_sizes(part)))} of {plan.nodes} nodes active, mixing by {plan.inner}")
+        say(f"{' + '.join(map(str, team_sizes(part)))} of {plan.nodes} nodes active, mixing by {plan.inner}")
         folder = config.out / name if config.out else None
         metrics[name] = Trainer(part, replace(settings, out=folder), world, report=report, **parts).run().metrics
     finals = {k: rows[-1] for name, part in plan.runs.items() for k, rows in rows_of_teams(part, metrics[name]).items()}
     candidates = [_candidate(active, row) for active, row in finals.items()]
-    loss, notes = "validation_loss", plan.notes
+    for note in plan.notes:
+        say(f"note: {note}")
+    loss = "validation_loss"
     if not all(loss in row for row in finals.values()):
         loss = "loss"
-        notes.append("these runs have no validation loss, so the test loss decides; pass --overwrite to search again")
-    if world.rank == 0:
-        for note in notes:
-            say(f"note: {note}")
+        say("note: these runs have no validation loss, so the test loss decides; pass --overwrite to search again")
     best = _best(candidates, loss)
     came_from = next(name for name, part in plan.runs.items() if best.active in team_sizes(part))
     result = SearchResult(candidates, best, plan.schedule(best.active), metrics[came_from])
@@ -223,12 +219,16 @@ def search_active(
     return result
 
 
-def _began_without_validation(config: TrainConfig) -> bool:
-    """Return whether the search resumes a folder of a released version, whose runs held out no data."""
-    if config.out is None or config.overwrite or config.validate:
-        return False
+def _fitting_the_folder(settings: TrainConfig, config: TrainConfig) -> TrainConfig:
+    """Refuse the folder of a single run. A search of a released version held out no data, and resumes that way."""
+    if config.out is None:
+        return settings
+    if (config.out / "metrics.jsonl").exists():
+        raise InputError(f"{config.out} already holds a single run; pass a different --out for the search")
     first = config.out / "together"
-    return (first / "metrics.jsonl").exists() and not read_record(first).config.validate
+    if config.overwrite or config.validate or not (first / "metrics.jsonl").exists():
+        return settings
+    return replace(settings, validate=read_record(first).config.validate)
 
 
 def _candidate(active: int, row: Metrics) -> Candidate:

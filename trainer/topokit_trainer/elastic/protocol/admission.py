@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from statistics import median_high
 
 from topokit.errors import InputError
 from topokit_trainer.common.messages import logger
@@ -119,6 +120,25 @@ class Admission:
             self._log.note(text)
             if self._announce:
                 logger.info(text)
+
+
+def awaited_by(quorum: Quorum) -> str:
+    """Return what the run is waiting for before it begins or resumes, or an empty string."""
+    if not quorum.starting:
+        return ""
+    if quorum.leader.join_only and not quorum.leader.quorums:
+        return "a run to join"
+    wishes = [report.min_sites for report in quorum.accepted.values()]
+    # One site cannot begin a run early, perhaps with the wrong weights. It can resume a run that has lost a site.
+    needed = min(wishes) if quorum.leader.quorums else median_high(wishes)
+    if len(quorum.accepted) >= needed:
+        return ""
+    if not quorum.leader.quorums:
+        return f"{needed} sites"
+    return (
+        f"{needed} sites, to resume from the latest of their checkpoints; if a site is gone for good, restart one "
+        "of the others with a smaller min_sites"
+    )
 
 
 def lack_descriptions(reports: Sequence[SiteReport]) -> bool:

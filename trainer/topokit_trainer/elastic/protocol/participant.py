@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from statistics import median_high
 from typing import Any
 
 import torch
@@ -16,11 +15,10 @@ from torch import Tensor
 
 from topokit_trainer.common.messages import logger
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
-from topokit_trainer.elastic.connections.addresses import Address
 from topokit_trainer.elastic.data.split import SiteShare
 from topokit_trainer.elastic.monitoring.activity import Activity
 from topokit_trainer.elastic.protocol import joining
-from topokit_trainer.elastic.protocol.admission import Admission
+from topokit_trainer.elastic.protocol.admission import Admission, awaited_by
 from topokit_trainer.elastic.protocol.averagings import QuorumAveragings
 from topokit_trainer.elastic.protocol.followed import FollowedState
 from topokit_trainer.elastic.protocol.guard import SiteGuard
@@ -120,10 +118,6 @@ class Participant:
 
     # Quorums
 
-    def listen_at(self, addresses: list[Address]) -> None:
-        """Set the addresses of this site's ranks, for its reports."""
-        self.identity.addresses = addresses
-
     def round(self, *, closing: bool = False) -> None:
         """Take part in the next round. Return when this site has the run's state and can take local steps.
 
@@ -145,7 +139,7 @@ class Participant:
                 continue
             if not self.admission.admits(quorum):
                 continue
-            if awaited := self._awaited(quorum):
+            if not self._replay and (awaited := awaited_by(quorum)):
                 self.admission.tell_refusals(quorum)
                 if not told and not self._ranks.rank:
                     logger.info(f"{self._site} waits for {awaited}")
@@ -171,24 +165,6 @@ class Participant:
         if self._replay:
             return self._replay.is_due(0)
         return self._share is not None and self._share.is_idle and not closing
-
-    def _awaited(self, quorum: Quorum) -> str:
-        """Return what the run is waiting for before it begins or resumes, or an empty string."""
-        if not quorum.starting or self._replay:
-            return ""
-        if quorum.leader.join_only and not quorum.leader.quorums:
-            return "a run to join"
-        wishes = [report.min_sites for report in quorum.accepted.values()]
-        # One site cannot begin a run early, perhaps with the wrong weights. It can resume a run that has lost a site.
-        needed = min(wishes) if quorum.leader.quorums else median_high(wishes)
-        if len(quorum.accepted) >= needed:
-            return ""
-        if not quorum.leader.quorums:
-            return f"{needed} sites"
-        return (
-            f"{needed} sites, to resume from the latest of their checkpoints; if a site is gone for good, restart one "
-            "of the others with a smaller min_sites"
-        )
 
     def leave(self) -> None:
         """Leave the run. This site attends one more quorum, so that its peers can receive its last messages."""
