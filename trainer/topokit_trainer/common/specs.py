@@ -182,7 +182,7 @@ class Sparsity:
         return f"sparse:{self.density},{self.bits},{self.decay}"
 
 
-def parse_sparsity(text: str | None, option: str = "compressor") -> Sparsity:
+def parse_sparsity(text: str | None) -> Sparsity:
     """Parse the compressor of sparse outer steps, and fill in the defaults.
 
     Examples
@@ -192,7 +192,7 @@ def parse_sparsity(text: str | None, option: str = "compressor") -> Sparsity:
     """
     if text is None:
         return Sparsity()
-    stage = parse_compressor(text, option)[0]
+    stage = parse_compressor(text, "compressor")[0]
     if stage.name != "sparse":
         raise InputError(
             f"sparseloco and sparse-isoloco have their own compressor, and cannot use {text!r}; omit the compressor, "

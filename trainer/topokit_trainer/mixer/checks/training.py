@@ -151,11 +151,11 @@ class Training:
         self._last_round = self._calls
         self.missed.count_round()
 
-    def optimizers(self, *, foreign: bool = False, since: int = 0) -> list[Optimizer]:
-        """Return the optimizers that have stepped `since` a call. Those of other tensors count only with `foreign`."""
+    def optimizers(self, *, since: int = 0) -> list[Optimizer]:
+        """Return the model's optimizers that have stepped `since` a call."""
         # Iterate over a copy, because another thread's optimizer may step meanwhile.
         living = [(each, self._seen[each]) for key in self._seen.keyrefs() if (each := key()) is not None]
-        return [each for each, seen in living if seen.last_call >= since and (foreign or seen.key)]
+        return [each for each, seen in living if seen.last_call >= since and seen.key]
 
     def idle(self, parameters: Iterable[nn.Parameter]) -> set[nn.Parameter]:
         """Return the parameters that are frozen, have a learning rate of 0, or are in no optimizer of this round."""
