@@ -8,7 +8,6 @@ import multiprocessing.synchronize
 import os
 from importlib.util import find_spec
 
-import numpy as np
 import pytest
 import sklearn.datasets
 import torch.distributed.checkpoint.state_dict
@@ -22,7 +21,7 @@ import topokit_trainer.gossip
 import topokit_trainer.runner.ranks.measure
 import topokit_trainer.runner.search
 from topokit import design
-from topokit_trainer.common.compression import kernels
+from topokit_trainer.common.compression import kernels  # or each rank would compile them in a fresh clone
 from topokit_trainer.common.mixing import cpu_kernels
 from topokit_trainer.elastic.quorum.lighthouse import coordination
 
@@ -33,7 +32,6 @@ from support.runner import workers
 
 assert design("ring", 4).content_hash  # with tables of its own
 torch.optim.SGD([torch.zeros(1)]).step()  # which loads the profiler
-kernels.largest_values(np.ones(1, np.float32), 1)  # or each rank would compile the quantizer in a fresh clone
 os.fsync = lambda _: None  # as in conftest.py
 if find_spec("torchft"):
     coordination()
