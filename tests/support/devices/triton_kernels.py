@@ -9,6 +9,7 @@ import re
 from collections import defaultdict
 from functools import cache, partial
 from importlib import import_module
+from importlib.metadata import version
 from importlib.util import find_spec
 from threading import Lock
 from types import SimpleNamespace
@@ -17,6 +18,7 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
+from packaging.version import Version
 from torch import Tensor
 
 from topokit_trainer.common import fused
@@ -30,6 +32,9 @@ MOST_INTERPRETED = 1 << 13
 ARCHITECTURES = (80, 90)
 # PTX instructions that round differently from PyTorch's separate operations on a CPU.
 INEXACT = re.compile(r"\b(?:fma\.\w+\.f\d+|div\.full|\w+\.approx|\w+(?:\.\w+)?\.ftz)\b")
+# Older versions of Triton, such as PyTorch 2.6's 3.2, flush subnormal numbers in these two. Only encoders use them, so
+# a message of values near 1e-38 may differ from a CPU's, but all ranks still decode it alike.
+FLUSHED_BY_OLD_TRITON = {"div.rn.ftz", "sqrt.rn.ftz"}
 
 needs_triton = pytest.mark.skipif(not HAS_TRITON, reason="needs Triton, which comes with PyTorch's CUDA builds")
 
@@ -149,6 +154,7 @@ def compiled(module: str, trial) -> dict[tuple[str, int], list[str]]:
     from triton.backends.compiler import GPUTarget
     from triton.runtime import JITFunction, driver
 
+    allowed = FLUSHED_BY_OLD_TRITON if Version(version("triton")) < Version("3.9") else set()
     codes = defaultdict(list)
     compile_and_run = JITFunction.run
 
@@ -161,7 +167,8 @@ def compiled(module: str, trial) -> dict[tuple[str, int], list[str]]:
             )
             driver.set_active(gpu)
             code = compile_and_run(kernel, *arguments, warmup=True, **options).asm["ptx"]
-            assert not INEXACT.search(code), f"{kernel.__name__} uses {sorted(set(INEXACT.findall(code)))}"
+            inexact = set(INEXACT.findall(code)) - allowed
+            assert not inexact, f"{kernel.__name__} uses {sorted(inexact)}"
             codes[kernel.__name__, architecture].append(code)
 
     with mock.patch.object(JITFunction, "run", compile_only):
