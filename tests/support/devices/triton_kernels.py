@@ -28,6 +28,7 @@ from support.devices import build
 from support.devices.runtime import extent, host_view, library, use
 
 HAS_TRITON = find_spec("triton") is not None
+IS_OLD = HAS_TRITON and Version(version("triton")) < Version("3.9")
 MOST_INTERPRETED = 1 << 13
 ARCHITECTURES = (80, 90)
 # PTX instructions that round differently from PyTorch's separate operations on a CPU.
@@ -106,6 +107,8 @@ def interpret() -> None:
         use(kernel.__name__, launch.used(writes=False), launch.used(writes=True))
         library().count_launch(kernel.__name__.encode(), launch.moved_bytes)
 
+    if IS_OLD:
+        interpreter._patch_lang_tensor = partial(_patch_index, interpreter._patch_lang_tensor)
     JITFunction.run = run
     JITFunction.__call__ = lambda kernel, *arguments, **options: interpreted(kernel.fn).rewrite()(*arguments, **options)
     interpreter._patch_lang(import_module("triton.language.standard").zeros.fn)  # once, instead of in each inner call
@@ -115,6 +118,11 @@ def interpret() -> None:
     interpreter.ReduceOps.min_max = _reduce_without_warnings(interpreter.ReduceOps.min_max)
     mixing = import_module("topokit_trainer.common.mixing.gpu_kernel")
     mixing.mix_columns = partial(_mix_columns, mixing.mix_columns)
+
+
+def _patch_index(patch, tensor, *rest) -> None:
+    patch(tensor, *rest)
+    tensor.__index__ = lambda self: self.handle.data.item()  # Triton 3.2 calls int() on an array, which NumPy refuses
 
 
 def _mix_columns(interpreted, x: Tensor, received: Tensor, out: Tensor, edges) -> None:
@@ -154,7 +162,7 @@ def compiled(module: str, trial) -> dict[tuple[str, int], list[str]]:
     from triton.backends.compiler import GPUTarget
     from triton.runtime import JITFunction, driver
 
-    allowed = FLUSHED_BY_OLD_TRITON if Version(version("triton")) < Version("3.9") else set()
+    allowed = FLUSHED_BY_OLD_TRITON if IS_OLD else set()
     codes = defaultdict(list)
     compile_and_run = JITFunction.run
 
