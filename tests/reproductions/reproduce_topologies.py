@@ -1,14 +1,17 @@
 """The families side by side: degree, period, contraction and rounds of each, at several numbers of nodes.
 
 ``make reproduce NAME=topologies`` computes the tables, and writes them into docs/topologies.md or, where that has no
-marks for them, into tests/reproductions/results.
+marks for them, into tests/reproductions/results. For the table of losses, it trains the runs that
+results/topologies.jsonl lacks. Delete that file to repeat them all, which takes about seven minutes.
 """
 
 from collections.abc import Callable, Sequence
 from functools import cache
 
+from reproduce_ways import Runs
 from results_page import documented
-from training_runs import DOCS, Table
+from topology_runs import RESULTS, perform, training_table
+from training_runs import DOCS, Results, Table
 
 from topokit.convergence.averaging import worst_case_rounds
 from topokit.convergence.proofs.numerical import run_contraction
@@ -101,7 +104,7 @@ def families() -> Table:
 
 
 def tables() -> dict[str, Table]:
-    """All tables but that of EquiStatic graphs, which is slow."""
+    """All tables but those of EquiStatic graphs and of training, which are slow."""
     return {
         **{kind: descriptions(kind) for kind in KINDS},
         "rounds": Table(["topology", "peers", *(f"n={nodes}" for nodes in SHOWN_AT)], list(map(rounds_row, SHOWN))),
@@ -112,5 +115,6 @@ def tables() -> dict[str, Table]:
 
 
 if __name__ == "__main__":
-    for path, text in documented(tables() | {"equistatic": equistatic()}, PAGE).items():
+    slow = {"equistatic": equistatic(), "training": training_table(Runs(Results(RESULTS), perform))}
+    for path, text in documented(tables() | slow, PAGE).items():
         path.write_text(text)
