@@ -5,6 +5,7 @@ Each step is an ordinary command, which is explained and printed before it runs.
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 import time
@@ -15,75 +16,96 @@ import typer
 
 from topokit_cli.main import main
 from topokit_cli.output import out
+from topokit_cli.terminal import width, wrapped
 
 # The edges of an irregular graph: two triangles, a bridge between them, and a tail.
 LAB = "source,target\na,b\nb,c\nc,a\nc,d\nd,e\ne,f\nf,d\nf,g\ng,h\n"
-TASK = "--partition dirichlet --lr 0.3"
-RUNS = ("lab", "learned", "active", "best")
+NODES = 32
+STEPS = 100
+TASK = "--partition sorted --batch-size 16 --momentum 0.9 --lr-schedule cosine"
+LR = 0.2  # at or near the best rate of every run
 
-# Each explanation is followed by its commands.
-DESIGN = {
-    "Weights. lab.csv lists the links between eight machines. The spectral gap is the fraction of their disagreement "
-    "that a round of gossip removes. Compare three ways to weight the links, and save the best.": [
-        "compare lab.csv --weights metropolis,laplacian,sdp",
-        "design lab.csv --weights sdp -o lab.json",
-    ],
-    "A learned topology. If you can choose the links, a search finds a larger gap, still with three peers at most.": [
-        "design learned:degree=3 -n 8 -o learned.json",
-    ],
-    "Exact averaging. Changing peers in every round can give the exact mean. Find the best schedule, and prove it.": [
-        "design -n 8 -o best.json",
-        "analyze best.json --require exact",
-    ],
-    "A counterexample. The one-peer exponential graph is exact on 8 nodes, but not on 6.": [
-        "analyze one-peer-exponential -n 6",
-    ],
-    "Spectra. Plot the eigenvalues of the three saved schedules, and the rounds of the exact one.": [
-        "plot lab.json learned.json best.json --spectra -o spectra.png",
-        "plot best.json -o rounds.png",
-    ],
-}
+Parts = dict[str, list[str]]  # each explanation, with its commands
 
 
-def _training(steps: int, processes: int) -> dict[str, list[str]]:
-    """Return the parts of the demo that train, in the form of `DESIGN`."""
-    # One thread: the model is so small that more threads would mostly wait for each other.
-    options = f"--steps {steps} {TASK} --eval-every 20 --threads 1 --overwrite"
+def _design(nodes: int) -> Parts:
+    """Return the parts of the demo that design and analyse schedules."""
     return {
-        "Active nodes. TELEPORTATION trains on only some nodes in each step. Measure how many are best for "
-        "classifying digits, when each node sees mostly a few of the ten classes.": [
-            f"active-nodes ring -n 8 -T {steps} --search {TASK} -o active.json",
+        "Weights. lab.csv lists the links between eight machines. The spectral gap is the fraction of their "
+        "disagreement that a round of gossip removes. Compare three ways to weight the links, and save the best.": [
+            "--quiet compare lab.csv --weights metropolis,laplacian,sdp",
+            "design lab.csv --weights sdp -o lab.json",
         ],
-        "Training. Run the same task with each saved schedule. One process simulates all eight nodes.": [
-            *(f"--quiet train {run}.json {options} --out {run}" for run in RUNS),
-            f"compare-runs {' '.join(RUNS)} --plot training.png",
+        f"A learned topology. If you can choose the links, search for a large gap: here for {nodes} nodes with three "
+        "peers each.": [
+            f"design learned:degree=3 -n {nodes} -o learned.json",
         ],
-        "Real processes. Repeat the last run with torch.distributed. The accuracy should be the same.": [
-            f"train best.json --processes {processes} {options} --out processes",
+        "Exact averaging. Changing peers in every round can give the exact mean. Find the schedule that needs the "
+        "fewest messages, and prove that it is exact.": [
+            f"design -n {nodes} -o exact.json",
+            "analyze exact.json --require exact",
+        ],
+        f"A counterexample. The one-peer exponential graph is exact on {nodes} nodes, but not on 6.": [
+            "analyze one-peer-exponential -n 6",
+        ],
+        "Spectra. Plot the eigenvalues of a ring and of both designs, and the rounds of the exact schedule.": [
+            f"plot ring learned.json exact.json -n {nodes} --spectra -o spectra.png",
+            "plot exact.json -o rounds.png",
         ],
     }
 
 
-def _run_parts(parts: dict[str, list[str]]) -> int:
+def _training(nodes: int, steps: int, processes: int) -> Parts:
+    """Return the parts of the demo that train."""
+    # One thread: the model is so small that more threads would mostly wait for each other.
+    options = f"--steps {steps} {TASK} --lr {LR} --eval-every 10 --checkpoint-every 0 --threads 1 --overwrite"
+    return {
+        f"Training. One process simulates {nodes} nodes that classify digits. The data is sorted by class, which is "
+        "hard for a ring: its neighbours see the same digits. Each node either keeps its momentum local, or mixes "
+        "it with its peers, which doubles the bytes.": [
+            f"--quiet train ring learned.json exact.json -n {nodes} --momentum-mixing local,mixed {options} "
+            "--out runs --plot training.png",
+        ],
+        "Real processes. Repeat the last run with torch.distributed. The accuracy should be about the same.": [
+            f"train exact.json --processes {processes} --momentum-mixing mixed {options} --out processes",
+        ],
+        "Active nodes. TELEPORTATION trains on a smaller ring, whose nodes it draws at random in each step. Measure "
+        "how many nodes are best for the same task, and train with that many.": [
+            f"active-nodes ring -n {nodes} -T {steps} --search {TASK} --lr {LR / 2},{LR} -o active.json",
+            f"--quiet train active.json {options} --out active",
+        ],
+    }
+
+
+def _show_command(command: str) -> None:
+    """Print a command so that it fits the terminal, and can be copied."""
+    indented = wrapped(f"  topokit {command}", width())
+    typer.secho(f"\n$ {indented.lstrip()}", fg="cyan")
+
+
+def _run_parts(parts: Parts) -> int:
     """Explain and run each part, until a command fails."""
     for number, (explanation, commands) in enumerate(parts.items(), start=1):
         out.text("\n")
         out.answer(f"[{number}/{len(parts)}] {explanation}")
         for command in commands:
-            typer.secho(f"\n$ topokit {command}", fg="cyan")  # on one line, so that it can be copied
+            _show_command(command)
             if status := main(shlex.split(command)):
                 return status
     return 0
 
 
-def run_demo(folder: Path, steps: int = 200, processes: int = 4) -> int:
+def run_demo(folder: Path, steps: int = STEPS, processes: int = 4, nodes: int = NODES) -> int:
     """Run the demo and write its files to `folder`. Return the status of the first failing command, or 0."""
+    if not sys.stdout.isatty():
+        # A file gets a terminal's short answers, without escape codes. The ranks inherit these variables.
+        os.environ.update(TTY_COMPATIBLE="1", TERM="dumb")
     started = time.perf_counter()
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "lab.csv").write_text(LAB, encoding="utf-8")
     out.text(f"These commands run in {folder}/, where you can repeat them.")
     with chdir(folder):
-        if status := _run_parts(DESIGN | _training(steps, processes)):
+        if status := _run_parts(_design(nodes) | _training(nodes, steps, processes)):
             return status
     out.text(
         f"\nDone in {time.perf_counter() - started:.0f} s. In {folder}/, look at spectra.png (eigenvalues and gaps), "

@@ -1,27 +1,77 @@
-"""The demonstration of `make demo`, with few steps and in one process."""
+"""The demonstration of `make demo`: its commands with few steps, and its results with other seeds."""
 
 import json
+import shlex
 
 import pytest
 
-from topokit_cli.demo import RUNS, run_demo
+from topokit_cli.demo import LR, NODES, STEPS, TASK, run_demo
+from topokit_cli.main import main
 
-from support.commands.quick_commands import leave_unpainted
+from support.commands.quick_commands import build_once, leave_unpainted
+
+OTHER_SEEDS = range(10, 15)  # the demo's settings were chosen with the seeds 0 to 4
+RATES = (LR / 2, LR, 2 * LR)
+
+
+def final_metrics(run):
+    return json.loads((run / "metrics.jsonl").read_text().splitlines()[-1])
 
 
 def test_the_demonstration_designs_proves_plots_and_trains(tmp_path, monkeypatch, capsys):
+    build_once(monkeypatch)
     leave_unpainted(monkeypatch)
-    monkeypatch.setenv("TTY_COMPATIBLE", "1")
-    monkeypatch.setenv("TERM", "dumb")
+    # As for `make demo > file` in a terminal with colours. monkeypatch also undoes the demo's changes to these.
+    monkeypatch.setenv("TTY_COMPATIBLE", "")
+    monkeypatch.setenv("TERM", "xterm-256color")
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.chdir(tmp_path)
     folder = tmp_path / "my demo"
-    assert run_demo(folder, steps=3, processes=1) == 0
-    printed = capsys.readouterr().out
+    assert run_demo(folder.relative_to(tmp_path), steps=3, processes=1, nodes=8) == 0
+    printed, notes = capsys.readouterr()
     for answer in ("(sdp) has the largest", "learned-8 has a spectral gap", "(proved)", "not exact after", "Measured:"):
         assert answer in printed
+    for line in (printed + notes).split("\n"):
+        assert len(line) <= 80
+        assert line.isprintable()
     for picture in ("spectra", "rounds", "training"):
         assert (folder / f"{picture}.png").exists()
-    runs = (*RUNS, "processes")
-    found = {run: json.loads((folder / run / "metrics.jsonl").read_text().splitlines()[-1]) for run in runs}
-    assert {row["step"] for row in found.values()} == {3}
-    assert found["learned"]["consensus_distance"] < found["lab"]["consensus_distance"]
-    assert found["processes"]["loss"] == pytest.approx(found["best"]["loss"], rel=1e-5)
+    ring, learned, exact = (
+        final_metrics(folder / "runs" / f"{name}-momentum-mixing=mixed-seed0") for name in ("ring", "learned", "exact")
+    )
+    assert {row["step"] for row in (ring, learned, exact, final_metrics(folder / "active"))} == {3}
+    assert learned["consensus_distance"] < ring["consensus_distance"]
+    assert final_metrics(folder / "processes")["loss"] == pytest.approx(exact["loss"], rel=1e-5)
+
+
+def run(command):
+    assert main(shlex.split(command)) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", OTHER_SEEDS)
+def test_design_and_momentum_matter_even_if_only_the_losers_are_tuned(seed, tmp_path, monkeypatch):
+    def loss(schedule, momentum, lr):
+        out = f"{schedule}-{momentum}-{lr}"
+        options = f"{TASK} --steps {STEPS} --seed {seed} --average-only --checkpoint-every 0"
+        run(f"train {schedule} -n {NODES} --momentum-mixing {momentum} --lr {lr} {options} --out {out}")
+        return final_metrics(tmp_path / out)["loss"]
+
+    monkeypatch.chdir(tmp_path)
+    run(f"design learned:degree=3 -n {NODES} -o learned.json")
+    run(f"design -n {NODES} -o exact.json")
+    ring = min(loss("ring", momentum, lr) for momentum in ("local", "mixed") for lr in RATES)
+    for schedule in ("learned.json", "exact.json"):
+        local = {lr: loss(schedule, "local", lr) for lr in RATES}
+        assert local[LR] < 0.5 * ring
+        assert loss(schedule, "mixed", LR) < 0.75 * min(local.values())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", OTHER_SEEDS)
+def test_the_search_prefers_some_of_the_nodes(seed, capsys):
+    rates = ",".join(map(str, RATES))
+    run(f"active-nodes ring -n {NODES} -T {STEPS} --search {TASK} --lr {rates} --seed {seed} --json")
+    best = json.loads(capsys.readouterr().out)[0]
+    assert 1 < best["active"] < NODES
+    assert best["lr"] == LR
