@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
@@ -191,7 +192,7 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
     if not name:
         raise InputError("the schedule is empty; pass the name of a topology or a file")
     topology, colon, _ = name.partition(":")
-    if colon and Path(name).is_file():
+    if colon and os.path.isfile(name):  # Path.is_file raises an error for a name with very many parameters
         return Path(name)
     if re.fullmatch(r"[0-9.,]*[0-9](e-?[0-9]+)?,?", name) and not Path(name).is_file():
         raise InputError(

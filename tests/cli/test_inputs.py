@@ -216,3 +216,10 @@ def test_compare_reads_a_file_with_a_colon_in_its_name(run, name):
     done = run("compare", name, "--columns", "gap", "--json")
     assert done.status == 0, done.stderr
     assert json.loads(done.stdout)[0]["gap_per_round"] == pytest.approx(0.5)
+
+
+def test_compare_takes_a_name_that_is_too_long_for_a_file(run):
+    name = "circulant:offsets=" + ",".join(map(str, range(1, 101)))
+    done = run("compare", name, "-n", "201", "--columns", "gap", "--json")
+    assert done.status == 0, done.stderr
+    assert json.loads(done.stdout)[0]["gap_per_round"] == pytest.approx(1)  # the graph is complete
