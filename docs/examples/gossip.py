@@ -14,7 +14,7 @@ train, test = data.random_split(data.TensorDataset(images, labels), [0.8, 0.2])
 
 model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-mixer = GossipMixer(model, "one-peer-exponential", message_dtype="int8")
+mixer = GossipMixer(model, "one-peer-exponential", message_dtype="int8", optimizer=optimizer, momentum_mixing="mixed")
 
 for epoch in range(20):
     sampler = data.DistributedSampler(train, mixer.size, mixer.rank, seed=epoch)
