@@ -151,6 +151,35 @@ def encoder(data: Data) -> nn.Module:
     return Logits(model)
 
 
+def encoder_with_lora(data: Data) -> nn.Module:
+    """Return MiniLM with a new classifier, and LoRA of rank 8 on the queries and values."""
+    from peft import LoraConfig, inject_adapter_in_model
+
+    config = LoraConfig(r=8, lora_alpha=16, target_modules=["query", "value"])
+    model = inject_adapter_in_model(config, encoder(data).model)
+    model.classifier.requires_grad_(True)
+    return Logits(model)
+
+
+class PatchMixer(nn.Module):
+    """An MLP-Mixer of two blocks for 16 patches of 7 x 7 pixels."""
+
+    def __init__(self, data: Data, width: int = 32) -> None:
+        super().__init__()
+        self.embedding = nn.Linear(7 * 7, width)
+        self.layers = nn.ModuleList(
+            nn.Sequential(nn.LayerNorm(size), nn.Linear(size, 2 * size), nn.ReLU(), nn.Linear(2 * size, size))
+            for size in (16, width) * 2
+        )
+        self.head = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, data.classes))
+
+    def forward(self, images: Tensor) -> Tensor:
+        hidden = self.embedding(images.reshape(-1, 4, 7, 4, 7).transpose(2, 3).reshape(-1, 16, 7 * 7))
+        for layer in self.layers:  # across the patches and across the channels in turn
+            hidden = hidden.mT + layer(hidden.mT)
+        return self.head(hidden.mean(1))
+
+
 @cache
 def large_images(folder: Path) -> Data:
     """Return MNIST's training images with three channels of 56 x 56 pixels, which are 16 patches for DINOv2."""
@@ -177,6 +206,8 @@ TASKS = {
     "vision": Task(large_images, vision_transformer),
     "small-gpt": Task(characters, partial(small_gpt, width=32)),
     "fashion": Task(cache(lambda folder: fashion_mnist()), cnn),
+    "mlp-mixer": Task(cache(lambda folder: fashion_mnist()), PatchMixer),
+    "encoder-lora": Task(passages, encoder_with_lora),
     "distilgpt2": Task(words, distilgpt2),
 }
 
@@ -186,9 +217,12 @@ def warm_up_and_cosine(steps: int) -> Callable[[int], float]:
     return lambda step: min(10 * (step + 1) / steps, 0.55 + 0.45 * cos(pi * step / steps))
 
 
+def trained(model: nn.Module) -> list[nn.Parameter]:
+    return [parameter for parameter in model.parameters() if parameter.requires_grad]
+
+
 def adamw(model: nn.Module, lr: float) -> torch.optim.Optimizer:
-    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    return torch.optim.AdamW(trained, lr=lr, fused=True, **ADAMW)
+    return torch.optim.AdamW(trained(model), lr=lr, fused=True, **ADAMW)
 
 
 def perform(run: Run, folder: Path | None, optimizer: Callable[..., torch.optim.Optimizer] = adamw) -> Result:

@@ -1,6 +1,6 @@
 """What gossip, 8-bit messages and the 4-bit hook cost in held-out loss, and the loss against wall time on a slow link.
 
-    rate      gossip's learning rate with AdamW and with Decent-DP's AccumAdamW, on virtual nodes
+    adam      gossip with AdamW, Decent-DP's AccumAdamW and MixedAdamW, on virtual nodes
     messages  int8 messages against float32 messages, on non-i.i.d. data and in a full fine-tuning
     hook      the 4-bit hook against DDP, on real ranks
     tasks     the same on eight small tasks of other kinds, which need no TEXT
@@ -14,7 +14,7 @@ lacks, and writes the tables and the picture of the manual.
 import argparse
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import floor, log10
 from pathlib import Path
@@ -24,6 +24,7 @@ import outer_tasks
 import rank_runs
 import varied_tasks
 from matplotlib.figure import Figure
+from mixed_adamw import MixedAdamW
 from results_page import FOLDERS, command, documented, folder_of
 from torch import nn, optim
 from training_runs import FIGURES, RESULTS_FOLDER, Result, Results, Run, Spread, Table
@@ -50,6 +51,7 @@ class Setup:
     steps: int
     batch: int
     lr: float
+    split: dict = field(default_factory=dict)
 
     def on_ranks(self, way: str, nodes: int, **options) -> Run:
         sizes = {"nodes": nodes, "steps": self.steps, "every": self.steps, "batch_size": self.batch // nodes}
@@ -59,7 +61,7 @@ class Setup:
         )
 
     def virtual(self, optimizer: str, nodes: int, algorithm: str = "dsgd", **options) -> Run:
-        run = self.on_ranks(optimizer, nodes, gradients="vmap" if nodes > 2 else "loop", **options)
+        run = self.on_ranks(optimizer, nodes, gradients="vmap" if nodes > 2 else "loop", **self.split, **options)
         return replace(run, experiment="virtual", algorithm=algorithm, topology=TOPOLOGY)
 
 
@@ -67,6 +69,9 @@ SMALL_GPT = Setup("small GPT", "small-gpt", 800, 32, 0.016)
 GPT = Setup("GPT", "gpt", 600, 32, 0.004)
 CNN = Setup("CNN", "fashion", 600, 64, 0.008)
 DISTILGPT2 = Setup("distilgpt2", "distilgpt2", 60, 4, 1e-4)
+SKEWED_CNN = replace(CNN, label="CNN, Dirichlet split", split={"partition": "dirichlet", "alpha": 0.1})
+ENCODER = Setup("MiniLM with LoRA", "encoder-lora", 120, 8, 0.008)
+MLP_MIXER = Setup("MLP-Mixer", "mlp-mixer", 600, 64, 0.016)
 
 
 def accum_adamw(model: nn.Module, lr: float) -> optim.Optimizer:
@@ -76,10 +81,13 @@ def accum_adamw(model: nn.Module, lr: float) -> optim.Optimizer:
 
     # Its moments decay once in four steps. With AdamW's own betas they lag, and two nodes end 14 % above DDP.
     betas = tuple(beta**4 for beta in outer_tasks.ADAMW["betas"])
-    return AccumAdamW(model.parameters(), lr, accum_iter=4, **outer_tasks.ADAMW | {"betas": betas})
+    return AccumAdamW(outer_tasks.trained(model), lr, accum_iter=4, **outer_tasks.ADAMW | {"betas": betas})
 
 
-OPTIMIZERS = {"AdamW": outer_tasks.adamw, "AccumAdamW": accum_adamw}
+def optimizer_of(run: Run, model: nn.Module, lr: float) -> optim.Optimizer:
+    if run.method == "MixedAdamW":
+        return MixedAdamW(outer_tasks.trained(model), lr, run.nodes, **outer_tasks.ADAMW)
+    return {"AdamW": outer_tasks.adamw, "AccumAdamW": accum_adamw}[run.method](model, lr)
 
 
 def perform(run: Run, text: str) -> Result:
@@ -89,7 +97,7 @@ def perform(run: Run, text: str) -> Result:
     elif run.experiment == "ranks":
         result = rank_runs.perform(run, folder())
     else:
-        result = outer_tasks.perform(run, folder(), OPTIMIZERS[run.method])
+        result = outer_tasks.perform(run, folder(), partial(optimizer_of, run))
     what = f"{run.data}, {run.method}, {run.nodes} nodes, lr {run.lr:g}, seed {run.seed}"
     print(f"{what}: loss {result.last('loss'):.4f}, {result.seconds:.0f} s", flush=True)
     return result
@@ -128,23 +136,33 @@ def above(loss: Spread, reference: Spread) -> str:
     return f"{100 * (loss.mean / reference.mean - 1):+z.1f} %"
 
 
-def rate_table(runs: Runs, seeds: int = 2) -> Table:
-    # The batch of all nodes together is fixed, so DDP's loss does not depend on their number.
-    ddp = runs.tuned(SMALL_GPT.virtual("AdamW", 2, "allreduce"), seeds)
+def tuned_ddp(runs: Runs, setup: Setup, nodes: int) -> Run:
+    # The batch of all nodes together is fixed, so with equal data, DDP's loss does not depend on their number.
+    return runs.tuned(setup.virtual("AdamW", nodes if setup.split else 2, "allreduce"))
 
-    def price(run: Run) -> str:
-        return above(runs.loss(run, seeds), runs.loss(ddp, seeds))
 
-    rows = []
-    for nodes, order in ((2, "awc"), (8, "awc"), (8, "atc"), (32, "awc")):
-        gossip = replace(SMALL_GPT.virtual("AdamW", nodes, order=order), lr=ddp.lr)
-        prices = [price(scaled(gossip, factor)) for factor in (0.5, 1, 1.5, 2)]
-        if order == "awc":  # as in Decent-DP
-            accumulated = runs.tuned(replace(gossip, method="AccumAdamW", lr=ddp.lr / 2), seeds)
-            rows.append([f"{nodes}, overlapped", *prices, price(accumulated)])
-        else:
-            rows.append([f"{nodes}, blocking", *prices, ""])
-    return Table(["nodes", "half", "DDP's rate", "1.5 times", "twice", "AccumAdamW, tuned"], rows)
+def overlapped(setup: Setup, optimizer: str, nodes: int, lr: float) -> Run:
+    """Return a run of overlapped gossip. MixedAdamW sends 8 bits; its rivals get exact messages."""
+    options = {"momentum_mixing": "mixed", "message_dtype": "int8"} if optimizer == "MixedAdamW" else {}
+    return replace(setup.virtual(optimizer, nodes, order="awc", **options), lr=lr)
+
+
+def adam_row(runs: Runs, setup: Setup, nodes: int) -> list[str]:
+    ddp = tuned_ddp(runs, setup, nodes)
+    reference = runs.loss(ddp, 3)
+    gossip = [
+        runs.tuned(overlapped(setup, "AdamW", nodes, ddp.lr)),
+        runs.tuned(overlapped(setup, "AccumAdamW", nodes, ddp.lr / 2)),
+        overlapped(setup, "MixedAdamW", nodes, ddp.lr),
+    ]
+    percents = [Spread([100 * (loss / reference.mean - 1) for loss in runs.loss(run, 3).values]) for run in gossip]
+    return [setup.label, str(nodes), reference.text(3), *(each.text(1) for each in percents)]
+
+
+def adam_table(runs: Runs) -> Table:
+    setups = GPT, SKEWED_CNN, ENCODER, MLP_MIXER
+    rows = [adam_row(runs, setup, nodes) for setup in setups for nodes in (2, 8, 32) if nodes <= setup.batch]
+    return Table(["task", "nodes", "DDP's loss", "AdamW, %", "AccumAdamW, %", "experiment, %"], rows)
 
 
 def compared(label: str, nodes: int, reference: Spread, loss: Spread) -> list[str]:
@@ -152,9 +170,9 @@ def compared(label: str, nodes: int, reference: Spread, loss: Spread) -> list[st
 
 
 def messages_table(runs: Runs) -> Table:
-    skewed = runs.tuned(CNN.virtual("AdamW", 8, order="awc", partition="dirichlet", alpha=0.1))
+    skewed = runs.tuned(SKEWED_CNN.virtual("AdamW", 8, order="awc"))
     quantized = replace(skewed, options=skewed.options | {"message_dtype": "int8"})
-    rows = [compared("CNN, Dirichlet split", skewed.nodes, runs.loss(skewed, 3), runs.loss(quantized, 3))]
+    rows = [compared(SKEWED_CNN.label, skewed.nodes, runs.loss(skewed, 3), runs.loss(quantized, 3))]
     # At a fine-tuning rate, an update is far smaller than a quantization step of the pretrained weights.
     lr = runs.tuned(DISTILGPT2.on_ranks("ddp", 2)).lr
     pair = [replace(DISTILGPT2.on_ranks(way, 2, own_loss=True), lr=lr) for way in ("overlap", "overlap-int8")]
@@ -218,7 +236,7 @@ def time_figure(runs: Runs) -> Figure:
 
 
 PARTS = {
-    "rate": rate_table,
+    "adam": adam_table,
     "messages": messages_table,
     "hook": hook_table,
     "tasks": tasks_table,
