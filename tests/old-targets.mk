@@ -34,6 +34,7 @@ replaced.bench.hosts := NAME=trees
 replaced.bench.compression := NAME=real-size
 replaced.bench.packing := NAME=real-size
 replaced.bench.async := NAME=virtual
+replaced.bench.latency := NAME=time-to-loss
 replaced.bench.stragglers := NAME=step OPTIONS='--late 0.1'
 replaced.reproduce.acid := NAME=papers OPTIONS='--only acid'
 replaced.reproduce.compression := NAME=papers OPTIONS='--only squarm'

@@ -52,7 +52,6 @@ from step_variants import (
     ASYNCHRONOUS,
     DDP,
     DECENT_DP,
-    MOMENTUM,
     SITES,
     VARIANTS,
     Loss,
@@ -180,7 +179,7 @@ def _show_hosts(given: argparse.Namespace) -> None:
         else:
             cluster = step_hosts.CLUSTERS[part]
             ways = [way for way in given.ways or cluster.ways if peers or way != DECENT_DP]
-            ways = [way for way in ways if way in cluster.ways or way not in MOMENTUM]  # these need SGD
+            ways = [way for way in ways if way in cluster.ways or way not in step_hosts.NEED_SGD]
             job = step_hosts.Job(ways, given.turns or cluster.turns, given.buckets or step_hosts.BUCKETS, peers)
             lines = step_hosts.report(cluster, job, given.mbit)
         print(f"\n{part}: " + "\n".join(lines), flush=True)

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from bench_trees import MBIT, Scene
 from step_models import Case, gpt_case
-from step_variants import DECENT_DP, MOMENTUM, Loss, Variant, Work, measure, quartiles, variant_of, warmed_up
+from step_variants import DECENT_DP, Loss, Variant, Work, measure, quartiles, variant_of, warmed_up
 from timing import emulated_hosts
 
 from support.gossip.ways import LABELS, TREES, use_peers
@@ -26,13 +26,13 @@ from support.processes.hosts import Uplink, keep_to_one_core
 from support.processes.socket_bytes import bytes_sent
 
 LOCAL = "local"
+NEED_SGD = ("momentum", "momentum-int8")
 DESIGNED = {"hook-designed": "hook", "hook-int4-designed": "hook-int4"}
 USUAL = ("ddp", "fp16", "powersgd", DECENT_DP, "mix", "overlap", "overlap-int8", "hook", "hook-int4")
-WAYS = (*USUAL, "split", *MOMENTUM, *DESIGNED)
+WAYS = (*USUAL, "split", *NEED_SGD, *DESIGNED)
 WITH_BUCKETS = ("ddp", "fp16", DECENT_DP, "hook", "hook-int4", *DESIGNED)
 ROWS = LABELS | {DECENT_DP: "Decent-DP", "split": "exact split batch"}
 ROWS |= {way: f"{LABELS[plain]}, designed trees" for way, plain in DESIGNED.items()}
-ROWS |= {"momentum": "overlapped gossip, mixed momentum", "momentum-int8": "overlapped gossip, mixed momentum, 8 bits"}
 BUCKETS = (1, 4, 16)
 # An idle link saves up at most this much of its rate, or 4 kB, so a pause gains a way about 1 % of a step or less.
 BURST_SECONDS = 0.001
@@ -69,7 +69,7 @@ EMULATED = gpt_case(width=64, texts=1, length=8, sleep=0.4)
 CLUSTERS = {
     "fast": Cluster(2, REAL, 1.3, turns=6, ways=(*USUAL, "split")),
     "slow": Cluster(2, REAL, 3.5, turns=5),
-    "sgd": Cluster(2, WITH_SGD, 3.5, turns=5, ways=("overlap-int8", *MOMENTUM)),
+    "sgd": Cluster(2, WITH_SGD, 3.5, turns=5, ways=("overlap-int8", *NEED_SGD)),
     "eight": Cluster(8, EMULATED, 5, turns=2),
     "racks": Cluster(8, EMULATED, 5, turns=2, ways=("ddp", "hook-int4", "hook-int4-designed"), has_racks=True),
 }

@@ -24,7 +24,6 @@ from topokit_trainer.runner.local.losses import cross_entropy
 
 from support.gossip.ways import TOPOLOGY, TREES, Way, nothing, set_up
 
-MOMENTUM = {"momentum": None, "momentum-int8": "int8"}  # overlapped gossip with mixed momentum, and its message_dtype
 WARM_UP = 2  # steps, in which DDP and decent-dp sort parameters into buckets, and PowerSGD does not compress yet
 EPOCH = 50  # batches a rank that there are to draw from
 DDP, DECENT_DP = "DDP", "decent-dp"
@@ -93,21 +92,14 @@ def _stepping(
 
 
 def variant_of(name: str, work: Work, bucket: float | None = None, trees: str = TREES) -> Variant:
-    """Return the steps of "decent-dp", "split", or a way of `MOMENTUM` or `set_up`. `bucket` is in MiB."""
+    """Return the steps of "decent-dp", "split", or a way of `set_up`. `bucket` is in MiB."""
     if name == DECENT_DP:
         return _decent_dp(work, bucket)
     if name == "split":
         return _exact_split_batch(work)
-    if name in MOMENTUM:
-        return _with_mixed_momentum(work, MOMENTUM[name])
-    return _stepping(work, set_up(name, work.model(), bucket, trees))
-
-
-def _with_mixed_momentum(work: Work, message_dtype: str | None) -> Variant:
     model = work.model()
     optimizer = work.case.optimizer(model.parameters())
-    mixer = GossipMixer(model, TOPOLOGY, message_dtype=message_dtype, optimizer=optimizer, momentum_mixing="mixed")
-    return _stepping(work, Way(model, before=mixer.start, between=mixer.finish), optimizer=optimizer)
+    return _stepping(work, set_up(name, model, bucket, trees, optimizer=optimizer), optimizer=optimizer)
 
 
 def _decent_dp(work: Work, bucket: float | None) -> Variant:

@@ -41,6 +41,12 @@ def test_a_removed_benchmark_names_its_replacement(name):
     assert f"bench NAME={name} was replaced by: make bench NAME=" in done.stdout
 
 
+def test_the_latency_benchmark_names_its_replacement():
+    done = make("bench", "NAME=latency")
+    assert done.returncode != 0
+    assert "was replaced by: make bench NAME=time-to-loss" in done.stdout
+
+
 @pytest.mark.parametrize(("name", "paper"), [("acid", "acid"), ("compression", "squarm"), ("learned", "learned")])
 def test_a_removed_reproduction_names_its_replacement(name, paper):
     done = make(f"reproduce-{name}", "MAKE=make --old-file=.venv/ready")

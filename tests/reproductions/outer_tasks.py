@@ -225,8 +225,15 @@ def adamw(model: nn.Module, lr: float) -> torch.optim.Optimizer:
     return torch.optim.AdamW(trained(model), lr=lr, fused=True, **ADAMW)
 
 
+def sgd(model: nn.Module, lr: float) -> torch.optim.Optimizer:
+    return torch.optim.SGD(trained(model), lr=lr, momentum=0.9)
+
+
+OPTIMIZERS = {"AdamW": adamw, "SGD": sgd}
+
+
 def perform(run: Run, folder: Path | None, optimizer: Callable[..., torch.optim.Optimizer] = adamw) -> Result:
-    """Train with AdamW and clipped gradients; `run.data` names the task."""
+    """Train the task that `run.data` names. Gradients are clipped, unless `run.options` says otherwise."""
     torch.set_num_threads(1)
     task = TASKS[run.data]
     data = task.data(folder)
@@ -236,10 +243,9 @@ def perform(run: Run, folder: Path | None, optimizer: Callable[..., torch.optim.
         eval_every=run.every,
         batch_size=run.batch_size,
         seed=run.seed,
-        clip=1.0,
         average_only=True,
         checkpoint_every=0,
-        **({"gradients": "loop"} | run.options),
+        **({"gradients": "loop", "clip": 1.0} | run.options),
     )
     started = time.process_time()
     rows = train(

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from outer_tasks import TASKS, adamw, warm_up_and_cosine
+from outer_tasks import OPTIMIZERS, TASKS, warm_up_and_cosine
 from torch import nn
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import TensorDataset
@@ -18,6 +18,7 @@ from training_runs import Result, Run, rounded
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from topokit.errors import InputError
+from topokit_trainer.runner.local.data import dirichlet_partition, labels_of
 from topokit_trainer.runner.local.losses import cross_entropy
 
 from support.gossip.ways import set_up
@@ -52,16 +53,18 @@ def _train(run: Run, folder: Path) -> list[dict[str, float]]:
     data = TASKS[run.data].data(folder)
     torch.manual_seed(run.seed)
     model = TASKS[run.data].model(data)
-    batches = torch.randint(len(data.train), (run.nodes, run.steps, run.batch_size))[dist.get_rank()]
+    batches = _batches(run, data.train)
     way = set_up(run.method, model, run.options.get("bucket"))
-    optimizer = adamw(model, run.lr)
+    optimizer = OPTIMIZERS[run.options.get("optimizer", "AdamW")](model, run.lr)
+    clip = run.options.get("clip", 1.0)
     scheduler = LambdaLR(optimizer, warm_up_and_cosine(run.steps))
 
     def step(inputs: torch.Tensor, targets: torch.Tensor) -> None:
         way.before()
         optimizer.zero_grad()
         cross_entropy(way.module(inputs), targets).backward()
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        if clip:
+            nn.utils.clip_grad_norm_(model.parameters(), clip)
         way.between()
         optimizer.step()
         scheduler.step()
@@ -81,6 +84,15 @@ def _train(run: Run, folder: Path) -> list[dict[str, float]]:
         if run.options.get("own_loss"):
             rows[-1]["own_loss"] = _held_out_loss(model, data.test)
     return rows
+
+
+def _batches(run: Run, samples: TensorDataset) -> torch.Tensor:
+    """Return this rank's sample indices for each step: from all samples, or from its share of a Dirichlet split."""
+    own = torch.arange(len(samples))
+    if run.options.get("partition") == "dirichlet":
+        shares = dirichlet_partition(labels_of(samples), run.nodes, run.options["alpha"], run.seed)
+        own = torch.from_numpy(shares[dist.get_rank()])
+    return own[torch.randint(len(own), (run.nodes, run.steps, run.batch_size))[dist.get_rank()]]
 
 
 @torch.no_grad()

@@ -87,7 +87,7 @@ def accum_adamw(model: nn.Module, lr: float) -> optim.Optimizer:
 def optimizer_of(run: Run, model: nn.Module, lr: float) -> optim.Optimizer:
     if run.method == "MixedAdamW":
         return MixedAdamW(outer_tasks.trained(model), lr, run.nodes, **outer_tasks.ADAMW)
-    return {"AdamW": outer_tasks.adamw, "AccumAdamW": accum_adamw}[run.method](model, lr)
+    return (outer_tasks.OPTIMIZERS | {"AccumAdamW": accum_adamw})[run.method](model, lr)
 
 
 def perform(run: Run, text: str) -> Result:

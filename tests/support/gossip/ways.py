@@ -6,15 +6,17 @@ import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
 from topokit_trainer.ddp import register_hook
-from topokit_trainer.gossip import GossipMixer
+from topokit_trainer.gossip import GossipMixer, OuterStep
 
 PEERS = Path(__file__).parents[3] / ".venv-peers" / "decent-dp"
 TOPOLOGY, TREES = "one-peer-exponential", "tree-packing"
@@ -29,7 +31,19 @@ LABELS = {
     "mix": "blocking gossip",
     "overlap": "overlapped gossip",
     "overlap-int8": "overlapped gossip, 8 bits",
+    "momentum": "overlapped gossip, mixed momentum",
+    "momentum-int8": "overlapped gossip, mixed momentum, 8 bits",
     "outer": "outer steps, 4 bits",
+    "outer-15": "outer steps every 15, 4 bits",
+    "outer-overlap": "overlapped outer steps, 4 bits",
+    "average-4": "averaging every 4 steps, 4 bits",
+}
+# The local steps and the outer step of each way that takes outer steps.
+OUTER = {
+    "average-4": (4, OuterStep("average")),
+    "outer-15": (15, OuterStep("auto")),
+    "outer": (30, OuterStep("auto")),
+    "outer-overlap": (30, OuterStep("auto", fragments=3, overlap=3)),
 }
 
 
@@ -48,27 +62,50 @@ class Way:
     averaged: Callable[[], AbstractContextManager] = nullcontext
 
 
-def set_up(name: str, model: nn.Module, bucket: float | None = None, trees: str = TREES) -> Way:
-    """Set up one of `LABELS` on this rank. `bucket` is DDP's bucket size in MiB, and `trees` the hook's schedule."""
-    match name:
+def set_up(
+    name: str,
+    model: nn.Module,
+    bucket: float | None = None,
+    trees: str = TREES,
+    *,
+    optimizer: Optimizer | None = None,
+    broadcast: bool = True,
+) -> Way:
+    """Set up one of `LABELS` on this rank. `bucket` is DDP's bucket size in MiB, and `trees` the hook's schedule.
+
+    Mixed momentum needs the `optimizer`. Without `broadcast`, all ranks must already have the same weights.
+    """
+    mixer_on = partial(GossipMixer, model, broadcast=broadcast)
+    message_dtype = "int8" if name.endswith("-int8") else None
+    match name.removesuffix("-int8"):
         case "local":
             return Way(model)
         case "mix":
-            mixer = GossipMixer(model, TOPOLOGY)
-            return Way(model, after=mixer.mix, averaged=mixer.averaged)
-        case "outer":
-            mixer = GossipMixer(model, trees, outer="auto", compressor="int:4")
-            return Way(model, after=mixer.mix, averaged=mixer.averaged)
-        case "overlap" | "overlap-int8":
-            mixer = GossipMixer(model, TOPOLOGY, message_dtype="int8" if name == "overlap-int8" else None)
-            return Way(model, before=mixer.start, between=mixer.finish, averaged=mixer.averaged)
-    return Way(_wrapped_in_ddp(name, model, bucket, trees))
+            return _blocking(model, mixer_on(TOPOLOGY))
+        case _ if name in OUTER:
+            every, outer = OUTER[name]
+            return _blocking(model, mixer_on(trees, every=every, outer=outer, compressor="int:4"))
+        case "overlap":
+            return _overlapped(model, mixer_on(TOPOLOGY, message_dtype=message_dtype))
+        case "momentum":
+            mixer = mixer_on(TOPOLOGY, message_dtype=message_dtype, optimizer=optimizer, momentum_mixing="mixed")
+            return _overlapped(model, mixer)
+    return Way(_wrapped_in_ddp(name, model, bucket, trees, broadcast))
 
 
-def _wrapped_in_ddp(name: str, model: nn.Module, bucket: float | None, trees: str) -> nn.Module:
+def _blocking(model: nn.Module, mixer: GossipMixer) -> Way:
+    return Way(model, after=mixer.mix, averaged=mixer.averaged)
+
+
+def _overlapped(model: nn.Module, mixer: GossipMixer) -> Way:
+    return Way(model, before=mixer.start, between=mixer.finish, averaged=mixer.averaged)
+
+
+def _wrapped_in_ddp(name: str, model: nn.Module, bucket: float | None, trees: str, broadcast: bool) -> nn.Module:
     if name == "powersgd":  # it starts collectives from callbacks, which gloo does not order between buckets
         bucket = ONE_BUCKET
-    wrapped = DistributedDataParallel(model, bucket_cap_mb=bucket, gradient_as_bucket_view=True)
+    options = {} if broadcast else {"init_sync": False}  # PyTorch 2.6 lacks this argument
+    wrapped = DistributedDataParallel(model, bucket_cap_mb=bucket, gradient_as_bucket_view=True, **options)
     if name == "fp16":
         wrapped.register_comm_hook(None, fp16_compress_hook)
     elif name == "powersgd":

@@ -1,0 +1,101 @@
+"""The time to DDP's loss: the networks, the counts of steps, and what the manual and the planner make of them."""
+
+import json
+from functools import partial
+from math import inf, log
+from pathlib import Path
+
+import bench_time_to_loss as bench
+import loss_hosts
+import numpy as np
+import pytest
+from loss_hosts import NETWORKS, STEP_SECONDS, Setting
+from reproduce_ways import GPT, RESULTS, Runs, perform
+from results_page import documented
+from steps_to_loss import TASKS, interpolated_steps, steps_to_ddp_loss
+from training_runs import Results
+
+from topokit.errors import InputError
+
+from support.processes.hosts import namespaces_allowed
+
+pytestmark = pytest.mark.integration
+
+TIMES = json.loads(bench.TIMES.read_text())
+PLANNER_PAGE = (Path(__file__).parents[2] / "docs" / "planner.md").read_text()
+RECOMMENDED_AS = {"hook-int4": "hook", "overlap-int8": "gossip", "outer-15": "`auto`", "average-4": "`average`"}
+SETTINGS = [Setting(task, network) for task in TASKS for network in NETWORKS]
+each_setting = pytest.mark.parametrize("setting", SETTINGS, ids=lambda one: f"{one.task}-{one.network}")
+
+
+@pytest.fixture(scope="module")
+def steps():
+    runs = Runs(Results(RESULTS), partial(perform, text=""))  # without data, a missing run raises an error
+    return {task: bench.counted(runs, task) for task in TASKS}
+
+
+def seconds_on(setting, steps):
+    return bench.seconds_to_loss(steps[setting.task], TIMES[setting.task][setting.network])
+
+
+def test_distant_hosts_are_20_to_100_ms_apart():
+    seconds = [pair.latency for pair in Setting("gpt", "distant").pairs()]
+    assert len(seconds) == 8 * 7
+    assert (min(seconds), max(seconds)) == pytest.approx((0.02, 0.1))
+    assert np.array_equal(loss_hosts.latencies(), loss_hosts.latencies().T)
+    assert Setting("gpt", "slow").pairs() == []
+
+
+@each_setting
+def test_the_model_takes_as_many_steps_to_send_as_the_network_says(setting):
+    seconds = 8 * setting.model_bytes / (1e6 * setting.mbit)
+    assert seconds / STEP_SECONDS[setting.task] == pytest.approx(NETWORKS[setting.network].transfer, rel=0.02)
+
+
+@pytest.mark.parametrize(("needed", "found"), [(300, 300), (610, 610), (1900, 1900), (2100, inf)])
+def test_steps_are_interpolated_between_runs(needed, found):
+    first = GPT.virtual("AdamW", 8)
+    assert interpolated_steps(first, lambda run: log(needed / run.steps)) == pytest.approx(found)
+
+
+def test_a_missing_count_asks_for_the_data(tmp_path):
+    runs = Runs(Results(tmp_path / "none.jsonl"), partial(perform, text=""))
+    with pytest.raises(InputError, match="TEXT"):
+        steps_to_ddp_loss(runs, TASKS["gpt"], "ddp")
+
+
+def test_the_table_multiplies_steps_and_seconds_and_marks_the_fastest_method():
+    counts = {"local": 600, "ddp": 600, "hook-int4": 700, "outer": inf}
+    times = {"gpt": {"slow": {"local": 1, "ddp": 3, "hook-int4": 2, "outer": 1}}}
+    rows = bench.table("gpt", counts, times).rows
+    assert [row[1:] for row in rows] == [("600", "600"), ("600", "1,800"), ("700", "**1,400**"), ("over 2,010",) * 2]
+
+
+def test_the_manual_shows_the_stored_results(steps):
+    tables = {f"time-to-loss-{task}": bench.table(task, steps[task], TIMES) for task in TASKS}
+    assert [path.name for path, text in documented(tables).items() if path.read_text() != text] == []
+
+
+@each_setting
+def test_the_manual_recommends_the_fastest_method(steps, setting):
+    row = next(line for line in PLANNER_PAGE.splitlines() if line.startswith(f"| {setting.network}: "))
+    recommended = dict(zip(TASKS, row.strip("| ").split(" | ")[1:], strict=True))[setting.task]
+    assert RECOMMENDED_AS[bench.fastest(seconds_on(setting, steps))] == recommended
+
+
+@each_setting
+def test_the_planner_is_as_close_to_the_fastest_method_as_the_manual_says(steps, setting):
+    seconds = seconds_on(setting, steps)
+    chosen = bench.way_of(bench.planned(setting).best)
+    slower = {Setting("gpt", "slow"): 1.21, Setting("gpt", "distant"): 1.08}.get(setting, 1)
+    assert seconds[chosen] / seconds[bench.fastest(seconds)] == pytest.approx(slower, abs=0.005)
+
+
+@pytest.mark.slow
+@pytest.mark.namespaces
+def test_a_step_takes_at_least_its_computation_and_its_bytes():
+    if not namespaces_allowed():
+        pytest.skip("needs network namespaces")
+    seconds = loss_hosts.measure(Setting("cnn", "limited"), ["local", "ddp", "momentum-int8"])
+    assert min(seconds.values()) >= STEP_SECONDS["cnn"]
+    assert seconds["ddp"] >= 1.7 * STEP_SECONDS["cnn"]  # a ring of eight sends 1.75 models per host
