@@ -178,7 +178,9 @@ class DesignOptions:
         "TIME",
         "Training plans (with --step-time)",
     )
-    optimizer: Literal["sgd", "adamw"] = option("sgd", "--optimizer", "Optimizer: 'sgd' or 'adamw'.", "NAME")
+    optimizer: Literal["sgd", "adamw"] = option(
+        "sgd", "--optimizer", "Optimizer: 'sgd' or 'adamw', with which gossip and local steps need more steps.", "NAME"
+    )
     heterogeneity: float = option(
         0.0,
         "--heterogeneity",

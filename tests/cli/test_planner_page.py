@@ -10,12 +10,12 @@ from support.cases.grids import fast_only
 pytestmark = pytest.mark.integration
 
 PAGE = (Path(__file__).parents[2] / "docs" / "planner.md").read_text()
-SECTION = PAGE.partition("## What the planner recommends")[2].partition("\n## ")[0]
+SECTION = PAGE.partition("## Which method to choose")[2].partition("\n## ")[0].partition("these cases:")[2]
 ROWS = [line.strip("| ").split(" | ") for line in SECTION.splitlines() if line.startswith("| ")][2:]
 
 
 def test_the_table_is_found():
-    assert len(ROWS) >= 7
+    assert len(ROWS) >= 5
 
 
 @pytest.mark.parametrize("row", fast_only(ROWS, *ROWS[:2]), ids=lambda row: row[0][:40])

@@ -140,7 +140,7 @@ class Plan:
         if self.shares:
             factor = task.split_factor(self.method, self.shares, *self.disagreement)
         else:
-            factor = task.factor(self.method, len(self.machines), *self.disagreement)
+            factor = task.factor(self.method, len(self.machines), *self.disagreement, team=self.team)
         if task.iterations is None or task.known_factor is not None:
             return factor
         return max(factor, fewest_steps(self.method) / (task.iterations * self._all_reduce_share(task)))

@@ -86,7 +86,8 @@ def plan(
     step_seconds : str or float
         The time of a step on a node of speed 1, without communication: "120ms", or seconds.
     optimizer : {"sgd", "adamw"}
-        The optimizer of the local steps. Its state counts in the memory.
+        The optimizer of the local steps. Its state counts in the memory. With AdamW, gossip and local steps are
+        predicted to need more steps.
     heterogeneity : float, default 0
         How much the nodes' data differs: 0 is i.i.d., and 1 means that each node has its own class. A Dirichlet split
         of C classes with concentration a has 1 / (a C + 1). Above 0, every plan uses all nodes.

@@ -6,11 +6,11 @@ All constants that predict steps are in this file, each with its source.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import inf, sqrt
+from math import inf, log2, sqrt
 from typing import NamedTuple
 
 from topokit.network.strategies import LOCAL_STEPS
-from topokit.planner.methods import GRADIENTS, ISOTROPIC, POWER_SGD_STEPS, TRAINED, PlanMethod
+from topokit.planner.methods import ALL_REDUCE, GRADIENTS, ISOTROPIC, POWER_SGD_STEPS, TRAINED, PlanMethod
 
 MOST_STEPS = 4.0  # times the steps of an all-reduce; predictions beyond that are not trusted
 NOISE_SCALE = 100.0  # batches; the default where it has not been measured
@@ -47,11 +47,16 @@ class Scaling(NamedTuple):
     power: float
 
 
-# Fitted by `make reproduce NAME=plans`, whose test compares these values with its results. They serve SGD and AdamW.
+# Fitted by `make reproduce NAME=plans`, whose test compares these values with its results. `ADAM_STEPS` adds to them.
 GOSSIP = Effect(0.03, 0.823, 2.23, 3.59, 0.384)
 EXACT = Effect(0.03, 0.823, 1.04, 2.47, 0.369)
 SCALING = Scaling(12.3, 0.744)
 CALIBRATION = 0.143  # the noise scale that predicts steps, over the ratio of noise to signal at averaged weights
+
+# With AdamW, each replica normalizes its own gradients, which are noisier than their mean. This is the fraction of
+# extra steps for each doubling of the replicas, however often they average. It is fitted to gossip, and to 4 and 15
+# local steps, with the GPT of `make bench NAME=time-to-loss` on 8 nodes.
+ADAM_STEPS = 0.055
 
 FITTED_LENGTH = 300  # the steps of one machine in a typical run of these fits
 
@@ -112,10 +117,11 @@ class Task(NamedTuple):
         """
         return (1 + self.noise_scale / machines) / (1 + self.noise_scale)
 
-    def factor(self, method: PlanMethod, machines: int, noise: float, pull: float) -> float:
+    def factor(self, method: PlanMethod, machines: int, noise: float, pull: float, team: int = 1) -> float:
         """Return the steps that a method needs, as a multiple of those of the same machines with an all-reduce.
 
-        `noise` and `pull` are the replicas' disagreement from gradient noise and from heterogeneous data.
+        `noise` and `pull` are the replicas' disagreement from gradient noise and from heterogeneous data. Each replica
+        has `team` machines.
         """
         if self.known_factor is not None:
             return self.known_factor
@@ -124,6 +130,8 @@ class Task(NamedTuple):
         if method.has_buckets:
             return method.extra
         from_noise = self._from_noise(method, machines, noise)
+        if self.optimizer == "adamw" and method.algorithm != ALL_REDUCE.algorithm:
+            from_noise = max(from_noise, self._long_run(method, noise) * (1 + ADAM_STEPS * log2(machines / team)))
         if method.algorithm in ISOTROPIC:
             # However short the run is, k machines are not predicted to be more than k times as fast as one.
             linear = 1 / (machines * self.share(machines))
@@ -162,13 +170,15 @@ class Task(NamedTuple):
         return 1 + self.isotropy_steps * SPLIT_STEPS / local_steps / max(self.iterations or inf, FITTED_LENGTH)
 
     def _from_noise(self, method: PlanMethod, machines: int, noise: float) -> float:
-        effect = EXACT if method.is_exact else GOSSIP
-        long_run = self.outer_effect(noise) if method.has_outer_momentum else effect(noise)
         length = self.iterations or inf
         if method.exchange == "pairs":
             # In short runs, 32 nodes on a ring need three times the steps of an all-reduce, and no long run shows less.
             length = min(length, FITTED_LENGTH)
-        return max(long_run, self._short_run(machines, noise, length))
+        return max(self._long_run(method, noise), self._short_run(machines, noise, length))
+
+    def _long_run(self, method: PlanMethod, noise: float) -> float:
+        effect = EXACT if method.is_exact else GOSSIP
+        return self.outer_effect(noise) if method.has_outer_momentum else effect(noise)
 
     def _from_data(self, method: PlanMethod, pull: float) -> float:
         effect = EXACT if method.is_exact else GOSSIP
@@ -197,6 +207,8 @@ class Task(NamedTuple):
             f"  a, p, b, r, q = {', '.join(map(str, EXACT))} for exact averages",
             f"  a, p = {PUBLISHED.a}, {PUBLISHED.p} for auto and sparse steps",
         ]
+        if self.optimizer == "adamw":
+            lines.append(f"  with AdamW on R replicas, 1 + a N^p is multiplied by 1 + {ADAM_STEPS} log2(R)")
         if self.iterations is not None:
             lines.append(
                 f"  in a run of T = {self.iterations:g} steps, a N^p is replaced by this term if it is larger:"

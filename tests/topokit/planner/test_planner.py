@@ -124,6 +124,17 @@ def test_asynchronous_gossip_on_a_large_ring_needs_the_steps_of_a_trial():
     assert endless.steps > 0.9 * short.steps
 
 
+def test_adamw_needs_more_steps_only_if_replicas_differ():
+    def steps(optimizer):
+        sites = (Site("a", (0, 1, 2, 3), 1e7, 1e7), Site("b", (4, 5, 6, 7), 1e7, 1e7))
+        found = plan(8, network=replace(Network.uniform(8, "10Gbit/s"), sites=sites), optimizer=optimizer, **TASK)
+        of_all = replace(found, considered=tuple(one for one in found.considered if len(one.machines) == 8))
+        outer = [with_options(of_all, team, **H15) for team in (1, 4)]
+        return np.array([one.steps for one in (found.all_reduce, of_algorithm(of_all, TREE_HOOK), *outer)])
+
+    assert steps("adamw") / steps("sgd") == pytest.approx([1, 1, 1.165, 1.055])
+
+
 def test_a_round_that_hides_costs_no_time():
     found = plan(8, network=Network.uniform(8, "5Gbit/s"), **TASK)
     hidden = next(one for one in found.plans if one.options.get("order") == "awc")
