@@ -1,4 +1,4 @@
-"""Time to DDP's loss on eight hosts: DDP, PowerSGD, the hook, gossip and outer steps, on three networks.
+"""Time to DDP's loss on eight hosts: DDP and its hooks, topokit's hook, gossip and outer steps, on three networks.
 
 The seconds to the loss are steps times seconds per step. `steps_to_loss` counts the steps of a GPT with AdamW, and of a
 CNN with SGD whose nodes have different data. `loss_hosts` times the same models on network namespaces, which need root;
@@ -30,7 +30,7 @@ from training_runs import RESULTS_FOLDER, Results, Table
 
 from topokit.errors import InputError
 from topokit.planner import Plan, Plans, plan
-from topokit.planner.methods import POWER_SGD, SMALL_BUCKETS, TREE_HOOK
+from topokit.planner.methods import FP16_HOOK, POWER_SGD, SMALL_BUCKETS, TREE_HOOK
 
 from support.gossip.ways import OUTER, TOPOLOGY
 
@@ -39,6 +39,7 @@ NO_MESSAGES = "local"
 ROWS = {
     NO_MESSAGES: "the limit: DDP's steps without messages",
     "ddp": "DDP",
+    "fp16": "DDP, fp16 hook",
     "powersgd": "PowerSGD of rank 4",
     "hook-int4": "topokit's hook",
     "overlap-int8": "gossip",
@@ -52,6 +53,7 @@ ROWS = {
 DESCRIBED = {"gpt": {"optimizer": "adamw"}, "cnn": {"optimizer": "sgd", "heterogeneity": 0.5}}
 PLANNED_AS = {
     "ddp": (SMALL_BUCKETS, {}),
+    "fp16": (FP16_HOOK, {}),
     "powersgd": (POWER_SGD, {}),
     "hook-int4": (TREE_HOOK, {"compressor": "int:4"}),
     "overlap-int8": ("dsgd", {"order": "awc", "message_dtype": "int8"}),

@@ -34,7 +34,7 @@ NEAREST, FARTHEST = 0.02, 0.1  # seconds between distant hosts, one way
 STEP_SECONDS = {"gpt": 1.0, "cnn": 0.25}
 CHARACTERS, CLASSES = 80, 10
 WARM_UP = 3  # steps; DDP sorts its buckets in the second, and PowerSGD compresses from the third on
-TIMED = {"ddp": 2, "powersgd": 6, "hook-int4": 6, "outer-15": 30, "outer": 30, "outer-overlap": 30}  # steps
+TIMED = {"ddp": 2, "fp16": 2, "powersgd": 6, "hook-int4": 6, "outer-15": 30, "outer": 30, "outer-overlap": 30}  # steps
 TIMED_OTHERWISE = 12  # whole periods of the one-peer exponential graph, and whole rounds of four local steps
 
 
@@ -146,9 +146,9 @@ def seconds_per_step(setting: Setting, way: str, buckets: int = 1) -> float:
 
 
 def with_best_buckets(setting: Setting, way: str) -> float:
-    """On a rank: return the seconds of a step. DDP and topokit's hook get more buckets for as long as that helps."""
+    """On a rank: return the seconds of a step. All but PowerSGD get more buckets for as long as that helps."""
     best = inf
-    for buckets in BUCKETS if way in ("ddp", "hook-int4") else BUCKETS[:1]:
+    for buckets in BUCKETS if way in ("ddp", "fp16", "hook-int4") else BUCKETS[:1]:
         seconds = seconds_per_step(setting, way, buckets)
         if seconds > best:
             break

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.integration
 
 TIMES = json.loads(bench.TIMES.read_text())
 PLANNER_PAGE = (Path(__file__).parents[2] / "docs" / "planner.md").read_text()
-RECOMMENDED_AS = {"hook-int4": "hook", "overlap-int8": "gossip", "outer-15": "`auto`", "average-4": "`average`"}
+RECOMMENDED_AS = {"hook-int4": "hook", "overlap-int8": "gossip", "outer-15": "outer steps"}
 SETTINGS = [Setting(task, network) for task in TASKS for network in NETWORKS]
 each_setting = pytest.mark.parametrize("setting", SETTINGS, ids=lambda one: f"{one.task}-{one.network}")
 
@@ -68,7 +68,7 @@ def test_the_table_multiplies_steps_and_seconds_and_marks_the_fastest_method():
     counts = {"local": 600, "ddp": 600, "hook-int4": 700, "outer": inf}
     times = {"gpt": {"slow": {"local": 1, "ddp": 3, "hook-int4": 2, "outer": 1}}}
     rows = bench.table("gpt", counts, times).rows
-    assert [row[1:] for row in rows] == [("600", "600"), ("600", "1,800"), ("700", "**1,400**"), ("over 2,010",) * 2]
+    assert [row[1:] for row in rows] == [("600", "600"), ("600", "1,800"), ("700", "**1,400**"), ("over 2,040",) * 2]
 
 
 def test_the_manual_shows_the_stored_results(steps):

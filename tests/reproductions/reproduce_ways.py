@@ -16,7 +16,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from math import floor, log10
+from math import floor, inf, log10
 from pathlib import Path
 
 import numpy as np
@@ -122,6 +122,8 @@ class Runs:
 
     def tuned(self, run: Run, seeds: int = 1) -> Run:
         """Return the run at a learning rate that is better than both twice and half that rate."""
+        while self.loss(run, seeds).mean == inf:  # even a dead network at a higher rate would look better
+            run = scaled(run, 0.5)
         for factor in (2, 0.5):
             while self.loss(run, seeds).mean > self.loss(scaled(run, factor), seeds).mean:
                 run = scaled(run, factor)

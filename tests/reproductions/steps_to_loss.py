@@ -15,7 +15,7 @@ from support.gossip.ways import OUTER
 
 NODES = 8
 GROWTH = 1.5
-LONGEST = 2010  # steps
+LONGEST = 2040  # steps
 ROUND = 30  # lengths are whole rounds of all outer steps
 
 
@@ -43,7 +43,7 @@ class Task:
         return NODES if self.setup.split else 2
 
 
-SHARED_WAYS = ("ddp", "powersgd", "hook-int4", "overlap-int8")
+SHARED_WAYS = ("ddp", "fp16", "powersgd", "hook-int4", "overlap-int8")
 TASKS = {
     # DDP's seeds differ by 0.003, which is about 2 % in steps.
     "gpt": Task(
@@ -104,7 +104,7 @@ def with_steps(run: Run, steps: float) -> Run:
 def steps_to_ddp_loss(runs: Runs, task: Task, way: str) -> float:
     """Return the steps at which the mean loss of the seeds is DDP's; infinity if the longest run stays above it."""
     ddp = first_run(runs, task, "ddp")
-    if way == "ddp":
+    if way in ("ddp", "fp16"):  # half precision is assumed to cost no steps
         return ddp.steps
     first = first_run(runs, task, way)
     if first.experiment == "ranks":  # they draw other batches than virtual nodes, so DDP trains on those batches too

@@ -17,11 +17,12 @@ from support.processes.hosts import namespaces_allowed
 pytestmark = pytest.mark.integration
 
 
-def with_best_rate(best, tmp_path):
+def with_best_rate(best, tmp_path, diverges_at=None):
     """Return runs whose loss is the distance from the best rate in doublings, plus their seed."""
 
     def made_up(run):
-        columns = {"seconds": [10.0], "loss": [abs(log2(run.lr / best)) + run.seed]}
+        loss = None if run.lr == diverges_at else abs(log2(run.lr / best)) + run.seed
+        columns = {"seconds": [10.0], "loss": [loss]}
         return Result(json.loads(run.key), columns, {}, [], 0.0, "")
 
     return Runs(Results(tmp_path / "runs.jsonl"), made_up)
@@ -32,6 +33,12 @@ def test_tuning_tries_both_neighbours_of_the_best_rate(best, tmp_path):
     runs = with_best_rate(best, tmp_path)
     assert runs.tuned(SMALL_GPT.on_ranks("ddp", 2)).lr == best
     assert {best / 2, 2 * best} <= {result.run["lr"] for result in runs.results.found.values()}
+
+
+def test_tuning_lowers_a_rate_that_diverges(tmp_path):
+    runs = with_best_rate(0.004, tmp_path, diverges_at=SMALL_GPT.lr)
+    assert runs.tuned(SMALL_GPT.on_ranks("ddp", 2)).lr == 0.004
+    assert max(result.run["lr"] for result in runs.results.found.values()) == SMALL_GPT.lr
 
 
 def test_the_experimental_optimizer_follows_its_equations():
