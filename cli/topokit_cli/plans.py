@@ -249,6 +249,8 @@ def _settings_line(plan: Plan, settings: Sequence[str]) -> str:
     rate = "use the learning rate that suits DDP on these machines"
     if plan.algorithm == "dsgd":
         rate += "; with Adam, gossip ends at a higher loss, so also try up to twice that rate"
+    elif plan.algorithm == "outer-auto" and plan.optimizer == "sgd":
+        rate += "; with SGD, start at half that rate"
     return f"{length}keep the batch size per rank{measured}; {rate}"
 
 
@@ -265,6 +267,7 @@ def _planned_steps(plan: Plan) -> int | None:
 
 def _train_command(plan: Plan, file: str | None, settings: Sequence[str]) -> str | None:
     """Return the plan's command with its steps and the user's settings; None if the plan needs a script."""
+    steps = _planned_steps(plan)  # they depend on the optimizer
     flags = {word.partition("=")[0] for word in settings}
     if {"--optimizer", "--lr"} <= flags:
         # The command of an SGD plan sets neither --optimizer nor --lr, so the user's values are not duplicated.
@@ -272,7 +275,6 @@ def _train_command(plan: Plan, file: str | None, settings: Sequence[str]) -> str
     command = plan.command(file)
     if command is None:
         return None
-    steps = _planned_steps(plan)
     if steps is not None:
         command += f" --steps {steps}"
     return " ".join([command, *map(shlex.quote, settings)])

@@ -59,6 +59,20 @@ def test_json_has_the_command_that_the_text_shows(run):
     assert '"p.json"' in best["script"][1]
 
 
+def test_the_users_optimizer_options_do_not_change_the_planned_steps(run):
+    asked = "design", "-n", 8, "--step-time", "1s", "--bandwidth", "80Mbit/s", "-T", 20000, "--optimizer", "adamw"
+    said = run(*asked, "--train-options", "--optimizer adamw --lr 0.01").stdout
+    steps = re.search(r"train for (\d+) steps", said)[1]
+    assert f"--steps {steps} " in said
+
+
+@pytest.mark.parametrize(("optimizer", "halves"), [("sgd", True), ("adamw", False)])
+def test_auto_gets_half_the_learning_rate_with_sgd(run, optimizer, halves):
+    said = run("design", "-n", 8, "--step-time", "1s", "--bandwidth", "80Mbit/s", "--optimizer", optimizer).stdout
+    assert '"auto"' in said
+    assert ("half that rate" in said) == halves
+
+
 @pytest.mark.parametrize(("rows", "warns"), [(("a,b", "b,c"), True), (("b,a", "b,c"), False)])
 def test_missing_links_get_the_routed_process_group(run, tmp_path, rows, warns):
     (tmp_path / "chain.csv").write_text("from,to,bandwidth\n" + "".join(f"{row},1Gbit/s\n" for row in rows))

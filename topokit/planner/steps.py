@@ -10,7 +10,7 @@ from math import inf, log2, sqrt
 from typing import NamedTuple
 
 from topokit.network.strategies import LOCAL_STEPS
-from topokit.planner.methods import ALL_REDUCE, GRADIENTS, ISOTROPIC, POWER_SGD_STEPS, TRAINED, PlanMethod
+from topokit.planner.methods import ALL_REDUCE, AUTO, GRADIENTS, ISOTROPIC, POWER_SGD_STEPS, TRAINED, PlanMethod
 
 MOST_STEPS = 4.0  # times the steps of an all-reduce; predictions beyond that are not trusted
 NOISE_SCALE = 100.0  # batches; the default where it has not been measured
@@ -55,7 +55,8 @@ CALIBRATION = 0.143  # the noise scale that predicts steps, over the ratio of no
 
 # With AdamW, each replica normalizes its own gradients, which are noisier than their mean. This is the fraction of
 # extra steps for each doubling of the replicas, however often they average. It is fitted to gossip, and to 4 and 15
-# local steps, with the GPT of `make bench NAME=time-to-loss` on 8 nodes.
+# local steps, with the GPT of `make bench NAME=time-to-loss` on 8 nodes. It does not apply to a split batch,
+# whose limits below come from its own runs with AdamW.
 ADAM_STEPS = 0.055
 
 FITTED_LENGTH = 300  # the steps of one machine in a typical run of these fits
@@ -129,13 +130,17 @@ class Task(NamedTuple):
             return max(method.extra, self.share(machines // 4) / self.share(machines))
         if method.has_buckets:
             return method.extra
-        from_noise = self._from_noise(method, machines, noise)
-        if self.optimizer == "adamw" and method.algorithm != ALL_REDUCE.algorithm:
-            from_noise = max(from_noise, self._long_run(method, noise) * (1 + ADAM_STEPS * log2(machines / team)))
+        replicas = machines // team
+        long_run = self._long_run(method, noise) * self._from_optimizer(method, replicas)
+        from_noise = max(long_run, self._from_noise(method, machines, noise))
         if method.algorithm in ISOTROPIC:
             # However short the run is, k machines are not predicted to be more than k times as fast as one.
             linear = 1 / (machines * self.share(machines))
             from_noise = max(linear, from_noise / self._isotropy(method.local_steps))
+        if method.algorithm == AUTO:
+            # Its momentum lengthens the outer step by the square root of the replicas. The local learning rate can be
+            # lower by that factor, and the disagreement from the data falls with the square of that rate.
+            pull /= replicas
         return (from_noise + self._from_data(method, pull) + self._lag(method, machines)) * self._risk(method)
 
     def split_factor(self, method: PlanMethod, shares: Sequence[float], noise: float, pull: float) -> float:
@@ -180,6 +185,10 @@ class Task(NamedTuple):
         effect = EXACT if method.is_exact else GOSSIP
         return self.outer_effect(noise) if method.has_outer_momentum else effect(noise)
 
+    def _from_optimizer(self, method: PlanMethod, replicas: int) -> float:
+        has_local_moments = self.optimizer == "adamw" and method.algorithm != ALL_REDUCE.algorithm
+        return 1 + ADAM_STEPS * log2(replicas) if has_local_moments else 1.0
+
     def _from_data(self, method: PlanMethod, pull: float) -> float:
         effect = EXACT if method.is_exact else GOSSIP
         return effect(0.0, pull, self.heterogeneity) - 1
@@ -206,6 +215,7 @@ class Task(NamedTuple):
             f"  a, p, b, r, q = {', '.join(map(str, GOSSIP))} for gossip",
             f"  a, p, b, r, q = {', '.join(map(str, EXACT))} for exact averages",
             f"  a, p = {PUBLISHED.a}, {PUBLISHED.p} for auto and sparse steps",
+            "  auto on R replicas divides D by R",
         ]
         if self.optimizer == "adamw":
             lines.append(f"  with AdamW on R replicas, 1 + a N^p is multiplied by 1 + {ADAM_STEPS} log2(R)")

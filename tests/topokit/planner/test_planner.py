@@ -135,6 +135,12 @@ def test_adamw_needs_more_steps_only_if_replicas_differ():
     assert steps("adamw") / steps("sgd") == pytest.approx([1, 1, 1.165, 1.055])
 
 
+def test_auto_needs_about_the_steps_of_frequent_averaging_if_the_data_differs():
+    """On a Dirichlet split of MNIST over 16 nodes, an MLP needed 246 steps with `auto`, and 231 with `average`."""
+    found = plan(16, network=Network.uniform(16, "1Gbit/s"), heterogeneity=0.5, **TASK)
+    assert with_options(found, **H15).steps / of_algorithm(found, "average").steps == pytest.approx(246 / 231, rel=0.1)
+
+
 def test_a_round_that_hides_costs_no_time():
     found = plan(8, network=Network.uniform(8, "5Gbit/s"), **TASK)
     hidden = next(one for one in found.plans if one.options.get("order") == "awc")

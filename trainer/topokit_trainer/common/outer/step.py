@@ -30,9 +30,9 @@ class OuterStep:
     Parameters
     ----------
     method : str
-        ``"auto"`` is a partly isotropic outer step that needs no tuning: keep the learning rate that works with DDP.
-        ``"average"`` is plain averaging. The other dense methods are ``"diloco"``, ``"isoloco"``, ``"gossip-diloco"``,
-        ``"gossip-isoloco"``, ``"isotropic"``, ``"noloco"`` and ``"gasloc"``.
+        ``"auto"`` is a partly isotropic outer step that needs no tuning: keep the learning rate that works with DDP,
+        or halve it with SGD. ``"average"`` is plain averaging. The other dense methods are ``"diloco"``, ``"isoloco"``,
+        ``"gossip-diloco"``, ``"gossip-isoloco"``, ``"isotropic"``, ``"noloco"`` and ``"gasloc"``.
         ``"sparseloco"`` and ``"sparse-isoloco"`` send 3.125 % of the entries in 2 bits each; pass
         ``compressor="sparse:DENSITY,BITS,DECAY"`` to the mixer to change that.
     lr, momentum : float, optional
