@@ -176,7 +176,8 @@ def design_links(links: Links, weights: str | None = None, weight_options: Mappi
     reading = f"read as {form} of {count(links.nodes, 'node')}{rounds}, with {schedule.provenance['weights']} weights"
     if form == "an undirected edge list":
         reading += "; for one-way links, pass --directed"
-    return replace(schedule, provenance={**schedule.provenance, "notes": [reading, *links.notes, *schedule.notes]})
+    notes = [reading, *links.notes, *schedule.notes]
+    return replace(schedule, provenance={**schedule.provenance, **links.provenance, "notes": notes})
 
 
 def _design_rounds(links: Links, weights: str | None, options: Mapping[str, Any] | None) -> Schedule:

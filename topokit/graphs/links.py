@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, TypeAlias
 
@@ -32,6 +32,10 @@ class Links:
         The edges of each round, or nothing if the graph does not change.
     form
         What the input was read as, such as "edge list". It is empty if there was nothing to decide.
+    provenance
+        Entries for the schedule's provenance. ``columns`` has the ``used`` and ``ignored`` columns of a table. If the
+        rounds have a length, ``trace`` has their ``round_seconds``, and the ``start`` of the first one in seconds,
+        which count from 1970 if the file is ``dated``.
     """
 
     graph: GraphLike
@@ -39,6 +43,7 @@ class Links:
     form: str = ""
     notes: Sequence[str] = ()
     name: str = "graph"
+    provenance: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def nodes(self) -> int:
