@@ -13,7 +13,7 @@ HEAD = """# The command line
 
 <!-- Written by docs/generate_cli.py from the help texts; change those. -->
 
-This page lists every option. `topokit COMMAND --help` prints the same; for `train`, use `--help-all`.
+This page lists every option. `topokit COMMAND --help-all` prints the same.
 
 On a terminal, a command prints its answer and the main columns, and `--all` adds the rest. Piped output is complete and
 never wrapped. Set `TTY_COMPATIBLE=1` to get the terminal's form in a pipe, or `TTY_COMPATIBLE=0` for the reverse.
@@ -23,7 +23,8 @@ TAIL = """## JSON
 
 `--json` writes these keys. Values that do not exist or were not computed are null.
 
-- `design`: `name`, `kind`, `nodes`, `period`, `provenance`, `claims`, `hash`, `file`; for a ranking also `best`, `why`, `all_reduce_seconds`, `ranking`; with `--step-time` only `best`, `why`, `caveats`, `compute_seconds`, `baseline` (the best of DDP and PyTorch's hooks), `plans` (each has a `speedup` over DDP and a `speedup_over_baseline`), and with `--invite` also `lighthouse`. With `-o -` the schedule is printed instead.
+- `design`: `name`, `kind`, `nodes`, `period`, `provenance`, `claims`, `hash`, `file`; for a ranking also `best`, `why`, `all_reduce_seconds`, `ranking`. With `-o -` the schedule is printed instead.
+- `plan`: `best`, `why`, `caveats`, `compute_seconds`, `baseline` (the best of DDP and PyTorch's hooks), `plans` (each has a `speedup` over DDP and a `speedup_over_baseline`), and with `--invite` also `lighthouse`.
 - `analyze`, one line per file: `name`, `nodes`, `kind`, `copies`, `mixing`, `weighting`, `period`, `hash`, `symmetric`, `doubly_stochastic`, `nonnegative`, `connected`, `slem`, `spectral_gap`, `beta`, `spectrum`, `fiedler_value`, `contraction`, `contraction_per_round`, `gap_per_round`, `exact_averaging`, `exact_after`, `windows`, `expected_contraction`, `expectation_method`, `expectation_interval`, `expectation_confidence`, `effective_neighbours`, `mixing_time`, `transient`, `resistance`, `acid`, `push_pull`, `perron`, `optimality`, `trees`, `disagreement` (with `--label-counts`), `without` (with `--without`), `failures` (with failing links or nodes), `in_degree`, `out_degree`, `messages`, `rounds_to_shrink`, `faults`, `notes` (why a number is null), `rounds`, `eigenvalues` (complex ones as [re, im]).
 - `compare`, an array: the keys of `analyze`, on a network also `prediction`; all-reduces, several node counts or seeds, and `--columns` use the columns of `--csv` as keys; with failures, these include `link_failures`, `node_failures`, `expected_rounds`, `rounds_margin` and `drift`.
 - `active-nodes`, an array: `inner`, `nodes`, `iterations`, `active`, `basis` (search, bound or starting point), `bound`, `closed_form`, `growth`, `rate`, `search` (together, alone, candidate); for all compared node counts `counts`, `bounds`, `mixing_times`, `left_out`. With `--search`, the best comes first, and `lr`, `batch_size` and `candidates` replace the keys of the bound; several seeds add `seeds` and `within_spread`.
@@ -44,7 +45,10 @@ def page() -> str:
     group = get_command(app)
     top = group.make_context("topokit", [], resilient_parsing=True)
     commands = [group.get_command(top, name) for name in group.list_commands(top)]
-    options = [[p for p in command.params if p.param_type_name == "option"] for command in commands]
+    options = [
+        [p for p in command.params if p.param_type_name == "option" and p.name not in command.unlisted]
+        for command in commands
+    ]
     found = Counter(option.get_help_record(top) for own in options for option in own)
     shared = {record for record, commands_with_it in found.items() if commands_with_it > 1}
     formatter = top.make_formatter()

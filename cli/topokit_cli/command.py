@@ -13,7 +13,7 @@ from textwrap import fill
 from typing import Any
 
 import typer
-from typer.core import TyperCommand
+from typer.core import TyperCommand, TyperGroup
 
 from topokit.tables import is_terminal
 from topokit_cli.output import out, spinner
@@ -22,12 +22,17 @@ from topokit_cli.spellings import respelled
 ALL = "topokit.help.all"  # key in the context of a command: whether rare options are shown
 BRIEF = "topokit.help.brief"  # likewise: whether only the common options are explained
 WAITING = ("lighthouse", "sites")  # commands that wait for others, and therefore show no progress
+LONG = ("design", "compare", "plan")  # commands with so many options that only --help-all explains them all
 WIDEST = 30  # after a name that is longer than this, the explanation starts on the next line
 FIRST_GROUPS = ("Arguments", "Common options")
 COMMON = {  # the parameters that the help shows first, for commands with many options
     "design": (
         *("nodes", "topology", "graph", "weights", "max_degree", "learn"),
-        *("model_size", "bandwidth", "links", "step_time", "out", "everything"),
+        *("model_size", "bandwidth", "links", "out", "everything"),
+    ),
+    "plan": (
+        *("nodes", "model_size", "bandwidth", "latency", "links"),
+        *("step_time", "optimizer", "heterogeneity", "iterations", "out", "everything"),
     ),
     "analyze": ("nodes", "weights", "html", "plot", "json", "everything"),
     "compare": ("nodes", "weights", "columns", "seeds", "plot", "csv", "latex", "everything"),
@@ -48,11 +53,13 @@ class Command(TyperCommand):
 
     rare: Collection[str] = ()
     """Parameters that only `show_all` shows."""
+    unlisted: Collection[str] = ()
+    """Parameters that the help never shows."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the words after the command's name, which may use the options of other commands."""
         out.command = shlex.join(["topokit", str(self.name), *args])
-        ctx.meta[BRIEF] = "-h" in args and self.name == "design"  # its options are too many to explain them all
+        ctx.meta[BRIEF] = self.name in LONG and ("-h" in args or "--help" in args)
         options: list[Any] = [p for p in self.get_params(ctx) if p.param_type_name == "option"]
         flags = {flag: not option.is_flag for option in options for flag in option.opts}
         has_sources = "--param" not in flags and any("NAME|FILE" in (p.metavar or "") for p in self.params)
@@ -77,8 +84,7 @@ class Command(TyperCommand):
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
         """Write the part of the docstring that follows the examples."""
-        if not ctx.meta.get(BRIEF):
-            _write_paragraphs(formatter, self._split_help()[1])
+        _write_paragraphs(formatter, self._split_help()[1])
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the arguments, the common options, and then the other options by group."""
@@ -90,7 +96,7 @@ class Command(TyperCommand):
         if not ctx.meta.get(BRIEF):
             _write_groups(formatter, groups)
             return
-        with formatter.section(f"More options, which `topokit {self.name} --help` explains"):
+        with formatter.section(f"More options, which `topokit {self.name} --help-all` explains"):
             for heading, rows in groups.items():
                 flags = " ".join(re.findall(r"--[\w-]+", " ".join(name for name, _ in rows)))
                 text = f"  {heading}: {flags}"
@@ -111,7 +117,7 @@ class Command(TyperCommand):
         for parameter in self.get_params(ctx):
             heading = getattr(parameter, "rich_help_panel", None) or heading
             record = parameter.get_help_record(ctx)
-            if record is None or parameter.name in hidden:
+            if record is None or parameter.name in hidden or parameter.name in self.unlisted:
                 continue
             name, text = plain_record(record)
             if parameter.param_type_name == "argument":
@@ -120,6 +126,18 @@ class Command(TyperCommand):
             else:
                 groups["Common options" if parameter.name in common else heading].append((name, text))
         return groups
+
+
+class Commands(TyperGroup):
+    """The application, whose help lists each command under its ``rich_help_panel``."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """Write the commands by group."""
+        room = formatter.width - max(map(len, self.commands)) - 4  # two spaces on each side of the name
+        groups = defaultdict(list)
+        for name, command in self.commands.items():
+            groups[getattr(command, "rich_help_panel", "Commands")].append((name, command.get_short_help_str(room)))
+        _write_groups(formatter, groups)
 
 
 def plain_record(record: tuple[str, str]) -> tuple[str, str]:

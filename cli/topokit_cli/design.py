@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import shlex
-from dataclasses import replace
+from dataclasses import fields, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import topokit
 from topokit.errors import InputError
 from topokit_cli.answers import has_small_matrix, show_matrix, show_schedule
+from topokit_cli.command import Command
 from topokit_cli.design_options import DesignOptions
 from topokit_cli.for_data import placed_for_data, read_label_counts
 from topokit_cli.options import refuse
 from topokit_cli.output import out
 from topokit_cli.places import advise_placing, on_machines, pinned_nodes, placed
-from topokit_cli.plans import numbered, show_plans
+from topokit_cli.plan import numbered, plan
+from topokit_cli.plan_options import TaskOptions
 from topokit_cli.rankings import print_ranking, ranked, show_ranking
 from topokit_cli.sources import check_schedule, noted, read_links, topologies, write_schedule
 
@@ -30,8 +32,14 @@ if TYPE_CHECKING:
 TRAINABLE = 32  # up to this many nodes, the default dataset of `topokit train` has a whole batch for each
 
 
+class DesignCommand(Command):
+    """The design command, which accepts the options of `topokit plan` without listing them."""
+
+    unlisted = tuple(field.name for field in fields(TaskOptions))
+
+
 def design(options: DesignOptions) -> None:
-    """Create a mixing schedule, or plan a training run for your network.
+    """Create a mixing schedule: choose or learn a topology, and its weights.
 
     \b
     Examples:
@@ -48,22 +56,21 @@ def design(options: DesignOptions) -> None:
     weights sdp, fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. After Ctrl-C or
     --time-limit, the best result so far is kept. With --label-counts, --learn and --place design for the nodes' data.
 
-    With --step-time, it ranks training plans by their predicted time to a target loss. A plan says which machines to
-    use, which algorithm, and how many local steps.
+    To compare gossip with DDP and outer steps on your network, run `topokit plan`.
 
     \b
     More examples:
       topokit design --graph cluster.csv --weights fmmc -o schedule.json
-      topokit design -n 8 --model-size 100MB --bandwidth 1Gbit/s --step-time 200ms
+      topokit design -n 8 --model-size 100MB --bandwidth 1Gbit/s
     """
     options = options.spelled_out()
     options.check()
     from topokit.designer import was_interrupted  # imported late, so that usage errors do not wait for NumPy
 
-    check_schedule(options.out)
-    if options.step_time is not None:
-        show_plans(options)
+    if options.task.step_time is not None:
+        plan(options.as_plan())
         return
+    check_schedule(options.out)
     directed = options.directed if options.directed or options.undirected else None
     links = None if options.graph is None else read_links(options.graph, options.nodes, directed)
     nodes, network, counts = _nodes_network_and_counts(options, None if links is None else links.merged())

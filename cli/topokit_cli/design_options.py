@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import Any, Literal
@@ -24,30 +25,13 @@ from topokit_cli.options import (
     option,
     refuse,
 )
+from topokit_cli.plan_options import MAX_DEGREE, SCHEDULE_OUT, SYMMETRIC, PlanOptions, TaskOptions
 from topokit_cli.sources import is_name, topologies, weight_options
 from topokit_trainer.runner.settings import flag
 
 LEARNED = "learned"  # as in topokit.names, which is too slow to import for a usage error
 SEARCH_SHARE = 0.8  # share of the time limit for the search, if optimal weights or a placement follow
-NEEDS = {  # options that require another option
-    "learn": ("objective", "period", "edges", "min_edges", "host_edges", "workers"),
-    "step_time": (
-        "optimizer",
-        "heterogeneity",
-        "speeds",
-        "batch_size",
-        "noise_scale",
-        "memory",
-        "explain",
-        "frozen_size",
-        "jitter",
-        "pass_time",
-        "device",
-        "script",
-        "train_options",
-        "invite",
-    ),
-}
+SEARCH_OPTIONS = ("objective", "period", "edges", "min_edges", "host_edges", "workers")
 NO_NETWORK = "predicting seconds requires a network: pass --model-size, and --links FILE or --bandwidth"
 
 
@@ -70,12 +54,7 @@ class DesignOptions:
         "K|auto",
     )
     iterations: int | None = option(
-        None,
-        "--iterations -T",
-        "Number of training steps, for '--active auto'. With --step-time, the number of steps that a single node "
-        "would need to reach the target loss.",
-        "T",
-        min=1,
+        None, "--iterations -T", "Number of training steps, for '--active auto'.", "T", min=1
     )
     graph: str | None = GRAPH
     directed: bool = option(
@@ -86,10 +65,8 @@ class DesignOptions:
     label_counts: str | None = LABEL_COUNTS
     seed: int = SEED
 
-    max_degree: int | None = option(
-        None, "--max-degree", "Maximum number of peers per node and round.", "K", "Limits", min=1
-    )
-    undirected: bool = option(False, "--undirected", "Allow only symmetric mixing matrices.")
+    max_degree: int | None = MAX_DEGREE
+    undirected: bool = SYMMETRIC
     fewest: Literal["rounds", "messages", "seconds"] | None = option(
         None,
         "--fewest",
@@ -171,74 +148,9 @@ class DesignOptions:
         "HOST",
     )
 
-    step_time: str | None = option(
-        None,
-        "--step-time",
-        "Plan training, given the compute time per step (120ms).",
-        "TIME",
-        "Training plans (with --step-time)",
-    )
-    optimizer: Literal["sgd", "adamw"] = option(
-        "sgd", "--optimizer", "Optimizer: 'sgd' or 'adamw', with which gossip and local steps need more steps.", "NAME"
-    )
-    heterogeneity: float = option(
-        0.0,
-        "--heterogeneity",
-        "Data heterogeneity, from 0 (i.i.d.) to 1 (one class per node).",
-        "X",
-        min=0,
-        max=1,
-    )
-    speeds: str = option(
-        "1",
-        "--speeds",
-        "Relative compute speeds: a default, then NODE:SPEED pairs. With '1,3:0.5', all nodes have speed 1, except "
-        "that node 3 has 0.5.",
-        "TEXT",
-    )
-    batch_size: int | None = option(
-        None, "--batch-size", "Samples per step; a small batch limits how well it can be split by speed.", "N", min=1
-    )
-    noise_scale: float | None = option(
-        None, "--noise-scale", "Gradient noise scale in batches, as reported by `topokit measure --model`.", "B"
-    )
-    memory: str | None = option(None, "--memory", "Memory per node, excluding activations, such as 16GB.", "SIZE")
-    frozen_size: str | None = option(
-        None,
-        "--frozen-size",
-        "Size of the frozen parameters, which need memory but are not sent, such as 14GB.",
-        "SIZE",
-    )
-    jitter: float = option(0.0, "--jitter", "Standard deviation of the step time, divided by its mean.", "X", min=0)
-    device: str = option(
-        "cpu", "--device", "The device that trains, cpu or cuda; it sets the cost of compression.", "NAME"
-    )
-    pass_time: str | None = option(
-        None,
-        "--pass-time",
-        "Time of one elementwise operation on all trained parameters, as reported by `topokit measure --model`.",
-        "TIME",
-    )
-    script: str | None = option(
-        None,
-        "--script",
-        "Path of your training script, with its arguments; only plans that the script can run are ranked.",
-        "TEXT",
-    )
-    train_options: str | None = option(
-        None, "--train-options", "Options to add to the printed `topokit train` command.", "TEXT"
-    )
-    invite: str | None = option(
-        None,
-        "--invite",
-        "Plan an elastic run, in which each host is a site; all sites reach the lighthouse at HOST.",
-        "HOST[:PORT]",
-    )
-    explain: bool = option(False, "--explain", "Show the formulas and their inputs.")
+    task: TaskOptions  # hidden: with --step-time, the command is `topokit plan`
 
-    out: str | None = option(
-        None, "--out -o", "File to write (.json, .json.gz, .npz); '-' for stdout.", "FILE", "Output"
-    )
+    out: str | None = SCHEDULE_OUT
     everything: bool = ALL
     json: bool = JSON
 
@@ -275,6 +187,10 @@ class DesignOptions:
         if "edges" in name.parameters:
             return replace(search, edges=name.parameters["edges"])
         return replace(search, max_degree=name.entry.arguments(name.parameters)["degree"])
+
+    def as_plan(self) -> PlanOptions:
+        """Return the options that `topokit plan` has too."""
+        return PlanOptions(**{field.name: getattr(self, field.name) for field in fields(PlanOptions)})
 
     @property
     def ranks(self) -> bool:
@@ -313,24 +229,21 @@ class DesignOptions:
         self._check_network()
         self._check_places()
         for name in self.failures:
-            if self.step_time or self.learn:
+            if self.task.step_time or self.learn:
                 refuse(flag(name), "--learn and --step-time assume reliable links; use `topokit analyze` on the result")
 
     def _check_plans(self) -> None:
-        if self.invite is not None and (self.out or self.train_options):
-            refuse("--invite", "sites run your own script and build their own trees: omit --out and --train-options")
-        if self.invite is not None and not self.invite.strip():
-            refuse("--invite", "pass the name or the address at which all sites reach the lighthouse")
-        if self.step_time and (not self.ranks or self.place or self.keep or self.fewest):
+        if self.task.step_time and (not self.ranks or self.place or self.keep or self.fewest):
             why = "it ranks complete training plans, so omit --topology, --graph, --learn, --place, --keep and --fewest"
             refuse("--step-time", why + ("; then pass --keep with the plan's --topology" if self.keep else ""))
 
     def _check_needs(self) -> None:
-        declared: dict[str, Any] = {f.name: f.default for f in fields(self)}
-        for needed, names in NEEDS.items():
-            changed = [name for name in names if getattr(self, name) != declared[name].default]
-            if changed and not getattr(self, needed):
-                refuse(flag(changed[0]), f"it only applies with {flag(needed)}: add {flag(needed)}")
+        if not self.learn:
+            for name in _passed(self, SEARCH_OPTIONS):
+                refuse(flag(name), "it only applies with --learn: add --learn")
+        if self.task.step_time is None:
+            for name in _passed(self.task, [field.name for field in fields(TaskOptions)]):
+                refuse(flag(name), "it only applies to training plans: run `topokit plan`")
 
     def _check_topology(self) -> None:
         if self.topology is None or self.topology == LEARNED:
@@ -353,8 +266,8 @@ class DesignOptions:
             refuse("--active", "only teleportation has active nodes")
         if self.active == "auto" and not self.iterations:
             refuse("--active", "auto needs the length of the run: pass --iterations T")
-        if self.iterations and self.active != "auto" and not self.step_time:
-            refuse("--iterations", "it only applies with --active auto or --step-time")
+        if self.iterations and self.active != "auto" and not self.task.step_time:
+            refuse("--iterations", "it only applies with --active auto, or in `topokit plan`")
 
     def _check_weights_and_output(self) -> None:
         if self.weights and self.ranks:
@@ -397,7 +310,7 @@ class DesignOptions:
             refuse("--fewest", NO_NETWORK)
         if self.place and self.label_counts is None:
             refuse("--place", f"{NO_NETWORK}; to place the nodes for their data, pass --label-counts FILE")
-        if self.network.model_size and not self.step_time:
+        if self.network.model_size and not self.task.step_time:
             refuse("--model-size", "it requires a network: pass --bandwidth or --links")
 
     def _check_places(self) -> None:
@@ -416,7 +329,7 @@ class DesignOptions:
 
     def _check_size(self) -> None:
         """Reject too many nodes early: the library would first build a network of that size."""
-        if self.step_time:
+        if self.task.step_time:
             limit = sizes.PLANS
         elif self.learn:
             limit = sizes.SEARCH
@@ -450,3 +363,9 @@ class DesignOptions:
         if self.time_limit is not None and self.place and (self.learn or self.ranks or self.weight_options):
             return SEARCH_SHARE * self.time_limit, (1 - SEARCH_SHARE) * self.time_limit
         return self.time_limit, self.time_limit
+
+
+def _passed(options: DesignOptions | TaskOptions, names: Collection[str]) -> list[str]:
+    """Return those of the named options whose values differ from their defaults."""
+    declared: dict[str, Any] = {field.name: field.default for field in fields(options)}
+    return [name for name in names if getattr(options, name) != declared[name].default]

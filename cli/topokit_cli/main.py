@@ -13,10 +13,10 @@ from topokit.errors import EdgeWeightsWarning
 from topokit.pipes import discard_output, ignoring_closed_pipes
 from topokit_cli.active_nodes import active_nodes
 from topokit_cli.analyze import analyze
-from topokit_cli.command import Command
+from topokit_cli.command import Command, Commands
 from topokit_cli.compare import compare
 from topokit_cli.compare_runs import compare_runs
-from topokit_cli.design import design
+from topokit_cli.design import DesignCommand, design
 from topokit_cli.elastic import replay
 from topokit_cli.export import export
 from topokit_cli.failures import BAD_INPUT, INTERRUPTED, USAGE, explain
@@ -25,28 +25,35 @@ from topokit_cli.listing import list_names
 from topokit_cli.measure import measure
 from topokit_cli.options import option, with_fields
 from topokit_cli.output import out
+from topokit_cli.plan import plan
 from topokit_cli.plot import plot
 from topokit_cli.sites import sites
 from topokit_cli.train import TrainCommand, train
 
 # The help lists the commands in this order, which follows a typical workflow.
-COMMANDS: dict[str, Callable[..., None]] = {
-    "design": design,
-    "analyze": analyze,
-    "compare": compare,
-    "plot": plot,
-    "active-nodes": active_nodes,
-    "export": export,
-    "measure": measure,
-    "train": train,
-    "compare-runs": compare_runs,
-    "lighthouse": lighthouse,
-    "sites": sites,
-    "replay": replay,
-    "list": list_names,
+COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
+    "Design, analyse and train": {
+        "design": design,
+        "analyze": analyze,
+        "compare": compare,
+        "plot": plot,
+        "active-nodes": active_nodes,
+        "export": export,
+        "train": train,
+        "compare-runs": compare_runs,
+        "list": list_names,
+    },
+    "Clusters and sites": {
+        "measure": measure,
+        "plan": plan,
+        "lighthouse": lighthouse,
+        "sites": sites,
+        "replay": replay,
+    },
 }
+CLASSES: dict[str, type[Command]] = {"design": DesignCommand, "train": TrainCommand}
 SHORT = {
-    "design": "Create a mixing schedule, or plan a training run.",
+    "design": "Create a mixing schedule.",
     "analyze": "Report the spectral gap, and check exact averaging.",
     "measure": "Measure the network between the ranks.",
     "sites": "Show the sites of an elastic run, and their speed.",
@@ -67,14 +74,18 @@ Exit status:
 
 app = typer.Typer(
     name="topokit",
+    cls=Commands,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 
-for name, command in COMMANDS.items():
-    kind = TrainCommand if name == "train" else Command
-    app.command(name, cls=kind, short_help=SHORT.get(name))(with_fields(command))
+for heading, commands in COMMANDS.items():
+    for name, command in commands.items():
+        register = app.command(
+            name, cls=CLASSES.get(name, Command), short_help=SHORT.get(name), rich_help_panel=heading
+        )
+        register(with_fields(command))
 
 
 def _print_version(wanted: bool) -> None:

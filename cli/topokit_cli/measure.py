@@ -68,7 +68,7 @@ def measure(
 
     The command measures each link alone, then each host under load, then all hosts at once. Rank 0 prints the results
     and writes the file. With --model, the command also measures a training step and the gradient noise scale, and
-    prints a `topokit design` command that plans training from these results. The noise scale is estimated by training
+    prints a `topokit plan` command that plans training from these results. The noise scale is estimated by training
     for --steps steps (default: 200), but for no longer than half of --timeout.
     """
     from topokit.network import parse_size
@@ -119,7 +119,7 @@ def measure(
         _show(found, json)
         out.note(f"wrote {path} after {found.seconds:.0f} s")
         if found.step is not None and not json:
-            words = ["topokit", "design", "--links", path, *_show_step(found.step)]
+            words = ["topokit", "plan", "--links", path, *_show_step(found.step)]
             if adaptive:
                 words += ["--optimizer", "adamw"]
             out.text(shlex.join([*words, "--train-options", _train_options({"model": model, **given})]))
@@ -135,7 +135,7 @@ def _train_options(settings: dict[str, Any]) -> str:
 
 
 def _show_step(cost: StepCost) -> list[str]:
-    """Print the measurements of a training step, and return them as options of `topokit design`."""
+    """Print the measurements of a training step, and return them as options of `topokit plan`."""
     from topokit.network import format_seconds, format_size
 
     seconds = format_seconds(_rounded(cost.step_seconds))

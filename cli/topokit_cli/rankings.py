@@ -53,10 +53,10 @@ def print_ranking(ranking: Recommendation, options: DesignOptions) -> None:
     """Print the whole ranking, for a pipe or a file."""
     if options.out is None and options.network.given is None:
         out.note(
-            "this ranking assumes that all links are equally fast; to plan training on your network, pass --step-time"
+            "this ranking assumes that all links are equally fast; to plan training on your network, run `topokit plan`"
         )
     elif options.out is None:
-        out.note("this ranking covers averaging only; to rank complete training plans by time, pass --step-time")
+        out.note("this ranking covers averaging only; to rank complete training plans by time, run `topokit plan`")
     if not options.json:
         out.table(*ranking.table(), as_note=options.out == "-", keys=2)
         (out.note if options.out == "-" else out.text)(ranking.sentence())
@@ -87,7 +87,7 @@ def show_ranking(ranking: Recommendation, everything: bool) -> None:
     if any(candidate.name == "complete" for candidate in (fitting if everything else shown)) and ranking.nodes > 3:
         out.text("The complete graph comes last, because an all-reduce is cheaper.")
     if ranking.all_reduce is not None:
-        out.text(f"A ring all-reduce takes {ranking.all_reduce:.4g} s. To rank training plans, pass --step-time.")
+        out.text(f"A ring all-reduce takes {ranking.all_reduce:.4g} s. To rank training plans, run `topokit plan`.")
 
 
 def _pace(best: Candidate) -> str:

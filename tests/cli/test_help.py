@@ -36,7 +36,7 @@ def test_help_is_short_and_long_and_has_examples(run, name):
     short, long = (run(*name.split(), flag) for flag in ("-h", "--help"))
     assert len(examples(name)) <= (5 if name else 9)  # the first page has one example for each core task
     assert (short.status, long.status) == (0, 0)
-    assert (short.stdout == long.stdout) == (name != "design")
+    assert short.stdout == long.stdout
     assert f"Usage: topokit {name}".rstrip() in long.stdout
     assert "Examples:" in long.stdout
     for line in examples(name):
@@ -61,12 +61,21 @@ def test_the_first_screen_has_three_examples_and_the_common_options(run, monkeyp
     assert sum(line.startswith("  -") for line in screen) == len(COMMON[name])
 
 
-def test_the_short_help_of_design_explains_a_dozen_options_and_names_the_rest(run):
-    short, long = (run("design", wanted).stdout for wanted in ("-h", "--help"))
-    explained, every = (re.findall(r"^  (?:-\w, )?(--[\w-]+)", text, re.MULTILINE) for text in (short, long))
-    assert explained == every[:12]
+@pytest.mark.parametrize("name", ["design", "compare", "plan"])
+def test_a_long_help_explains_the_common_options_and_names_the_rest(screen, name):
+    short, long = (screen(name, wanted).stdout for wanted in ("--help", "--help-all"))
+    explained, every = (
+        re.findall(r"^  (?:-\w, )?(--[\w-]+)(?=.*  |$| \S+$)", text, re.MULTILINE) for text in (short, long)
+    )
+    assert explained == every[: len(COMMON[name])] != every
     assert set(every) <= set(short.split())
-    assert run("design", "--help-all").stdout == long
+    assert len(short.splitlines()) <= 90
+
+
+def test_the_main_help_lists_the_core_apart_from_clusters_and_sites(run):
+    core, others = run("--help").stdout.split("Clusters and sites:")
+    assert {"design", "analyze", "train"} <= set(re.findall(r"^  ([a-z-]+)  ", core, re.MULTILINE))
+    assert re.findall(r"^  ([a-z-]+)  ", others, re.MULTILINE) == ["measure", "plan", "lighthouse", "sites", "replay"]
 
 
 @pytest.mark.parametrize("name", ["", *COMMANDS])

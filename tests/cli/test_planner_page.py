@@ -21,7 +21,7 @@ def test_the_table_is_found():
 @pytest.mark.parametrize("row", fast_only(ROWS, *ROWS[:2]), ids=lambda row: row[0][:40])
 def test_the_planner_prints_the_recommendation_for_the_example(run, row):
     *_, code, example = row
-    said = run("design", "--step-time", "1s", *example.strip("`").split()).stdout
+    said = run("plan", "--step-time", "1s", *example.strip("`").split()).stdout
     expected = re.findall("`(.+?)`", code)
     assert expected
     assert [part for part in expected if part not in said] == []

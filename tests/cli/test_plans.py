@@ -1,4 +1,4 @@
-"""``topokit design --step-time``: what it says, and that its commands train."""
+"""``topokit plan``: what it says, and that its commands train."""
 
 import ast
 import json
@@ -36,18 +36,18 @@ pytestmark = pytest.mark.integration
 
 
 def test_plans_with_their_reason_and_commands(run, tmp_path):
-    outcome = run("design", "--nodes", 4, "--step-time", "100ms")
+    outcome = run("plan", "--nodes", 4, "--step-time", "100ms")
     assert "assumed: --bandwidth 1Gbit/s" in outcome.stderr
     assert "assumed: --model-size 100MB" in outcome.stderr
     lines = outcome.stdout.splitlines()
     assert any(line.startswith("allreduce") for line in lines)
     designing, training = (shlex.split(line)[1:] for line in lines if line.startswith("  topokit "))
     assert run(*designing).status == run(*training, "--steps", 4, "--batch-size", 4).status == 0
-    outcome = run("design", "-n", 4, "--step-time", "100ms", "--explain", "-o", "plan.json")
+    outcome = run("plan", "-n", 4, "--step-time", "100ms", "--explain", "-o", "plan.json")
     assert "topokit train plan.json --algorithm" in outcome.stdout
     assert "here c = 100ms, x = 1.2s for an all-reduce" in outcome.stdout
     assert (tmp_path / "plan.json").exists()
-    found = json.loads(run("design", "-n", 4, "--step-time", "100ms", "--json").stdout)
+    found = json.loads(run("plan", "-n", 4, "--step-time", "100ms", "--json").stdout)
     assert found["best"] in outcome.stdout
     assert found["why"] == f"{outcome.stdout.splitlines()[-1].removesuffix('.')}, with {found['best']}"
 
@@ -60,7 +60,7 @@ def test_json_has_the_command_that_the_text_shows(run):
 
 
 def test_the_users_optimizer_options_do_not_change_the_planned_steps(run):
-    asked = "design", "-n", 8, "--step-time", "1s", "--bandwidth", "80Mbit/s", "-T", 20000, "--optimizer", "adamw"
+    asked = "plan", "-n", 8, "--step-time", "1s", "--bandwidth", "80Mbit/s", "-T", 20000, "--optimizer", "adamw"
     said = run(*asked, "--train-options", "--optimizer adamw --lr 0.01").stdout
     steps = re.search(r"train for (\d+) steps", said)[1]
     assert f"--steps {steps} " in said
@@ -68,7 +68,7 @@ def test_the_users_optimizer_options_do_not_change_the_planned_steps(run):
 
 @pytest.mark.parametrize(("optimizer", "halves"), [("sgd", True), ("adamw", False)])
 def test_auto_gets_half_the_learning_rate_with_sgd(run, optimizer, halves):
-    said = run("design", "-n", 8, "--step-time", "1s", "--bandwidth", "80Mbit/s", "--optimizer", optimizer).stdout
+    said = run("plan", "-n", 8, "--step-time", "1s", "--bandwidth", "80Mbit/s", "--optimizer", optimizer).stdout
     assert '"auto"' in said
     assert ("half that rate" in said) == halves
 
@@ -76,7 +76,7 @@ def test_auto_gets_half_the_learning_rate_with_sgd(run, optimizer, halves):
 @pytest.mark.parametrize(("rows", "warns"), [(("a,b", "b,c"), True), (("b,a", "b,c"), False)])
 def test_missing_links_get_the_routed_process_group(run, tmp_path, rows, warns):
     (tmp_path / "chain.csv").write_text("from,to,bandwidth\n" + "".join(f"{row},1Gbit/s\n" for row in rows))
-    said = run("design", "--links", "chain.csv", "--model-size", "1MB", "--step-time", "1s").stdout
+    said = run("plan", "--links", "chain.csv", "--model-size", "1MB", "--step-time", "1s").stdout
     for heading in ("add to your", "or to a script with"):
         first_call = next(line for line in lines_under(heading, said) if not line.startswith("from "))
         assert first_call.startswith('init_process_group("gloo")')
@@ -87,7 +87,7 @@ def test_nodes_have_the_names_of_the_hosts_that_are_left(run, tmp_path):
     links = [f"{a},{b},1Gbit/s,1ms" for a in "abcd" for b in "abcd" if a != b]
     (tmp_path / "links.csv").write_text("\n".join(["source,target,bandwidth,latency", *links]))
     network = ("--model-size", "1MB", "--links", "links.csv", "--avoid", "b")
-    assert "node numbers in the plans: 0 = a, 1 = c, 2 = d" in run("design", "--step-time", "1s", *network).stderr
+    assert "node numbers in the plans: 0 = a, 1 = c, 2 = d" in run("plan", "--step-time", "1s", *network).stderr
     assert json.loads(run("design", "-t", "ring", "--json", *network).stdout)["nodes"] == 3
 
 
@@ -120,14 +120,14 @@ def test_every_plan_can_be_trained(optimizer, tmp_path, monkeypatch):
 
 
 def test_one_machine_is_a_plan_that_trains(run):
-    lines = run("design", "-n", 2, "--step-time", "1ms", "-T", 1000, "-o", "a plan.json").stdout.splitlines()
+    lines = run("plan", "-n", 2, "--step-time", "1ms", "-T", 1000, "-o", "a plan.json").stdout.splitlines()
     assert lines[-1].startswith("Train on one machine, in 1s: 2 would take")
     assert lines[-2].endswith("--steps 1000")
     assert run(*shlex.split(lines[-2])[1:], "--steps", 2).status == 0
 
 
 def test_sites_come_with_their_commands(run):
-    asked = "design", "-n", 4, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--uplink", "50Mbit/s,1Gbit/s"
+    asked = "plan", "-n", 4, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--uplink", "50Mbit/s,1Gbit/s"
     said = run(*asked, "--sites", 2, "--uplink-latency", "100ms").stdout
     assert all(part in said for part in ("(2, 2)", 'mesh=mesh["gossip"]', "--rdzv-endpoint host0:29500 train.py"))
     assert "cannot be divided" in run(*asked, "--sites", 3).stderr
@@ -147,7 +147,7 @@ def test_the_lines_of_a_plan_for_sites_train_as_it_says():
 
 def test_the_name_of_a_region_is_no_endpoint(run, tmp_path):
     (tmp_path / "regions.csv").write_text("from,to,bandwidth,latency\ncloudA:north-1,cloudB:west-2,10Gbit/s,1ms\n")
-    said = run("design", "--links", "regions.csv", "--model-size", "1MB", "--step-time", "1s").stdout
+    said = run("plan", "--links", "regions.csv", "--model-size", "1MB", "--step-time", "1s").stdout
     assert "ADDRESS with the address of cloudA:north-1, and K with the host's number: 0 = cloudA:north-1" in said
     assert "--rdzv-endpoint ADDRESS:29500 " in said
 
@@ -163,7 +163,7 @@ def lines_under(heading, said):
     return [line.strip() for line in takewhile(lambda line: line.startswith("  "), below)]
 
 
-FINE_TUNING = "design", "-n", 2, "--bandwidth", "10Mbit/s", "--model-size", "2.36MB", "--step-time", "643ms", "-T", 600
+FINE_TUNING = "plan", "-n", 2, "--bandwidth", "10Mbit/s", "--model-size", "2.36MB", "--step-time", "643ms", "-T", 600
 
 
 def test_the_users_text_stays_text(run):
@@ -180,7 +180,7 @@ def test_the_users_text_stays_text(run):
 
 
 def test_an_unchecked_plan_is_marked_and_left_out_for_a_script(run):
-    asked = "design", "-n", 2, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--speeds", "1,1:1.5", "--batch-size", 1
+    asked = "plan", "-n", 2, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--speeds", "1,1:1.5", "--batch-size", 1
     said = run(*asked).stdout
     assert "async-gossip --acid on pairwise-2 (unchecked)" in said
     assert "--algorithm async-gossip" not in said
@@ -198,7 +198,7 @@ def test_an_unchecked_plan_is_marked_and_left_out_for_a_script(run):
 
 
 def test_the_tcp_window_is_an_option(run):
-    asked = "design", "-n", 2, "--bandwidth", "5Gbit/s", "--latency", "100ms", "--step-time", "1s"
+    asked = "plan", "-n", 2, "--bandwidth", "5Gbit/s", "--latency", "100ms", "--step-time", "1s"
     assert "only 168Mbit/s" in run(*asked).stdout
     assert "only 336Mbit/s" in run(*asked, "--tcp-window", "8MiB").stdout
     assert "TCP" not in run(*asked, "--tcp-window", "inf").stdout
@@ -303,7 +303,7 @@ torch.save((model.module.weight.grad, trainer.model.state_dict()), os.environ["R
 def test_the_printed_hook_runs_in_a_loop_and_in_the_trainer(run, tmp_path):
     pytest.importorskip("transformers")
     (tmp_path / "links.csv").write_text("from,to,bandwidth\nlocalhost,other,50Mbit/s\n")
-    said = run("design", "--links", "links.csv", *WITH_HOOK, "-o", "trees.json").stdout
+    said = run("plan", "--links", "links.csv", *WITH_HOOK, "-o", "trees.json").stdout
     lines, callback = code_under("add to your", said), code_under("or to a script with", said)
     assert lines.endswith('register_hook(model, "trees.json", compressor="int:4")')
     cap = re.search(r"ddp_bucket_cap_mb=\S+", callback)[0]
@@ -313,7 +313,7 @@ def test_the_printed_hook_runs_in_a_loop_and_in_the_trainer(run, tmp_path):
 
 
 def test_a_hook_comes_with_another_plan_for_topokit_train(run):
-    said = run("design", "-n", 2, "--bandwidth", "50Mbit/s", *WITH_HOOK).stdout
+    said = run("plan", "-n", 2, "--bandwidth", "50Mbit/s", *WITH_HOOK).stdout
     designing, training = (shlex.split(line)[1:] for line in lines_under("or train without a script, by another", said))
     assert run(*designing).status == run(*training, "--steps", 2, "--batch-size", 4).status == 0
 
@@ -326,8 +326,8 @@ HOMES = *FINE_TUNING, "--latency", "30ms", "--speeds", "1,1:0.25", "--noise-scal
     [
         (*FINE_TUNING, "--explain", "-o", 'a, "b" # c, d.json'),
         (*HOMES, "--invite", "example.org"),
-        ("design", "-n", 2, "--bandwidth", "50Mbit/s", *WITH_HOOK, "--all"),
-        ("design", "-n", 4, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--uplink", "50Mbit/s", "--sites", 2),
+        ("plan", "-n", 2, "--bandwidth", "50Mbit/s", *WITH_HOOK, "--all"),
+        ("plan", "-n", 4, "--step-time", "1s", "--bandwidth", "100Gbit/s", "--uplink", "50Mbit/s", "--sites", 2),
     ],
 )
 def test_a_terminal_gets_the_answer_first_and_the_same_code_in_80_columns(run, screen, asked):
@@ -410,3 +410,12 @@ def test_the_printed_commands_and_lines_of_sites_train_one_model(run, tmp_path):
     (steps, first), (_, second) = (torch.load(tmp_path / site) for site in ("a", "b"))
     assert steps == 45
     torch.testing.assert_close(first, second)
+
+
+@pytest.mark.parametrize("form", [(), ("--json",)])
+def test_design_with_a_step_time_is_the_same_command(run, form):
+    words = "-n", 3, "--step-time", "1s", "--speeds", "1,2:0.5", "-T", 300, "--max-degree", 1, *form
+    old = run("design", *words)
+    new = run("plan", *words)
+    assert (old.status, old.stdout, old.stderr) == (0, new.stdout, new.stderr)
+    assert "--step-time" not in run("design", "--help-all").stdout

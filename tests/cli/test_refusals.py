@@ -57,7 +57,9 @@ REFUSED = """
 2 | design -n 10 -t ring --keep ring.json --pin x | there is no node x: pass a number from 0 to 9, or a host
 2 | design -n 8 -t ring --avoid c | it names a host of a links file: pass --links FILE
 2 | design -n 8 --edges 9 | it only applies with --learn: add --learn
-2 | design -n 8 --explain | it only applies with --step-time: add --step-time
+2 | design -n 8 --explain | it only applies to training plans: run `topokit plan`
+2 | plan -n 8 | pass the time of a training step
+2 | plan -n 8 --step-time 1s --json -o - | both write to standard output
 2 | design -n 8 --step-time 1s -t ring | it ranks complete training plans
 2 | design -n 8 --step-time 1s --keep ring.json | then pass --keep with the plan's --topology
 2 | design --step-time 1s | pass the number of nodes
@@ -197,7 +199,7 @@ def test_the_message_is_short_and_says_what_would_be_right(run, tmp_path, case):
 def test_no_command_shows_the_help_and_fails(run):
     outcome = run()
     assert (outcome.status, outcome.stdout) == (2, "")
-    assert "Commands:" in outcome.stderr
+    assert "Design, analyse and train:" in outcome.stderr
 
 
 def test_what_a_user_can_mend_is_explained():

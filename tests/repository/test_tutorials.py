@@ -52,7 +52,7 @@ def test_the_comparison_ends_as_the_page_says(tmp_path):
 def test_the_cluster_is_measured_and_its_plan_learns(tmp_path):
     page = (ROOT / "docs" / "tutorials" / "cluster.md").read_text(encoding="utf-8")
     output = follow(page, tmp_path)
-    assert "topokit design --links links.csv --step-time" in output
+    assert "topokit plan --links links.csv --step-time" in output
     (shown,) = re.findall(r"^accuracy ([\d.]+)$", page, re.MULTILINE)
     (found,) = re.findall(r"^accuracy ([\d.]+)$", output, re.MULTILINE)
     assert float(found) == pytest.approx(float(shown), abs=0.03)

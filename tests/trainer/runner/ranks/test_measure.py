@@ -179,7 +179,7 @@ def test_the_command_under_torchrun(tmp_path):
     assert Network.load(tmp_path / "links.csv").nodes == 2
     assert "wrote links.csv" in done.stderr
     last = done.stdout.splitlines()[-1]
-    assert re.fullmatch(r"topokit design --links links.csv --step-time \S+s --model-size 104kB --noise-scale .+", last)
+    assert re.fullmatch(r"topokit plan --links links.csv --step-time \S+s --model-size 104kB --noise-scale .+", last)
     assert last.endswith("--train-options '--model mlp'")
 
 

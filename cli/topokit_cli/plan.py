@@ -1,4 +1,4 @@
-"""The output of ``topokit design --step-time``: the fastest training plans on a network, and how to run the best."""
+"""``topokit plan``: the fastest training plans on a network, and how to run the best."""
 
 from __future__ import annotations
 
@@ -11,39 +11,60 @@ from dataclasses import replace
 from math import ceil, inf
 from typing import TYPE_CHECKING, Any
 
+import topokit
 from topokit_cli.options import refuse
 from topokit_cli.output import out
-from topokit_cli.sources import write_schedule
+from topokit_cli.plan_options import PlanOptions
+from topokit_cli.sources import check_schedule, write_schedule
 from topokit_cli.terminal import COMMAND, width
 
 if TYPE_CHECKING:
     from topokit.planner import Plan, Plans
     from topokit.schedule import Schedule
-    from topokit_cli.design_options import DesignOptions
 
 HOST_NAME = re.compile(r"[A-Za-z0-9][\w.-]*", re.ASCII)  # also matches an IPv4 address
 CODE_PIECE = re.compile(r'#.*|(?:"(?:\\.|[^"\\])*"|[^,#"])+(?:, )?')  # a comment, or code up to a comma outside strings
 
 
-def show_plans(options: DesignOptions) -> None:
+def plan(options: PlanOptions) -> None:
+    """Find the fastest way to train on your network.
+
+    \b
+    Examples:
+      topokit plan -n 4 --model-size 100MB --bandwidth 1Gbit/s --step-time 200ms
+      topokit plan -n 2 --model-size 5MB --bandwidth 10Mbit/s --step-time 1s
+      topokit plan -n 3 --step-time 1s --speeds 1,2:0.3 --optimizer adamw
+
+    The command ranks DDP, its hooks, gossip and outer steps by their predicted time to a target loss. A plan says which
+    machines to use, which algorithm, and how many local steps. The best one comes with the lines for your script and
+    the command that launches it; -o saves its schedule.
+
+    If you do not know the inputs, `topokit measure --model` prints this command with measured values.
+    """
+    options.check()
+    check_schedule(options.out)
+    _show_plans(options)
+
+
+def _show_plans(options: PlanOptions) -> None:
     """Print the ranked training plans, the instructions for running the best one, and its speed-up over one machine."""
-    script = _words(options.script, "--script") or ["train.py"]
-    settings = _words(options.train_options, "--train-options")
+    script = _words(options.task.script, "--script") or ["train.py"]
+    settings = _words(options.task.train_options, "--train-options")
     to_stdout = options.out == "-"
     file = None if to_stdout else options.out
     answer_first = out.terminal and not (options.json or to_stdout)
     postponed: list[str] = []
     note: Callable[[str], None] = postponed.append if answer_first else out.note
     plans = _plans(options, note)
-    if options.script is not None:
+    if options.task.script is not None:
         plans = plans.for_own_script()
     _note_assumptions(plans, options, note)
     instructions = _instructions(plans, file, script, settings)
-    if options.invite and plans.best.elastic:
-        instructions = _site_instructions(plans, options.invite, script)
-    remarks = [*(plans.explanation().splitlines() if options.explain else ()), *plans.caveats()]
+    if options.task.invite and plans.best.elastic:
+        instructions = _site_instructions(plans, options.task.invite, script)
+    remarks = [*(plans.explanation().splitlines() if options.task.explain else ()), *plans.caveats()]
     if options.json:
-        out.json(_as_json(plans, file, settings, options.invite), indent=2)
+        out.json(_as_json(plans, file, settings, options.task.invite), indent=2)
     elif answer_first:
         _print_on_terminal(plans, remarks, instructions, everything=options.everything)
     else:
@@ -88,21 +109,21 @@ def _wrapped_code(line: str, columns: int) -> str:
     return "\n".join(map(str.rstrip, lines + code))
 
 
-def _note_assumptions(plans: Plans, options: DesignOptions, note: Callable[[str], None]) -> None:
+def _note_assumptions(plans: Plans, options: PlanOptions, note: Callable[[str], None]) -> None:
     """Note the assumptions that the best plan depends on, and the plans that do not fit the memory."""
-    if options.noise_scale is None:
+    if options.task.noise_scale is None:
         assumed = f"--noise-scale {plans.best.task.noise_scale:g}, which `topokit measure --model` estimates"
         note(f"assumed: {assumed}; {plans.sensitivity()}")
     method = plans.best.method
-    if options.pass_time is None and plans.device == "cpu":
+    if options.task.pass_time is None and plans.device == "cpu":
         if method.has_outer_momentum:
             note("assumed: outer steps run on one CPU core; measure --pass-time with `topokit measure --model`")
         elif method.is_compressed or "message_dtype" in method.options:
             note("assumed: compression runs on one CPU core; for a GPU, pass --device cuda")
-    if options.batch_size is None and plans.best.shares:
+    if options.task.batch_size is None and plans.best.shares:
         least = ceil(round(1 / min(plans.best.shares), 3))
         note(f"assumed: a batch of at least {least} samples; for a smaller one, pass --batch-size")
-    if options.invite is None and _is_far_apart(plans):
+    if options.task.invite is None and _is_far_apart(plans):
         note(
             "assumed: a private network; for machines in different places, pass --invite HOST to plan an encrypted run "
             "with a lighthouse"
@@ -302,10 +323,9 @@ def _launch_lines(plan: Plan, hosts: Counter[str], program: str) -> Iterator[str
     )
 
 
-def _plans(options: DesignOptions, note: Callable[[str], None]) -> Plans:
+def _plans(options: PlanOptions, note: Callable[[str], None]) -> Plans:
     """Rank the plans, and note the assumptions."""
     from topokit.network.names import node_names
-    from topokit.planner import plan
     from topokit.planner.steps import NOISE_SCALE
     from topokit_trainer.runner.option_values import parse_speeds
 
@@ -316,7 +336,7 @@ def _plans(options: DesignOptions, note: Callable[[str], None]) -> Plans:
     if asked.model_size is None:
         asked = replace(asked, model_size="100MB")
         note(f"assumed: --model-size {asked.model_size}")
-    if not options.heterogeneity:
+    if not options.task.heterogeneity:
         note("assumed: i.i.d. data (--heterogeneity 0)")
     if options.iterations is None:
         note("assumed: a long run; for a short one, pass --iterations, the steps that one machine needs")
@@ -325,29 +345,29 @@ def _plans(options: DesignOptions, note: Callable[[str], None]) -> Plans:
     nodes = network.nodes
     if asked.avoid:
         note(f"node numbers in the plans: {numbered(node_names(network))}")
-    common, own = parse_speeds(options.speeds)
+    common, own = parse_speeds(options.task.speeds)
     if strange := [node for node in own if node >= nodes]:
         refuse("--speeds", f"there is no node {strange[0]}; the last is {nodes - 1}")
-    return plan(
+    return topokit.plan(
         nodes,
         network=network,
         message_bytes=asked.model_size or "",
-        step_seconds=options.step_time or "",
-        optimizer=options.optimizer,
-        heterogeneity=options.heterogeneity,
-        speeds=None if options.speeds == "1" else [own.get(node, common) for node in range(nodes)],
-        noise_scale=NOISE_SCALE if options.noise_scale is None else options.noise_scale,
+        step_seconds=options.task.step_time or "",
+        optimizer=options.task.optimizer,
+        heterogeneity=options.task.heterogeneity,
+        speeds=None if options.task.speeds == "1" else [own.get(node, common) for node in range(nodes)],
+        noise_scale=NOISE_SCALE if options.task.noise_scale is None else options.task.noise_scale,
         iterations=options.iterations,
-        memory=options.memory or inf,
-        frozen_bytes=options.frozen_size or 0,
-        jitter=options.jitter,
-        pass_seconds=options.pass_time,
-        device=options.device,
+        memory=options.task.memory or inf,
+        frozen_bytes=options.task.frozen_size or 0,
+        jitter=options.task.jitter,
+        pass_seconds=options.task.pass_time,
+        device=options.task.device,
         max_degree=options.max_degree,
         undirected=options.undirected,
         seed=options.seed,
-        batch_size=options.batch_size,
-        elastic=options.invite is not None,
+        batch_size=options.task.batch_size,
+        elastic=options.task.invite is not None,
     )
 
 
