@@ -5,6 +5,7 @@ Each step is an ordinary command, which is explained and printed before it runs.
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import sys
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import typer
 
+import topokit
 from topokit_cli.main import main
 from topokit_cli.output import out
 from topokit_cli.terminal import width, wrapped
@@ -95,6 +97,27 @@ def _run_parts(parts: Parts) -> int:
     return 0
 
 
+def _accuracy(run: Path) -> str:
+    """Return the final test accuracy of a run, in percent."""
+    last = (run / "metrics.jsonl").read_text(encoding="utf-8").splitlines()[-1]
+    return f"{json.loads(last)['accuracy']:.0%}"
+
+
+def _findings(folder: Path, nodes: int) -> list[str]:
+    """Return what the demo has shown, from the files that it wrote."""
+    ring = topokit.spectral_gap("ring", nodes)
+    learned = topokit.spectral_gap(folder / "learned.json")
+    rounds = topokit.as_schedule(folder / "exact.json").period
+    accuracy = {
+        name: _accuracy(folder / "runs" / f"{name}-momentum-mixing=mixed-seed0") for name in ("ring", "learned")
+    }
+    return [
+        f"The learned graph has a spectral gap of {learned:.2g}, and the ring one of {ring:.2g}.",
+        f"Changing peers gives the exact mean of {nodes} nodes in {rounds} rounds, with a proof.",
+        f"With mixed momentum, the learned graph has {accuracy['learned']} accuracy, and the ring {accuracy['ring']}.",
+    ]
+
+
 def run_demo(folder: Path, steps: int = STEPS, processes: int = 4, nodes: int = NODES) -> int:
     """Run the demo and write its files to `folder`. Return the status of the first failing command, or 0."""
     if not sys.stdout.isatty():
@@ -109,8 +132,10 @@ def run_demo(folder: Path, steps: int = STEPS, processes: int = 4, nodes: int = 
             return status
     out.text(
         f"\nDone in {time.perf_counter() - started:.0f} s. In {folder}/, look at spectra.png (eigenvalues and gaps), "
-        "rounds.png (who sends to whom) and training.png (learning curves)."
+        "rounds.png (who sends to whom) and training.png (learning curves).\n"
     )
+    for line in _findings(folder, nodes):
+        out.answer(line)
     return 0
 
 

@@ -40,6 +40,10 @@ def test_the_demonstration_designs_proves_plots_and_trains(tmp_path, monkeypatch
         final_metrics(folder / "runs" / f"{name}-momentum-mixing=mixed-seed0") for name in ("ring", "learned", "exact")
     )
     assert {row["step"] for row in (ring, learned, exact, final_metrics(folder / "active"))} == {3}
+    gaps, rounds, accuracies = printed.splitlines()[-3:]
+    assert gaps.endswith("the ring one of 0.2.")  # 2/3 (1 - cos(2 pi / 8))
+    assert "8 nodes in 3 rounds" in rounds
+    assert f"{learned['accuracy']:.0%} accuracy, and the ring {ring['accuracy']:.0%}" in accuracies
     assert learned["consensus_distance"] < ring["consensus_distance"]
     assert final_metrics(folder / "processes")["loss"] == pytest.approx(exact["loss"], rel=1e-5)
 
