@@ -1,4 +1,4 @@
-"""The scripts in docs/examples, alone and on ranks, and the difference that README shows."""
+"""The scripts in docs/examples, alone and on ranks, and the difference that the manual shows."""
 
 import difflib
 import re
@@ -91,13 +91,13 @@ def test_a_gpt_learns_a_sentence_by_outer_steps_and_by_ddp(tmp_path, size, optio
     assert others == [""] * (size - 1)
 
 
-def test_readme_shows_the_difference_which_is_seven_lines():
+def test_the_manual_shows_the_difference_which_is_seven_lines():
     before, after = (path.read_text().splitlines() for path in (PLAIN, GOSSIP))
     whole = list(difflib.unified_diff(before, after, n=len(after), lineterm=""))[3:]
-    _hook, block = re.findall(r"^```diff\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
+    (block,) = re.findall(r"^```diff\n(.*?)^```$", (ROOT / "docs" / "gossip.md").read_text(), re.DOTALL | re.MULTILINE)
     shown = [line for line in block.splitlines() if line.strip()]
     rest = iter(whole)
-    assert all(line in rest for line in shown), "README shows other lines, or another order"
+    assert all(line in rest for line in shown), "the page shows other lines, or another order"
     changed = [line for line in whole if line[0] in "+-"]
     assert [line for line in shown if line[0] in "+-"] == changed
     assert 0 < sum(line[0] == "+" for line in changed) <= 7

@@ -53,11 +53,10 @@ def test_every_page_for_users_is_in_the_navigation():
     assert sorted(NAVIGATION) == sorted(pages - {"architecture.md"})
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/index.md"])
-def test_the_contents_are_grouped_as_the_navigation_is(page):
+def test_the_contents_are_grouped_as_the_navigation_is():
     groups = re.findall(r"^  - ([\w ]+):\n((?:      .*\n)+)", CONFIGURATION, re.MULTILINE)
     expected = {group: re.findall(r": (?!api/)(\S+\.md)", pages) for group, pages in groups}
-    text = (ROOT / page).read_text(encoding="utf-8").replace("CHANGELOG.md", "changelog.md")
+    text = (ROOT / "docs" / "index.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| ([\w ]+) \| (\[.*) \|$", text, re.MULTILINE)
     assert expected
-    assert {group: re.findall(r"\]\((?:docs/)?(\S+\.md)\)", pages) for group, pages in rows} == expected
+    assert {group: re.findall(r"\]\((\S+\.md)\)", pages) for group, pages in rows} == expected

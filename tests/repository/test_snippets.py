@@ -149,11 +149,6 @@ def test_links_lead_somewhere(page):
             assert not anchor or anchor in anchors(there), f"{page.name} links to {target}#{anchor}"
 
 
-def test_the_index_lists_the_commands_that_readme_runs():
-    listed = re.findall(r"\| `(topokit .*)` \|", (ROOT / "docs" / "index.md").read_text())
-    assert listed == re.findall(r"^\$ (.*)", (ROOT / "README.md").read_text(), re.MULTILINE)
-
-
 def anchors(page):
     """Give the names that GitHub gives to the headings of a page."""
     headings = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
