@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from math import ceil
+from statistics import fmean
+from time import monotonic
 from traceback import format_exc
 from typing import Any
 
@@ -70,10 +75,15 @@ def train_missing(runs: Sequence[Run], train: Callable[[Run], Evaluations]) -> d
     Runs that finished earlier are not repeated. If a run fails, its error is printed and the other runs continue.
     """
     found = {}
+    stored = {run: _finished(run) for run in runs}
+    time_left = TimeLeft([run for run in runs if not stored[run]])
     for number, run in enumerate(runs, 1):
-        out.note(f"{run.name} ({number} of {len(runs)})")
+        out.note(f"{run.name} ({number} of {len(runs)}{time_left.phrase()})")
+        if stored[run]:
+            out.note(f"skipped: {run.config.out} already holds its results")
         try:
-            found[run] = _train_and_label(run, number, train)
+            with _labelled(run, number):
+                found[run] = stored[run] or time_left.timed(train, run)
         except typer.Exit as error:  # the ranks have already printed the reason
             if error.exit_code == INTERRUPTED:
                 raise
@@ -83,12 +93,36 @@ def train_missing(runs: Sequence[Run], train: Callable[[Run], Evaluations]) -> d
     return found
 
 
-def _train_and_label(run: Run, position: int, train: Callable[[Run], Evaluations]) -> Evaluations:
-    """Train a run unless it has finished. Store its method's name in its folder, even if training is interrupted."""
+class TimeLeft:
+    """Predicts the time that a sweep still needs, from the seconds per training sample of its runs so far."""
+
+    def __init__(self, runs: Sequence[Run]) -> None:
+        self._samples = {run: run.schedule.nodes * run.config.steps * run.config.batch_size for run in runs}
+        self._rates: list[float] = []
+
+    def timed(self, train: Callable[[Run], Evaluations], run: Run) -> Evaluations:
+        """Train a run. Its time counts unless it fails."""
+        samples = self._samples.pop(run)
+        start = monotonic()
+        rows = train(run)
+        self._rates.append((monotonic() - start) / samples)
+        return rows
+
+    def phrase(self) -> str:
+        """Return the words to append to a run's number, or nothing before the first run has finished."""
+        if not self._rates or not self._samples:
+            return ""
+        rate = fmean(self._rates[1:] or self._rates)  # the first run also loads libraries, or was resumed
+        return f", about {timedelta(seconds=ceil(rate * sum(self._samples.values())))} left"
+
+
+@contextmanager
+def _labelled(run: Run, position: int) -> Iterator[None]:
+    """Store the name of the run's method in its folder after the block, even if training is interrupted."""
     from topokit_trainer.runner.record.runs import write_method
 
     try:
-        return _finished(run) or train(run)
+        yield
     finally:
         folder = run.config.out
         if folder is not None and (folder / "metrics.jsonl").exists():
@@ -104,6 +138,4 @@ def _finished(run: Run) -> Evaluations | None:
         return None
     then = read_record(folder)
     same = then.topology == _schedule_hash(run) and then.config.trajectory() == settled(run).trajectory()
-    if same:
-        out.note(f"skipped: {folder} already holds its results")
     return then.rows if same else None

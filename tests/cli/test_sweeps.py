@@ -1,6 +1,7 @@
 """Sweeps of ``topokit train``: which runs they are, that all are checked first, and the files of the five papers."""
 
 import json
+import re
 import shlex
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from topokit import design
 from topokit_cli.main import main
+from topokit_cli.several_runs import TimeLeft
 from topokit_cli.sweep import methods_of, plan
 from topokit_cli.sweep_values import values_of
 from topokit_cli.train import Launch
@@ -198,7 +200,17 @@ def test_a_folder_of_mnist_files_is_one_option(tmp_path):
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=[pytest.mark.slow, pytest.mark.dist])])
 def test_a_sweep_prints_one_line_per_run(capfd, processes):
     assert main(f"train ring -n 4 --steps 2 --seed 0,1 --processes {processes}".split()) == 0
-    assert capfd.readouterr().err.splitlines() == ["ring-seed0 (1 of 2)", "ring-seed1 (2 of 2)"]
+    assert re.fullmatch(r"ring-seed0 \(1 of 2\)\nring-seed1 \(2 of 2, about [\d:]+ left\)\n", capfd.readouterr().err)
+
+
+def test_the_time_left_follows_the_size_of_the_remaining_runs(monkeypatch):
+    runs = plan(methods_of({}, {"schedule": ["ring"], "nodes": "4,8", "seed": "0,1"}))
+    monkeypatch.setattr("topokit_cli.several_runs.monotonic", iter([0, 50, 50, 75]).__next__)
+    time_left = TimeLeft(runs)
+    assert time_left.phrase() == ""
+    for run, left in zip(runs, ["0:04:10", "0:01:40"], strict=False):
+        time_left.timed(lambda _: [], run)
+        assert time_left.phrase() == f", about {left} left"
 
 
 @pytest.mark.parametrize(

@@ -30,9 +30,14 @@ class RunSettings:
     out: Path | None = option(None, "folder for metrics, checkpoints and the model", changeable=True, everyday=True)
     overwrite: bool = option(False, "replace the run in --out instead of resuming it", changeable=True, everyday=True)
     tensorboard: bool = option(False, "also write the metrics to --out as TensorBoard events", changeable=True)
-    eval_every: int = option(50, "evaluation interval in steps", at_least=1, changeable=True)
+    eval_every: int = option(
+        50,
+        "evaluation interval in steps; before the last step, a large test set is only sampled",
+        at_least=1,
+        changeable=True,
+    )
     average_only: bool = option(
-        False, "evaluate only the averaged model, not each node's model; this makes evaluation faster", changeable=True
+        False, "evaluate only the averaged model, always on the whole test set", changeable=True
     )
     split_eval: bool = option(
         False,

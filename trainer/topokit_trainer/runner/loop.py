@@ -353,7 +353,8 @@ class Trainer:
         nodes, step = self.nodes, self.progress.step
         self._meet("evaluate")
         averages = self.algorithm.averages(nodes)
-        teams = self.evaluator(averages)
+        sizes = self.evaluator.sizes_at(step, self.config, sum(self.world.gather(nodes.stacks.rows)), len(averages))
+        teams = self.evaluator(averages, sizes)
         losses = {name: team.get("validation_loss", team["loss"]) for name, team in teams.items()}
         best = min(losses, key=lambda name: losses[name] if isfinite(losses[name]) else inf)
         mine = {"loss": float(nodes.losses.total), "losses": nodes.losses.count, "wire": nodes.exchange.bytes_sent}
@@ -373,6 +374,7 @@ class Trainer:
             "bytes_on_the_wire": total["wire"],
             "seconds": self.progress.seconds,
             **self.algorithm.figures(),
+            "estimated": "nodes" if self.config.split_eval else sizes.estimated,
         }
         if self.algorithm.packs:
             row |= {
@@ -387,7 +389,7 @@ class Trainer:
         if self.recovery is not None:
             row["living"] = nodes.living
             self.folder.truncate(step - 1)  # the evaluation is repeated if a rank is lost during it
-        row |= self.evaluator.own_figures(row)
+        row |= self.evaluator.own_figures(row, sizes)
         # With recovery, every rank keeps the metrics, because any rank may have to replace rank 0 as their writer.
         if self.world.rank == 0 or self.recovery is not None:
             self.folder.add(row)

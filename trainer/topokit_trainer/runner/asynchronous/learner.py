@@ -90,12 +90,12 @@ class Learner:
         for momentum in self.momentum:
             momentum.zero_()
 
-    def snapshot(self) -> Snapshot:
-        """Return the node's state to save, with its test metrics, and reset the running training loss."""
+    def snapshot(self, samples: int | None = None) -> Snapshot:
+        """Return the node's state to save, with its metrics on `samples` test samples. Reset the training loss."""
         nodes, fast = self.nodes, [values.clone() for values in self._fast]
         x, tilde = self.state.pair()
         self._show(x)
-        quality = self.evaluator.measure(self.evaluator.nodes).flatten()
+        quality = self.evaluator.measure(self.evaluator.nodes, size=samples).flatten()
         losses, nodes.losses = nodes.losses, Losses()
         saved = state_of_node(nodes, 0) | {
             "count": self.count,

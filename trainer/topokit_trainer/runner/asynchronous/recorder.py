@@ -24,6 +24,7 @@ from topokit_trainer.common.ranks.world import reason_of
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.record.code_hashes import partition_hash, require_same_as_first, require_same_code
+from topokit_trainer.runner.record.estimates import SampleSizes, corrected
 from topokit_trainer.runner.record.evaluation import MEASURED, Evaluator, figures
 from topokit_trainer.runner.record.telemetry import (
     Metrics,
@@ -114,8 +115,7 @@ class Recorder:
         distance, snapshots = self._average(step, ranks)
         if not snapshots:
             return None
-        nodes = torch.tensor([[s.get(name, math.nan) for name in MEASURED] for s in snapshots], dtype=torch.float64)
-        quality = figures(self.evaluator.measure([self.evaluator.average])[0], nodes)
+        sizes = self.evaluator.sizes_at(step, self.config, self.schedule.nodes)
         here = [s for s in snapshots if s["mark"] == step] or snapshots
         # Use the largest time, because a restarted rank has not counted the time while it was down.
         seconds, gradients = max(s["seconds"] for s in here), sum(s["count"] for s in snapshots)
@@ -128,7 +128,7 @@ class Recorder:
             "round": None,
             "epoch": step / self.epoch,
             "train_loss": sum(s["train_total"] for s in here) / samples if samples else None,
-            **quality,
+            **self._quality(snapshots, sizes),
             "consensus_distance": distance,
             "lr": here[0]["lr"],
             "contraction": None,
@@ -140,8 +140,18 @@ class Recorder:
             "gradients_per_second": steps * self.schedule.nodes / since if since > 0 and steps else None,
             "averagings_per_gradient": averagings / gradients if gradients else None,
             "living": len(ranks),
+            "estimated": sizes.estimated,
         }
-        return row | self.evaluator.own_figures(row)
+        return row | self.evaluator.own_figures(row, sizes)
+
+    def _quality(self, snapshots: Sequence[Snapshot], sizes: SampleSizes) -> dict[str, float]:
+        """Return the test metrics of the averaged model, and those that the nodes have measured themselves."""
+        models = [self.evaluator.average]
+        average = self.evaluator.measure(models, size=sizes.average)[0]
+        nodes = average.new_tensor([[s.get(name, math.nan) for name in MEASURED[: len(average)]] for s in snapshots])
+        if sizes.node is not None:
+            nodes = corrected(nodes, self.evaluator.measure(models, size=sizes.node)[0], average)
+        return figures(average, nodes)
 
     @torch.no_grad()
     def _average(self, step: int, ranks: Sequence[int]) -> tuple[float, list[Snapshot]]:

@@ -250,7 +250,8 @@ class Worker:
     def _snapshot(self) -> Snapshot:
         averagings = self.averagings + self.gossip.averagings
         self.seconds, self._started = self.seconds + time.perf_counter() - self._started, time.perf_counter()
-        return self.learner.snapshot() | {
+        sizes = self.learner.evaluator.sizes_at(self.step, self.config, self.schedule.nodes)
+        return self.learner.snapshot(sizes.node) | {
             "rank": self.rank,
             "mark": self.step,
             "seconds": self.seconds,

@@ -19,10 +19,12 @@ from topokit_trainer.common.mixing.consensus import consensus_distance, node_mea
 from topokit_trainer.common.parameters.untrained import warn_of_misfit
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator
+from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.calls import Outputs, answer, collate, placed
 from topokit_trainer.runner.local.data import subset
 from topokit_trainer.runner.local.losses import Reading, find_reading, logits_of
 from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
+from topokit_trainer.runner.record.estimates import EXACT, SampleSizes, corrected, sample_of, sample_sizes
 
 Averages = dict[str, Tensor]  # for each averaged model, by name: the weights of the local nodes
 EvaluationFunction = Callable[[nn.Module], Mapping[str, float]]
@@ -61,29 +63,42 @@ class Evaluator:
         self.own: EvaluationFunction | None = None  # the user's function that returns more metrics
         self.validation: Dataset[Any] | None = None
 
+    def sizes_at(self, step: int, config: TrainConfig, nodes: int, averages: int = 1) -> SampleSizes:
+        """Return how many samples the evaluation after `step` may use, if `nodes` models train on all ranks."""
+        if step == config.steps or self.average_only or self.split_eval:
+            return EXACT
+        held_out = [len(cast(Sized, data)) for data in (self.dataset, self.validation) if data is not None]
+        return sample_sizes(config, nodes, averages, held_out, max(1, self._example.numel()))
+
     @torch.no_grad()
-    def __call__(self, averages: Averages) -> dict[str, dict[str, float]]:
+    def __call__(self, averages: Averages, sizes: SampleSizes = EXACT) -> dict[str, dict[str, float]]:
         """Return the test metrics and the consensus distance for each averaged model. All ranks must call this."""
         models = [self.average, *(copy.deepcopy(self.average) for _ in range(len(averages) - 1))]
         means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
         on_shares = self.split_eval and not self.average_only
-        measured = self.measure([*([] if on_shares else self.nodes), *models], shared=len(models))
-        own, averaged = measured[: -len(models)], measured[-len(models) :]
+        tested = [*([] if on_shares else self.nodes), *models]
+        measured = self.measure(tested, shared=len(models), size=sizes.node)
+        own = measured[: -len(models)]
+        on_sample = measured[-len(models) :]
+        averaged = on_sample if sizes.node is None else self.measure(models, shared=len(models), size=sizes.average)
         if on_shares:
             own = torch.cat([own, *self._measure_on_shares()])
         if self.average_only:
             own = own.new_full((self.stacks.rows, own.shape[1]), math.nan)
         found = {}
-        for (name, weights), mean, quality in zip(averages.items(), means, averaged, strict=True):
+        for (name, weights), mean, quality, sampled in zip(averages.items(), means, averaged, on_sample, strict=True):
             # With a single average, all nodes count, even those with weight 0 (all but the root of a push-pull tree).
             members = weights != 0 if len(averages) > 1 else torch.ones_like(weights, dtype=torch.bool)
             every = torch.from_numpy(np.concatenate(self.world.gather(own[members.cpu()].numpy())))
+            if sizes.node is not None:
+                every = corrected(every, sampled, quality)
             distance = consensus_distance(self.stacks.stacks, members.double() / len(every), self.world, mean)
             found[name] = figures(quality, every) | {"consensus_distance": distance}
             if on_shares:  # the worst result would mostly show which share is the hardest
                 found[name] |= {key: math.nan for key in found[name] if key.endswith("_worst")}
         if self.validation is not None and len(models) > 1:  # to choose among them
-            for name, quality in zip(found, self.measure(models, dataset=self.validation), strict=True):
+            validated = self.measure(models, dataset=self.validation, size=sizes.average)
+            for name, quality in zip(found, validated, strict=True):
                 found[name]["validation_loss"] = float(quality[0])
         return found
 
@@ -126,14 +141,15 @@ class Evaluator:
             warn_of_misfit(names, "the first node")
 
     @torch.no_grad()
-    def own_figures(self, taken: Collection[str]) -> dict[str, float]:
+    def own_figures(self, taken: Collection[str], sizes: SampleSizes = EXACT) -> dict[str, float]:
         """Return the averaged model's validation loss, and the metrics of the user's `evaluate` function.
 
         Raise `InputError` if a user's metric has one of the names in `taken`.
         """
         held = {}
         if self.validation is not None:
-            held["validation_loss"] = float(self.measure([self.average], dataset=self.validation)[0, 0])
+            validated = self.measure([self.average], dataset=self.validation, size=sizes.average)
+            held["validation_loss"] = float(validated[0, 0])
         if self.own is None:
             return held
         self.average.eval()
@@ -147,8 +163,10 @@ class Evaluator:
         return held | own
 
     @torch.no_grad()
-    def measure(self, models: Sequence[nn.Module], shared: int = 0, dataset: Dataset[Any] | None = None) -> Tensor:
-        """Return one row of `MEASURED` metrics per model.
+    def measure(
+        self, models: Sequence[nn.Module], shared: int = 0, dataset: Dataset[Any] | None = None, size: int | None = None
+    ) -> Tensor:
+        """Return one row of `MEASURED` metrics per model, on `size` samples (default: all).
 
         The last ``shared`` models are the same on all ranks, so each rank evaluates them on only a share of the
         batches.
@@ -156,7 +174,7 @@ class Evaluator:
         totals, own = torch.zeros((len(models), 4), dtype=torch.float64), len(models) - shared
         for model in models:
             model.eval()
-        batches = self._batches(self.dataset if dataset is None else dataset) if models else ()
+        batches = self._batches(sample_of(self.dataset if dataset is None else dataset, size)) if models else ()
         for number, (inputs, targets) in enumerate(batches):
             mine = number % self.world.size == self.world.rank
             for row, model in enumerate(models if mine else models[:own]):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -80,7 +80,20 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
         if "contraction" in curves:
             axes.set_ylim(0, 1.05)
     figure.suptitle(fitted(name, 10, 12), x=0.01, ha="left")
+    if note := _note_on_estimates(rows, recorded):
+        figure.supxlabel(note, x=0.01, ha="left", fontsize="small")
     return figure
+
+
+def _note_on_estimates(rows: Iterable[Metrics], keys: Iterable[str]) -> str:
+    """Return a sentence that says which of the plotted metrics are estimates, if any are."""
+    estimated = {row.get("estimated") for row in rows}
+    tested = [key for key in keys if key.startswith(("node_", "loss", "accuracy", "perplexity", "validation_"))]
+    if "all" in estimated and tested:
+        return "Test metrics during training are estimated from a sample."
+    if "nodes" in estimated and any(key.startswith("node_") for key in tested):
+        return "The nodes' test metrics during training are estimated from a sample."
+    return ""
 
 
 def plot_runs(
@@ -146,6 +159,8 @@ def plot_runs(
             _fit_axes(axes, key, against, last, np.reshape(points[key] + before, (-1, 4)))
             axes.set(xlabel=ACROSS[against], ylabel=_axis_label(key, last))
         add_legend(panels[0], lines, ax is None, title)
+    if note := _note_on_estimates((row for run in runs.records for row in run.rows), keys):
+        CAPTIONS[panels[0]] = f"{CAPTIONS.get(panels[0], '')} {note}".strip()
     if against == "predicted":
         predicted = "Seconds are predicted as computation plus communication, without overlap."
         CAPTIONS[panels[0]] = f"{predicted} {CAPTIONS.get(panels[0], '')}".strip()
@@ -161,6 +176,7 @@ def _metric_keys(metrics: str | Sequence[str], last: Sequence[Metrics], wide: bo
         nodes = f"node_{quality}_worst" if has_worst else f"node_{quality}_mean"
         keys = ["loss", quality, nodes, "consensus_distance"] if wide else [quality]
     known = dict.fromkeys(key for row in last for key, value in row.items() if not isinstance(value, str | dict))
+    known.pop("estimated", None)
     for key in keys:
         if key not in known:
             raise InputError(f"there is no metric {key!r}; the runs have {', '.join(known)}")

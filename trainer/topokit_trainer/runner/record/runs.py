@@ -158,6 +158,11 @@ class Runs:
     def __init__(self, records: Sequence[Record], labels: Sequence[str] = ()) -> None:
         self.records = [candidate for run in records if run.rows for candidate in run.candidates()]
         self.notes = [f"{run.name} holds no evaluation yet" for run in records if not run.rows]
+        self.notes += [
+            f"{run.name} is unfinished, and some of its metrics are estimates"
+            for run in records
+            if run.rows and run.rows[-1].get("estimated") and not run.finished
+        ]
         chosen = [self._best(choices) for choices in _by_method_and_choice(self.records)]
         folders = [folder for folder, _ in chosen]
         names = distinct([runs[0].method or folder for folder, runs in chosen], folders)

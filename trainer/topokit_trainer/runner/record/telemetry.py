@@ -179,16 +179,19 @@ def quality_of(rows: Iterable[Metrics]) -> str:
 
 
 def describe(row: Metrics) -> str:
-    """Format the main metrics of an evaluation as one log line."""
+    """Format the main metrics of an evaluation as one log line. A tilde marks each estimate."""
+    node_mark = "~" if row.get("estimated") else ""
+    mark = "~" if row.get("estimated") == "all" else ""
     quality, row = quality_of([row]), {name: nan if value is None else value for name, value in row.items()}
     own, mean, worst = row[quality], row[f"node_{quality}_mean"], row[f"node_{quality}_worst"]
-    worst_node = "" if isnan(worst) else f", worst {worst:.4f}"
-    nodes = "" if isnan(mean) else f" (nodes {mean:.4f}{worst_node})"
+    worst_node = "" if isnan(worst) else f", worst {node_mark}{worst:.4f}"
+    nodes = "" if isnan(mean) else f" (nodes {node_mark}{mean:.4f}{worst_node})"
     best = f"  best {row['best']}" if "best" in row else ""
     loss = "        " if row["step"] == 0 else f"{row['train_loss']:8.4f}"
+    test_loss = f"{mark}{row['loss']:.4f}"
     return (
-        f"step {row['step']:>6}  train loss {loss}  test loss {row['loss']:8.4f}  "
-        f"{quality} {own:.4f}{nodes}  "
+        f"step {row['step']:>6}  train loss {loss}  test loss {test_loss:>8}  "
+        f"{quality} {mark}{own:.4f}{nodes}  "
         f"consensus {row['consensus_distance']:.3e}  {row['seconds']:7.1f} s{best}{_skipped(row)}"
     )
 

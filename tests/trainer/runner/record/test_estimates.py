@@ -1,0 +1,108 @@
+"""Evaluations before the last one: what they cost, how close they are, and that they are reproducible."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+from topokit.designer import design
+from topokit_trainer import TrainConfig, compare_runs, train
+from topokit_trainer.runner.record import estimates
+from topokit_trainer.runner.record.telemetry import describe
+
+from support.cases.problems import CLASSES, FEATURES, blobs, linear, settings
+from support.processes.ranks import run_ranks
+from support.runner.workers import train_all
+
+RING = design("ring", 4)
+CONFIG = settings(steps=6, eval_every=2, batch_size=1024, perturb=0.3)
+KEYS = [key for name in ("loss", "accuracy") for key in (name, f"node_{name}_mean", f"node_{name}_worst")]
+
+
+def sorted_by_label():
+    data = blobs(25_000)
+    return data.train, TensorDataset(*data.test[data.test.tensors[1].argsort(stable=True)])
+
+
+PARTS = {"model": linear, "data": sorted_by_label}
+
+
+def values(rows):
+    return [row[key] for row in rows for key in KEYS]
+
+
+@pytest.mark.parametrize("validate", [False, True])
+def test_at_most_one_sample_is_tested_for_three_that_are_trained_on(validate):
+    seen = Counter()
+
+    class Counting(nn.Linear):
+        def forward(self, x):
+            seen[self.training] += len(x)
+            return super().forward(x)
+
+    counts = []
+    config = replace(CONFIG, validate=validate, gradients="loop")
+    parts = PARTS | {"model": lambda: Counting(FEATURES, CLASSES)}
+    train(RING, config, on_evaluation=lambda _: counts.append(seen.copy()), **parts)
+    interval = counts[2] - counts[1]
+    assert interval[True] / 4 < interval[False] <= interval[True] / 3
+    assert (counts[3] - counts[2])[False] == 5 * 5000 + validate * 2000
+
+
+@pytest.mark.parametrize("nodes", [2, 8, 32, 1000])
+@pytest.mark.parametrize("targets", [1, 64])
+def test_the_default_settings_stay_within_the_budget(nodes, targets):
+    sizes = estimates.sample_sizes(TrainConfig(), nodes, 1, [10_000], targets)
+    assert (sizes.average or 10_000) + (nodes + 1) * sizes.node <= nodes * 32 * 50 / 3
+
+
+def test_estimates_are_marked_and_close_and_the_last_evaluation_is_exact(monkeypatch):
+    found = train(RING, CONFIG, **PARTS).metrics
+    monkeypatch.setattr(estimates, "TESTED_PER_TRAINED", 1000)
+    exact = train(RING, CONFIG, **PARTS).metrics
+    assert [row["estimated"] for row in found + exact] == ["all"] * 3 + [None] * 5
+    assert [describe(row).count("~") for row in found] == [4, 4, 4, 0]
+    assert all(row.keys() == exact[0].keys() for row in found)
+    assert values(found) == pytest.approx(values(exact), rel=0.1, abs=0.05)
+    assert values(found[-1:]) == values(exact[-1:])
+    for option in ("average_only", "split_eval"):
+        monkeypatch.undo()
+        rows = train(RING, replace(CONFIG, **{option: True}), **PARTS).metrics
+        assert [row["loss"] for row in rows] == [row["loss"] for row in exact]
+
+
+def test_nodes_that_agree_have_the_metrics_of_their_average():
+    row = train(design("complete", 4), CONFIG, **PARTS).metrics[1]
+    assert values([row]) == pytest.approx([row["loss"]] * 3 + [row["accuracy"]] * 3)
+
+
+@pytest.mark.parametrize("loss_of_average", [9.0, torch.inf])
+def test_a_bad_average_leaves_the_estimates_in_range(loss_of_average):
+    on_sample = torch.tensor([loss_of_average, 0.25, 8])
+    found = estimates.corrected(torch.tensor([[0.5, 0.9, 3]]), on_sample, torch.tensor([7, 0.5, 4]))
+    assert found.tolist() == [[0.5, 1, 1.5]]
+
+
+def test_a_resumed_run_has_the_same_estimates(tmp_path):
+    def crash(step):
+        if step == 4:
+            raise KeyboardInterrupt
+
+    config = replace(CONFIG, out=tmp_path, checkpoint_every=3)
+    with pytest.raises(KeyboardInterrupt):
+        train(RING, config, on_step=crash, **PARTS)
+    assert "its metrics are estimates" in compare_runs([tmp_path]).notes[0]
+    assert values(train(RING, config, **PARTS).metrics) == values(train(RING, CONFIG, **PARTS).metrics)
+
+
+@pytest.mark.integration
+@pytest.mark.dist
+def test_estimates_do_not_depend_on_the_number_of_ranks():
+    runs = [(RING, CONFIG), (design("teleportation", 4, active=3), replace(CONFIG, algorithm="teleportation"))]
+    parts = PARTS | {"data": blobs(25_000)}
+    for run, (_, rows) in zip(runs, run_ranks(train_all, 2, runs, parts)[0], strict=True):
+        assert rows[1]["estimated"] == "all"
+        assert values(rows) == pytest.approx(values(train(*run, **parts).metrics), rel=1e-10)

@@ -1,0 +1,90 @@
+"""Keep the evaluations before the last one cheap, by testing the models on a sample of the test set.
+
+The budget counts samples instead of seconds, so that the metrics depend neither on the machine nor on the ranks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sized
+from dataclasses import dataclass
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import Dataset
+
+from topokit_trainer.common.seeding import keyed_generator
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.data import subset
+
+# Testing a sample takes a third to a half of the time of training on it, so this stays below a fifth of that time.
+TESTED_PER_TRAINED = 1 / 3
+SHARE_OF_AVERAGES = 0.6  # of the budget; the nodes get the rest
+# Fewer targets (labels or tokens) would give useless estimates, so these limits override the budget.
+MIN_TARGETS_OF_AVERAGE = 512
+MIN_TARGETS_OF_NODE = 64
+MIN_SAMPLES = 8
+
+
+@dataclass(frozen=True)
+class SampleSizes:
+    """The number of samples on which each averaged model and each node is tested. None stands for all."""
+
+    average: int | None = None
+    node: int | None = None
+
+    @property
+    def estimated(self) -> str | None:
+        """Which metrics are estimates, as ``metrics.jsonl`` records it."""
+        if self.average is not None:
+            return "all"
+        return None if self.node is None else "nodes"
+
+
+EXACT = SampleSizes()
+
+
+def sample_sizes(config: TrainConfig, nodes: int, averages: int, held_out: list[int], targets: int) -> SampleSizes:
+    """Divide the budget of one evaluation among the nodes and the averaged models.
+
+    `held_out` has the size of the test set, and then that of the validation set if there is one. A sample has `targets`
+    targets.
+
+    >>> sample_sizes(TrainConfig(), nodes=32, averages=1, held_out=[10_000], targets=1)
+    SampleSizes(average=None, node=214)
+    """
+    budget = int(TESTED_PER_TRAINED * nodes * config.batch_size * config.eval_every)
+    test = held_out[0]
+    if nodes * test + averages * sum(held_out) <= budget:
+        return EXACT
+    least = max(MIN_SAMPLES, MIN_TARGETS_OF_AVERAGE // targets)
+    average = max(least, int(SHARE_OF_AVERAGES * budget / (averages * len(held_out))))
+    left = budget - averages * sum(min(average, size) for size in held_out)
+    # The averaged models are also tested on the nodes' sample; see `corrected`.
+    node = max(MIN_SAMPLES, MIN_TARGETS_OF_NODE // targets, left // (nodes + averages))
+    return SampleSizes(average if average < max(held_out) else None, node if max(node, least) < test else None)
+
+
+def sample_of(dataset: Dataset[Any], size: int | None) -> Dataset[Any]:
+    """Return a random sample. It is the same in every evaluation and run, so that curves are smooth and comparable."""
+    total = len(cast(Sized, dataset))
+    if size is None or size >= total:
+        return dataset
+    return subset(dataset, np.sort(keyed_generator(0, "test sample").permutation(total)[:size]))
+
+
+def corrected(nodes: Tensor, average_on_sample: Tensor, average: Tensor) -> Tensor:
+    """Correct the nodes' metrics for how hard their sample is, with the averaged model as a control variate.
+
+    The columns are the loss, the accuracy and possibly the perplexity. Nodes that agree get their average's metrics.
+
+    >>> corrected(torch.tensor([[1.0, 0.5]]), torch.tensor([0.75, 0.75]), torch.tensor([1.0, 0.5])).tolist()
+    [[1.25, 0.25]]
+    """
+    shifted = nodes - average_on_sample + average
+    shifted[:, 1].clamp_(0, 1)
+    shifted[:, 2:] = (nodes / average_on_sample * average)[:, 2:]
+    # An average that is far worse than its nodes says little about them, and could make their losses negative.
+    impossible = (shifted < 0) & (nodes >= 0) & (average >= 0)
+    return torch.where(impossible | ~shifted.isfinite(), nodes, shifted)
