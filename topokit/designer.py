@@ -202,7 +202,7 @@ def _design_rounds(links: Links, weights: str | None, options: Mapping[str, Any]
     return Schedule.cyclic(kind.rounds, mixing=kind.mixing, provenance=_signed(provenance))
 
 
-def _rule_and_rounds(links: Links, chosen: Weighting | None) -> tuple[str, list[MixingMatrix]]:
+def _rule_and_rounds(links: Links, chosen: Weighting | None) -> tuple[str, Sequence[MixingMatrix]]:
     """Apply the chosen rule to each round, or else the default rule."""
     directed = links.directed
     if chosen is None and directed:

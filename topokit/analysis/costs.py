@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import cached_property
 
-import numpy as np
 from scipy import sparse
 
 from topokit.analysis.figures import FACTOR, Column, figure
@@ -17,6 +16,7 @@ from topokit.convergence.transient import MixingTime, Transient, effective_mixin
 from topokit.errors import InputError
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.kinds import Cyclic, Kind
+from topokit.matrix.trace import blocks_of, union_of
 from topokit.network import Prediction
 from topokit.skew import DataDisagreement
 from topokit.spectral import DENSE_LIMIT, fiedler_value, is_symmetric
@@ -128,7 +128,7 @@ class Costs(Rates):
         circulant = self._plain and squared_symbols(self._cycle) is not None
         if circulant or (period == 1 and self.symmetric and self.nodes <= DENSE_LIMIT):
             return False
-        return worst * sum(W.nonzeros for W in self._cycle) / period * SIMULATED_DIM > MAX_SIMULATED_WORK
+        return worst * sum(W.nonzeros for W in blocks_of(self._cycle)) / period * SIMULATED_DIM > MAX_SIMULATED_WORK
 
     @property
     @figure(
@@ -152,12 +152,12 @@ class Costs(Rates):
     @cached_property
     def messages_per_period(self) -> int | None:
         """Number of point-to-point messages that all nodes send in one period."""
-        return sum(self._messages) if self._cycle else None
+        return int(self._counts.messages.sum()) if self._cycle else None
 
     @cached_property
     def messages_per_round(self) -> float:
         """Mean number of messages per round, over the period or over the first 100 random rounds."""
-        return float(np.mean(self._messages))
+        return float(self._counts.messages.mean())
 
     @cached_property
     def messages_per_node_and_round(self) -> float:
@@ -256,9 +256,7 @@ class Costs(Rates):
         n = self.nodes
         if n < 2 or not self._cycle or self.kind == "trees":
             return None
-        target = np.concatenate([W.target[W.weight != 0] for W in self._cycle]) % n
-        source = np.concatenate([W.source[W.weight != 0] for W in self._cycle]) % n
-        support = sparse.csr_array((np.ones(target.size), (target, source)), shape=(n, n))
+        support = union_of(self._cycle, n)
         return self._attempt("the Fiedler value", fiedler_value, sparse.csr_array(support + support.T))
 
     @property

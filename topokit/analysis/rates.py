@@ -26,7 +26,7 @@ from topokit.matrix import EPS, FloatArray, MixingMatrix
 from topokit.schedule.claims import KEPT_PROOFS
 from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, is_normal, period_product, spectrum
 from topokit.spectral.one_matrix import SYMMETRIC
-from topokit.spectral.periods import FEW_NODES, common_group
+from topokit.spectral.periods import FEW_NODES, common_group, is_small
 from topokit.spectral.products import LARGE, reversible_eigenvalues
 from topokit.weights.optimal.recheck import Optimality
 
@@ -60,8 +60,13 @@ class Rates(Structure):
     def _spectrum_of(self, W: MixingMatrix) -> Spectrum | None:
         return self._attempt("the spectrum of a round", spectrum, W) if self._plain else None
 
-    def _rates_of(self, W: MixingMatrix) -> RoundRates:
-        if self._plain and len(self._cycle) > LISTED and self.nodes <= FEW_NODES:
+    def _rates_of(self, t: int) -> RoundRates:
+        if not self._plain:
+            return None, None, None
+        if self.symmetric and self.nonnegative and self._counts.pairs[t] < 2 * (self.nodes - 1):
+            return 1.0, 0.0, 1.0  # too few links to connect the nodes
+        W = self._cycle[t]
+        if len(self._cycle) > LISTED and self.nodes <= FEW_NODES:
             return _dense_rates(W)
         found = self._spectrum_of(W)
         return (None, None, None) if found is None else (found.slem, found.gap, found.beta)
@@ -143,9 +148,9 @@ class Rates(Structure):
     @cached_property
     def rounds(self) -> tuple[RoundReport, ...]:
         """The metrics of each round of the period. Empty for random schedules."""
+        messages, _, max_in, max_out = (counts.tolist() for counts in self._counts)
         return tuple(
-            RoundReport(*self._rates_of(W), messages, int(flow.in_degree.max()), int(flow.out_degree.max()))
-            for W, messages, flow in zip(self._cycle, self._messages, self._flows, strict=False)
+            RoundReport(*self._rates_of(t), messages[t], max_in[t], max_out[t]) for t in range(len(self._cycle))
         )
 
     @property
@@ -255,7 +260,7 @@ class Rates(Structure):
             return rate
         if self.contraction is not None and not 1 / FACTOR < self.contraction < LARGE:
             return rate  # one period decides
-        if self.nodes > DENSE_LIMIT:
+        if not is_small(rounds):
             found = self._attempt("the contraction of several periods", sustained_contraction, rounds, FACTOR)
             if found is None or not found[1]:
                 self._note(LOWER_BOUND)

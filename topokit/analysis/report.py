@@ -273,14 +273,14 @@ def key_figures(r: Report) -> dict[str, str]:
 
 def _plain(value: Any) -> Any:
     """Convert to JSON values: fractions to text, tuples to lists, complex numbers to pairs, infinity to None."""
+    if isinstance(value, int | float):  # most values of a long period
+        return None if value in (inf, -inf) else value
     if is_dataclass(value) and not isinstance(value, type):
-        return _plain(asdict(value))
+        return {each.name: _plain(getattr(value, each.name)) for each in fields(value)}
     if isinstance(value, Mapping):
         return {key: _plain(inner) for key, inner in value.items()}
     if isinstance(value, (list, tuple)):
         return [_plain(inner) for inner in value]
     if isinstance(value, complex):
         return [value.real, value.imag]
-    if isinstance(value, Fraction):
-        return str(value)
-    return None if value in (inf, -inf) else value
+    return str(value) if isinstance(value, Fraction) else value

@@ -15,7 +15,7 @@ from topokit.analysis.report import Report
 from topokit.convergence import averaging
 from topokit.errors import InputError
 from topokit.graphs.edge_weights import warn_if_weighted
-from topokit.kinds import Kind
+from topokit.kinds import Cyclic, Kind
 from topokit.matrix import FloatArray
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
@@ -162,9 +162,9 @@ def _period(what: ScheduleLike, nodes: int | None, copies: int) -> tuple[Any, in
     if _are_weights(what):
         return what, copies
     schedule = as_schedule(what, nodes)
-    if schedule.period is None:
+    if not isinstance(schedule.rule, Cyclic):
         raise InputError(f"{schedule.name} has random rounds and no period; use topokit.analyze instead")
-    return schedule.rounds, schedule.copies
+    return schedule.rule.rounds, schedule.copies
 
 
 def _one_matrix(what: ScheduleLike, nodes: int | None) -> Any:

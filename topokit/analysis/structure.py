@@ -11,13 +11,12 @@ import numpy as np
 
 from topokit.analysis.figures import Column, figure
 from topokit.analysis.node_loss import NodeLoss
-from topokit.convergence.messages import DRAWN
+from topokit.convergence.messages import DRAWN, Counts, counts_by_round
 from topokit.errors import ConvergenceError, ScheduleError, count
 from topokit.kinds import Cyclic, Kind
 from topokit.kinds.failing import Failing
 from topokit.kinds.faults import EXPECTED, check_connected, first_fault
 from topokit.matrix import IntArray, MixingMatrix
-from topokit.matrix.traffic import Traffic
 from topokit.schedule.claims import averages, compute_claims
 from topokit.weights.optimal.recheck import Optimality
 
@@ -165,25 +164,21 @@ class Structure:
         return f"{self.copies} states per node" if self.copies > 1 else None
 
     @cached_property
-    def _flows(self) -> list[Traffic]:
+    def _counts(self) -> Counts:
         if self._random:
             lost = ", including those of failed links" if isinstance(self._rule, Failing) else ""
             self._note(f"peers and messages are counted in rounds 0 to {DRAWN - 1}{lost}")
-        return [self._rule.traffic(t) for t in range(self.period or DRAWN)]
-
-    @cached_property
-    def _messages(self) -> list[int]:
-        return [self._rule.messages(t) for t in range(self.period or DRAWN)]
+        return counts_by_round(self._rule)
 
     @cached_property
     def in_degree(self) -> Degree:
         """Number of peers that a node receives from. Random schedules are measured on their first 100 rounds."""
-        return Degree.of([flow.in_degree for flow in self._flows])
+        return Degree(int(self._counts.max_in_degree.max()), float(np.mean(self._counts.pairs / self.nodes)))
 
     @cached_property
     def out_degree(self) -> Degree:
         """Number of peers that a node sends to."""
-        return Degree.of([flow.out_degree for flow in self._flows])
+        return Degree(int(self._counts.max_out_degree.max()), self.in_degree.mean)
 
     @property
     @figure("peers per node", Column("max_degree", "degree", "degree", "out_degree.max"))

@@ -13,7 +13,7 @@ from typing import Any, Literal
 import numpy as np
 
 from topokit.convergence.consensus import consensus_distance, simulate_consensus, simulated_rounds, worst_case_rounds
-from topokit.convergence.proofs.exact import CirculantProducts, ExactProducts, exact_rounds
+from topokit.convergence.proofs.exact import CirculantProducts, ExactProducts, exact_rounds, refuted_column
 from topokit.convergence.proofs.numerical import (
     TOLERANCE,
     Contraction,
@@ -250,6 +250,8 @@ def _slowest_column(rounds: Sequence[MixingMatrix], copies: int) -> int:
 
 def _exact_witness(rounds: Sequence[MixingMatrix], copies: int, max_work: float | None) -> Witness | None:
     """Return an entry in which the exact product differs from J. Its value is a float if a fraction is too long."""
+    if copies == 1 and (refuted := refuted_column(rounds)) is not None:
+        return _float_witness(rounds, copies, refuted)
     products, period = ExactProducts(rounds, copies, max_work), range(len(rounds))
     column = products.wrong_column(period)
     if column is None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from itertools import count, cycle, islice
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -19,8 +20,9 @@ from topokit.errors import InputError
 from topokit.kinds import Cyclic, Kind, Teleport
 from topokit.kinds.rounding import given_rounds, repaired
 from topokit.matrix import FloatArray
+from topokit.matrix.trace import Trace, blocks_of
 from topokit.spectral import DENSE_LIMIT, centred, is_symmetric, iterative_norm, period_product, spectrum
-from topokit.spectral.periods import Rounds, squared_symbols
+from topokit.spectral.periods import Rounds, is_small, mixed, squared_symbols
 from topokit.spectral.products import sums_are_one
 
 SLACK = 1 + 1e-9  # tolerance for rounding errors when a norm is compared with its target
@@ -80,9 +82,16 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
         squares = np.array([[single.beta**2]])
     if squares is not None and squares.max() <= SLACK**2:
         return _by_modes(squares, np.max, limit)
-    if not all((matrix.weight >= 0).all() or spectrum(matrix).beta <= SLACK for matrix in rounds):
+    unsure = () if _is_nonnegative(rounds) else rounds
+    if not all((matrix.weight >= 0).all() or spectrum(matrix).beta <= SLACK for matrix in unsure):
         return _by_steps(rounds, limit)
-    return _by_squaring(rounds, limit) if nodes <= DENSE_LIMIT else _by_applying(rounds, limit)
+    if not is_small(rounds):
+        return _by_applying(rounds, limit)
+    return _by_squaring(rounds, np.eye(nodes), product_norm, limit)
+
+
+def _is_nonnegative(rounds: Rounds) -> bool:
+    return all((W.weight >= 0).all() for W in blocks_of(rounds))
 
 
 def simulate_consensus(
@@ -183,6 +192,8 @@ def simulated_rounds(
         if modes is not None and modes[0].max() <= SLACK**2:
             squares, shares = modes
             return _by_modes(squares, lambda left: (shares * left).sum(), limit)
+        if isinstance(kind.rounds, Trace) and is_small(kind.rounds) and _is_nonnegative(kind.rounds):
+            return _by_squaring(kind.rounds, X, np.linalg.norm, limit)
     for t, distance in enumerate(islice(_errors(kind, X), max(MAX_SIMULATED, 2 * (kind.period or 0)) + 1)):
         if distance <= limit:
             return t
@@ -255,28 +266,43 @@ def first_true(holds: Callable[[int], bool], most: int) -> int | None:
     return bisect_left(range(high), True, lo=high // 2 + 1, key=holds)
 
 
-def _by_squaring(rounds: Rounds, limit: float) -> int | None:
-    """Count the rounds until the error is at most `limit`, by squaring the period's product and then bisecting.
+def _by_squaring(rounds: Rounds, start: FloatArray, size: Callable[[FloatArray], Any], limit: float) -> int | None:
+    """Count the rounds until the error of `start` has a `size` of at most `limit`. No round may increase it."""
+    product = period_product(rounds) - 1 / len(start)
+    found = skip_while(lambda state: size(state) > limit, rounds, product, start - start.mean(axis=0))
+    return None if found is None else found[0] + 1
 
-    No round may increase the error.
+
+def skip_while(
+    holds: Callable[[FloatArray], bool], rounds: Rounds, product: FloatArray, state: FloatArray
+) -> tuple[int, FloatArray] | None:
+    """Mix a state as long as a condition holds, by squaring the period's `product` and then bisecting.
+
+    Return a number of rounds after which it holds, although it fails after the next, and the state at that time.
+    Return None if it never fails.
     """
-    nodes = rounds[0].nodes
-    powers = [period_product(rounds) - 1 / nodes]
-    while product_norm(powers[-1]) > limit:
-        if 1 << len(powers) > MAX_PERIODS:
+    powers = [product]
+    periods = 0
+    while holds(later := powers[-1] @ state):
+        state = later
+        periods += 1 << (len(powers) - 1)
+        if periods > MAX_PERIODS:
             return None
         powers.append(powers[-1] @ powers[-1])
-    state = np.eye(nodes) - 1 / nodes
-    periods = 0
-    for k in range(len(powers) - 2, -1, -1):
-        candidate = state @ powers[k]
-        if product_norm(candidate) > limit:
-            state, periods = candidate, periods + (1 << k)
-    for t, matrix in enumerate(rounds):
-        state = matrix @ state
-        if product_norm(state) <= limit:
-            return periods * len(rounds) + t + 1
-    return (periods + 1) * len(rounds)
+    for k in reversed(range(len(powers) - 1)):
+        if holds(later := powers[k] @ state):
+            state = later
+            periods += 1 << k
+    low = 0
+    high = len(rounds)
+    while high - low > 1:
+        middle = (low + high) // 2
+        if holds(later := mixed(rounds, state, low, middle)):
+            state = later
+            low = middle
+        else:
+            high = middle
+    return periods * len(rounds) + low, state
 
 
 def _by_applying(rounds: Rounds, limit: float) -> int | None:

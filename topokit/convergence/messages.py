@@ -6,12 +6,14 @@ Rankings, reports and tables all use these functions.
 from __future__ import annotations
 
 from math import ceil, log
+from typing import NamedTuple
 
 import numpy as np
 
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled, Trees
 from topokit.kinds.failing import Failing
-from topokit.matrix import FloatArray
+from topokit.matrix import FloatArray, IntArray
+from topokit.matrix.trace import Trace
 from topokit.matrix.traffic import traffic
 
 DRAWN = 100  # number of rounds that are sampled to measure a random schedule
@@ -20,6 +22,27 @@ DRAWN = 100  # number of rounds that are sampled to measure a random schedule
 def rounds_looked_at(kind: Kind) -> range:
     """Return the indices of the rounds that metrics are computed from: one period, or 100 rounds if they are random."""
     return range(kind.period or DRAWN)
+
+
+class Counts(NamedTuple):
+    """For each round: its messages, its pairs of sender and receiver, and the largest degrees of a node."""
+
+    messages: IntArray
+    pairs: IntArray
+    max_in_degree: IntArray
+    max_out_degree: IntArray
+
+
+def counts_by_round(kind: Kind) -> Counts:
+    """Count the messages and peers of the `rounds_looked_at`."""
+    if isinstance(kind, Cyclic) and isinstance(trace := kind.rounds, Trace):
+        firsts = trace.starts[:-1]
+        messages = np.add.reduceat(trace.whole.in_degree, firsts)
+        degrees = (trace.whole.in_degree, trace.whole.out_degree)
+        return Counts(messages, messages, *(np.maximum.reduceat(each, firsts) for each in degrees))
+    flows = ((kind.messages(t), kind.traffic(t)) for t in rounds_looked_at(kind))
+    rows = [(sent, flow.in_degree.sum(), flow.in_degree.max(), flow.out_degree.max()) for sent, flow in flows]
+    return Counts(*np.array(rows).T)
 
 
 def busiest_messages(kind: Kind, rounds: int) -> float:
@@ -31,6 +54,9 @@ def busiest_messages(kind: Kind, rounds: int) -> float:
     if not isinstance(kind, Cyclic):
         return rounds * float(_expected(kind).max())
     periods, rest = divmod(rounds, kind.period)
+    if isinstance(trace := kind.rounds, Trace):
+        repeats = periods + (trace.round_of_row < rest)
+        return int(np.bincount(trace.members, trace.whole.out_degree * repeats).max())
     sent = np.array([kind.sent(t) for t in range(kind.period)])
     return int((periods * sent.sum(axis=0) + sent[:rest].sum(axis=0)).max())
 
@@ -52,6 +78,8 @@ def _expected(kind: Kind) -> FloatArray:
 
 def most_messages(kind: Kind) -> int:
     """Return the maximum number of messages of a node in a round. Random schedules are measured on 100 rounds."""
+    if isinstance(kind, Cyclic) and isinstance(kind.rounds, Trace):
+        return int(kind.rounds.whole.out_degree.max())
     return max(int(kind.sent(t).max()) for t in rounds_looked_at(kind))
 
 

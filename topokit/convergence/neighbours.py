@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from math import ceil, log
 from typing import Any, Literal, TypeAlias
 
 import numpy as np
@@ -25,11 +26,12 @@ from topokit.convergence.expectation import expected_contraction, expected_squar
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import weighted_laplacian
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
-from topokit.kinds.faults import sum_fault
+from topokit.kinds.faults import first_fault, sum_fault
 from topokit.kinds.kind import HasRule
 from topokit.matrix import FloatArray, MatrixLike, MixingMatrix
+from topokit.matrix.trace import Trace
 from topokit.spectral import is_symmetric, spectrum
-from topokit.spectral.periods import squared_symbols
+from topokit.spectral.periods import is_small, squared_symbols
 
 __all__ = ["DECAY", "EffectiveNeighbours", "effective_neighbours", "neighbours_by_decay"]
 
@@ -197,6 +199,8 @@ def _excess(kind: Kind, decay: float) -> tuple[Method, float]:
     if isinstance(kind, Drawn) and kind.sampler.name != "shift-matching" and (factor := expected_contraction(kind)):
         # All node permutations (or all shifts) are equally likely, so E[W^T (I - J) W] is a multiple of I - J.
         return "closed form", (kind.nodes - 1) * factor.value / (1 - decay * factor.value)
+    if isinstance(kind, Cyclic) and isinstance(kind.rounds, Trace) and _forgets_soon(kind.rounds, decay):
+        return "Lyapunov", _by_contacts(kind.rounds, decay)
     rounds = _expected_rounds(kind)
     if kind.nodes > (most := MAX_SIMULATED if rounds is None else MAX_EXACT):
         raise ConvergenceError(
@@ -308,6 +312,34 @@ def _by_covariance(rounds: Sequence[Round], nodes: int, decay: float) -> float:
     return total / len(rounds)
 
 
+def _forgets_soon(trace: Trace, decay: float) -> bool:
+    """Return whether `_by_contacts` applies: the noise of a few periods determines the covariance."""
+    is_short = decay > ROUNDING > decay ** (20 * len(trace))
+    return is_short and is_small(trace) and first_fault(trace, "nonnegative") is None
+
+
+def _by_contacts(trace: Trace, decay: float) -> float:
+    """Return the excess variance of a trace, by changing only the rows and columns of the nodes that meet."""
+    covariance = np.zeros((trace.nodes, trace.nodes))
+    diagonal = covariance.ravel()[:: trace.nodes + 1]
+    noise = 1.0  # new noise grows instead of old noise decaying, which would change all entries
+    total = 0.0
+    for t in range(-ceil(log(ROUNDING, decay)), len(trace)):
+        noise /= decay
+        diagonal += noise
+        members, weights = trace.steps[t % len(trace)]
+        rows = weights.dot(covariance.take(members, 0))
+        rows[:, members] = weights.dot(rows.take(members, 1).T)
+        covariance[members] = rows
+        covariance[:, members] = rows.T
+        if t >= 0:
+            total += diagonal.sum() / noise
+        if noise > 1e100:
+            covariance /= noise
+            noise = 1.0
+    return float(total / len(trace) - 1 / (1 - decay))
+
+
 def _expected_rounds(kind: Kind) -> list[Round] | None:
     """Return the map X -> E[W X W^T] for each round of a period, or for one random round.
 
@@ -342,6 +374,8 @@ def _of_pairs(kind: Pairwise) -> Round:
 
 
 def _require_rows(rounds: Sequence[MixingMatrix]) -> None:
+    if isinstance(rounds, Trace) and not any(sum_fault(W, "row") for W in rounds.blocks):
+        return
     for t, W in enumerate(rounds):
         if (fault := sum_fault(W, "row")) is not None:
             raise InputError(f"row {fault[0]} of round {t} sums to {float(fault[1]):.12g}; expected 1")

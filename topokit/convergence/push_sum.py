@@ -2,29 +2,31 @@
 
 from __future__ import annotations
 
-from itertools import cycle, islice
 from math import exp
 from typing import Any
 
 import numpy as np
 from scipy.sparse.linalg import ArpackError, LinearOperator, eigs
 
-from topokit.convergence.consensus import MAX_APPLIED, SLACK
+from topokit.convergence.consensus import MAX_APPLIED, SLACK, skip_while
 from topokit.convergence.proofs.numerical import error_vanishes
 from topokit.errors import ConvergenceError
 from topokit.matrix import FloatArray
+from topokit.matrix.trace import Trace, blocks_of
 from topokit.spectral import DENSE_LIMIT, period_product
-from topokit.spectral.periods import Rounds, transposed_rounds
+from topokit.spectral.periods import Rounds, is_small, mixed, transposed_rounds
 from topokit.spectral.products import error_matrix, error_operator, log_of, scaled_errors
 
 MAX_WORK = 3e9  # limit on the multiplications of the search for the worst case, which then takes seconds
+OVERHEAD = 10_000  # fixed cost of a round, in multiplications
+TINY = 1e-290  # a smaller push-sum weight has lost digits
 BASIS = 40  # number of vectors that the iterative eigensolver keeps
 AGREEMENT = 1e-3  # two computations of an eigenvalue must agree to this fraction of the gap
 
 
 def dense_product(rounds: Rounds) -> FloatArray:
     """Return the product of a period, or raise `ConvergenceError` if it is too large."""
-    if rounds[0].nodes > DENSE_LIMIT:
+    if not is_small(rounds):
         raise ConvergenceError(f"it is computed for at most {DENSE_LIMIT:,} nodes")
     return period_product(rounds)
 
@@ -48,15 +50,15 @@ def asymptotic_rate(rounds: Rounds) -> float:
 def _rate(rounds: Rounds) -> float:
     """Return |lambda_2| ** (1 / period), which is exactly 0 if the product has rank 1."""
     nodes = rounds[0].nodes
-    if not all(W.is_exact for W in rounds) and error_vanishes(rounds):
+    if not all(W.is_exact for W in blocks_of(rounds)) and error_vanishes(rounds):
         return 0.0
     start = np.random.default_rng(0).standard_normal(nodes)
-    error = error_matrix(rounds) if nodes <= DENSE_LIMIT else scaled_errors(rounds, start)
+    error = error_matrix(rounds) if is_small(rounds) else scaled_errors(rounds, start)
     if not error.accurate:
         if error_vanishes(rounds):
             return 0.0
         raise ConvergenceError("the product of the period is lost in rounding errors")
-    values = np.linalg.eigvals(error.values) if nodes <= DENSE_LIMIT else _largest(rounds, error.log_scale, start)
+    values = np.linalg.eigvals(error.values) if is_small(rounds) else _largest(rounds, error.log_scale, start)
     return exp((error.log_scale + log_of(float(np.abs(values).max()))) / len(rounds))
 
 
@@ -78,13 +80,21 @@ def rounds_to_agree(rounds: Rounds, factor: float, *, push_sum: bool) -> int | N
     With the product P of the rounds so far, the error of push-sum is diag(P 1)^-1 P - J. If only rows sum to 1, nodes
     agree on a weighted mean, and the error is their distance from each other, P - J P.
     """
-    nodes, limit = len(dense_product(rounds)), SLACK / factor
-    steps = min(
-        max(MAX_APPLIED, 2 * len(rounds)), int(MAX_WORK / nodes / (max(W.nonzeros for W in rounds) + 4 * nodes))
-    )
-    product, probe = np.eye(nodes), np.random.default_rng(0).standard_normal(nodes)
-    for t, W in enumerate(islice(cycle(rounds), steps), 1):
-        product = W @ product
+    period = dense_product(rounds)
+    nodes = len(period)
+    limit = SLACK / factor
+    t = 0
+    product = np.eye(nodes)
+    probe = np.random.default_rng(0).standard_normal(nodes)
+    entries = nodes if isinstance(rounds, Trace) else max(W.nonzeros for W in rounds)
+    steps = min(max(MAX_APPLIED, 2 * len(rounds)), int(MAX_WORK / nodes / (entries + 4 * nodes)))
+    if isinstance(rounds, Trace):
+        if (found := skip_while(lambda later: _spread(later) > limit, rounds, period, product)) is None:
+            return None
+        t, product = found
+        steps = max(steps, int(MAX_WORK / (nodes**2 + OVERHEAD)))
+    for done in range(t, t + steps):
+        product = mixed(rounds, product, done % len(rounds), done % len(rounds) + 1)
         weights = product.sum(axis=1, keepdims=True)
         if not weights.all():
             continue
@@ -93,5 +103,16 @@ def rounds_to_agree(rounds: Rounds, factor: float, *, push_sum: bool) -> int | N
         probe = error.T @ (error @ probe)
         probe /= np.linalg.norm(probe) or 1.0
         if np.linalg.norm(error @ probe) <= limit and np.linalg.norm(error, 2) <= limit:
-            return t
+            return done + 1
     return None
+
+
+def _spread(product: FloatArray) -> float:
+    """Return a lower bound on the error of a product, and on the errors of all earlier rounds.
+
+    The error can grow, but the largest distance between two nodes cannot, and it is at most sqrt(2) times the error.
+    """
+    weights = product.sum(axis=1)
+    rows = product[weights > TINY] / weights[weights > TINY, None]
+    farthest = rows[np.linalg.norm(rows - rows[0], axis=1).argmax()]
+    return float(np.linalg.norm(rows - farthest, axis=1).max() / np.sqrt(2))

@@ -186,7 +186,7 @@ def _of_norm(kind: Cyclic, contraction: float) -> MixingTime:
         periods *= 2
         if periods > MAX_PERIODS or contraction >= LARGE:
             return MixingTime(inf, kind.period, 0.0, f"no contraction in {count(periods // 2, 'period')}")
-        left = run_contraction(rounds * periods, max_work=MAX_WORK)
+        left = run_contraction(list(rounds) * periods, max_work=MAX_WORK)
         if left is None:
             raise ConvergenceError(
                 f"the effective mixing time is unknown: with {kind.nodes} nodes, the contraction over {periods} "

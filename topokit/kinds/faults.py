@@ -11,12 +11,12 @@ from fractions import Fraction
 from typing import Any
 
 import numpy as np
-from scipy import sparse
 
 from topokit.errors import GraphError, ScheduleError
 from topokit.graphs.messages import require_connected
 from topokit.kinds import Mixing
 from topokit.matrix import MixingMatrix
+from topokit.matrix.trace import Trace, union_of
 
 TOLERANCE = 1e-12
 SMALL = 2000  # below this many entries, the fixed costs of SciPy and np.unique dominate
@@ -129,18 +129,16 @@ def first_fault(rounds: Sequence[MixingMatrix], what: str) -> str | None:
 
     `what` is "symmetric", "doubly_stochastic" or "nonnegative".
     """
+    if isinstance(rounds, Trace) and not any(map(PROPERTIES[what], rounds.blocks)):
+        return None
     found = (f"in round {t} {fault}" for t, W in enumerate(rounds) if (fault := PROPERTIES[what](W)) is not None)
     return next(found, None)
 
 
 def check_connected(rounds: Sequence[MixingMatrix], copies: int = 1) -> None:
     """Raise `ScheduleError` if some node's value can never reach another node, however often the rounds repeat."""
-    nodes = rounds[0].nodes // copies
-    source = np.concatenate([W.source[W.weight != 0] % nodes for W in rounds])
-    target = np.concatenate([W.target[W.weight != 0] % nodes for W in rounds])
-    sends = sparse.csr_array((np.ones(target.size), (source, target)), shape=(nodes, nodes))
     try:
-        require_connected(sends)
+        require_connected(union_of(rounds, rounds[0].nodes // copies))
     except GraphError as error:
         over = "" if len(rounds) == 1 else f" in any of the {len(rounds)} rounds"
         raise ScheduleError(f"{error}{over}") from None

@@ -20,6 +20,7 @@ from scipy.sparse.linalg import cg
 from topokit.kinds.faults import mixing_fault
 from topokit.kinds.kind import Mixing, is_matrix, rounds_of
 from topokit.matrix import MixingMatrix
+from topokit.matrix.trace import Trace
 
 SUM_ERROR = 2e-3  # the largest error of a sum that counts as rounding: enough for three decimals in a sparse row
 ENTRY_ERROR = 5e-5  # the error of four decimals, which long rows may have in each entry
@@ -69,14 +70,18 @@ def given_rounds(
     rounds: Any,
     change: Callable[[MixingMatrix, Mixing], MixingMatrix] = unrounded,
     mixing: Mixing = "doubly-stochastic",
-) -> list[MixingMatrix]:
+) -> Sequence[MixingMatrix]:
     """Convert one matrix or several to rounds, and apply `change` to the arrays. A `MixingMatrix` is used as it is."""
+    if isinstance(rounds, Trace):
+        return rounds
     given = [rounds] if is_matrix(rounds) else list(rounds)
     return [W if W is raw else change(W, mixing) for raw, W in zip(given, rounds_of(given), strict=True)]
 
 
 def notes_on_rounding(rounds: Sequence[MixingMatrix]) -> list[str]:
     """Return the notes of the first few rounds that were changed."""
+    if isinstance(rounds, Trace):
+        return []
     notes = [W.note if len(rounds) == 1 else f"round {t}: {W.note}" for t, W in enumerate(rounds) if W.note]
     return notes if len(notes) <= 3 else [*notes[:2], f"{len(notes) - 2} more rounds were changed in these ways"]
 

@@ -24,6 +24,7 @@ from topokit.kinds.kind import (
 )
 from topokit.kinds.samplers import SAMPLERS
 from topokit.matrix import MatrixLike, MixingMatrix
+from topokit.matrix.trace import Trace
 
 
 class Cyclic(Kind):
@@ -48,7 +49,7 @@ class Cyclic(Kind):
     name: ClassVar[str] = "cyclic"
 
     def __init__(self, rounds: Iterable[MatrixLike], *, copies: int = 1, mixing: Mixing = "doubly-stochastic") -> None:
-        self.rounds = rounds_of(rounds)
+        self.rounds: Sequence[MixingMatrix] = rounds if isinstance(rounds, Trace) else rounds_of(rounds)
         self.copies, self.mixing = copies, mixing
         if copies not in (1, 2):
             raise ScheduleError(f"copies is {copies}; expected 1 or 2")

@@ -18,6 +18,7 @@ from topokit.kinds import Cyclic, Drawn, Kind, Pairwise, Sampled, Teleport
 from topokit.kinds.failing import Failing
 from topokit.kinds.faults import EXPECTED, first_fault
 from topokit.matrix import MixingMatrix
+from topokit.matrix.trace import Trace
 from topokit.spectral.periods import squared_symbols
 
 TOLERANCE = 1e-9  # tolerance on numeric claims: absolute up to 1, and relative above 1
@@ -174,7 +175,8 @@ def _proof(kind: Cyclic) -> AveragingProof | None:
         proof = prove_exact_averaging(kind.rounds, copies=kind.copies, max_work=MAX_PROOF_WORK)
     except ConvergenceError:
         return None
-    if kind.period > LONG and proof.norm is not None and proof.norm.accurate:
+    is_long = kind.period > LONG or isinstance(kind.rounds, Trace)
+    if is_long and proof.norm is not None and proof.norm.accurate:
         KEPT_PROOFS[kind] = proof
     return proof
 

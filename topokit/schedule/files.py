@@ -10,9 +10,11 @@ import gzip
 import hashlib
 import json
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from fractions import Fraction
+from itertools import pairwise
 from pathlib import Path
+from sys import intern
 from typing import Any
 
 import numpy as np
@@ -24,6 +26,7 @@ from topokit.kinds.failing import Failing
 from topokit.kinds.kind import FIELDS, round_content, round_definition
 from topokit.matrix import MixingMatrix
 from topokit.matrix.null_filter import NullFilter
+from topokit.matrix.trace import Trace
 from topokit.schedule.binary import Content, Stored, decode, encode
 from topokit.schedule.formats import (
     CyclicFile,
@@ -183,6 +186,38 @@ def hash_of(content: Content) -> str:
     for piece in canonical_text(content):
         digest.update(piece.encode("ascii"))
     return f"sha256:{digest.hexdigest()}"
+
+
+def hash_of_trace(trace: Trace, mixing: str) -> str:
+    """Return the hash that `hash_of` gives for the rounds of a trace, without building their matrices."""
+    names = [str(node) for node in range(trace.nodes)]
+    source, target = (
+        _texts_of_trace(trace, [names[node] for node in trace.members[rows].tolist()], lambda _: names)
+        for rows in (trace.whole.source, trace.whole.target)
+    )
+    weights = [
+        intern(text) for W in trace.blocks for text in _dumped(FIELDS["weight"](W, slice(None)))[1:-1].split(",")
+    ]
+    weight = _texts_of_trace(trace, weights, lambda text: ['"1"' if text[0] == '"' else "1.0"] * trace.nodes)
+    fields = {"kind": Cyclic.name, "nodes": trace.nodes, "copies": 1, "mixing": mixing, "rounds": [ARRAY]}
+    before, after = _dumped(fields).split(_dumped(ARRAY))
+    digest = hashlib.sha256()
+    for texts in zip(source, target, weight, strict=True):
+        digest.update('{}{{"source":[{}],"target":[{}],"weight":[{}]}}'.format(before, *texts).encode())
+        before = ","
+    digest.update(after.encode())
+    return f"sha256:{digest.hexdigest()}"
+
+
+def _texts_of_trace(trace: Trace, entries: list[str], identity: Callable[[str], list[str]]) -> Iterator[str]:
+    """Yield one array of each round as text. `identity` gives that of a silent round, in the notation of an entry."""
+    pointers = trace.whole.target.searchsorted(np.arange(len(trace.members) + 1)).tolist()
+    members = trace.members.tolist()
+    for first, stop in pairwise(trace.starts.tolist()):
+        texts = identity(entries[pointers[first]]).copy()
+        for row in range(stop - 1, first - 1, -1):  # backwards, so that earlier nodes keep their positions
+            texts[members[row] : members[row] + 1] = entries[pointers[row] : pointers[row + 1]]
+        yield ",".join(texts)
 
 
 def canonical_text(content: Content) -> Iterator[str]:

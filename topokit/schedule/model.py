@@ -6,7 +6,7 @@ Everything that designs a topology produces a `Schedule`, everything that analys
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
@@ -26,8 +26,9 @@ from topokit.kinds.faults import check_connected, mixing_fault
 from topokit.kinds.kind import Encoder, round_content
 from topokit.kinds.rounding import given_rounds, notes_on_rounding, repaired
 from topokit.matrix import MatrixLike, MixingMatrix
+from topokit.matrix.trace import Trace, blocks_of
 from topokit.schedule.claims import Claims, check_claims, compute_claims
-from topokit.schedule.files import from_bytes, from_text, hash_of, to_text, write
+from topokit.schedule.files import from_bytes, from_text, hash_of, hash_of_trace, to_text, write
 from topokit.schedule.formats import ScheduleFile
 
 
@@ -79,11 +80,15 @@ class Schedule:
     unchecked: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        labels = self.labels
+        if self.labels is None or not isinstance(self.rule, Cyclic):
+            return
+        rounds = self.rule.rounds
+        parts: Sequence[Any] = [rounds] if isinstance(rounds, Trace) else rounds
         # Rounds that already have the labels are not copied, so that they keep what was computed for them.
-        if labels is not None and isinstance(self.rule, Cyclic) and any(W.labels != labels for W in self.rule.rounds):
+        if any(part.labels != self.labels for part in parts):
+            parts = tuple(replace(part, labels=self.labels) for part in parts)
             labelled = copy(self.rule)
-            labelled.rounds = tuple(replace(W, labels=labels) for W in self.rule.rounds)
+            labelled.rounds = parts[0] if isinstance(rounds, Trace) else parts
             object.__setattr__(self, "rule", labelled)
 
     def __eq__(self, other: object) -> bool:
@@ -123,9 +128,9 @@ class Schedule:
         1.0
         """
         places = None if placement is None else tuple(placement)
-        schedule = cls(rule, _plain(provenance or {}), placement=places)
-        rule = schedule.rule  # labelled rounds are copies, and an analysis reuses what the checks compute for them
         _check_sums(rule)
+        schedule = cls(_in_fastest_form(rule), _plain(provenance or {}), placement=places)
+        rule = schedule.rule  # labelled rounds are copies, and an analysis reuses what the checks compute for them
         # Nodes that never communicate are a usual baseline. Any other disconnected schedule is a mistake.
         if _communicates(rule) and (connections := rule.connections()) is not None:
             check_connected(connections, rule.copies)
@@ -250,7 +255,7 @@ class Schedule:
         """Whether any node ever sends a message."""
         return _communicates(self.rule)
 
-    @property
+    @cached_property
     def rounds(self) -> tuple[MixingMatrix, ...]:
         """The rounds of one period. Raises `ScheduleError` for random schedules."""
         if not isinstance(self.rule, Cyclic):
@@ -258,7 +263,7 @@ class Schedule:
                 f"{self.name} has random rounds ({self.kind}) and no period; specify the rounds, for instance "
                 "rounds 0 to 99"
             )
-        return self.rule.rounds
+        return tuple(self.rule.rounds)
 
     @property
     def trees(self) -> tuple[Tree, ...] | None:
@@ -349,6 +354,8 @@ class Schedule:
         SHA-256 over the JSON text of ``kind``, ``nodes`` and the fields specific to the kind, with sorted keys and
         without spaces, in ASCII.
         """
+        if isinstance(self.rule, Cyclic) and isinstance(self.rule.rounds, Trace):
+            return hash_of_trace(self.rule.rounds, self.mixing)
         return hash_of(lambda encode: {"kind": self.kind, "nodes": self.nodes, **self.rule.content(encode)})
 
     def has_hash(self, stored: str | None) -> bool:
@@ -368,17 +375,32 @@ class Schedule:
         return any(stored == hash_of(each.content) for each in (self, by_first))
 
 
+def _in_fastest_form(rule: Kind) -> Kind:
+    """Store a period as a `Trace` if that pays, and otherwise as separate matrices."""
+    if type(rule) is not Cyclic or rule.copies > 1 or rule.period == 1:
+        return rule
+    blocks = blocks_of(rule.rounds)
+    messages = sum(int(np.count_nonzero(W.target != W.source)) for W in blocks)
+    pays = Trace.pays(rule.nodes, rule.period, messages) and all(W.filter is None for W in blocks)
+    if pays == isinstance(rule.rounds, Trace):
+        return rule
+    return Cyclic(Trace.of(rule.rounds) if pays else tuple(rule.rounds), mixing=rule.mixing)
+
+
 def _communicates(rule: Kind) -> bool:
     if isinstance(rule, Failing):
         rule = rule.base
-    return type(rule) is not Cyclic or any(W.messages for W in rule.rounds)
+    return type(rule) is not Cyclic or any(W.messages for W in blocks_of(rule.rounds))
 
 
 def _check_sums(rule: Kind) -> None:
     """Check the row and column sums of stored rounds. Generated rounds are correct by construction."""
     if isinstance(rule, Failing):
         rule = rule.base
-    for t, W in enumerate(rule.rounds if isinstance(rule, Cyclic | Sampled) else ()):
+    rounds = rule.rounds if isinstance(rule, Cyclic | Sampled) else ()
+    if isinstance(rounds, Trace) and not any(mixing_fault(W, rule.mixing) for W in rounds.blocks):
+        return
+    for t, W in enumerate(rounds):
         if (fault := mixing_fault(W, rule.mixing, rule.copies)) is not None:
             raise ScheduleError(f"round {t}: {fault}")
     for k, team in enumerate(rule.teams if isinstance(rule, Teleport) else ()):

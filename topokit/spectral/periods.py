@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import cache, reduce
 from operator import add
+from typing import Any
 
 import numpy as np
 from scipy.sparse.linalg import ArpackError, LinearOperator, eigsh
@@ -12,8 +13,10 @@ from scipy.sparse.linalg import ArpackError, LinearOperator, eigsh
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import as_csr
 from topokit.matrix import FloatArray, MixingMatrix
+from topokit.matrix.trace import Trace
 from topokit.spectral.groups import group_shape
 from topokit.spectral.lanczos import Apply
+from topokit.spectral.one_matrix import DENSE_LIMIT
 
 PRODUCT_LIMIT = 2000  # default limit on the nodes for which a period's product is formed as a dense matrix
 FEW_NODES = 128  # up to this size, a dense matrix costs less than the overhead of a sparse one
@@ -45,20 +48,30 @@ def period_product(rounds: Rounds, *, limit: int = PRODUCT_LIMIT) -> FloatArray:
             f"multiplying the rounds of the period gives a dense {nodes} x {nodes} matrix, which may need much "
             f"memory; pass limit={nodes} to compute it anyway"
         )
+    if isinstance(rounds, Trace):
+        with np.errstate(over="ignore", invalid="ignore"):
+            return rounds.product.copy()
     return mixed(rounds[1:], rounds[0].to_dense())
 
 
-def mixed(rounds: Rounds, state: FloatArray) -> FloatArray:
-    """Multiply `state` from the left by the mixing matrix of each round in turn, and return the result."""
+def is_small(rounds: Rounds) -> bool:
+    """Return whether a dense product is faster than iterations, each of which would pass through all rounds."""
+    return rounds[0].nodes <= (PRODUCT_LIMIT if isinstance(rounds, Trace) else DENSE_LIMIT)
+
+
+def mixed(rounds: Rounds, state: FloatArray, start: int = 0, stop: int | None = None) -> FloatArray:
+    """Multiply `state` from the left by the mixing matrix of each round in ``rounds[start:stop]`` in turn."""
     with np.errstate(over="ignore", invalid="ignore"):  # callers check the size of the result
-        for W in rounds:
+        if isinstance(rounds, Trace):
+            return rounds.operator(start, stop) @ state
+        for W in rounds[start:stop]:
             state = W.operator @ state
     return state
 
 
-def transposed_rounds(rounds: Rounds) -> list[MixingMatrix]:
+def transposed_rounds(rounds: Rounds) -> Rounds:
     """Return the rounds whose product is the transpose of the product of `rounds`."""
-    return [W.transposed() for W in reversed(rounds)]
+    return rounds.transposed() if isinstance(rounds, Trace) else [W.transposed() for W in reversed(rounds)]
 
 
 def squared_symbols(rounds: Rounds) -> FloatArray | None:
@@ -98,6 +111,8 @@ def require_rounds(rounds: Rounds) -> int:
     """Check that there is at least one round and that all rounds have the same size. Return the number of nodes."""
     if not rounds:
         raise InputError("a period needs at least one round")
+    if isinstance(rounds, Trace):
+        return rounds.nodes
     nodes = rounds[0].nodes
     for t, matrix in enumerate(rounds):
         if matrix.nodes != nodes:
@@ -113,7 +128,10 @@ def centred(rounds: Rounds, copies: int = 1) -> tuple[Apply, Apply]:
     With two copies, the operator is the first block row of the product minus [J, 0].
     """
     nodes = rounds[0].nodes // copies
-    backward = cache(lambda: [W.operator.T for W in reversed(rounds)])  # many callers need no transpose
+
+    @cache  # many callers need no transpose
+    def backward() -> list[Any]:
+        return [rounds.transposed().operator()] if isinstance(rounds, Trace) else [W.operator.T for W in rounds[::-1]]
 
     def apply(x: FloatArray) -> FloatArray:
         return np.asarray(mixed(rounds, x)[:nodes] - x[:nodes].mean(axis=0))

@@ -16,6 +16,7 @@ import numpy as np
 from scipy.sparse.csgraph import breadth_first_order
 
 from topokit.matrix import EPS, FloatArray
+from topokit.matrix.trace import blocks_of, operators_of
 from topokit.spectral.lanczos import Apply
 from topokit.spectral.one_matrix import SUMS, is_normal, is_symmetric
 from topokit.spectral.periods import PRODUCT_LIMIT, Rounds, common_group, period_product
@@ -48,7 +49,7 @@ def bounded_exp(logarithm: float) -> float:
 
 def sums_are_one(rounds: Rounds, *, columns: bool = True) -> bool:
     """Return whether all rows, and by default all columns, sum to 1 up to rounding."""
-    return all((max(W.sum_errors) if columns else W.sum_errors[0]) <= SUMS for W in rounds)
+    return all((max(W.sum_errors) if columns else W.sum_errors[0]) <= SUMS for W in blocks_of(rounds))
 
 
 def rescaled(values: FloatArray, log_scale: float = 0.0) -> Scaled:
@@ -67,9 +68,9 @@ def scaled_errors(rounds: Rounds, start: FloatArray) -> Scaled:
     """
     random = np.random.default_rng(0)
     state = rescaled(np.column_stack((start, np.zeros(len(start)))))
-    for W in rounds:
-        values = W.operator @ state.values
-        values[:, -1] += random.normal(0, EPS, W.nodes)
+    for operator in operators_of(rounds):
+        values = operator @ state.values
+        values[:, -1] += random.normal(0, EPS, len(values))
         state = rescaled(values, state.log_scale)
     accurate = bool(np.linalg.norm(state.values[:, -1]) < ACCURACY)
     return Scaled(state.values[:, :-1], state.log_scale, accurate)
@@ -80,8 +81,8 @@ def error_operator(rounds: Rounds, log_scale: float) -> Apply:
 
     def apply(x: FloatArray) -> FloatArray:
         state = rescaled(x)
-        for W in rounds:
-            state = rescaled(W.operator @ state.values, state.log_scale)
+        for operator in operators_of(rounds):
+            state = rescaled(operator @ state.values, state.log_scale)
         return state.values * bounded_exp(state.log_scale - log_scale)
 
     return apply
@@ -130,7 +131,8 @@ def exact_error(rounds: Rounds, *, copies: int = 1, centre: bool = True, max_wor
 
 def _integer_rounds(rounds: Rounds, max_work: float) -> list[tuple[Any, int]] | None:
     """Return each round's numerators and common denominator; None if mixing one column would exceed `max_work`."""
-    if INTEGER_OVERHEAD * sum(W.nonzeros for W in rounds) > max_work:
+    entries = max(len(rounds) * rounds[0].nodes, sum(W.nonzeros for W in blocks_of(rounds)))
+    if INTEGER_OVERHEAD * entries > max_work:
         return None
     factors, bits = [], INTEGER_OVERHEAD
     for W in rounds:
@@ -176,7 +178,7 @@ def _period_error(rounds: Rounds) -> Scaled:
     if SMALL < np.abs(plain).max() < LARGE:
         return Scaled(plain, 0.0)
     # Exact arithmetic on floats would show the rounding of the weights as a spectrum.
-    error = error_matrix(rounds, EXACT_WORK / 10 if all(W.is_exact for W in rounds) else 0)
+    error = error_matrix(rounds, EXACT_WORK / 10 if all(W.is_exact for W in blocks_of(rounds)) else 0)
     return error if error.accurate else Scaled(np.zeros_like(plain), error.log_scale - log(RESOLUTION), False)
 
 

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import pairwise
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
 from topokit.errors import GraphError, located
 from topokit.graphs.links import Edges
 from topokit.graphs.messages import Messages
-from topokit.matrix import MixingMatrix
+from topokit.matrix import IntArray, MixingMatrix
+from topokit.matrix.trace import Trace, member_rows
 from topokit.registry import WEIGHTS
 from topokit.sizes import TRACE_NODES
 from topokit.weights.given import matrix_of_edges
 
 LOCAL = ("metropolis-hastings", "metropolis-boyd", "neighbour-mean", "push-sum")  # only an edge's ends set its weight
 RULES = (*LOCAL, "max-degree", "max-degree-plus-one", "uniform", "balanced", "given")  # these need no connected graph
-BATCH = 100  # the rounds that get their weights at once
+BATCH = 1000  # the rounds that get their weights at once
 
 
-def weighted_rounds(nodes: int, rounds: Sequence[Edges], rule: str, *, directed: bool) -> list[MixingMatrix]:
+def weighted_rounds(nodes: int, rounds: Sequence[Edges], rule: str, *, directed: bool) -> Sequence[MixingMatrix]:
     """Apply a rule to the edges of each round.
 
     Examples
@@ -31,41 +31,43 @@ def weighted_rounds(nodes: int, rounds: Sequence[Edges], rule: str, *, directed:
     if rule not in RULES:
         raise GraphError(f"{rule} weights need one fixed graph; for several rounds, use {', '.join(RULES)} or fmmc")
     TRACE_NODES.check(nodes * len(rounds))
-    matrices: list[MixingMatrix] = []
-    for first in range(0, len(rounds), BATCH):
-        batch = rounds[first : first + BATCH]
-        if rule in LOCAL and (together := _side_by_side(nodes, batch, rule, directed)):
-            matrices += together
-            continue
-        for t, edges in enumerate(batch, first):
-            with located(f"round {t}", GraphError):
-                if rule == "given":
-                    matrices.append(matrix_of_edges(nodes, edges, directed))
-                else:
-                    matrices.append(WEIGHTS[rule].build(_messages(nodes, edges, directed)))
+    if rule in LOCAL:
+        batches = (rounds[first : first + BATCH] for first in range(0, len(rounds), BATCH))
+        parts = (part for batch in batches for part in _side_by_side(nodes, batch, rule, directed))
+        return Trace.of_blocks(nodes, *zip(*parts, strict=True))
+    matrices = []
+    for t, edges in enumerate(rounds):
+        with located(f"round {t}", GraphError):
+            if rule == "given":
+                matrices.append(matrix_of_edges(nodes, edges, directed))
+            else:
+                matrices.append(WEIGHTS[rule].build(_messages(nodes, [edges], directed)))
     return matrices
 
 
-def _side_by_side(nodes: int, rounds: Sequence[Edges], rule: str, directed: bool) -> list[MixingMatrix]:
-    """Weight rounds as the disjoint parts of one graph, which saves the fixed cost of each small matrix.
+def _side_by_side(
+    nodes: int, rounds: Sequence[Edges], rule: str, directed: bool
+) -> Iterator[tuple[MixingMatrix, IntArray]]:
+    """Weight rounds as the disjoint parts of one graph without idle nodes. Yield the matrix and its `member_rows`.
 
-    Return nothing if one round has no exact weights, so that the others can still get theirs.
+    If a round has no exact weights, the rounds are split, so that the others still get theirs.
     """
-    shifted = [(t * nodes + u, t * nodes + v, None) for t, edges in enumerate(rounds) for u, v, _ in edges]
-    W = WEIGHTS[rule].build(_messages(nodes * len(rounds), shifted, directed))
-    if W.numerator is None or W.denominator is None:
-        return []
-    starts = np.searchsorted(W.target, nodes * np.arange(len(rounds) + 1))
-    target, source = W.target % nodes, W.source % nodes
-    target.flags.writeable = source.flags.writeable = False
-    parts = (slice(start, end) for start, end in pairwise(starts))
-    return [MixingMatrix(nodes, target[k], source[k], W.weight[k], W.numerator[k], W.denominator[k]) for k in parts]
+    _, target, source, _ = _messages(nodes, rounds, directed)
+    rows = member_rows(nodes, len(rounds), target, source)
+    W = WEIGHTS[rule].build(Messages(len(rows), rows.searchsorted(target), rows.searchsorted(source), directed))
+    if W.is_exact or len(rounds) == 1:
+        yield W, rows
+    else:
+        yield from _side_by_side(nodes, rounds[: len(rounds) // 2], rule, directed)
+        yield from _side_by_side(nodes, rounds[len(rounds) // 2 :], rule, directed)
 
 
-def _messages(nodes: int, edges: Edges, directed: bool) -> Messages:
-    """Return the messages of a round, without duplicates and self-loops."""
-    pairs = {u * nodes + v for u, v, _ in edges if u != v}
+def _messages(nodes: int, rounds: Sequence[Edges], directed: bool) -> Messages:
+    """Return the messages without duplicates and self-loops. Node u of round t has the number t * nodes + u."""
+    size = nodes * len(rounds)
+    keys = [(t * nodes + u) * size + t * nodes + v for t, edges in enumerate(rounds) for u, v, _ in edges if u != v]
+    pairs = np.array(keys, dtype=np.int64)
     if not directed:
-        pairs |= {v * nodes + u for u, v, _ in edges if u != v}
-    source, target = np.divmod(np.array(sorted(pairs), dtype=np.int64), nodes)
-    return Messages(nodes, target, source, directed)
+        pairs = np.concatenate((pairs, pairs % size * size + pairs // size))
+    source, target = np.divmod(np.unique(pairs), size)
+    return Messages(size, target, source, directed)

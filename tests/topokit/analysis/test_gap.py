@@ -6,8 +6,7 @@ import pytest
 
 import topokit
 from topokit import Report, Schedule, design
-from topokit.analysis import rates
-from topokit.convergence import push_sum, sustained
+from topokit.convergence import sustained
 from topokit.kinds import Sampled
 
 
@@ -50,7 +49,7 @@ def test_named_topologies(name):
 @pytest.mark.parametrize("period", [1, 3])
 @pytest.mark.parametrize("dense_limit", [1000, 10])
 def test_products_that_are_not_normal_on_both_sides_of_the_dense_limit(monkeypatch, period, dense_limit):
-    monkeypatch.setattr(rates, "DENSE_LIMIT", dense_limit)
+    monkeypatch.setattr("topokit.spectral.periods.DENSE_LIMIT", dense_limit)
     schedule = directed(50, period)
     check_everywhere(schedule, by_definition(schedule))
 
@@ -68,7 +67,7 @@ def test_de_bruijn_has_the_gap_one_at_every_size(nodes):
 
 
 def test_a_gap_that_takes_too_long_is_a_lower_bound_and_says_so(monkeypatch):
-    monkeypatch.setattr(rates, "DENSE_LIMIT", 10)
+    monkeypatch.setattr("topokit.spectral.periods.DENSE_LIMIT", 10)
     monkeypatch.setattr(sustained, "MAX_WORK", 1)
     schedule = directed(50, 1)
     with pytest.warns(RuntimeWarning, match="may be larger"):
@@ -78,7 +77,7 @@ def test_a_gap_that_takes_too_long_is_a_lower_bound_and_says_so(monkeypatch):
 
 @pytest.mark.parametrize("dense_limit", [1000, 10])
 def test_push_sum_has_the_gap_of_the_long_run(monkeypatch, dense_limit):
-    monkeypatch.setattr(push_sum, "DENSE_LIMIT", dense_limit)
+    monkeypatch.setattr("topokit.spectral.periods.DENSE_LIMIT", dense_limit)
     schedule = topokit.design_graph(nx.gnp_random_graph(80, 0.1, seed=1, directed=True), "push-sum")
     check_everywhere(schedule, 1 - np.sort(np.abs(np.linalg.eigvals(product_of(schedule))))[-2])
 

@@ -35,7 +35,7 @@ def test_the_gap_agrees_with_high_precision(family, length):
 @pytest.mark.integration
 def test_iterative_solvers_agree_with_high_precision(monkeypatch):
     monkeypatch.setattr(numerical, "DENSE_LIMIT", 0)
-    monkeypatch.setattr(push_sum, "DENSE_LIMIT", 0)
+    monkeypatch.setattr("topokit.spectral.periods.DENSE_LIMIT", 0)
     rounds = trace("directed", 14, 150)
     assert numerical.contraction_of(rounds).per_round == pytest.approx(norm_per_round(rounds), rel=1e-10)
     rounds = trace("column-stochastic", 14, 150)

@@ -133,6 +133,7 @@ def test_every_path_agrees_with_singular_values(path, monkeypatch):
         monkeypatch.setattr(numerical, "MAX_SVD", 0)
     if path == "applied":
         monkeypatch.setattr(numerical, "DENSE_LIMIT", 0)
+        monkeypatch.setattr("topokit.spectral.periods.DENSE_LIMIT", 0)
     for case, (rounds, copies) in CASES.items():
         assert run_contraction(rounds, copies=copies) == pytest.approx(
             dense_norm(rounds, copies), rel=1e-9, abs=1e-14
@@ -141,4 +142,5 @@ def test_every_path_agrees_with_singular_values(path, monkeypatch):
 
 def test_a_norm_that_takes_too_long_is_left_out(monkeypatch):
     monkeypatch.setattr(numerical, "DENSE_LIMIT", 0)
+    monkeypatch.setattr("topokit.spectral.periods.DENSE_LIMIT", 0)
     assert run_contraction(base_graph(25, 1)[1:], max_work=1000) is None

@@ -20,10 +20,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from fractions import Fraction
 from functools import cached_property
 from math import lcm, prod
 from typing import Any, NamedTuple, TypeAlias
+from weakref import WeakKeyDictionary
 
 import numpy as np
 from scipy import sparse
@@ -34,6 +36,7 @@ from topokit.matrix import BoolArray, IntArray, MixingMatrix
 from topokit.matrix.factors import divisors, prime_factors
 from topokit.matrix.mixing_matrix import DENSE_ROWS
 from topokit.matrix.null_filter import NullFilter
+from topokit.matrix.trace import Trace
 
 DYADIC = 1 << 20  # floating-point weights that are multiples of 1 / DYADIC (0.5, 0.25, ...) count as exact
 LARGEST_PRIME = 1 << 20  # small enough that a sum of 2^23 products of two residues fits into 64 bits
@@ -45,12 +48,19 @@ BLOCK = 1 << 19  # maximum number of entries of a dense product that are in memo
 
 IntMatrix: TypeAlias = Any  # sparse.csr_array of int64; SciPy's type stubs work well only for float matrices
 
+REFUTED: WeakKeyDictionary[Trace, int | None] = WeakKeyDictionary()  # the results of `refuted_column`
 
-def exact_rounds(rounds: Sequence[MixingMatrix]) -> list[MixingMatrix] | None:
+
+def exact_rounds(rounds: Sequence[MixingMatrix]) -> Sequence[MixingMatrix] | None:
     """Return the rounds with their weights as exact fractions, or None if some weight is not exact.
 
     Floats that are multiples of 2^-20 count as exact.
     """
+    if isinstance(rounds, Trace):
+        if all(W.is_exact for W in rounds.blocks):
+            return rounds
+        blocks = exact_rounds(rounds.blocks)
+        return None if blocks is None else replace(rounds, blocks=blocks)
     result = []
     for matrix in rounds:
         if matrix.is_exact:
@@ -126,10 +136,15 @@ class ExactProducts:
         """The rounds modulo `prime`, as integer matrices that are sparse unless they are tiny."""
         return [self._modulo(t, self.prime, dense=self.rows <= DENSE_ROWS) for t in range(len(self.rounds))]
 
-    def _modulo(self, t: int, prime: int, *, dense: bool = False) -> IntMatrix:
-        W, (numerator, denominators, which) = self.rounds[t], self._weights[t]
+    def weights_modulo(self, t: int, prime: int) -> IntArray:
+        """Return the weights of round t modulo a prime."""
+        numerator, denominators, which = self._weights[t]
         inverse = np.array([pow(q, -1, prime) for q in denominators], dtype=np.int64)
-        values = numerator % prime * inverse[which] % prime
+        return numerator % prime * inverse[which] % prime
+
+    def _modulo(self, t: int, prime: int, *, dense: bool = False) -> IntMatrix:
+        W = self.rounds[t]
+        values = self.weights_modulo(t, prime)
         if not dense:
             return sparse.csr_array((values, (W.target, W.source)), (self.rows, self.rows))
         matrix = np.zeros((self.rows, self.rows), dtype=np.int64)
@@ -277,6 +292,32 @@ class ExactProducts:
             factors = _transposed(_unique_rows(_transposed(_unique_rows(factors, prime)), prime))
             size, before = sum(N.nnz for N in factors), size
         return list(factors)
+
+
+def refuted_column(rounds: Sequence[MixingMatrix]) -> int | None:
+    """Return a column of a trace's product that provably differs from J, even after a second period.
+
+    Doubly stochastic rounds keep an exact mean, so no run within these two periods averages either. None proves
+    nothing, and is also the result for all other rounds.
+    """
+    if not isinstance(rounds, Trace):
+        return None
+    if rounds not in REFUTED:
+        REFUTED[rounds] = _refute(rounds)
+    return REFUTED[rounds]
+
+
+def _refute(trace: Trace) -> int | None:
+    backward = trace.transposed()
+    if (blocks := exact_rounds(backward.blocks)) is None or not (products := ExactProducts(blocks)).doubly_stochastic:
+        return None
+    prime = products.prime
+    steps = backward.steps_with(np.concatenate([products.weights_modulo(k, prime) for k in range(len(blocks))]))
+    state = np.random.default_rng(0).integers(prime, size=trace.nodes)
+    for members, weights in steps * 2:
+        state[members] = weights.dot(state[members]) % prime
+    wrong = np.flatnonzero((state * trace.nodes - state.sum()) % prime)
+    return int(wrong[0]) if wrong.size else None
 
 
 def _equal_rows_modulo(factors: Sequence[IntMatrix], prime: int) -> bool:

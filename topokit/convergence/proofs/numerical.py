@@ -15,9 +15,10 @@ import numpy as np
 
 from topokit.errors import ConvergenceError
 from topokit.matrix import EPS, FloatArray
+from topokit.matrix.trace import operators_of
 from topokit.spectral import DENSE_LIMIT, beta, centred, iterative_norm, require_rounds
 from topokit.spectral.lanczos import Apply
-from topokit.spectral.periods import Rounds, mixed, squared_symbols, transposed_rounds
+from topokit.spectral.periods import Rounds, is_small, mixed, period_product, squared_symbols, transposed_rounds
 from topokit.spectral.products import (
     EXACT_WORK,
     LARGE,
@@ -76,8 +77,8 @@ def error_vanishes(rounds: Rounds) -> bool:
     """
     nodes = rounds[0].nodes
     state = rescaled(np.random.default_rng(0).standard_normal((nodes, PROBES)))
-    for W in rounds:
-        state = rescaled(W.operator @ state.values)
+    for operator in operators_of(rounds):
+        state = rescaled(operator @ state.values)
         if state.log_scale <= log(TOLERANCE):
             lost = (nodes - np.linalg.matrix_rank(each.to_dense(), tol=1 / DROP) for each in rounds)
             return nodes > MAX_SVD or bool(sum(lost) >= nodes - 1)
@@ -143,6 +144,8 @@ def _plain_norm(rounds: Rounds, squares: FloatArray | None, copies: int, max_wor
     if squares is not None:
         of_mean = abs(prod(float(W.weight.sum()) / rows for W in rounds) - 1)
         return max(of_mean, float(np.sqrt(squares.prod(axis=0).max())))
+    if copies == 1 and is_small(rounds):
+        return product_norm(period_product(rounds) - 1 / rows)
     apply, transposed = centred(rounds, copies)
     if rows <= DENSE_LIMIT:
         return product_norm(apply(np.eye(rows)))
@@ -153,7 +156,7 @@ def _rescaled_norm(rounds: Rounds, squares: FloatArray | None, probe: FloatArray
     """Compute a contraction of doubly stochastic rounds that is too small or too large for a plain product."""
     if squares is not None and (kept := (squares > ZERO_SYMBOL**2).all(axis=0)).any():
         return Contraction.of_log(float(np.log(squares[:, kept]).sum(axis=0).max()) / 2, len(rounds))
-    if rounds[0].nodes <= DENSE_LIMIT:
+    if is_small(rounds):
         return _dense_norm(error_matrix(rounds, EXACT_WORK * min(max_work / MAX_WORK, 1)), len(rounds))
     _, scale, accurate = scaled_errors(rounds, probe)
     if accurate:

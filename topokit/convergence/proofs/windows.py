@@ -14,11 +14,20 @@ from typing import Any
 
 import numpy as np
 
-from topokit.convergence.proofs.exact import LONG, OVERHEAD, Budget, CirculantProducts, ExactProducts, exact_rounds
+from topokit.convergence.proofs.exact import (
+    LONG,
+    OVERHEAD,
+    Budget,
+    CirculantProducts,
+    ExactProducts,
+    exact_rounds,
+    refuted_column,
+)
 from topokit.convergence.proofs.numerical import MAX_SVD, Contraction, contraction_of
 from topokit.errors import count, factor
 from topokit.kinds import Cyclic
 from topokit.matrix import EPS
+from topokit.matrix.trace import blocks_of
 from topokit.spectral.periods import Rounds
 from topokit.spectral.products import log_of, rescaled, sums_are_one
 
@@ -105,6 +114,8 @@ def exact_after(
     3
     """
     limit = max(2 * len(rounds), MIN_SEARCHED) if limit is None else limit
+    if copies == 1 and limit <= 2 * len(rounds) and refuted_column(rounds) is not None:
+        return None
     runs = _Runs(rounds, copies, max_work)
     return next((length for length in runs.candidates(0, limit) if runs.proved(0, length)), None)
 
@@ -130,6 +141,8 @@ def worst_window(rounds: Rounds, *, copies: int = 1, max_work: float = WINDOW_WO
     Windows(period=3, rounds_to_exact=3, start=0, contraction=0.0, contraction_start=0)
     """
     period = len(rounds)
+    if period > LONG and copies == 1 and refuted_column(rounds) is not None:
+        return Windows(period, None, None, *_largest_norm(rounds, list(range(period)), copies, max_work))
     if period > LONG and (fractions := exact_rounds(rounds)) is not None:
         products = ExactProducts(fractions, copies, max_work)
         if products.doubly_stochastic:
@@ -199,7 +212,7 @@ def _largest_norm(rounds: Rounds, starts: list[int], copies: int, max_work: floa
         # Rounding errors can only have inflated a rate, so it is enough to confirm the largest.
         if (found := norm_from(worst)) and found.accurate and isclose(found.per_round, rates[worst]):
             return found.value, worst
-    if len(starts) * sum(NORM_OVERHEAD + W.nonzeros for W in rounds) > max_work:
+    if len(starts) * (period * NORM_OVERHEAD + sum(W.nonzeros for W in blocks_of(rounds))) > max_work:
         return None, None
     norms: dict[int, float] = {}
     for start in starts:
@@ -232,7 +245,7 @@ class _Runs:
         # Constructing `Cyclic` validates the sizes of the rounds.
         self._period, self._budget = Cyclic(rounds, copies=copies).period, Budget(max_work)
         # Finding the modes of a round pays only if it is large, or if its weights are irrational.
-        by_modes = len(rounds) <= max(LONG, rounds[0].nodes) or not all(W.is_exact for W in rounds)
+        by_modes = len(rounds) <= max(LONG, rounds[0].nodes) or not all(W.is_exact for W in blocks_of(rounds))
         self.circulant = CirculantProducts.of(rounds) if copies == 1 and by_modes else None
         exact = exact_rounds(rounds) if self.circulant is None else None
         self._products = None if exact is None else ExactProducts(exact, copies, max_work)
