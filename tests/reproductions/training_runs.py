@@ -40,7 +40,7 @@ from topokit_trainer.runner.option_values import text_length
 DOCS = Path(__file__).parents[2] / "docs"
 FIGURES = DOCS / "figures"
 RESULTS_FOLDER = Path(__file__).parent / "results"
-COMMON = {"checkpoint_every": 0, "gradients": "vmap"}  # settings of all runs
+COMMON = {"checkpoint_every": 0, "gradients": "vmap", "exact_eval": True}  # settings of all runs
 ACCURACIES = ("accuracy", "node_accuracy_mean", "node_accuracy_worst")  # averaged model, nodes' models, worst node
 KEPT = ("step", "loss", *ACCURACIES, "consensus_distance", "bytes_sent_per_node")
 # Kept where there is anything in them: what some methods tell besides.

@@ -92,6 +92,7 @@ ANYTHING = {
     **dict.fromkeys(("overwrite", "search_active", "acid", "tensorboard", "average_only", "validate"), st.booleans()),
     "warmup": st.integers(0, 1),
     "split_eval": st.booleans(),
+    "exact_eval": st.booleans(),
     **{
         name: st.sampled_from(get_args(hint))
         for name, hint in get_type_hints(TrainConfig).items()
@@ -299,7 +300,7 @@ def test_what_decides_the_trajectory():
     kept = set(TrainConfig().trajectory())
     assert everything - kept == {
         "out", "overwrite", "timeout", "keep_checkpoints", "checkpoint_every", "eval_every", "threads", "backend",
-        "lost_after", "on_failure", "slow_by", "tensorboard", "average_only", "split_eval", "device",
+        "lost_after", "on_failure", "slow_by", "tensorboard", "average_only", "split_eval", "exact_eval", "device",
     }  # fmt: skip
 
 

@@ -36,6 +36,9 @@ class RunSettings:
         at_least=1,
         changeable=True,
     )
+    exact_eval: bool = option(
+        False, "use the whole test set in every evaluation, not only in the last; this can be slow", changeable=True
+    )
     average_only: bool = option(
         False, "evaluate only the averaged model, always on the whole test set", changeable=True
     )

@@ -59,17 +59,15 @@ def test_the_default_settings_stay_within_the_budget(nodes, targets):
     assert (sizes.average or 10_000) + (nodes + 1) * sizes.node <= nodes * 32 * 50 / 3
 
 
-def test_estimates_are_marked_and_close_and_the_last_evaluation_is_exact(monkeypatch):
+def test_estimates_are_marked_and_close_and_the_last_evaluation_is_exact():
     found = train(RING, CONFIG, **PARTS).metrics
-    monkeypatch.setattr(estimates, "TESTED_PER_TRAINED", 1000)
-    exact = train(RING, CONFIG, **PARTS).metrics
+    exact = train(RING, replace(CONFIG, exact_eval=True), **PARTS).metrics
     assert [row["estimated"] for row in found + exact] == ["all"] * 3 + [None] * 5
     assert [describe(row).count("~") for row in found] == [4, 4, 4, 0]
     assert all(row.keys() == exact[0].keys() for row in found)
     assert values(found) == pytest.approx(values(exact), rel=0.1, abs=0.05)
     assert values(found[-1:]) == values(exact[-1:])
     for option in ("average_only", "split_eval"):
-        monkeypatch.undo()
         rows = train(RING, replace(CONFIG, **{option: True}), **PARTS).metrics
         assert [row["loss"] for row in rows] == [row["loss"] for row in exact]
 

@@ -65,7 +65,7 @@ class Evaluator:
 
     def sizes_at(self, step: int, config: TrainConfig, nodes: int, averages: int = 1) -> SampleSizes:
         """Return how many samples the evaluation after `step` may use, if `nodes` models train on all ranks."""
-        if step == config.steps or self.average_only or self.split_eval:
+        if step == config.steps or config.exact_eval or self.average_only or self.split_eval:
             return EXACT
         held_out = [len(cast(Sized, data)) for data in (self.dataset, self.validation) if data is not None]
         return sample_sizes(config, nodes, averages, held_out, max(1, self._example.numel()))
