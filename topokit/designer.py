@@ -27,7 +27,7 @@ from topokit.matrix import MatrixLike, MixingMatrix
 from topokit.network import Network
 from topokit.registry import WEIGHTS, Topology, Weighting
 from topokit.schedule import Schedule
-from topokit.schedule.given import read_input
+from topokit.schedule.given import read_input, require_table
 from topokit.search import in_words
 from topokit.topologies.own import find_topology, is_name
 from topokit.weights.by_round import weighted_rounds
@@ -70,7 +70,7 @@ def design(
         Seed for random topologies; other topologies ignore it. Only an integer seed is recorded in the file, so that
         the graph can be reproduced. Schedules with random rounds require an integer.
     **parameters
-        Parameters of the topology.
+        Parameters of the topology, or ``directed``, ``header`` and ``round_length`` as in `topokit.as_schedule`.
 
     Raises
     ------
@@ -143,17 +143,19 @@ def _of_built(
 
 def _links(what: Any, nodes: int | None, weights: str | None, parameters: Mapping[str, Any]) -> Links:
     """Read the arguments of `design` if the first one is not a name."""
+    reading = {name: parameters.get(name) for name in ("directed", "header", "round_length")}
     links: Links | Schedule | None = None
     if isinstance(what, sparse.sparray | sparse.spmatrix) and is_weighted(what):  # as in `design_graph`
         links = Links(what)
     elif not isinstance(what, int | None):
-        links = read_input(what, directed=parameters.get("directed"), weights=weights)
+        links = read_input(what, weights=weights, **reading)
     if not isinstance(links, Links):
         raise InputError(
             f"expected the name of a topology or a graph, as in design('ring', 8), got {type(what).__name__}; "
             "topokit.as_schedule converts mixing matrices and their files, and topokit.recommend chooses a topology"
         )
-    if unknown := [name for name in parameters if name != "directed"]:
+    require_table([links], reading["header"], reading["round_length"])
+    if unknown := [name for name in parameters if name not in reading]:
         raise InputError(f"a graph has no parameters, got {unknown[0]!r}")
     if nodes not in (None, links.nodes):
         raise InputError(f"the graph has {links.nodes} nodes, but the argument nodes is {nodes!r}; omit it")

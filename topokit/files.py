@@ -127,7 +127,7 @@ def read_table(text: str) -> Table:
 def _without_comment(line: str) -> str:
     if line.lstrip().startswith(("#", "```")):
         return ""
-    return line if '"' in line else REMARK.sub("", line)
+    return line if '"' in line or "#" not in line else REMARK.sub("", line)
 
 
 def _rows(lines: list[str], separator: str) -> list[Row]:

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from topokit.designer import design, design_links, was_interrupted
 from topokit.errors import InputError
 from topokit.graphs.links import Links
+from topokit.graphs.times import RoundLength
 from topokit.matrix import Graph, MatrixLike
 from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
-from topokit.schedule.given import read_input
+from topokit.schedule.given import read_input, require_table
 from topokit.topologies.own import LEARNED, find_topology, is_name, own_path
 
 if TYPE_CHECKING:
@@ -26,7 +27,13 @@ ScheduleLike: TypeAlias = "Schedule | str | Path | Graph | MatrixLike | Sequence
 
 
 def as_schedule(
-    what: ScheduleLike, nodes: int | None = None, *, weights: str | None = None, directed: bool | None = None
+    what: ScheduleLike,
+    nodes: int | None = None,
+    *,
+    weights: str | None = None,
+    directed: bool | None = None,
+    header: str | None = None,
+    round_length: RoundLength | None = None,
 ) -> Schedule:
     """Turn anything that describes a schedule into a `Schedule`. Every function that takes a schedule calls this.
 
@@ -43,6 +50,13 @@ def as_schedule(
         The rule for the weights of a named topology or a graph, as in `topokit.design`.
     directed : bool, optional
         Whether the links of an edge list are one-way. Default: only below the header ``sender,receiver``.
+    header : str, optional
+        The role of each column of an edge list, such as ``"time,source,target,-"``, whether or not the file has a
+        header. The roles are ``source`` and ``target`` (or ``sender`` and ``receiver``), ``weight``, ``connected``,
+        ``round``, ``date``, ``time`` (or ``start``), ``end``, ``duration`` and ``state``; ``-`` ignores a column.
+    round_length : str, float or timedelta, optional
+        Divides the times of an edge list into rounds of this length, such as ``"5min"``. A number means seconds. Rounds
+        start at the first time, and have every link that exists at any moment in them.
 
     Examples
     --------
@@ -57,8 +71,10 @@ def as_schedule(
             raise InputError(f"{what} is a topology: specify the number of nodes, for instance nodes=8")
         if directed is not None:
             raise InputError(f"directed= applies only to edge lists; {what} has its own direction")
+        require_table([], header, round_length)
         return name.schedule(nodes, weights=weights)
-    found = read_input(what, directed=directed, weights=weights)
+    found = read_input(what, directed=directed, header=header, round_length=round_length, weights=weights)
+    require_table([found], header, round_length)
     if isinstance(found, Links):
         return design_links(found, weights)
     if weights not in (None, "given"):

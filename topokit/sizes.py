@@ -35,8 +35,9 @@ SCHEDULE = SizeLimit("a schedule", 20_000_000)
 # topology, one round counts. The error is a GraphError, so that rankings and sweeps skip that topology and continue.
 PERIOD = SizeLimit("a period", 250_000_000, "nonzero weights", "use fewer nodes or a sparser topology", GraphError)
 DENSE = SizeLimit("a dense matrix in a file", 25_000_000, "entries", "save it as a sparse matrix (.npz or .mtx)")
-TRACE = SizeLimit("a trace of links", 200_000, "rounds", "number longer rounds from 0, in a column 'round'")
+TRACE = SizeLimit("a trace of links", 200_000, "rounds")
 TRACE_NODES = TRACE._replace(most=20_000_000, unit="rounds times nodes")  # each round stores all self weights
+TRACE_CONTACTS = TRACE._replace(most=5_000_000, unit="links in all rounds of its intervals")
 UNPACKED = SizeLimit("a compressed graph or matrix", 2_000_000_000, "bytes when unpacked")
 RANKING = SizeLimit("a ranking of topologies", 300_000, advice="name one topology, such as one-peer-exponential")
 # A ranking marks larger topologies as out, and ranks the others.

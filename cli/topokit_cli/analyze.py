@@ -96,7 +96,7 @@ def analyze(
     from topokit.network import predict
 
     _check_options(plot, html, without, label_counts, links)
-    counts = read_label_counts(label_counts)
+    counts = read_label_counts(label_counts, links.header)
     nodes, linked = _nodes_from_files(nodes, sources, counts, network, without)
     schedules, origins = resolve_all(sources, graph, nodes, weights, seed, links)
     outcomes = [_survivors(schedule, without, require) for schedule in schedules]

@@ -136,12 +136,12 @@ def compare(
     check_figure(plot)
     sizes = parse_sizes(nodes)
     SWEEP.check(max(len(sizes), 1) * seeds)
-    items = _items(names, graph, sizes, links.directed)
+    items = _items(names, graph, sizes, links)
     names = names if graph is None else [*names, graph]
     check_direction(names, links.directed)
     check_labels(labels, len(items))
     rules = weight_rules(weights) or None
-    size = _network_size(items, sizes, network, rules)
+    size = _network_size(items, sizes, network, rules, links)
     sigma, zeta = _gradient_spread(sigma, zeta, run)
     swept = len(sizes) > 1 or seeds > 1
     table = topokit.compare(
@@ -149,7 +149,7 @@ def compare(
         sizes,
         weights=rules,
         weight_options=weight_options(_optimal(rules), time_limit=time_limit, width=width),
-        directed=links.directed,
+        **links.reading,
         link_failures=links.failures.get("link_failures"),
         node_failures=links.failures.get("node_failures"),
         seeds=seeds,
@@ -186,11 +186,11 @@ def _check_formats(json: bool, csv: bool, latex: bool, eigenvalues: bool) -> Non
         refuse("--eigenvalues", "it only applies with --csv; --json always includes the eigenvalues")
 
 
-def _items(names: list[str], graph: str | None, sizes: list[int], directed: bool | None) -> list[Any]:
+def _items(names: list[str], graph: str | None, sizes: list[int], links: LinkOptions) -> list[Any]:
     """Return the items to compare."""
     items: list[Any] = list(map(name_or_file, names))
     if graph is not None:
-        items.append(read_links(graph, directed=directed))
+        items.append(read_links(graph, links))
     if not items:
         refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
     if not sizes and all(isinstance(item, str) for item in items):
@@ -203,7 +203,9 @@ def _optimal(rules: list[str] | None) -> str | None:
     return next((rule for rule in rules or () if weightings()[rule].optimise is not None), None)
 
 
-def _network_size(items: list[Any], sizes: list[int], network: NetworkOptions, rules: list[str] | None) -> int | None:
+def _network_size(
+    items: list[Any], sizes: list[int], network: NetworkOptions, rules: list[str] | None, links: LinkOptions
+) -> int | None:
     """Return the network's number of nodes: the first value of --nodes, or else the size of the first schedule."""
     from topokit.schedule.given import read_input
 
@@ -212,7 +214,7 @@ def _network_size(items: list[Any], sizes: list[int], network: NetworkOptions, r
     if not network.given:
         return None
     first = next(item for item in items if not isinstance(item, str))
-    return read_input(first, weights=rules[0] if rules else None).nodes
+    return read_input(first, weights=rules[0] if rules else None, **links.reading).nodes
 
 
 def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) -> tuple[float, float]:

@@ -13,7 +13,7 @@ from topokit_cli.answers import has_small_matrix, show_matrix, show_schedule
 from topokit_cli.command import Command
 from topokit_cli.design_options import DesignOptions
 from topokit_cli.for_data import placed_for_data, read_label_counts
-from topokit_cli.options import refuse
+from topokit_cli.options import TableOptions, refuse
 from topokit_cli.output import out
 from topokit_cli.places import advise_placing, on_machines, pinned_nodes, placed
 from topokit_cli.plan import numbered, plan
@@ -71,8 +71,7 @@ def design(options: DesignOptions) -> None:
         plan(options.as_plan())
         return
     check_schedule(options.out)
-    directed = options.directed if options.directed or options.undirected else None
-    links = None if options.graph is None else read_links(options.graph, options.nodes, directed)
+    links = _own_links(options)
     nodes, network, counts = _nodes_network_and_counts(options, None if links is None else links.merged())
     pinned = pinned_nodes(options.pin, nodes, network, None if counts is None else counts.names)
     ranking = ranked(nodes, options, network, pinned) if options.ranks else None
@@ -95,11 +94,21 @@ def design(options: DesignOptions) -> None:
         raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
 
 
+def _own_links(options: DesignOptions) -> Links | None:
+    from topokit.schedule.given import require_table
+
+    directed = options.directed if options.directed or options.undirected else None
+    table = TableOptions(directed, options.header, options.round_length)
+    links = None if options.graph is None else read_links(options.graph, table, options.nodes)
+    require_table([links], table.reading["header"], table.round_length)
+    return links
+
+
 def _nodes_network_and_counts(
     options: DesignOptions, graph: Graph | None
 ) -> tuple[int, Network | None, LabelCounts | None]:
     """Return the number of nodes, from --nodes or one of the files, and their network and label counts, if any."""
-    counts = read_label_counts(options.label_counts)
+    counts = read_label_counts(options.label_counts, options.header)
     nodes = options.nodes if graph is None else graph.number_of_nodes()
     if nodes is None and counts is not None:
         nodes = counts.nodes

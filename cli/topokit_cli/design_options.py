@@ -12,10 +12,12 @@ from topokit_cli.network_options import NetworkOptions
 from topokit_cli.options import (
     ALL,
     GRAPH,
+    HEADER,
     JSON,
     LABEL_COUNTS,
     LINK_FAILURES,
     NODE_FAILURES,
+    ROUND_LENGTH,
     RULES,
     SEED,
     TIME_LIMIT,
@@ -74,6 +76,8 @@ class DesignOptions:
         "otherwise 'messages'.",
         "WHAT",
     )
+    header: str | None = HEADER
+    round_length: str | None = ROUND_LENGTH
     link_failures: str | None = LINK_FAILURES
     node_failures: str | None = NODE_FAILURES
 
@@ -200,7 +204,7 @@ class DesignOptions:
     @property
     def failures(self) -> dict[str, Any]:
         """The probabilities that were passed, as arguments of `topokit.with_failures`."""
-        given = LinkOptions(None, self.link_failures, self.node_failures).failures
+        given = LinkOptions(link_failures=self.link_failures, node_failures=self.node_failures).failures
         for name, values in given.items():
             if len(values) > 1:
                 refuse(flag(name), "a design is for one probability; `topokit compare` accepts several")

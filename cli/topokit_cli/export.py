@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Literal
 
 from topokit.errors import InputError
-from topokit_cli.options import DIRECTED, NODES, SEED, WEIGHTS, argument, option, parse_rounds, refuse
+from topokit_cli.options import NODES, SEED, WEIGHTS, TableOptions, argument, option, parse_rounds, refuse
 from topokit_cli.output import out
-from topokit_cli.sources import Source, check_direction, noted
+from topokit_cli.sources import Source, check_reading, noted
 
 MAX_ROUNDS = 100_000
 
@@ -17,7 +17,7 @@ def export(
     source: str = argument("Topology name or schedule file; '-' reads standard input.", "NAME|FILE"),
     nodes: int | None = NODES,
     weights: str | None = WEIGHTS,
-    directed: bool | None = DIRECTED,
+    table: TableOptions = ...,  # type: ignore[assignment]
     to: Literal["csv", "graphml", "node-link", "npz", "sendrecv", "schedule"] | None = option(
         None, "--to", "Format to write; default: by the suffix .csv, .graphml or .npz."
     ),
@@ -68,8 +68,9 @@ def export(
     chosen = parse_rounds(rounds)
     if chosen is not None and len(chosen) > MAX_ROUNDS:
         raise InputError(f"--rounds {rounds} selects {len(chosen)} rounds; at most {MAX_ROUNDS} can be written at once")
-    check_direction([source], directed)
-    schedule = noted(Source.read(source, directed, weights).schedule(nodes, weights, seed), source)
+    read = Source.read(source, table, weights)
+    check_reading([read], table)
+    schedule = noted(read.schedule(nodes, weights, seed), source)
     if schedule.trees is not None:
         out.note(
             f"note: this exports the mixing matrix of {source}, in which all pairs of nodes exchange whole vectors, "

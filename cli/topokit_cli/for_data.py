@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from topokit_cli.options import header_for
 from topokit_cli.output import Ticker, out
 
 if TYPE_CHECKING:
@@ -13,13 +14,13 @@ if TYPE_CHECKING:
     from topokit_cli.design_options import DesignOptions
 
 
-def read_label_counts(path: str | None) -> LabelCounts | None:
+def read_label_counts(path: str | None, header: str | None) -> LabelCounts | None:
     """Read the file if one was passed, and print how it was read."""
     if path is None:
         return None
     from topokit.skew import as_label_counts
 
-    counts = as_label_counts(path)
+    counts = as_label_counts(path, header=header_for("label_counts", header))
     out.notes(path, counts.notes)
     return counts
 

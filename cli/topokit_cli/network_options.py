@@ -7,7 +7,7 @@ from math import inf
 from typing import TYPE_CHECKING, Literal
 
 from topokit.errors import InputError
-from topokit_cli.options import option, refuse
+from topokit_cli.options import HEADER, header_for, option, refuse
 from topokit_cli.output import out
 
 if TYPE_CHECKING:
@@ -59,6 +59,7 @@ class NetworkOptions:
         "File of measured links: a CSV table, or the output of `topokit measure`, iperf3 or ping.",
         "FILE",
     )
+    header: str | None = HEADER
     avoid: list[str] = option([], "--avoid", "Name of a host in the --links file to exclude; may be repeated.", "HOST")
 
     @property
@@ -139,7 +140,9 @@ class NetworkOptions:
         from topokit.network import Network
 
         assert self.links is not None
-        return self._with_window(Network.load(self.links, nodes=nodes, bandwidth=self.bandwidth, latency=self.latency))
+        header = header_for("links", self.header)
+        network = Network.load(self.links, nodes=nodes, bandwidth=self.bandwidth, latency=self.latency, header=header)
+        return self._with_window(network)
 
     def _from_file(self, path: str, nodes: int | None) -> Network:
         from topokit.network import without_hosts

@@ -39,7 +39,7 @@ def option(
 
 SOURCES = argument(
     "Topology names (such as 'ring', 'random-regular:degree=6' or 'learned'), or files: schedules, matrices, graphs, "
-    "or edge lists, which may have a column 'round' or 'time'. '-' reads standard input.",
+    "or edge lists, which may have rounds or times. '-' reads standard input.",
     "NAME|FILE...",
     [],
 )
@@ -89,15 +89,63 @@ DIRECTED = option(
     "Whether the links of an edge list are one-way; default: only below the header sender,receiver.",
     show_default=False,
 )
+HEADER = option(
+    None,
+    "--header",
+    "Role of each column of a table, such as time,source,target,- (a '-' ignores one). Further roles: weight, "
+    "connected, round, date, end, duration, state; for --links, bandwidth, latency, rtt; for --label-counts, node, "
+    "label, count.",
+    "ROLES",
+)
+ROUND_LENGTH = option(
+    None, "--round-length", "Divide the times of an edge list into rounds of this length, such as 5min.", "TIME"
+)
 LINK_FAILURES = option(None, "--link-failures", "Probability that a link fails in a round, such as 0.1.", "P")
 NODE_FAILURES = option(None, "--node-failures", "Probability that a node cannot communicate in a round.", "P")
 
 
 @dataclass(frozen=True)
-class LinkOptions:
-    """The options on the links of a command's schedules: their direction, and how often they fail."""
+class TableOptions:
+    """The options that say how to read an edge list."""
 
     directed: bool | None = DIRECTED
+    header: str | None = HEADER
+    round_length: str | None = ROUND_LENGTH
+
+    @property
+    def reading(self) -> dict[str, Any]:
+        """The options as arguments of `topokit.as_schedule`."""
+        return {
+            "directed": self.directed,
+            "header": header_for("edges", self.header),
+            "round_length": self.round_length,
+        }
+
+
+def header_for(table: str, header: str | None) -> str | None:
+    """Return the value of ``--header`` if its roles are those of the `table`: "edges", "links" or "label_counts"."""
+    if header is None:
+        return None
+    from topokit.columns import kind_of_table
+
+    return header if kind_of_table(header) == table else None
+
+
+def _check_header(values: Mapping[str, Any]) -> None:
+    """Refuse a header for a kind of table that was not passed. The readers of edge lists check their own."""
+    header = values.get("header")
+    for table in ("links", "label_counts"):
+        if header_for(table, header) and not values.get(table):
+            flag = f"--{table.replace('_', '-')}"
+            refuse("--header", f"these roles are for the file of {flag}; in an edge list, write - for such columns")
+    if header_for("edges", header) and "round_length" not in values:
+        refuse("--header", "expected the roles of a links file, such as source,target,bandwidth,latency")
+
+
+@dataclass(frozen=True)
+class LinkOptions(TableOptions):
+    """The options on the links of a command's schedules: how to read them, and how often they fail."""
+
     link_failures: str | None = LINK_FAILURES
     node_failures: str | None = NODE_FAILURES
 
@@ -163,9 +211,10 @@ def parse_sizes(texts: list[str]) -> list[int]:
 def with_fields(command: Callable[..., None]) -> Callable[..., None]:
     """Wrap a command so that each field of its dataclass parameters becomes an option."""
     own = inspect.signature(command, eval_str=True).parameters.values()
-    options = [option for p in own for option in _options(p)]
+    options = list({option.name: option for p in own for option in _options(p)}.values())  # groups share --header
 
     def run(**values: Any) -> None:
+        _check_header(values)
         command(**{p.name: _value(p.annotation, values, p.name) for p in own})
 
     run.__doc__ = command.__doc__

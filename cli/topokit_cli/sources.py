@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import topokit
 from topokit.errors import GraphError, InputError, count
 from topokit.tables import distinct
-from topokit_cli.options import LinkOptions, refuse
+from topokit_cli.options import LinkOptions, TableOptions, refuse
 from topokit_cli.output import Ticker, out, spinner
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ class Source:
     content: Name | Links | topokit.Schedule
 
     @classmethod
-    def read(cls, text: str, directed: bool | None = None, weights: str | None = None) -> Source:
+    def read(cls, text: str, table: TableOptions, weights: str | None = None) -> Source:
         """Read a topology name, a file or ``-``."""
         from topokit.names import Name
         from topokit.schedule.given import read_input
@@ -97,7 +97,7 @@ class Source:
         if is_name(text):
             return cls(text, Name.read(text))
         given = read_schedule(text) if text == "-" else Path(text)
-        return cls(text, read_input(given, directed=directed, weights=weights))
+        return cls(text, read_input(given, weights=weights, **table.reading))
 
     @property
     def nodes(self) -> int | None:
@@ -142,6 +142,14 @@ def check_direction(sources: Sequence[str], directed: bool | None) -> None:
         refuse("--directed" if directed else "--undirected", why)
 
 
+def check_reading(sources: Sequence[Source], table: TableOptions) -> None:
+    """Refuse the options for edge lists if they apply to none of the sources."""
+    from topokit.schedule.given import require_table
+
+    check_direction([source.text for source in sources], table.directed)
+    require_table([source.content for source in sources], table.reading["header"], table.round_length)
+
+
 def weight_rules(weights: Sequence[str]) -> list[str]:
     """Return the names in the values of ``--weights``, which may be repeated and may hold commas."""
     return [rule.strip() for value in weights for rule in value.split(",")]
@@ -159,10 +167,10 @@ def resolve_all(
     if sources.count("-") > 1:
         raise InputError("standard input ('-') can be read only once, but was passed more than once")
     rules: Sequence[str | None] = [*weight_rules(weights)] or [None]
-    read = [Source.read(text, links.directed, rules[0]) for text in sources]
+    read = [Source.read(text, links, rules[0]) for text in sources]
     if graph is not None:
-        read.append(Source(graph, read_links(graph, nodes, links.directed)))
-    check_direction([source.text for source in read], links.directed)
+        read.append(Source(graph, read_links(graph, links, nodes)))
+    check_reading(read, links)
     size = next(filter(None, (source.nodes for source in read)), None)  # the default for topology names
     has_graph = any(source.takes_weights for source in read)
     schedules, origins = [], []
@@ -207,11 +215,11 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
     return read_schedule(name) if name == "-" else Path(name)
 
 
-def read_links(path: str, nodes: int | None = None, directed: bool | None = None) -> Links:
+def read_links(path: str, table: TableOptions, nodes: int | None = None) -> Links:
     """Read the file of ``--graph``, of which only the links count."""
     from topokit.schedule.given import read_input
 
-    links = read_input(Path(path), directed=directed, as_graph=True)
+    links = read_input(Path(path), as_graph=True, **table.reading)
     assert not isinstance(links, topokit.Schedule)
     _check_nodes(path, links.nodes, nodes)
     return links

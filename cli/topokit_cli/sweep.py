@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 import topokit
 from topokit.errors import InputError, listed
-from topokit_cli.options import refuse
+from topokit_cli.options import TableOptions, refuse
 from topokit_cli.output import out
-from topokit_cli.sources import Source, check_direction, is_name, noted
+from topokit_cli.sources import Source, check_reading, is_name, noted
 from topokit_cli.sweep_values import values_of
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, readers
-from topokit_trainer.runner.config_file import FAILURES, SCHEDULE, overridden
+from topokit_trainer.runner.config_file import FAILURES, READING, SCHEDULE, overridden
 from topokit_trainer.runner.settings import flag
 
 if TYPE_CHECKING:
@@ -93,16 +93,20 @@ def _holds_mnist(folders: Sequence[str]) -> bool:
     return bool(folders) and all(any(any(Path(folder).glob(place)) for place in places) for folder in folders)
 
 
+def _table(options: Mapping[str, Any]) -> TableOptions:
+    return TableOptions(*map(options.get, READING))
+
+
 class Schedules:
     """A cache of the schedules of a sweep, so that each is read or designed only once."""
 
     def __init__(self) -> None:
-        self._sources: dict[tuple[str, bool | None], Source] = {}
+        self._sources: dict[tuple[str, TableOptions], Source] = {}
         self._made: dict[tuple[Any, ...], Schedule] = {}
 
     def source(self, options: Mapping[str, Any]) -> Source:
         """Return what the name or the file of a run was read as."""
-        key = (options["schedule"], options.get("directed"))
+        key = (options["schedule"], _table(options))
         if key not in self._sources:
             self._sources[key] = Source.read(*key, options.get("weights"))
         return self._sources[key]
@@ -123,7 +127,7 @@ class Schedules:
             reliable = self.of({name: value for name, value in options.items() if name not in FAILURES})
             return topokit.with_failures(reliable, **failures)
         source = self.source(options)
-        check_direction([source.text], options.get("directed"))
+        check_reading([source], _table(options))
         weights = options.get("weights")
         if pairs and weights is not None:
             refuse("--weights", f"{options['algorithm']} averages in pairs, and has no mixing weights")
@@ -252,7 +256,7 @@ def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
     has = {
         "nodes": is_name(source),
         "weights": schedules.source(options).takes_weights and value("algorithm") not in ASYNCHRONOUS,
-        "directed": not is_name(source),
+        **dict.fromkeys(READING, not is_name(source)),
         "alpha": value("partition") == "dirichlet",
         "data_path": value("data") != "digits",
         "momentum": value("optimizer") == "sgd",

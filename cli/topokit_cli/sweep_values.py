@@ -22,7 +22,7 @@ SEPARATORS = {  # sweep separators for options whose values may contain commas; 
 OWN_LIST = re.compile(
     r"([\w.]+:\w+(?:,\w+=[^,]*)*?,\w+=)([^,]*), *([-+.0-9][^,]*|true|false)"
 )  # own:Class,beta=0.1,0.3
-WHOLE = ("schedule", "data_path", *SINGLE)  # these options are never split; a path may contain any character
+WHOLE = ("schedule", "data_path", "header", *SINGLE)  # these options are never split, because they may have commas
 NUMBERS = {int: "a whole number, or several such as 0,1,2", float: "a number, or several such as 0.03,0.1,0.3"}
 
 

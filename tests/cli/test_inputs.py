@@ -62,6 +62,7 @@ class Form(NamedTuple):
     read_as: str
     expected: tuple
     directed: bool | None = None
+    reading: tuple = ()  # further arguments, each with its value
 
 
 TRACE = csv("round,source,target", by_round(CONTACTS))
@@ -76,6 +77,12 @@ FORMS = {
     "two-way by option": Form(csv("sender,receiver", KITE), "an undirected edge list", OF_KITE, directed=False),
     "rounds": Form(TRACE, "an undirected edge list", OF_CONTACTS),
     "times": Form(TIMES, "an undirected edge list", OF_CONTACTS),
+    "round length": Form(
+        "140 0 1 MED\n400 2 3 ADM\n740 1 2 MED\n1000 3 1 NUR",
+        "an undirected edge list",
+        OF_CONTACTS,
+        reading=(("header", "time,source,target,-"), ("round_length", "5min")),
+    ),
     "one-way rounds": Form(csv("step,sender,receiver", by_round(PUSHES)), "a directed edge list", OF_PUSHES),
     "stack": Form(csv("", np.vstack([*map(adjacency, CONTACTS)])), "an undirected list of adjacency", OF_CONTACTS),
     "array": Form(adjacency(KITE) + np.eye(4), "an undirected adjacency matrix", OF_KITE),
@@ -102,9 +109,10 @@ CASES = [
 ]
 
 
-def through_command(run, monkeypatch, command, directed):
+def through_command(run, monkeypatch, command, directed, reading):
     """Run a command on the file. Return the schedule that it used, and all that it printed."""
     words, path = COMMANDS[command]
+    words = [*words, *(f"--{name.replace('_', '-')}={value}" for name, value in reading)]
     spy = Mock(wraps=resolve_name(path))
     monkeypatch.setattr(path, spy)
     leave_unpainted(monkeypatch)
@@ -116,14 +124,14 @@ def through_command(run, monkeypatch, command, directed):
 
 @pytest.mark.parametrize(("name", "way"), CASES)
 def test_a_form_means_the_same_everywhere(run, monkeypatch, name, way):
-    content, read_as, (rule, twelfths), directed = FORMS[name]
+    content, read_as, (rule, twelfths), directed, reading = FORMS[name]
     if isinstance(content, str):
         Path("own.csv").write_text(content)
         content = "own.csv"
     if way in COMMANDS:
-        schedule, said = through_command(run, monkeypatch, way, directed)
+        schedule, said = through_command(run, monkeypatch, way, directed, reading)
     else:
-        schedule = FUNCTIONS[way](content, directed=directed)
+        schedule = FUNCTIONS[way](content, directed=directed, **dict(reading))
         said = "\n".join(schedule.notes)
     np.testing.assert_array_equal([W.to_dense() for W in schedule.rounds], np.array(twelfths) / 12)
     assert said.count(f"read as {read_as}") == said.count(f"with {rule} weights") == 1
@@ -133,7 +141,7 @@ def test_a_form_means_the_same_everywhere(run, monkeypatch, name, way):
     ("content", "option"),
     [
         (csv("", 3 * adjacency(KITE)), "--weights metropolis"),
-        ("0 1 1\n1 2 2\n2 3 2\n0 3 4", "--weights metropolis"),
+        ("0 1 1\n1 2 2\n2 3 2\n0 3 4", "--header source,target,-"),
         (csv("sender,receiver", KITE), "--undirected"),
     ],
 )
@@ -183,6 +191,20 @@ def test_a_trace_is_analysed_plotted_and_trained_in_processes_as_in_simulation(r
         simulated, real = ([row[key] for row in read_metrics(Path(folder))] for folder in ("simulated", "ranks"))
         assert len(real) >= 9
         assert real == pytest.approx(simulated, rel=1e-9)
+
+
+def test_the_header_goes_to_the_file_whose_roles_it_names(run):
+    Path("own.csv").write_text("a,b,8,1\nb,c,4,2\nc,a,2,7\n")
+    files = {
+        "source,target,bandwidth_mbps,-": ("--links", "own.csv", "--model-size", "1MB"),
+        "node,-,count,count": ("--label-counts", "own.csv"),
+        "source,target,-,-": ("own.csv",),
+    }
+    for header, words in files.items():
+        command = ("analyze", "directed-ring", "-n", 3, "--header", header)
+        done = run(*command, *words)
+        assert (done.status, "columns used" in done.stdout + done.stderr) == (0, True), done.stderr
+        assert "--header" in run(*command).stderr
 
 
 def test_a_links_file_is_read_once(run):

@@ -100,7 +100,7 @@ def test_three_rows_of_three_numbers_are_a_matrix_or_edges_or_a_question(folder)
     W = design_graph(read("0.6,0.2,0.2\n0.2,0.8,0\n0.2,0,0.8\n"), "given").round(0).to_dense()
     assert W.tolist() == [[0.6, 0.2, 0.2], [0.2, 0.8, 0], [0.2, 0, 0.8]]
     assert sorted(read("0,1,0.25\n1,2,0.25\n2,3,0.25\n").edges) == [(0, 1), (1, 2), (2, 3)]
-    with pytest.raises(InputError, match=r"a 3 x 3 matrix or three edges; for edges, add the header .* for a matrix"):
+    with pytest.raises(InputError, match=r"a 3 x 3 matrix or three edges; for edges, pass --header .* for a matrix"):
         read("0,1,0\n0,0,1\n1,0,0\n")
     with pytest.raises(InputError, match="line 2: the weight 'NaN' is not a finite number"):
         read("0.6,0.2,0.2\nNaN,0.8,0\n0.2,0,0.8\n")

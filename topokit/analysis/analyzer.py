@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Mapping
 from contextlib import nullcontext
+from typing import Any
 
 import numpy as np
 
@@ -14,6 +15,7 @@ from topokit.analysis.shortcuts import NOT_MATRICES
 from topokit.convergence.averaging import AveragingProof
 from topokit.errors import InputError, ScheduleError, located
 from topokit.graphs.edge_weights import warn
+from topokit.graphs.times import RoundLength
 from topokit.kinds import Cyclic
 from topokit.kinds.faults import mixing_fault
 from topokit.kinds.kind import is_matrix, rounds_of
@@ -36,6 +38,8 @@ def analyze(
     seed: int = 0,
     nodes: int | None = None,
     weights: str | None = None,
+    header: str | None = None,
+    round_length: RoundLength | None = None,
     label_counts: LabelCountsLike | None = None,
 ) -> Report:
     """Analyse a mixing schedule, or one mixing matrix that is used in every round.
@@ -54,6 +58,8 @@ def analyze(
         Number of nodes. Required if `what` is the name of a topology.
     weights : str, optional
         The rule for the weights of a topology or a graph, such as ``"laplacian"``.
+    header, round_length : optional
+        How to read an edge list; see `topokit.as_schedule`.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
         Each node's samples per class; see `topokit.skew.as_label_counts`. The report then has the `disagreement`.
 
@@ -86,7 +92,7 @@ def analyze(
             raise InputError(f"the number of nodes was given twice, as {name} and as nodes={nodes}")
         name, nodes = None, name
     one_matrix = _is_one_matrix(what)
-    what = _schedule_of(what, nodes, weights)
+    what = _schedule_of(what, nodes, weights=weights, header=header, round_length=round_length)
     digest = None if one_matrix else what.content_hash
     name = name or ("matrix" if one_matrix else what.name)
     with located(name, ScheduleError):
@@ -107,12 +113,12 @@ def analyze(
     return Report(**figures)  # a new report, because the lazy one keeps all mixing matrices in memory
 
 
-def _schedule_of(what: ScheduleLike, nodes: int | None, weights: str | None) -> Schedule:
+def _schedule_of(what: ScheduleLike, nodes: int | None, weights: str | None, **reading: Any) -> Schedule:
     """Like `as_schedule`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
     if not isinstance(nodes, int | np.integer | None):
         raise InputError("expected one schedule and one number of nodes; for several, use topokit.compare")
     try:
-        return as_schedule(what, nodes, weights=weights)
+        return as_schedule(what, nodes, weights=weights, **reading)
     except ScheduleError:
         W = unrounded(rounds_of(what)[0], "doubly-stochastic") if _is_one_matrix(what) else None
         if W is None or mixing_fault(W, "doubly-stochastic") is not None:

@@ -25,6 +25,7 @@ from topokit.designer import design_links, finished
 from topokit.errors import GraphError, InputError, LinkError, count, located
 from topokit.failures import with_failures
 from topokit.graphs.links import Links
+from topokit.graphs.times import RoundLength
 from topokit.kinds import Trees
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import is_matrix
@@ -33,7 +34,7 @@ from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.allreduce import Algorithm, linked_allreduce_seconds
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
-from topokit.schedule.given import read_input
+from topokit.schedule.given import read_input, require_table
 from topokit.search import Search, Tell
 from topokit.tables import distinct
 from topokit.topologies.tree_packing import TREE_PACKING
@@ -99,6 +100,8 @@ def compare(
     weights: str | Iterable[str] | None = None,
     weight_options: Mapping[str, Any] | None = None,
     directed: bool | None = None,
+    header: str | None = None,
+    round_length: RoundLength | None = None,
     link_failures: float | Iterable[float] | None = None,
     node_failures: float | Iterable[float] | None = None,
     seeds: int = 1,
@@ -125,8 +128,8 @@ def compare(
         Weightings to apply to the graphs. Default: each topology's own default.
     weight_options : mapping, optional
         Options for optimal weights; see `topokit.design`.
-    directed : bool, optional
-        Whether the links of edge lists are one-way; see `topokit.as_schedule`.
+    directed, header, round_length : optional
+        How to read edge lists; see `topokit.as_schedule`.
     link_failures, node_failures : float or iterable of float, optional
         Probabilities as in `topokit.with_failures`. Each combination gets a row, by default with the expected rounds,
         their messages and the drift.
@@ -171,7 +174,8 @@ def compare(
     size = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
     on_network: dict[str, Any] = {} if network is None or size is None else {"network": network, "message_bytes": size}
     draws = range(seed, seed + seeds)
-    items = _read_items(what, rules[0], directed)
+    items = _read_items(what, rules[0], directed=directed, header=header, round_length=round_length)
+    require_table((item.content for item in items), header, round_length)
     sizes = _sizes_for(items, sizes)
     families = [_family(item, sizes, rules, draws, on_network) for item in items]
     search: Search[None] = Search(tell=progress)
@@ -398,7 +402,7 @@ class _Item(NamedTuple):
     is_file: bool = False
 
 
-def _read_items(what: Any, weights: str | None, directed: bool | None) -> list[_Item]:
+def _read_items(what: Any, weights: str | None, **reading: Any) -> list[_Item]:
     items = []
     for label, given in _labelled(what):
         if is_name(given):
@@ -406,7 +410,7 @@ def _read_items(what: Any, weights: str | None, directed: bool | None) -> list[_
             continue
         # As in `design_graph`, a sparse adjacency matrix may have any values.
         rule = weights or ("balanced" if sparse.issparse(given) else None)
-        found = read_input(given, directed=directed, weights=rule)
+        found = read_input(given, weights=rule, **reading)
         is_file = isinstance(given, str | Path)
         items.append(_Item(label, Path(str(given)).name if is_file else found.name, found, is_file))
     names = [item.name for item in items]

@@ -1,167 +1,270 @@
-"""Tell a table of edges from a matrix, and find the meaning of its columns."""
+"""Tell a table of edges from a matrix, and find its header."""
 
 from __future__ import annotations
 
 import re
+from dataclasses import replace
+from itertools import dropwhile
 from typing import NamedTuple
 
 import numpy as np
 
-from topokit.errors import GraphError
-from topokit.files import MISSING, Row, Table, read_number
+from topokit.columns import (
+    EDGES,
+    IGNORED,
+    TITLES,
+    Column,
+    as_option,
+    by_headings,
+    filled,
+    rows_above,
+    with_roles,
+)
+from topokit.errors import GraphError, count
+from topokit.files import Row, Table, read_number
 from topokit.graphs import matrix_files
-from topokit.graphs.matrix_files import NUMBER
+from topokit.graphs.counts_line import without_counts
+from topokit.graphs.edge_columns import (
+    CLOCKS,
+    EVENTS,
+    Doubt,
+    EdgeTable,
+    doubts,
+    is_on,
+    node_columns,
+    suggestion,
+)
+from topokit.graphs.times import RoundLength, form_of
 
-SOURCE_NAMES = {"source", "from", "src"}
-TARGET_NAMES = {"target", "to", "dst"}
-ONE_WAY = [("sender", "receiver"), ("sender", "recipient")]
-# A row with such a pair is a header, unless an edge uses one of the names as a node.
-HEADERS = [*ONE_WAY, ("host", "peer"), ("node1", "node2"), ("u", "v")]
-CLOCKS = {  # the names of the column that says when an edge exists; a unit may follow, as in "time (s)"
-    "round": re.compile(r"(round|step|iteration|slot|snapshot|time[ _]?(step|slot))s?([ _](id|index|number))?"),
-    "time": re.compile(r"(t|times?|time[ _]?stamp|date([ _]?time)?|day|epoch)([ _](m?s|sec|utc)| ?[(\[].*)?"),
-}
-INTERVAL = (re.compile(r"(t_?|time_)?(start|begin|onset).*"), re.compile(r"(t_?|time_)?(end|stop|terminus|duration).*"))
+ENDS = ("source", "target")
+SURE = {"source", "from", "src"}  # any other heading may also be the name of a node
+PAIRS = [("host", "peer"), ("node1", "node2"), ("u", "v"), ("i", "j")]  # these are headings only together
 MEASURED = {"bandwidth", "capacity", "delay", "latency", "rtt"}  # edge attributes that are not mixing weights
-CHOOSE = "for edges, add the header source,target,weight; for a matrix, name its rows and columns, or save it as .npy"
+ONE_MESSAGES = {"C", "S", "DE", "A", "DR", "R"}  # the ONE simulator's events that concern messages, not links
+CHOOSE = "for edges, pass --header source,target,weight; for a matrix, name its rows and columns, or save it as .npy"
 
 
-class Header(NamedTuple):
-    """The columns of a table of edges."""
+class Reading(NamedTuple):
+    """How the user asked to read a file; see `topokit.as_schedule`."""
 
-    first: int  # the index of the first row that holds an edge
-    columns: list[str]  # in lower case; those with a meaning are "source", "target", and a key of `CLOCKS`
-    one_way: bool = False  # whether the names of the columns imply a direction
-
-    @property
-    def clock(self) -> str | None:
-        """The column that says when an edge exists, if there is one."""
-        return next((name for name in CLOCKS if name in self.columns), None)
+    directed: bool | None = None
+    header: str | None = None
+    round_length: RoundLength | None = None
+    is_graph: bool = False  # whether the user passed it as a graph, or with a rule for its weights
+    merges: bool = False  # whether only the union of all rounds is needed
 
 
-def find_header(rows: list[Row]) -> Header | None:
-    """Find the header among the first five rows.
+def find_header(rows: list[Row]) -> tuple[int, list[Column]]:
+    """Return the number of rows up to a header that names the nodes' columns, and its columns; or 0 and none.
 
     Examples
     --------
-    >>> find_header([(1, ["Step", "receiver", "sender"]), (2, ["0", "a", "b"])])
-    Header(first=1, columns=['round', 'target', 'source'], one_way=True)
+    >>> [column.role for column in find_header([(1, ["Step", "receiver", "sender"]), (2, ["0", "a", "b"])])[1]]
+    ['round', 'target', 'source']
     """
-    for first, (_, cells) in enumerate(rows[:5], 1):
-        names = [cell.lower() for cell in cells]
-        if ends := _ends(names, rows[: first - 1] + rows[first:]):
-            meanings = dict(zip(ends, ("source", "target"), strict=True))
-            names = [meanings.get(name) or _clock(name) or name for name in names]
-            columns = [name if names.index(name) == k else f"column {k + 1}" for k, name in enumerate(names)]
-            return Header(first, columns, ends in ONE_WAY)
-    return None
+    for first, (_, cells) in enumerate(rows[: TITLES + 1], 1):
+        columns = by_headings(cells, EDGES)
+        ends = _ends(columns)
+        names = {cells[k] for k in ends}
+        if ends and (SURE & {*map(str.lower, names)} or sum(not names.isdisjoint(row) for _, row in rows) == 1):
+            roles = dict(zip(ends, ENDS, strict=True))
+            columns = [Column(each.heading) if each.role in ENDS else each for each in columns]
+            return first, [column._replace(role=roles.get(k, column.role)) for k, column in enumerate(columns)]
+    return 0, []
+
+
+def _ends(columns: list[Column]) -> list[int]:
+    """Return the places of the source and the target, or nothing if the row is not a header."""
+    roles = [column.role for column in columns]
+    names = [column.heading.lower() for column in columns]
+    pairs = [[*map(names.index, pair)] for pair in PAIRS if set(pair) <= set(names)]
+    if set(ENDS) <= set(roles):
+        return [] if pairs and "from" in names else [*map(roles.index, ENDS)]  # from and to may also be times
+    others = [k for k, role in enumerate(roles) if role not in CLOCKS]
+    if len(columns) == 3 and others in ([0, 1], [1, 2]):  # t,a,b, but not s,t,w
+        pairs += [others] if all(roles[k] in (IGNORED, *ENDS) for k in others) else []
+    return pairs[0] if pairs and not any(map(form_of, names)) else []
 
 
 def table_with_header(text: str) -> Table:
     """Read a table. NumPy writes a header as a comment, which counts if it names rounds or a direction."""
     table = matrix_files.table_of(text)
-    if not text.startswith("#") or not table.rows or find_header(table.rows):
+    if text.startswith("% "):  # the comments of KONECT
+        return table._replace(rows=list(dropwhile(lambda row: row[1][0].startswith("%"), table.rows)))
+    if not text.startswith("#") or not table.rows or find_header(table.rows)[0]:
         return table
     names = re.findall(r"\w+", text.partition("\n")[0])
     rows = [(1, names), *table.rows]
-    header = find_header(rows)
+    columns = find_header(rows)[1]
     # A title such as "# round robin pairs" also has three words, so the nodes' columns need known names.
-    is_known = any(name.lower() in (*SOURCE_NAMES, "sender", "i", "u") for name in names)
-    if header and (header.clock or header.one_way) and is_known and len(names) == len(table.rows[0][1]):
+    is_known = any(name.lower() in (*SURE, "sender", "i", "u") for name in names)
+    if (_has_clock(columns) or _is_one_way(columns)) and is_known and len(names) == len(table.rows[0][1]):
         return table._replace(rows=rows)
     return table
 
 
-def _clock(name: str) -> str | None:
-    return next((clock for clock, pattern in CLOCKS.items() if pattern.fullmatch(name)), None)
+def _has_clock(columns: list[Column]) -> bool:
+    return any(column.role in CLOCKS for column in columns)
 
 
-def _ends(names: list[str], other_rows: list[Row]) -> tuple[str, ...] | None:
-    """Return the names of the source and target columns, or None if the row is not a header."""
-    ends = tuple(next((name for name in names if name in known), "") for known in (SOURCE_NAMES, TARGET_NAMES))
-    if all(ends):
-        return ends
-    pairs: list[tuple[str, ...]] = [pair for pair in HEADERS if set(pair) <= set(names)]
-    others = tuple(name for name in names if not _clock(name))
-    if len(names) == 3 and len(set(others)) == len(others) == 2 and not _clock(names[1]):  # t,i,j, but not s,t,w
-        pairs.append(others)
-    if not pairs or not other_rows or any(map(NUMBER.fullmatch, names)):
-        return None
-    are_nodes = any(cell.lower() in pairs[0] for _, cells in other_rows for cell in cells)
-    return None if are_nodes else pairs[0]
+def _is_one_way(columns: list[Column]) -> bool:
+    return any(column.role == "source" and "sender" in column.heading.lower() for column in columns)
 
 
-def header_of(table: Table, notes: list[str]) -> Header:
-    """Return the columns of a table of edges, with or without a header. Doubts are appended to `notes`."""
-    header = find_header(table.rows)
-    if header is None:
-        return Header(0, _unnamed_columns(table, notes))
-    if header.first > 1:
-        notes.append(f"the lines above the header in line {table.rows[header.first - 1][0]} were skipped")
-    return header
+def _is_one_event(row: Row) -> bool:
+    return row[1][1:2] == ["CONN"] and "".join(row[1][4:5]).lower() in EVENTS
 
 
-def _unnamed_columns(table: Table, notes: list[str]) -> list[str]:
-    """Return the meaning of the columns of a table without a header."""
-    line, cells = table.rows[0]
-    nodes = {cell for _, row in table.rows[1:] for cell in row[:2]}
-    if nodes and len(cells) > 1 and nodes.isdisjoint(cells[:2]) and not any(map(NUMBER.fullmatch, cells)):
-        if len(cells) > 2:
-            raise GraphError(
-                f"line {line}: the columns are {', '.join(cells)}; name the two node columns 'source' and 'target'"
-            )
-        notes.append(
-            f"line {line}: if {' and '.join(cells)} are column headers and not nodes, rename them to source and target"
-        )
-    if table.separator == "|":  # in CAIDA's files, the further columns (relationship and data source) are not weights
-        return ["source", "target"]
-    if len(cells) > 3 and not cells[2].startswith("{"):
-        raise GraphError(f"line {line}: {len(cells)} columns without a header; {CHOOSE}")
-    if all(row[2:] and row[2][:1].isalpha() and row[2].lower() not in MISSING for _, row in table.rows):
-        raise GraphError(
-            f"column 3 holds text, such as {cells[2][:40]!r}; remove it, or add the header source,target "
-            "or round,source,target"
-        )
-    return ["source", "target", "weight"]
+def edge_table(table: Table, how: Reading, notes: list[str]) -> EdgeTable:
+    """Give the columns their roles. Raise `GraphError`, with a value for ``--header``, if they are unclear."""
+    rows = without_counts(table.rows, notes) if how.header is None else table.rows
+    first, columns = find_header(rows)
+    if not first and (how.header is not None or len(rows[-1][1]) > 2):
+        first = rows_above(rows)
+        columns = by_headings(rows[first - 1][1], EDGES) if first else []
+    if first > 1:
+        notes.append(f"the lines above the header in line {rows[first - 1][0]} were skipped")
+    rows = rows[first:]
+    if not rows:
+        raise GraphError("the file contains no edges")
+    if is_one := any(map(_is_one_event, rows[:1000])):
+        rows = _without_messages(rows, notes)
+    # networkx writes the attributes of an edge as a Python dict.
+    plain = [(row[0], row[1][:2]) if row[1][2:] and row[1][2].startswith("{") else row for row in rows]
+    columns = filled(columns, plain)
+    if how.header is not None or is_one:
+        header = how.header or "time,-,source,target,state" + ",-" * (len(columns) - 5)
+        return _given(rows, columns, header)
+    if not first:
+        columns = _without_header(rows, columns, table.separator, notes)
+    if not first and len(columns) > 2 and columns[2].role == IGNORED and "-1" in columns[2].cells:
+        return EdgeTable(rows, columns, has_header=False)  # CAIDA's relationships, of which 0 is also a link
+    if first and not find_header(table.rows)[0]:
+        raise _unclear(rows, columns, f"line {table.rows[first - 1][0]} does not name the two node columns")
+    found = EdgeTable(rows, columns, has_header=first > 0, one_way=_is_one_way(columns))
+    found = replace(found, columns=[each._replace(role=_role_in(found, each, how)) for each in columns])
+    _ask(found, how, notes)
+    return found
 
 
-def has_one_way_links(rows: list[Row], header: Header) -> bool:
-    """Return whether some link lacks its reverse, with the same weight and in the same round."""
-    edges = (dict(zip(header.columns, cells, strict=False)) for _, cells in rows)
-    links = {tuple(map(edge.get, ("source", "target", "weight", header.clock or "round"))) for edge in edges}
-    return any((v, u, weight, when) not in links for u, v, weight, when in links)
+def _without_messages(rows: list[Row], notes: list[str]) -> list[Row]:
+    kept = [row for row in rows if ONE_MESSAGES.isdisjoint(row[1][1:2])]
+    if len(kept) < len(rows):
+        notes.append(f"{count(len(rows) - len(kept), 'line')} about the ONE simulator's messages skipped")
+    return kept
 
 
-def doubt_about_rounds(rows: list[Row], header: Header) -> str | None:
-    """Describe a column that may say when the edges exist but was not read so, if there is one."""
-    if not header.clock and all(any(map(bound.fullmatch, header.columns)) for bound in INTERVAL):
-        return "intervals are not read; give each link one row for each round, with a column 'round'"
-    if header.first or "weight" not in header.columns:
-        return None
-    if len(rows) < 4 or any(len(cells) != 3 for _, cells in rows):
-        return None
-    first, second, third = zip(*(cells for _, cells in rows), strict=True)
-    # Weights would seldom have the same values as nodes, and yet never equal the node beside them.
-    are_nodes = 2 * len(set(second) & set(third)) >= len(set(third)) > 2 and all(map(str.__ne__, second, third))
-    if are_nodes and _counts_up(first):
-        return "column 1 may hold rounds; if so, add the header round,source,target"
-    if _counts_up(third):
-        return "column 3 may hold rounds; if so, add the header source,target,round"
-    return None
+def _given(rows: list[Row], columns: list[Column], header: str) -> EdgeTable:
+    given = with_roles(columns, header, EDGES)
+    roles = {column.role for column in given}
+    if not roles >= set(ENDS):
+        raise _unclear(rows, columns, "--header needs the roles source and target")
+    if roles.isdisjoint({"time", "date"}) and (span := roles & {"end", "duration"}):
+        raise GraphError(f"--header has the role {min(span)}, so it also needs the role start")
+    if (
+        roles >= {"end", "duration"}
+        or ("round" in roles and roles & {"time", "date"})
+        or ("state" in roles and roles & {"end", "duration"})
+    ):
+        raise GraphError("--header may name either rounds or times, and only one of end, duration and state")
+    if not _has_clock(given):
+        given = [column._replace(role="connected") if column.role == "state" else column for column in given]
+    return EdgeTable(rows, given, has_header=True, is_given=True, one_way="sender" in header.lower())
 
 
-def _counts_up(cells: tuple[str, ...]) -> bool:
-    numbers = [number for number in map(read_number, cells) if number is not None and number % 1 == 0]
-    return len(numbers) == len(cells) and numbers[0] < numbers[-1] and numbers == sorted(numbers)
+def _without_header(rows: list[Row], columns: list[Column], separator: str, notes: list[str]) -> list[Column]:
+    line, cells = rows[0]
+    if len(columns) < 2:
+        raise GraphError(f"line {line}: an edge needs source,target, found {cells[0][:40]!r}")
+    if len(columns) == 2 and rows_above(rows):
+        names = " and ".join(cells)
+        notes.append(f"line {line}: if {names} are column headers and not nodes, pass --header source,target")
+    if separator != "|" and len(columns) > 3 and len(cells) > 3:
+        raise _unclear(rows, columns, f"line {line}: {len(cells)} columns without a header")
+    roles = dict(enumerate(ENDS if separator == "|" else (*ENDS, "weight")))
+    return [column._replace(role=roles.get(k, IGNORED)) for k, column in enumerate(columns)]
+
+
+def _role_in(table: EdgeTable, column: Column, how: Reading) -> str:
+    """Return the role of a heading if its cells and the other columns agree with it. Otherwise, ignore the column."""
+    times = [role for role in CLOCKS[1:] if role in table.used and any(map(form_of, table.used[role].cells))]
+    has_rounds = "round" in table.used and any(map(form_of, table.used["round"].cells))
+    if has_rounds and how.round_length is None:
+        times = []
+    match column.role:
+        case "round":
+            fits = has_rounds and not times
+        case "date" if "time" in times:
+            fits = any(column.cells) and form_of(table.used["time"].cells[0]) == "time of day"
+        case "date" | "time":
+            fits = column.role in times
+        case "end" | "duration":
+            fits = bool(times) and (column.role == "end" or "end" not in table.used)
+        case "state" if times or has_rounds:
+            words = set(map(str.lower, table.values(column)))
+            fits = len(words) > 1 and words <= EVENTS.keys() and not table.used.keys() & {"end", "duration"}
+        case "connected":  # at several times, true and false may also be events
+            meanings = set(map(is_on, table.values(column)))
+            fits = None not in meanings and (not (times or has_rounds) or table.lists_all_pairs)
+        case "weight":
+            fits = column.heading.lower() != "value" or any(map(form_of, column.cells))
+        case _:
+            fits = column.role != "state"
+    return column.role if fits else IGNORED
+
+
+def _unclear(rows: list[Row], columns: list[Column], reason: str) -> GraphError:
+    row = " ".join(rows[0][1])[:60]
+    guess = suggestion(columns) if len(columns) > 1 else "--header source,target"
+    times = ", and for rounds of equal length, --round-length 5min or the like" if "time" in guess else ""
+    return GraphError(f"{reason}; name the role of each column: for {row!r}, probably {guess} (- ignores one){times}")
+
+
+def _ask(table: EdgeTable, how: Reading, notes: list[str]) -> None:
+    """Raise `GraphError` if another role for a column could change the answer."""
+    found = sorted(doubts(table), key=lambda doubt: doubt.mild)
+    if how.round_length is not None and not table.has_header and len(table.columns) > 2:
+        found = [Doubt("no column is known to hold the times")]
+    if not found:
+        return
+    roles = [each.role for each in table.columns]
+    has_headings = table.columns[-1].heading != f"column {len(roles)}"
+    kept = [role if has_headings and role != "weight" else IGNORED for role in roles]
+    guess = suggestion(
+        [each._replace(role=role) for each, role in zip(table.columns, kept, strict=True)], table.one_way
+    )
+    is_weight = "weight" in table.used and (not table.has_header or table.used["weight"].heading in found[0].reason)
+    ignoring = as_option([IGNORED if role == "weight" and is_weight else role for role in roles], table.one_way)
+    message = f"{found[0].reason}; pass {guess} to use it, or {ignoring} to take every row as a link"
+    if guess == ignoring:
+        message = f"{found[0].reason}; pass {ignoring} to ignore it, or replace its - by time, connected or state"
+    elif table.clocks and guess.count("connected") > ignoring.count("connected"):
+        message += "; if a link lasts until a later row ends it, write state for connected"
+    if not (found[0].mild and how.is_graph):
+        raise GraphError(message)
+    notes.append(message)
+
+
+def is_long_list(rows: list[Row]) -> bool:
+    """Return whether a table has two columns of nodes, and too many rows for a matrix, or is the ONE simulator's."""
+    rows = rows[rows_above(rows) :][:1000]
+    width = max((len(cells) for _, cells in rows), default=0)
+    if len(rows) <= width + 1 or all(
+        read_number("".join(row[k % width :][:1])) == 0 for k, (_, row) in enumerate(rows)
+    ):
+        return any(map(_is_one_event, rows))  # stacked adjacency matrices have zeros on their diagonals
+    return any(map(_is_one_event, rows)) or node_columns(filled([], rows)) is not None
 
 
 def lists_edges(rows: list[Row]) -> bool:
     """Return whether the first rows of a table can only be edges, and neither matrices nor measured links."""
     if matrix_files.named_rows(rows):
         return False
-    header = find_header(rows)
-    if header is not None and not _may_be_weights(rows, header):
-        return header.clock is not None or not MEASURED & set(header.columns)
+    first, columns = find_header(rows)
+    if first and not _may_be_weights(rows[first:], columns):
+        return _has_clock(columns) or not MEASURED & {column.heading.lower() for column in columns}
+    if is_long_list(rows) and not _has_unusual_weights(rows):
+        return True
     body = matrix_files.split_header(rows)[1] or rows
     is_narrow = all(len(cells) <= 3 or cells[2].startswith("{") for _, cells in body)
     # With no other nodes than 0 and 1, the rows may be small matrices.
@@ -178,25 +281,23 @@ def _has_unusual_weights(rows: list[Row]) -> bool:
     return any(cell.startswith("-") for cell in ends) and all(0.98 < total < 1.02 for total in sums)
 
 
-def _may_be_weights(rows: list[Row], header: Header) -> bool:
+def _may_be_weights(rows: list[Row], columns: list[Column]) -> bool:
     """Return whether the columns of nodes hold weights, as in a matrix whose nodes are named u and v."""
-    if SOURCE_NAMES & {cell.lower() for cell in rows[header.first - 1][1]}:
+    if SURE & {column.heading.lower() for column in columns}:
         return False
-    ends = [header.columns.index(name) for name in ("source", "target")]
-    return _begins_with_weights(
-        [(line, [cells[k] for k in ends if k < len(cells)]) for line, cells in rows[header.first :]]
-    )
+    ends = [k for k, column in enumerate(columns) if column.role in ENDS]
+    return _begins_with_weights([(line, [cells[k] for k in ends if k < len(cells)]) for line, cells in rows[:1000]])
 
 
 def is_matrix(table: Table) -> bool:
     """Return whether a table is a matrix and not a list of edges. Raise `GraphError` if it could be either."""
     if matrix_files.named_rows(table.rows):
         return True
-    header = find_header(table.rows)
-    if header is not None and header.clock and not _may_be_weights(table.rows[:20], header):
+    first, columns = find_header(table.rows)
+    if (_has_clock(columns) and not _may_be_weights(table.rows[first:], columns)) or is_long_list(table.rows):
         return False
     above, rows = matrix_files.split_header(table.rows)
-    if not rows or any(SOURCE_NAMES & {cell.lower() for cell in cells} for _, cells in above):
+    if not rows or any(SURE & {cell.lower() for cell in cells} for _, cells in above):
         return False
     return _begins_with_weights(rows) or _is_adjacency_matrix(rows, has_header=bool(above))
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import partial
+from itertools import compress
 from math import isfinite
 from pathlib import Path
 from typing import Any
@@ -22,23 +23,17 @@ import networkx as nx
 import numpy as np
 from scipy import sparse
 
+from topokit.columns import IGNORED, summary
 from topokit.errors import GraphError, InputError, count, listed, located
-from topokit.files import MISSING, Table, as_text, read_bytes, read_json, read_number
+from topokit.files import MISSING, as_text, read_bytes, read_json, read_number
 from topokit.graphs import matrix_files
-from topokit.graphs.counts_line import without_counts
-from topokit.graphs.edge_tables import (
-    MEASURED,
-    doubt_about_rounds,
-    has_one_way_links,
-    header_of,
-    is_matrix,
-    table_with_header,
-)
+from topokit.graphs.edge_columns import EdgeTable
+from topokit.graphs.edge_tables import MEASURED, Reading, edge_table, is_matrix, table_with_header
 from topokit.graphs.links import ONE_WAY_HEADER, ROWS_SEND, Edges, Links, node_order, relabel, renumbered
 from topokit.graphs.matrix_files import NUMBER, Matrices, named_numbers
 from topokit.graphs.pajek import Pajek
 from topokit.graphs.table_extras import beside_matrix, explained, refuse, totals_row, units_row
-from topokit.graphs.traces import rounds_of_table, with_readable_clock
+from topokit.graphs.traces import LASTING, rounds_of_table
 from topokit.matrix import Graph
 
 __all__ = ["READERS", "links_of_file", "links_of_matrix", "read_graph", "relabel"]
@@ -50,7 +45,7 @@ INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
 SCIENTIFIC = re.compile(r"[0-9](\.[0-9]+)?[eE]\+0[0-9]")  # as numpy.savetxt writes integers
 
 
-def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
+def read_graph(path: str | Path, *, directed: bool | None = None, header: str | None = None) -> Graph:
     r"""Read a graph from a file that networkx, SciPy, Gephi, yEd, igraph, Pajek or a person has written.
 
     Parameters
@@ -65,6 +60,8 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
         Whether the edges of an edge table are directed. Other formats specify this themselves, and a matrix is
         undirected if it is symmetric. Default: Gephi's column ``Type`` if present, directed below the header
         ``sender,receiver``, and otherwise undirected.
+    header : str, optional
+        The roles of a table's columns; see `topokit.as_schedule`.
 
     Returns
     -------
@@ -91,7 +88,7 @@ def read_graph(path: str | Path, *, directed: bool | None = None) -> Graph:
         data = read_bytes(path)
     except InputError as error:
         raise GraphError(str(error)) from None
-    return links_of_file(path, data, directed).merged()
+    return links_of_file(path, data, Reading(directed, header, is_graph=True, merges=True)).merged()
 
 
 def _graph_suffix(path: str | Path) -> str:
@@ -103,13 +100,13 @@ def _graph_suffix(path: str | Path) -> str:
     return suffix
 
 
-def links_of_file(path: str | Path, data: bytes, directed: bool | None, *, is_graph: bool = True) -> Links:
-    """Read the content of a graph file. Unless it `is_graph` for sure, a column that may hold rounds is an error."""
-    read = READERS[_graph_suffix(path)]
-    draft = _Draft(asked=directed, is_graph=is_graph)
+def links_of_file(path: str | Path, data: bytes, how: Reading, *, is_edges: bool = False) -> Links:
+    """Read the content of a graph file. If it `is_edges` for sure, an unknown suffix means a table."""
+    read = READERS.get(matrix_files.suffix_of(path), _read_table) if is_edges else READERS[_graph_suffix(path)]
+    draft = _Draft(how)
     with located(str(path), GraphError):
         read(draft, matrix_files.unpacked(data))
-        if read is not _read_table and directed not in (None, draft.directed):
+        if read is not _read_table and how.directed not in (None, draft.directed):
             raise GraphError(f"a {_graph_suffix(path)} file already specifies whether it is directed; omit the option")
         return draft.finish()
 
@@ -125,8 +122,7 @@ def links_of_matrix(found: Matrices) -> Links:
 class _Draft:
     """The graph while it is being read: nodes by name, and edges with their weights and places in the file."""
 
-    asked: bool | None = None
-    is_graph: bool = True
+    how: Reading = field(default_factory=Reading)
     directed: bool = False
     form: str = "graph"
     rounds: list[Edges] = field(default_factory=list)
@@ -134,6 +130,8 @@ class _Draft:
     edges: list[tuple[Hashable, Hashable, str, Any]] = field(default_factory=list)
     unread: set[str] = field(default_factory=set)  # the edge attributes that may have been meant as weights
     notes: list[str] = field(default_factory=list)
+    summary: list[str] = field(default_factory=list)  # the last note, on the columns of a table
+    provenance: dict[str, Any] = field(default_factory=dict)
 
     def add_edge(self, u: Hashable, v: Hashable, place: str, attributes: Mapping[Any, Any]) -> None:
         """Add an edge, reading its weight from the attribute ``weight``, or from ``value`` as in Gephi's GML."""
@@ -198,7 +196,7 @@ class _Draft:
         if all(GENERATED.fullmatch(str(name)) for name in graph) and all(called) and len(set(called)) == len(called):
             nx.set_node_attributes(result, dict(enumerate(called)), "label")
         rounds = renumbered(self.rounds, {name: order[typed] for name, typed in names.items()})
-        return Links(result, rounds, self.form, self.notes)
+        return Links(result, rounds, self.form, self.notes + self.summary, provenance=self.provenance)
 
     def _drop_plain_loops(self) -> None:
         """Drop the self-loops without a weight, such as the ones on the diagonal of an adjacency matrix."""
@@ -285,64 +283,84 @@ def _weight(value: Any, place: str) -> Fraction | float:
 def _read_table(draft: _Draft, data: bytes) -> None:
     table = table_with_header(as_text(data))
     with explained(table.rows, units_row, totals_row, beside_matrix):
-        if is_matrix(table):
+        if draft.how.header is None and is_matrix(table):
             draft.add_matrices(matrix_files.table_matrices(table))
             return
         refuse(totals_row(table.rows))  # its label would become a node
         draft.notes += table.notes
         if table.rows:
-            _read_edges(draft, table._replace(rows=without_counts(table.rows, draft.notes)))
+            _read_edges(draft, edge_table(table, draft.how, draft.notes), table.separator)
 
 
-def _read_edges(draft: _Draft, table: Table) -> None:
-    header = header_of(table, draft.notes)
-    rows = table.rows[header.first :]
-    header, unreadable = with_readable_clock(rows, header)
-    columns = header.columns
-    if doubt := unreadable or doubt_about_rounds(rows, header):
-        if not draft.is_graph:
-            raise GraphError(f"{doubt}; if the file is one graph, pass a rule such as --weights metropolis")
-        draft.notes.append(doubt)
+def _read_edges(draft: _Draft, table: EdgeTable, separator: str) -> None:
     draft.form = "edge list"
-    draft.directed = bool(draft.asked)
-    if draft.asked is None and header.one_way and has_one_way_links(rows, header):
-        draft.directed = True
-        draft.notes.append(ONE_WAY_HEADER)
-    if header.clock is not None:
-        draft.rounds, rows = rounds_of_table(rows, header, draft.notes)
-        columns = ["" if name in ("weight", header.clock) else name for name in columns]
-    _add_rows(draft, table._replace(rows=rows), columns)
+    draft.directed = _is_directed(table, draft.how.directed, draft.notes)
+    has_clock = bool(table.clocks)
+    for (line, cells), (u, v) in zip(table.rows, table.pairs, strict=True):
+        if not (u and v) and (u or v or not has_clock):
+            raise GraphError(f"line {line}: an edge needs source{separator}target, found {separator.join(cells)!r}")
+    draft.nodes.update((node, {}) for pair in dict.fromkeys(table.pairs) for node in pair if node)
+    how = draft.how
+    is_one_graph = how.merges or (how.is_graph and "end" in table.used and not table.is_given)
+    if is_one_graph and how.round_length is None and LASTING.keys() & table.used:
+        draft.notes.append("the links of all times were merged into one graph; for rounds, pass --round-length")
+        has_clock = False
+    if has_clock:
+        draft.rounds, draft.provenance = rounds_of_table(table, how.round_length, draft.directed, draft.notes)
+        rows = dict(zip(reversed(table.pairs), reversed(table.rows), strict=True))
+        links = dict.fromkeys((u, v) for edges in draft.rounds for u, v, _ in edges)
+        draft.edges += [(u, v, f"line {rows[u, v][0]}", None) for u, v in links]
+    else:
+        for row in compress(range(len(table.rows)), table.linked):
+            draft.add_edge(*table.pairs[row], f"line {table.rows[row][0]}", _attributes(table, row, separator))
+    if table.zeros:
+        draft.notes.append("a weight of 0 was read as no link")
+    if len(table.columns) > 2 or table.is_given:
+        draft.summary = [summary(table.columns)]
+    draft.provenance["columns"] = {
+        "used": {role: column.heading for role, column in table.used.items()},
+        "ignored": [column.heading for column in table.columns if column.role == IGNORED],
+    }
 
 
-def _add_rows(draft: _Draft, table: Table, columns: list[str]) -> None:
-    for line, cells in table.rows:
-        place = f"line {line}"
-        named: dict[str, Any] = {name: cell for name, cell in zip(columns, cells, strict=False) if name and cell}
-        named |= {f"column {k}": cell for k, cell in enumerate(cells[len(columns) :], len(columns) + 1)}
-        source, target, kind = (named.pop(name, None) for name in ("source", "target", "type"))
-        if source is None or target is None:
+def _is_directed(table: EdgeTable, asked: bool | None, notes: list[str]) -> bool:
+    """Decide by Gephi's column ``Type``, or as `asked`, or by a one-way header, unless each row has its reverse."""
+    kinds = table.used["type"].cells if "type" in table.used else ()
+    for kind in filter(None, dict.fromkeys(kinds)):
+        place = f"line {table.rows[kinds.index(kind)][0]}"
+        directed = {"directed": True, "undirected": False}.get(kind.lower())
+        if directed is None:
             raise GraphError(
-                f"{place}: an edge needs source{table.separator}target, found {table.separator.join(cells)!r}"
+                f"{place}: the type of an edge must be 'Directed' or 'Undirected', not {kind!r}; give that column "
+                "another role with --header"
             )
-        if cells[2:] and cells[2].startswith("{"):  # networkx writes edge attributes as a Python dict
-            text = table.separator.join(cells[2:])
-            try:
-                named = dict(ast.literal_eval(text))
-            except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
-                raise GraphError(
-                    f"{place}: {text!r} cannot be read as edge attributes such as {{'weight': 0.5}}"
-                ) from None
-        if kind is not None:
-            directed = {"directed": True, "undirected": False}.get(kind.lower())
-            if directed is None:
-                raise GraphError(f"{place}: the type of an edge must be 'Directed' or 'Undirected', not {kind!r}")
-            if draft.asked not in (None, directed):
-                raise GraphError(
-                    f"{place}: the edge is {kind!r}, which conflicts with an earlier edge or with the requested "
-                    "direction"
-                )
-            draft.asked = draft.directed = directed
-        draft.add_edge(source, target, place, named)
+        if asked not in (None, directed):
+            raise GraphError(
+                f"{place}: the edge is {kind!r}, which conflicts with an earlier edge or with the requested direction"
+            )
+        asked = directed
+    if asked is None and table.one_way:
+        others = (column.cells for role, column in table.used.items() if role not in ("source", "target"))
+        rows = set(zip(table.pairs, *others, strict=True))
+        if any((pair[::-1], *rest) not in rows for pair, *rest in rows):
+            notes.append(ONE_WAY_HEADER)
+            return True
+    return bool(asked)
+
+
+def _attributes(table: EdgeTable, row: int, separator: str) -> dict[str, Any]:
+    """Return the weight in a row and its ignored cells, or the Python dict that networkx writes in their place."""
+    line, cells = table.rows[row]
+    if not (cells[2:] and cells[2].startswith("{")):
+        ignored = [] if table.is_given else [pair for pair in enumerate(table.columns, 1) if pair[1].role == IGNORED]
+        named = {f"column {k}" if each.heading.lower() == "weight" else each.heading: each for k, each in ignored}
+        named |= {"weight": table.used["weight"]} if "weight" in table.used else {}
+        return {name: each.cells[row] for name, each in named.items() if each.cells[row]}
+    text = separator.join(cells[2:])
+    try:
+        return dict(ast.literal_eval(text))
+    except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
+        raise GraphError(f"line {line}: {text!r} cannot be read as edge attributes such as {{'weight': 0.5}}") from None
 
 
 def _read_by_networkx(draft: _Draft, what: str, read: Callable[[], Graph]) -> None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from difflib import get_close_matches
-from typing import NamedTuple
 
+from topokit import columns as roles
+from topokit.columns import IGNORED, Column, by_headings
 from topokit.errors import InputError
 from topokit.files import MISSING
 from topokit.network.parts import RESERVED
@@ -16,26 +17,20 @@ HOSTS = ("host", "nodes", "send", "receive", "both", "inside")
 SITES = ("site", "nodes", "send", "receive", "both", "latency")
 FABRIC = ("fabric", "overhead", "window")
 LINKS = ("from", "to", "bandwidth", "latency")
-TABLES = {"host": HOSTS, "fabric": FABRIC, "from": LINKS, "site": SITES}
-REQUIRED = {"host": HOSTS[:2], "fabric": FABRIC[:1], "from": LINKS[:2], "site": SITES[:2]}
+TABLES = {"host": HOSTS, "fabric": FABRIC, "from": roles.LINKS, "site": SITES}
+REQUIRED = {"host": HOSTS[:2], "fabric": FABRIC[:1], "from": roles.LINKS[:2], "site": SITES[:2]}
 MEASURED = ("bandwidth", "latency", "rtt")  # the measurements of a link; rtt is the round-trip time
 QUANTITIES = {*HOSTS[2:], "fabric", "overhead", *MEASURED}  # the columns that hold rates or times
 
-# In a table of links, a column name is one synonym (first set in SYNONYMS) plus optional qualifiers (second set).
-PLACES = {"region", "zone", "az", "site", "host", "hostname", "machine", "node", "name", "id", "ip", "address"}
-STATISTICS = {"avg", "average", "mean", "median", "p50", "min", "tcp", "measured"}
-SYNONYMS = {
-    "from": ({"from", "source", "src", "sender", "origin", "client"}, PLACES),
-    "to": ({"to", "target", "dst", "dest", "destination", "receiver", "server"}, PLACES),
-    "bandwidth": ({"bandwidth", "bw", "throughput", "bitrate", "goodput"}, STATISTICS | {"sent", "received"}),
-    "rtt": ({"rtt", "ping", "trip", "roundtrip"}, STATISTICS | {"round", "time", "latency", "delay"}),
-    "latency": ({"latency", "delay"}, STATISTICS | {"one", "way"}),
-    "success": ({"success", "successful", "ok"}, set[str]()),
-}
-VAGUE = {"speed", "rate", "capacity"}  # column names that may or may not mean the bandwidth
-DIRECTIONS = {"upload": "send", "up": "send", "tx": "send", "download": "receive", "down": "receive", "rx": "receive"}
+# These headings may or may not have the meaning beside them.
+VAGUE = {"upload": "send", "up": "send", "tx": "send", "download": "receive", "down": "receive", "rx": "receive"}
+VAGUE |= dict.fromkeys(("speed", "rate", "capacity"), "bandwidth")
 # Iperf3 and Skyplane give these columns in bit/s.
 IN_BITS = {"bits_per_second", "throughput_sent", "throughput_received"}
+NO_MEASUREMENT = (
+    "no column is named as a bandwidth or a latency; pass an edge list in place of the topology, without --links, or "
+    "name the columns of measured links, as in --header source,target,bandwidth_mbps,latency_ms"
+)
 NOT_MEASURED = MISSING | {"", "timeout", "unreachable", "failed"}
 
 # Units whose case does not matter, because they spell out bits or bytes, or are times.
@@ -43,120 +38,56 @@ ANY_CASE = {unit.lower(): unit for unit in (*RATES, *TIMES) if unit in TIMES or 
 ANY_CASE |= {"sec": "s", "msec": "ms", "usec": "us", "\N{GREEK SMALL LETTER MU}s": "us"}
 ANY_CASE |= {f"{prefix.lower()}byte{end}": f"{prefix}B/s" for prefix in "kMGT" for end in ("/s", "s/s")}
 BITS_OR_BYTES = re.compile(r"([kmgt])b(/s|/sec|ps)", re.IGNORECASE)
-WITH_UNIT = re.compile(r"([^\[(]*)[\[(]\s*([^\s\[(]+)\s*[\])]")  # a column such as "latency [ms]"
 NUMBER_AND_UNIT = re.compile(r"([0-9.,]*[0-9](?:[eE][+-]?[0-9]+)?)\s*([^\W\d]\S*)?")
 # "1,250" is ambiguous: its separator may mark thousands or decimals.
 THOUSAND = re.compile(r"([1-9][0-9]{0,2})[.,]([0-9]{3})(?![0-9.,])(.*)")
 
 
-class LinkColumn(NamedTuple):
-    """One column of a table."""
-
-    written: str  # the header as it is spelled in the file
-    name: str  # the standard name; empty if the column is skipped
-    unit: str  # the default unit for cells without a unit; may be empty
-
-
-def header_of(cells: Sequence[str]) -> tuple[str, list[LinkColumn]] | None:
+def header_of(cells: Sequence[str]) -> tuple[str, list[Column]] | None:
     """Parse a row as a table header. Return the table's name and its columns, or None if the row is not a header."""
-    columns = [_column(cell) for cell in cells]
-    as_links = [_link_column(column) for column in columns]
-    meanings = {column.name for column in as_links}
-    # Require a measurement column too: without one, "source" and "target" could be host names in a data row.
-    if {"from", "to"} <= meanings and meanings & {*MEASURED}:
-        return "from", as_links
-    names = [column.name for column in columns]
-    for table, known in TABLES.items():
-        if (cells[0] == table and table in RESERVED) or (table in names and {*known[1:]} & {*names}):
-            return table, as_links if table == "from" else columns
+    if cells[0] not in RESERVED and any(cell[:1].isdigit() for cell in cells[:3]):
+        return None
+    for table in ("from", "host", "fabric", "site"):
+        columns = by_headings(cells, TABLES[table])
+        found = {column.role for column in columns} - {IGNORED}
+        # Without a measurement, "source" and "target" could be host names in a data row.
+        is_links = {"source", "target"} <= found and not found.isdisjoint(MEASURED)
+        if is_links or (cells[0] == table and table in RESERVED) or (table in map(str.lower, cells) and len(found) > 1):
+            return table, columns
     return None
 
 
-def _column(cell: str) -> LinkColumn:
-    """Split a header such as ``latency [ms]`` into the column's name and its unit."""
-    found = WITH_UNIT.fullmatch(cell)
-    return LinkColumn(cell, found[1].strip().lower(), found[2]) if found else LinkColumn(cell, cell.lower(), "")
+def checked_columns(table: str, columns: Sequence[Column], notes: list[str], is_given: bool = False) -> list[Column]:
+    """Validate the columns of a header, and normalise the spelling of their units."""
+    used = {column.role: column.heading.lower() for column in columns if column.role != IGNORED}
+    ignored = [column.heading for column in columns if column.role == IGNORED and column.heading]
+    absent = [role for role in TABLES[table] if role not in (*used, "rtt", "success")]
+    for heading in () if is_given else ignored:
+        if heading.lower() in used.values():
+            raise InputError(f"the column {heading.lower()} is named twice")
+        name = roles.name_and_unit(heading)[0].lower()
+        if near := get_close_matches(VAGUE.get(name, name), absent, n=1, cutoff=0.8):
+            raise InputError(f"there is no column {heading!r} in this table; did you mean {near[0]}?")
+    if missing := [role for role in REQUIRED[table] if role in absent]:
+        raise InputError(f"the column {missing[0]} is missing; expected {', '.join(TABLES[table])}")
+    if table == "from" and used.keys().isdisjoint(MEASURED):
+        raise InputError(NO_MEASUREMENT)
+    if ignored:
+        notes.append(roles.summary(columns))
+    return [_with_usual_unit(column, notes) for column in columns]
 
 
-def _link_column(column: LinkColumn) -> LinkColumn:
-    """Map a link column to its standard name: ``src_region`` becomes ``from``, ``rtt_ms`` becomes ``rtt`` in ms."""
-    if column.name in IN_BITS:
-        return LinkColumn(column.written, "bandwidth", column.unit or "bit/s")
-    words = re.split(r"[\s_.-]+", column.name if column.unit else column.written)
-    unit = column.unit
-    if not unit and words[-1].lower() != "min" and looks_like_unit(words[-1]):
-        unit = words.pop()
-    named = {word.lower() for word in words} - {"", "in"}
-    if not named and is_rate(unit):
-        return LinkColumn(column.written, "bandwidth", unit)
-    for name, (synonyms, companions) in SYNONYMS.items():
-        if named & synonyms and named <= synonyms | companions:
-            return LinkColumn(column.written, name, unit)
-    return column
-
-
-def checked_columns(table: str, columns: Sequence[LinkColumn], notes: list[str]) -> list[LinkColumn]:
-    """Validate the columns of a header, and normalise the spelling of their units.
-
-    Unknown or redundant columns get an empty name, so that they are skipped. Remarks for the user are appended to
-    `notes`.
-    """
-    known = (*LINKS, "rtt", "success") if table == "from" else TABLES[table]
-    spelled = [column.written.lower() for column in columns if column.name in known]
-    for written in spelled:
-        if spelled.count(written) > 1:
-            raise InputError(f"the column {written} is named twice")
-    # If several columns have the same meaning, prefer the column with the standard name, and otherwise the first.
-    used: dict[str, int] = {}
-    for k in sorted(range(len(columns)), key=lambda k: _column(columns[k].written).name != columns[k].name):
-        if columns[k].name in known:
-            used.setdefault(columns[k].name, k)
-    skipped = [column.written for k, column in enumerate(columns) if k not in used.values() and column.written]
-    _check_complete(table, list(used), skipped)
-    if skipped:
-        notes.append(f"columns that were skipped: {', '.join(skipped)}")
-    return [
-        _with_usual_unit(column, notes) if k in used.values() else LinkColumn(column.written, "", "")
-        for k, column in enumerate(columns)
-    ]
-
-
-def _check_complete(table: str, names: Sequence[str], skipped: Sequence[str]) -> None:
-    """Raise `InputError` if a required column is missing, or if a skipped column looks like a misspelled name."""
-    absent = [name for name in TABLES[table] if name not in names]
-    expected = f"expected {', '.join(TABLES[table])}"
-    for written in skipped:
-        name = _column(written).name
-        if near := get_close_matches(_meant(table, name), absent, n=1, cutoff=0.8):
-            raise InputError(f"there is no column {written!r} in this table; did you mean {near[0]}?")
-    for name in REQUIRED[table]:
-        if name in absent:
-            raise InputError(f"the column {name} is missing; {expected}")
-    if table == "from" and not {*names} & {*MEASURED}:
-        unknown = f"there is no column {skipped[0]!r} in this table" if skipped else "the column bandwidth is missing"
-        raise InputError(f"{unknown}; {expected}")
-
-
-def _meant(table: str, name: str) -> str:
-    """Guess the intended name of an unknown column, such as ``bandwidth`` for ``speed``, or ``send`` for ``upload``."""
-    if table == "from":
-        return "bandwidth" if name in VAGUE else name
-    words = re.split(r"[\s_.-]+", name)
-    if len(words) == 2 and looks_like_unit(words[1]):
-        name = words[0]
-    return DIRECTIONS.get(name, name)
-
-
-def _with_usual_unit(column: LinkColumn, notes: list[str]) -> LinkColumn:
-    if column.name not in QUANTITIES or not column.unit:
+def _with_usual_unit(column: Column, notes: list[str]) -> Column:
+    if column.role == "bandwidth" and column.heading.lower() in IN_BITS and not column.unit:
+        notes.append(f"the column {column.heading} was read as the bandwidth in bit/s")
+        return column._replace(unit="bit/s")
+    if column.role not in QUANTITIES or not column.unit:
         return column
     unit = usual_unit(column.unit, notes)
     if unit is None:
         raise InputError(
-            f"the unit {column.unit!r} of the column {column.name} is unknown; expected one such as Mbit/s, MB/s or ms"
+            f"the unit {column.unit!r} of the column {column.role} is unknown; expected one such as Mbit/s, MB/s or ms"
         )
-    if column.written.lower() in IN_BITS:
-        notes.append(f"the column {column.written} was read as the bandwidth in bit/s")
     return column._replace(unit=unit)
 
 
@@ -195,12 +126,12 @@ def usual_unit(unit: str, notes: list[str]) -> str | None:
     raise InputError(f"the unit {unit!r} may mean bits or bytes; write {bits} or {bits.replace('bit', 'B')}")
 
 
-def quantity(column: LinkColumn, cell: str, decimal_comma: bool, notes: list[str]) -> str:
+def quantity(column: Column, cell: str, decimal_comma: bool, notes: list[str]) -> str:
     """Normalise a cell that holds a number: use a decimal point, and the standard spelling of its unit.
 
     A number without a unit gets the unit of its column. Other text is returned unchanged, except for a decimal comma.
     """
-    text = _with_point(column.name, cell) if decimal_comma else cell
+    text = _with_point(column.role, cell) if decimal_comma else cell
     found = NUMBER_AND_UNIT.fullmatch(text)
     if found is None:
         return "inf" if text.lower() == "inf" else text

@@ -59,12 +59,16 @@ def _show_nodes(nodes: Iterable[int]) -> str:
 
 
 def parse_network(
-    text: str | bytes, nodes: int | None, bandwidth: str | float | None = None, latency: str | float | None = None
+    text: str | bytes,
+    nodes: int | None,
+    bandwidth: str | float | None = None,
+    latency: str | float | None = None,
+    header: str | None = None,
 ) -> dict[str, Any]:
     """Return the arguments of the `Network` that a links file describes; `Network.load` explains the parameters."""
     notes: list[str] = []
     measurements = Measurements(notes)
-    tables = _read(as_text(text) if isinstance(text, bytes) else text, measurements)
+    tables = _read(as_text(text) if isinstance(text, bytes) else text, measurements, header)
     hosts = _hosts(tables["host"])
     sites = tuple(_site(*row) for row in tables["site"])
     fabric, overhead, window = _fabric(tables["fabric"])
@@ -87,9 +91,9 @@ def parse_network(
     return found | {"window": window, "notes": tuple(dict.fromkeys(notes))}
 
 
-def _read(text: str, measurements: Measurements) -> dict[str, Rows]:
-    if not is_log(text):
-        return read_tables(text, measurements)
+def _read(text: str, measurements: Measurements, header: str | None) -> dict[str, Rows]:
+    if header is not None or not is_log(text):
+        return read_tables(text, measurements, header)
     read_log(text, measurements)
     return {"host": [], "site": [], "fabric": []}
 

@@ -147,6 +147,7 @@ class Network:
         nodes: int | None = None,
         bandwidth: str | float | None = None,
         latency: str | float | None = None,
+        header: str | None = None,
     ) -> Network:
         """Read a links file, which docs/network.md describes; an `InputError` names the invalid line.
 
@@ -156,8 +157,10 @@ class Network:
             The expected number of nodes. Required if the file neither lists hosts nor names nodes.
         bandwidth, latency : str or float, optional
             The value for all links, if the file has only latencies or only bandwidths.
+        header : str, optional
+            The roles of the columns of a single table of links, such as ``"source,target,-,rtt_ms"``.
         """
-        return cls.loads(read_bytes(path), str(path), nodes=nodes, bandwidth=bandwidth, latency=latency)
+        return cls.loads(read_bytes(path), str(path), nodes=nodes, bandwidth=bandwidth, latency=latency, header=header)
 
     @classmethod
     def loads(
@@ -168,6 +171,7 @@ class Network:
         nodes: int | None = None,
         bandwidth: str | float | None = None,
         latency: str | float | None = None,
+        header: str | None = None,
     ) -> Network:
         r"""Read the text of a links file, as `load` does; `origin` names the text in errors.
 
@@ -177,7 +181,7 @@ class Network:
         Link(source='bonn', target='oslo', bandwidth=125000000.0, latency=0.012)
         """
         with located(origin):
-            return cls(**parse_network(text, nodes, bandwidth, latency))
+            return cls(**parse_network(text, nodes, bandwidth, latency, header))
 
     def save(self, path: str | Path) -> None:
         """Write a links file atomically; `load` restores the same network. Raises `InputError` on failure."""

@@ -6,17 +6,28 @@ import re
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
+from topokit.columns import (
+    HEADINGS,
+    IGNORED,
+    LINKS,
+    Column,
+    as_option,
+    by_headings,
+    column_of,
+    filled,
+    rows_above,
+    with_roles,
+)
 from topokit.errors import InputError, located
 from topokit.files import Row, matrix_rows, read_number, read_table
+from topokit.graphs.edge_columns import is_on
 from topokit.graphs.table_extras import explained, is_total, refuse, totals_row, units_row
 from topokit.network.columns import (
-    LINKS,
     MEASURED,
+    NO_MEASUREMENT,
     NOT_MEASURED,
     QUANTITIES,
     REQUIRED,
-    SYNONYMS,
-    LinkColumn,
     checked_columns,
     header_of,
     is_rate,
@@ -29,18 +40,17 @@ from topokit.network.quantities import TIMES, parse_rate, parse_seconds
 
 Rows: TypeAlias = list[tuple[int, dict[str, str]]]  # a table's rows: each row's line number and cells by column
 
-FAILED = {"false", "no", "0", "failed"}  # values in the column "success" that mark a failed measurement
 SLOWEST = 1000  # bytes per second. If only a column's name implies bit/s, a lower rate suggests a different unit
 
 
-def read_tables(text: str, measurements: Measurements) -> dict[str, Rows]:
+def read_tables(text: str, measurements: Measurements, header: str | None = None) -> dict[str, Rows]:
     """Return the rows of the tables of hosts, sites and the fabric, and add the links to `measurements`."""
     rows, separator, _ = read_table(text)
     decimal_comma = separator == ";" or (
         separator == "\t" and any(re.search("[0-9],[0-9]", cell) for _, cells in rows for cell in cells)
     )
     reader = _Reader(rows, decimal_comma, measurements)
-    position = 0
+    position = 0 if header is None else reader.name_columns(header)
     with explained(rows, units_row):
         while position < len(rows):
             position += reader.read(position)
@@ -66,11 +76,22 @@ class _Reader:
         self.tables: dict[str, Rows] = {"host": [], "site": [], "fabric": []}
         self.headers: dict[str, int] = {}  # the line number of each table's header
         self.table = ""
-        self.columns: list[LinkColumn] = []
+        self.columns: list[Column] = []
+        self.is_given = False  # whether the user named the roles of the columns
         self.listed: dict[Any, int] = {}  # the line number of each link, to detect duplicates
         # Times from matrices that do not say whether they are one-way latencies or round trips.
         self.unnamed_times: list[tuple[Measured, float]] = []
         self.says_only_latency = False  # cloud providers also call a round trip "latency"
+
+    def name_columns(self, header: str) -> int:
+        """Take the rows as one table of links, with the roles of ``--header``. Return the number of rows to skip."""
+        first = rows_above(self.rows)
+        own = by_headings(self.rows[first - 1][1], LINKS) if first else []
+        columns = with_roles(filled(own, self.rows[first:]), header, LINKS)
+        self.table = "from"
+        self.is_given = True
+        self.columns = checked_columns(self.table, columns, self.notes, is_given=True)
+        return first
 
     def read(self, position: int) -> int:
         """Read the row at `position`, or the whole matrix that starts there. Return the number of rows consumed."""
@@ -124,15 +145,21 @@ class _Reader:
         if is_total(name) and sum(name in other for _, other in self.rows) == 1:  # otherwise, it names a host
             raise InputError(f"this is a row of totals ({name}); remove it")
         if not self.table:
-            raise InputError(f"a table starts with its header, for instance {','.join(LINKS)}, not with {cells[0]!r}")
+            raise InputError(NO_MEASUREMENT)
         if len(cells) > len(self.columns):
-            written = ",".join(column.written for column in self.columns)
+            written = ",".join(column.heading for column in self.columns)
             raise InputError(f"there are {len(cells)} cells under {len(self.columns)} columns ({written})")
         named = {}
+        has_success = any(column.role == "success" for column in self.columns)
         for column, cell in zip(self.columns, cells, strict=False):
-            if column.name and cell:
-                is_quantity = column.name in QUANTITIES
-                named[column.name] = quantity(column, cell, self.decimal_comma, self.notes) if is_quantity else cell
+            if column.role != IGNORED and cell:
+                is_quantity = column.role in QUANTITIES
+                named[column.role] = quantity(column, cell, self.decimal_comma, self.notes) if is_quantity else cell
+            elif self.table == "from" and not self.is_given and cell.lower() in ("false", "down") and not has_success:
+                raise InputError(
+                    f"{column.heading!r} is {cell}, so the link may not exist; name that column success, or pass "
+                    f"{as_option([each.role for each in self.columns])} to ignore it"
+                )
         for name in REQUIRED[self.table]:
             if name not in named:
                 raise InputError(f"the column {name} is empty; expected a value")
@@ -142,12 +169,12 @@ class _Reader:
             self.tables[self.table].append((line, named))
 
     def _read_link(self, line: int, named: dict[str, str]) -> None:
-        source, target = named["from"], named["to"]
+        source, target = named["source"], named["target"]
         # A link may appear twice only if the table has extra columns, such as a date, that distinguish the rows.
-        if all(column.name for column in self.columns) or "*" in (source, target):
+        if all(column.role != IGNORED for column in self.columns) or "*" in (source, target):
             once(self.listed, (read_end(source), read_end(target)), line, f"the link {source},{target}")
         measured = self.measurements.of(source, target, line)
-        if named.get("success", "").lower() in FAILED:
+        if named.get("success") and is_on(named["success"]) is False:
             return
         values = {name: named[name] for name in MEASURED if named.get(name, "").lower() not in NOT_MEASURED}
         if "bandwidth" in values:
@@ -159,7 +186,7 @@ class _Reader:
 
     def _bandwidth(self, text: str) -> float:
         rate = parse_rate(text, "the column bandwidth")
-        written = next(column.written for column in self.columns if column.name == "bandwidth")
+        written = next(column.heading for column in self.columns if column.role == "bandwidth")
         if rate < SLOWEST and written.lower() in ("throughput_sent", "throughput_received"):
             raise InputError(
                 f"the values in the column {written} are too small to be in bit/s; add its unit, as in {written} "
@@ -170,11 +197,11 @@ class _Reader:
     def _read_matrix(self, line: int, header: Sequence[str], matrix: Sequence[Row]) -> None:
         corner, *names = header
         words = re.findall(r"[a-z]+", corner.lower())
-        ends = [end for word in words for end in ("from", "to") if word in SYNONYMS[end][0]]
-        transposed = ends == ["to", "from"]  # with "To \ From" in the corner, rows are receivers
+        ends = [role for word in words if (role := column_of(word, LINKS[:2]).role) != IGNORED]
+        transposed = ends == ["target", "source"]  # with "To \ From" in the corner, rows are receivers
         with located(f"line {line}"):
             written = _unit_in(corner)
-            column = LinkColumn(corner, "", usual_unit(written, self.notes) or "")
+            column = Column(corner, "", usual_unit(written, self.notes) or "")
         self.measurements.names = self.measurements.names or names
         self.table = ""
         for below, (beside, *cells) in matrix:
@@ -186,7 +213,7 @@ class _Reader:
                 for above, cell in zip(names, cells, strict=False):
                     if cell.strip("-") and above != beside:
                         pair = (above, beside) if transposed else (beside, above)
-                        text = quantity(column._replace(name=above), cell, self.decimal_comma, self.notes)
+                        text = quantity(column._replace(role=above), cell, self.decimal_comma, self.notes)
                         self._read_cell(self.measurements.of(*pair, below), text, f"the column {above}", words)
 
     def _read_cell(self, measured: Measured, text: str, what: str, corner_words: Sequence[str]) -> None:
@@ -201,9 +228,9 @@ class _Reader:
             measured.bandwidths.append(parse_rate(text, what))
             return
         seconds = parse_seconds(text, what)
-        if SYNONYMS["rtt"][0].intersection(corner_words):
+        if any(map(HEADINGS["rtt"].fullmatch, corner_words)):
             self.measurements.add_round_trip(measured, seconds)
-        elif SYNONYMS["latency"][0].intersection(corner_words):
+        elif any(map(HEADINGS["latency"].fullmatch, corner_words)):
             measured.latencies.append(seconds)
             self.says_only_latency |= "way" not in corner_words
         else:
@@ -214,13 +241,18 @@ class _Reader:
         corner, *above = self.rows[position][1]
         if self.table == "from" and not is_rate(_unit_in(corner)):  # "us" may be a host name, not microseconds
             return
-        if not self.table and above and all(read_number(cell) is not None for cell in (corner, *above)):
+        if (
+            not self.table
+            and len(above) + 1 == len(self.rows) - position
+            and all(read_number(cell) is not None for cell in (corner, *above))
+        ):
             raise InputError(
                 "a matrix needs names: add a first row such as 'RTT ms,a,b,c', whose first cell has the unit, and "
                 "begin each row with its name"
             )
         beside = [cells[0] for _, cells in self.rows[position + 1 : position + 1 + len(above)]]
-        if (_unit_in(corner) or not self.table) and len(above) > 1 and _share_names(above, beside):
+        is_list = bool(corner) and not any(cell[:1].isalpha() for cell in above[1:])
+        if (_unit_in(corner) or not (self.table or is_list)) and len(above) > 1 and _share_names(above, beside):
             odd = next((name for name in above + beside if not above.count(name) == beside.count(name) == 1), corner)
             if is_total(odd):
                 raise InputError(f"the column {odd} holds totals; remove it")

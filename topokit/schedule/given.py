@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -19,10 +19,11 @@ from topokit.errors import InputError, ScheduleError, by_name, count, located
 from topokit.files import as_text, read_bytes
 from topokit.graphs import matrix_files
 from topokit.graphs.adjacency import graph_of_edges
-from topokit.graphs.edge_tables import lists_edges, table_with_header
+from topokit.graphs.edge_tables import Reading, find_header, is_long_list, lists_edges, table_with_header
 from topokit.graphs.files import READERS, links_of_file, links_of_matrix
 from topokit.graphs.links import ROWS_SEND, Links, relabel
 from topokit.graphs.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
+from topokit.graphs.times import RoundLength
 from topokit.graphs.traces import links_of_graphs
 from topokit.kinds.faults import symmetry_fault
 from topokit.kinds.kind import is_matrix, rounds_of
@@ -30,20 +31,29 @@ from topokit.kinds.rounding import mixing_of, unrounded
 from topokit.matrix import MixingMatrix
 from topokit.schedule.model import Schedule
 
-OTHER_FILES = "expected a schedule, a matrix or an edge list; pass bandwidths and latencies with --links FILE"
+OTHER_FILES = (
+    "expected a schedule, a matrix or an edge list; pass bandwidths and latencies with --links FILE, or name the "
+    "columns of an edge list as in --header source,target,-"
+)
 ONES_ARE_LINKS = "if the ones are mixing weights, pass --weights given (in Python, weights='given')"
 NODE_LINK = re.compile(rb'"nodes"\s*:\s*\[\s*\{')  # in a schedule file, "nodes" is a number
 
 
 def read_input(
-    what: Any, *, directed: bool | None = None, weights: str | None = None, as_graph: bool = False
+    what: Any,
+    *,
+    directed: bool | None = None,
+    header: str | None = None,
+    round_length: RoundLength | None = None,
+    weights: str | None = None,
+    as_graph: bool = False,
 ) -> Schedule | Links:
     """Read anything but the name of a topology: as a schedule if it has mixing weights, and otherwise as links.
 
     Parameters
     ----------
-    what, directed
-        As in `topokit.as_schedule`.
+    what, directed, header, round_length
+        As in `topokit.as_schedule`. The last two affect only tables; see `require_table`.
     weights : str, optional
         The rule that the user asked for. It is not applied here, but it shows that ambiguous input is a graph.
     as_graph : bool
@@ -54,7 +64,10 @@ def read_input(
     >>> read_input([[0, 1], [1, 0]]).form, read_input([[0.5, 0.5], [0.5, 0.5]]).period
     ('adjacency matrix', 1)
     """
-    found = _read(what, directed, weights, as_graph)
+    if not isinstance(header, str | None):
+        raise InputError(f"header must be text such as 'time,source,target', got {header!r}")
+    how = Reading(directed, header, round_length, is_graph=as_graph or weights is not None)
+    found = _read(what, how, weights, as_graph)
     if directed is False and isinstance(found, Links) and found.directed:
         raise InputError(
             f"{found.name} has one-way links, and only an edge list can be read as undirected; add the reverse links, "
@@ -63,13 +76,24 @@ def read_input(
     return found
 
 
-def _read(what: Any, directed: bool | None, weights: str | None, as_graph: bool) -> Schedule | Links:
+def require_table(inputs: Iterable[object], header: str | None, round_length: RoundLength | None) -> None:
+    """Refuse a header or a round length that applies to none of the inputs, as `read_input` returned them."""
+    entries = {key for found in inputs if isinstance(found, Links) for key in found.provenance}
+    if header is not None and "columns" not in entries:
+        raise InputError("--header names the columns of an edge list in a text file, but none was passed")
+    if round_length is not None and "trace" not in entries:
+        raise InputError(
+            "--round-length needs an edge list with times; name its columns as in --header time,source,target"
+        )
+
+
+def _read(what: Any, how: Reading, weights: str | None, as_graph: bool) -> Schedule | Links:
     if isinstance(what, Schedule | Links):
         return what
     if isinstance(what, nx.Graph):
         return Links(relabel(what), name=str(what.name or "graph"))
     if isinstance(what, str | os.PathLike):
-        found = _read_file(os.fspath(what), directed, weights, as_graph)
+        found = _read_file(os.fspath(what), how, weights, as_graph)
         return replace(found, name=_stem(os.fspath(what))) if isinstance(found, Links) else found
     what = list(what) if isinstance(what, Iterator) else what
     items = [what] if is_matrix(what) else list(what)
@@ -89,39 +113,45 @@ def _stem(path: str) -> str:
     return Path(path.removesuffix(".gz")).stem
 
 
-def _read_file(path: str, directed: bool | None, weights: str | None, as_graph: bool) -> Schedule | Links:
+def _read_file(path: str, how: Reading, weights: str | None, as_graph: bool) -> Schedule | Links:
     if Path(path).suffix == ".py":
         raise InputError(f"{path} is a module: name its function, as in {Path(path).stem}:NAME")
     data = read_bytes(path)
-    is_graph = as_graph or weights is not None
-    if holds_edges(path, data) or (as_graph and not holds_matrices(path, data)):
-        return links_of_file(path, data, directed, is_graph=is_graph)
+    is_edges = holds_edges(path, data, has_roles=how.header is not None)
+    if is_edges or (as_graph and not holds_matrices(path, data)):
+        return links_of_file(path, data, how, is_edges=is_edges)
     if not holds_matrices(path, data):
         return Schedule.load(path)
     try:
         found = read_matrices(unpacked(data), suffix_of(path))
     except InputError as error:
-        if is_graph:
-            return links_of_file(path, data, directed)
+        if how.is_graph:
+            return links_of_file(path, data, how)
         raise ScheduleError(f"{path}: {error} ({OTHER_FILES})") from None
     if as_graph and not is_adjacency(found.rounds):
-        return links_of_file(path, data, directed)
+        return links_of_file(path, data, how)
     with located(path, ScheduleError):
         return _read_matrices(found, _stem(path), None if as_graph else weights, is_file=True)
 
 
-def holds_edges(path: str, data: bytes) -> bool:
+def holds_edges(path: str, data: bytes, has_roles: bool = False) -> bool:
     """Return whether a file can only be meant as a graph, and not as a schedule or as matrices."""
     suffix = suffix_of(path)
-    if suffix not in (*matrix_files.TEXT, ".json"):
-        return suffix in READERS and suffix not in matrix_files.BINARY
+    if suffix in READERS and suffix not in (*matrix_files.TEXT, ".json"):
+        return suffix not in matrix_files.BINARY
     if suffix == ".json" and not holds_matrices(path, data):
         return Schedule.FORMAT.encode() not in data and bool(NODE_LINK.search(data))
+    if suffix not in READERS and data.startswith(b"\x1f\x8b") and not has_roles:  # it may be a huge schedule
+        return False
     with suppress(InputError):  # the reader of matrices reports it
         text = as_text(unpacked(data))
         if not matrix_files.NESTED.match(text):  # a matrix may be huge, so its first lines decide
             text = text[:100_000].rpartition("\n")[0] if len(text) > 100_000 else text
-        return not text.lstrip().startswith("{") and lists_edges(table_with_header(text).rows)
+        if text.lstrip().startswith("{"):
+            return False
+        rows = table_with_header(text).rows
+        is_table = suffix in READERS or find_header(rows)[0] > 0 or is_long_list(rows)
+        return has_roles or (is_table and lists_edges(rows))
     return False
 
 

@@ -89,7 +89,7 @@ class LabelCounts:
         return replace(self, counts=self.counts[order], names=tuple(map(str, names)))
 
 
-def as_label_counts(what: LabelCountsLike) -> LabelCounts:
+def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> LabelCounts:
     """Read and validate label counts. Every function that takes label counts calls this.
 
     Parameters
@@ -99,6 +99,8 @@ def as_label_counts(what: LabelCountsLike) -> LabelCounts:
         ``.json``, or a text table with one row per node, with or without a header and node names. A table with the
         header ``node,label,count`` has one row per node and class. Totals, sizes and indices are left out with a note,
         except in a plain array or list.
+    header : str, optional
+        The roles of a text table's columns, such as ``"node,-,count,count"`` or ``"label,node,count"``.
 
     Raises
     ------
@@ -112,6 +114,8 @@ def as_label_counts(what: LabelCountsLike) -> LabelCounts:
     >>> counts.names, counts.counts.tolist()
     (('oslo', 'lima'), [[30.0, 10.0], [0.0, 20.0]])
     """
+    if header is not None and not isinstance(what, str | os.PathLike):
+        raise InputError("header= applies only to a file of label counts")
     if isinstance(what, LabelCounts):
         return what
     if not isinstance(what, str | os.PathLike):
@@ -121,6 +125,9 @@ def as_label_counts(what: LabelCountsLike) -> LabelCounts:
         COUNTS_FILE.check(os.path.getsize(what))
     data = read_bytes(os.fspath(what))
     with located(os.fspath(what)):
+        if header is not None:
+            text = as_text(data)
+            return _validated(table_counts(read_table(text), text.split("\n"), header))
         return _validated(_classes_only(_of_file(data)))
 
 

@@ -14,10 +14,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from topokit.columns import HEADINGS
 from topokit.errors import InputError
 from topokit.graphs.table_extras import is_mean, is_total
 from topokit.matrix import FloatArray
-from topokit.skew.tables import NODE, Counted
+from topokit.skew.tables import Counted
 
 DOUBTFUL, CERTAIN = 1, 2  # the evidence that leads to an error, and to leaving out
 NAMED = 4  # the evidence of a heading that cannot mean a class
@@ -100,7 +101,7 @@ def _judged(findings: Sequence[_Finding], headings: Sequence[str], line: str) ->
         elif evidence < CERTAIN:
             raise InputError(
                 f"{called} {why}, so it may not be a {meaning}; remove it, or give it a name that begins with "
-                f"{meaning}_ if it is one"
+                f"{meaning}_ if it is one; or name the columns, as in --header node,count,count,-"
             )
         else:
             places.append(place)
@@ -114,7 +115,7 @@ def _evidence_of_heading(heading: str, headings: Sequence[str]) -> int:
         return -1
     is_odd = _common_stem(headings) is not None
     is_number = heading.casefold() in NUMBERS and heading != "N"  # "N" is often a large class: normal, or negative
-    is_hint = _is_sum(heading) or is_number or bool(heading and NODE.fullmatch(heading.casefold()))
+    is_hint = _is_sum(heading) or is_number or bool(HEADINGS["node"].fullmatch(heading))
     return int(is_odd or is_hint)
 
 

@@ -8,16 +8,24 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from topokit.columns import (
+    COUNTS,
+    HEADINGS,
+    IGNORED,
+    as_option,
+    by_headings,
+    column_of,
+    counts_up,
+    filled,
+    summary,
+    with_roles,
+)
 from topokit.errors import InputError, count
 from topokit.files import MISSING, Row, Table, read_number
 from topokit.graphs.table_extras import are_units, is_mean, is_total
 from topokit.matrix import FloatArray
 from topokit.sizes import COUNTED_CLASSES, COUNTED_NODES
 
-NUMBERED = r"s?([\W_]*(id|name|index|number|no))?\W*"
-NODE = re.compile(rf"|unnamed: 0|id|name|index|(node|client|worker|rank|site|host|machine|party|user|device){NUMBERED}")
-CLASS = re.compile(rf"(label|class|classe|category|target){NUMBERED}")
-COUNT = re.compile(r"counts?|n|size|samples|n(um)?[ _]samples|share|proportion")
 HEADING = re.compile(r"(?i)(?!nan|null|none)[^\W\d]{3}")  # a word, unlike a missing value or a typo
 THOUSANDS = re.compile(r"[1-9][0-9]{0,2}([.,'\u2019\s])[0-9]{3}(\1[0-9]{3})*")
 ROW_NUMBERS = ("", "unnamed: 0")  # the heading of the index that pandas writes
@@ -44,20 +52,23 @@ def by_class(nodes: Sequence[Mapping[Any, Any]]) -> tuple[list[list[Any]], list[
 def node_column(header: Sequence[object]) -> int | None:
     """Return the first or the last column, if it has a heading such as ``node`` or ``client_id``."""
     ends = (0, len(header) - 1) if header else ()
-    return next((k for k in ends if header[k] != "" and NODE.fullmatch(str(header[k]).casefold())), None)
+    return next((k for k in ends if HEADINGS["node"].fullmatch(str(header[k]))), None)
 
 
-def table_counts(table: Table, lines: Sequence[str]) -> Counted:
-    """Read the label counts in a table. `lines` are the lines of its text."""
+def _role(heading: str) -> str:
+    return column_of(heading, COUNTS).role if heading else "node"
+
+
+def table_counts(table: Table, lines: Sequence[str], roles: str | None = None) -> Counted:
+    """Read the label counts in a table. `lines` are the lines of its text, and `roles` is ``--header``."""
     units = [line for line, cells in table.rows[1:] if are_units(cells)][:1]
     kept = [(line, cells) for line, cells in table.rows if line not in units]
     header, rows, notes = _header_and_rows(kept)
     notes = [*table.notes, *(f"line {line} was skipped as a row of units" for line in units), *notes]
-    words = [cell.casefold() for cell in header]
-    turned = bool(words and CLASS.fullmatch(words[0]))
+    turned = roles is None and bool(header) and _role(header[0]) == "label"
     rows = _without_totals(rows, notes, are_classes=turned)
-    if columns := _long_columns(words):
-        return _of_long_table(rows, columns, notes)
+    if roles := roles or _long_roles(header):
+        return _of_roles(_with_corner(header, rows), rows, roles, notes)
     (COUNTED_CLASSES if turned else COUNTED_NODES).check(len(rows))
     (COUNTED_NODES if turned else COUNTED_CLASSES).check(len(rows[0][1]) - 2)  # without a name and a total
     header = _with_corner(header, rows)
@@ -85,12 +96,6 @@ def _is_number(cell: str) -> bool:
     return read_number(cell.removesuffix("%")) is not None or bool(THOUSANDS.fullmatch(cell))
 
 
-def _counts_up(cells: Sequence[str]) -> bool:
-    """Return whether the cells are 0, 1, 2, ... or 1, 2, 3, ..., as programs number rows and columns."""
-    numbers = [cell.removesuffix(".0") for cell in cells]
-    return any(numbers == [str(start + k) for k in range(len(cells))] for start in (0, 1))
-
-
 def _header_and_rows(rows: list[Row]) -> tuple[list[str], list[Row], list[str]]:
     """Split a table into its header, which may be empty, its rows of counts, and notes on the skipped text."""
     numeric = [k for k, (_, cells) in enumerate(rows) if any(map(_is_number, cells))]
@@ -112,7 +117,7 @@ def _header_and_rows(rows: list[Row]) -> tuple[list[str], list[Row], list[str]]:
 def _first_row_of_counts(rows: list[Row], first: int, last: int, width: int) -> tuple[int, list[str]]:
     """Return `first`, or the next index if that row is a header with numbers, and a note if that was a guess."""
     line, (corner, *_) = rows[first]
-    is_labelled = not corner or bool(NODE.fullmatch(corner.casefold()) or CLASS.fullmatch(corner.casefold()))
+    is_labelled = _role(corner) in ("node", "label")
     is_below_header = first > 0 and len(rows[first - 1][1]) == width  # then 1, 2, 3 are a node's counts
     may_be_header = first < last and (is_labelled or not is_below_header)
     if not may_be_header or not _is_header(rows[first : last + 1]):
@@ -154,45 +159,51 @@ def _is_header(rows: list[Row]) -> bool:
     beside_numbers = sum(map(_is_number, others)) > 1
     others = [cell for cell in others if not (is_total(cell) or (beside_numbers and HEADING.match(cell)))]
     if _is_number(corner):
-        return len(others) > 1 and _counts_up([corner, *others])
+        return len(others) > 1 and counts_up([corner, *others])
     if not corner:
-        return _counts_up(others) or _counts_up(below) or _are_names(below)
-    if NODE.fullmatch(corner.casefold()) or CLASS.fullmatch(corner.casefold()):
+        return counts_up(others) or counts_up(below) or _are_names(below)
+    if _role(corner) in ("node", "label"):
         return True
-    return _counts_up(others) and (len(others) > 2 or not _are_names(below))
+    return counts_up(others) and (len(others) > 2 or not _are_names(below))
 
 
 def _are_names(cells: Sequence[str]) -> bool:
     return 2 * sum(bool(cell) and not _is_number(cell) for cell in cells) > len(cells)
 
 
-def _long_columns(words: Sequence[str]) -> list[int]:
-    """Return the columns of the node, the label and the count, if the header has just these."""
-    start = int(len(words) == 4 and not words[0])  # pandas numbers the rows
-    found = [k for kind in (NODE, CLASS, COUNT) for k in range(start, len(words)) if kind.fullmatch(words[k])]
-    if len(words) - start != 3 or len(found) < 2:
-        return []
+def _long_roles(header: Sequence[str]) -> str | None:
+    """Return the roles of a table with one row per node and class, if the header has just these columns."""
+    start = int(len(header) == 4 and not header[0])  # pandas numbers the rows
+    roles = [_role(heading) for heading in header[start:]]
     # A header that begins with "label" belongs to a table with one row per class, unless a node and a count follow.
-    has_each = all(any(map(kind.fullmatch, words[start:])) for kind in (NODE, CLASS, COUNT))
-    if not has_each and not any(map(CLASS.fullmatch, words[start + 1 :])):
-        return []
-    return found if len(found) == 3 else [start, start + 1, start + 2]
+    if sorted(roles) != sorted(COUNTS):
+        if len(roles) != 3 or roles.count(IGNORED) > 1 or "label" not in roles[1:]:
+            return None
+        roles = list(COUNTS)
+    return ",".join([IGNORED] * start + roles)
 
 
-def _of_long_table(rows: list[Row], columns: Sequence[int], notes: list[str]) -> Counted:
-    """Read a table with one row per node and class."""
-    for line, cells in rows:
-        if len(cells) != max(columns) + 1:
-            raise InputError(f"line {line} has {count(len(cells), 'cell')}; expected a node, a label and a count")
-    node, label, number = columns
-    values = _numbers([(line, [cells[number]]) for line, cells in rows])[:, 0]
+def _of_roles(header: Sequence[str], rows: list[Row], roles: str, notes: list[str]) -> Counted:
+    """Read a table whose columns have known roles: with one row per node, per class, or per node and class."""
+    columns = with_roles(filled(by_headings(header, ()), rows), roles, COUNTS)
+    cells = {column.role: column.cells for column in columns}
+    counted = [column for column in columns if column.role == "count"]
+    counts = _numbers([(line, [column.cells[k] for column in counted]) for k, (line, _) in enumerate(rows)])
+    headings = [column.heading for column in counted] if header else []
+    notes = [*notes, summary(columns)]
+    if "label" not in cells:
+        return Counted(counts, cells.get("node"), notes, headings)
+    if "node" not in cells:
+        return Counted(counts.T, headings or None, notes, cells["label"])
     nodes: dict[str, dict[str, float]] = {}
-    for (line, cells), value in zip(rows, values.tolist(), strict=True):
-        if cells[label] in nodes.setdefault(cells[node], {}):
-            raise InputError(f"line {line}: node {cells[node]} already has a count for the label {cells[label]}")
-        nodes[cells[node]][cells[label]] = value
-    counts, classes = by_class(list(nodes.values()))
-    return Counted(np.array(counts), list(nodes), notes, classes)
+    for k, (node, label) in enumerate(zip(cells["node"], cells["label"], strict=True)):
+        if len(counted) != 1 or not (node and label and cells["count"][k]):
+            raise InputError(f"line {rows[k][0]}: expected a node, a label and one count")
+        if label in nodes.setdefault(node, {}):
+            raise InputError(f"line {rows[k][0]}: node {node} already has a count for the label {label}")
+        nodes[node][label] = counts[k, 0]
+    table, classes = by_class(list(nodes.values()))
+    return Counted(np.array(table), list(nodes), notes, classes)
 
 
 def _padded(rows: list[Row], columns: int, lines: Sequence[str], separator: str) -> list[Row]:
@@ -235,9 +246,9 @@ def _has_ids_beside_index(header: Sequence[str], rows: list[Row]) -> bool:
 
 def _column_of_names(header: Sequence[str], rows: list[Row]) -> int | None:
     """Return the column that has a heading such as ``node``, or else the first column of text, or None."""
-    if _are_names([cells[0] for _, cells in rows]) or (header and NODE.fullmatch(header[0].casefold())):
+    if _are_names([cells[0] for _, cells in rows]) or (header and _role(header[0]) == "node"):
         return 0
-    if header and NODE.fullmatch(header[-1].casefold()) and len({cells[-1] for _, cells in rows}) == len(rows):
+    if header and _role(header[-1]) == "node" and len({cells[-1] for _, cells in rows}) == len(rows):
         return len(header) - 1
     return next((k for k in _text_columns(rows) if len({cells[k] for _, cells in rows}) == len(rows)), None)
 
@@ -253,13 +264,12 @@ def _text_columns(rows: list[Row]) -> list[int]:
 
 def _refuse_text_columns(header: Sequence[str], rows: list[Row], named: int | None) -> None:
     """Raise `InputError` if a column other than the nodes' names holds text."""
-    for k in _text_columns(rows):
-        if k != named:
-            called = f"the column {header[k]}" if header and header[k] else f"column {k + 1}"
-            example = next(cells[k] for _, cells in rows if cells[k])
-            raise InputError(
-                f"{called} holds text, such as {example[:40]!r}; keep only the nodes' names and the counts"
-            )
+    if texts := [k for k in _text_columns(rows) if k != named]:
+        k = texts[0]
+        called = f"the column {header[k]}" if header and header[k] else f"column {k + 1}"
+        example = next(cells[k] for _, cells in rows if cells[k])
+        roles = [IGNORED if k in texts else "node" if k == named else "count" for k in range(len(rows[0][1]))]
+        raise InputError(f"{called} holds text, such as {example[:40]!r}; remove it, or pass {as_option(roles)}")
 
 
 def _require_counts(rows: list[Row], values: Mapping[str, Any]) -> None:

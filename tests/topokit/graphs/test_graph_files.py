@@ -128,7 +128,7 @@ def test_relabel_keeps_everything_else():
         ("host,peer\na,b\nb,c\n", []),
         (
             "left,right\na,b\nb,c\n",
-            ["line 1: if left and right are column headers and not nodes, rename them to source and target"],
+            ["line 1: if left and right are column headers and not nodes, pass --header source,target"],
         ),
         (
             "a,b\nb,a\nb,c\n",
@@ -137,7 +137,10 @@ def test_relabel_keeps_everything_else():
         ("a1,b\nb,A1\n", ["a1 and A1 differ only in case: treated as two nodes"]),
         (
             "source,target,Latency\na,b,7\n",
-            ["the latency of its edges was ignored; pass latencies and bandwidths with --links"],
+            [
+                "the latency of its edges was ignored; pass latencies and bandwidths with --links",
+                "columns used: source, target; ignored: Latency",
+            ],
         ),
     ],
 )
@@ -253,7 +256,7 @@ def archive(matrix):
         (
             "g.csv",
             "id,left,right\n0,a,b\n",
-            "line 1: the columns are id, left, right; name the two node columns 'source'",
+            "line 1 does not name the two node columns.* --header=-,source,target",
         ),
         ("g.csv", "0,1,{1\n", "line 1: '{1' cannot be read as edge attributes"),
         ("g.csv", "source,target,type\n0,1,Mutual\n", "line 2: the type of an edge must be 'Directed' or 'Undirected'"),

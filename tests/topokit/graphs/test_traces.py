@@ -95,9 +95,9 @@ def test_connected_graphs_are_compared_with_each_other_and_give_their_size():
         ("round,source,target\n0,a,b\n1e12,b,c", "limited to 200,000 rounds"),
         ("round,source,target\n0,a,a\n1,b,b", "a cannot reach b"),
         ("time,source,target\n01/02/2024,a,b", "line 2: the time '01/02/2024'"),
-        ("start,end,source,target\n0,2,a,b\n1,5,b,c", "one row for each round"),
+        ("start,end,source,target\n0,2,a,b\n1,5,b,c", "--round-length 1s gives 5 rounds"),
         ("s,t,w\n0,1,2\n1,2,1\n2,3,1\n3,0,2", "name the two node columns"),
-        ("0 0 1\n0 2 3\n1 1 2\n1 3 0", "add the header round,source,target"),
+        ("0 0 1\n0 2 3\n1 1 2\n1 3 0", "--header time,source,target"),
     ],
 )
 def test_a_wrong_trace_is_refused_with_its_cause(read, text, message):
@@ -138,7 +138,7 @@ def test_a_column_of_times_that_holds_none_leaves_one_graph(read):
     path = as_schedule(nx.path_graph(3))
     assert read("Source,Target,timestamp\na,b,\nb,c,") == path
     delays = "source,target,time\na,b,5ms\nb,c,2ms"
-    with pytest.raises(InputError, match="--weights metropolis"):
+    with pytest.raises(InputError, match="--header source,target,- "):
         read(delays)
     assert read(delays, weights="metropolis") == path
     with pytest.raises(InputError, match="line 3"):  # one mistake in a trace does not make it one graph

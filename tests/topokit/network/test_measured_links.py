@@ -28,7 +28,7 @@ def said(network):
 def test_further_columns_are_skipped_with_a_note():
     network = Network.loads("from,to,bandwidth,latency,remarks\n*,*,1Gbit/s,1ms,office\n", nodes=3)
     assert network == Network.uniform(3, "1Gbit/s", "1ms")
-    assert network.notes == ("columns that were skipped: remarks",)
+    assert network.notes == ("columns used: from as source, to as target, bandwidth, latency; ignored: remarks",)
     hosts = Network.loads("host,rack,nodes,send\na,r1,0-1,1Mbit/s\n\nfrom,to,bandwidth,latency\n*,*,1Gbit/s,1ms\n")
     assert hosts.hosts[0].send == 125_000
 
@@ -317,7 +317,7 @@ def test_a_general_row_does_not_hide_a_failed_measurement(general, cells):
         Network.loads(f"from,to,bandwidth,latency\n{general},1Gbit/s,1ms\n0,1,{cells}\n", nodes=3)
 
 
-@pytest.mark.parametrize(("column", "meant"), [("send_mbps", "send"), ("upload", "send"), ("Down [Mbit/s]", "receive")])
+@pytest.mark.parametrize(("column", "meant"), [("tx_mbps", "send"), ("upload", "send"), ("Down [Mbit/s]", "receive")])
 def test_the_rate_of_a_host_is_not_skipped(column, meant):
     with pytest.raises(InputError, match=f"did you mean {meant}"):
         Network.loads(f"host,nodes,{column}\na,0,10\nb,1,10\n\nfrom,to,bandwidth\n*,*,1Gbit/s\n")

@@ -17,7 +17,8 @@ from topokit_trainer.runner.option_values import parse_outer_step
 from topokit_trainer.runner.settings import flag
 
 FAILURES = {"link_failures": float, "node_failures": float}
-SCHEDULE = {"schedule": str, "nodes": int, "weights": str, "directed": bool, **FAILURES}
+READING = {"directed": bool, "header": str, "round_length": str}
+SCHEDULE = {"schedule": str, "nodes": int, "weights": str, **READING, **FAILURES}
 # These settings apply to the whole command, and are not passed to individual runs.
 COMMAND = {"processes": int, "survive": bool, "restarts": int}
 COMMAND |= {"plot": str, "metric": str, "against": str, "figure_width": float}
@@ -96,7 +97,7 @@ def _is_sweep_in_text(name: str, value: Any) -> bool:
 def _check_type(name: str, value: Any, where: str) -> None:
     expected = KEYS[name] if KEYS[name] in WORDS else str
     accepted = {float, int} if expected is float else {expected}
-    if name == "consensus_step":  # a number or a word
+    if name in ("consensus_step", "round_length"):  # a number or a word
         accepted |= {float, int}
     if type(value) not in accepted:
         raise InputError(f"{where} must be {WORDS[expected]}, got {value!r}")

@@ -15,7 +15,7 @@ from topokit.errors import InputError, TopokitError
 from topokit.names import as_schedule, is_name
 from topokit.schedule import Schedule
 from topokit_trainer.runner.config import TYPES, TrainConfig, add_arguments, config_from_arguments
-from topokit_trainer.runner.config_file import FAILURES, SCHEDULE, is_settings_file, overridden, read_run
+from topokit_trainer.runner.config_file import FAILURES, READING, SCHEDULE, is_settings_file, overridden, read_run
 from topokit_trainer.runner.launch.forked import end_with
 from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
 
@@ -76,6 +76,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--undirected", action="store_false", default=None, dest="directed", help="it has two-way links"
     )
+    parser.add_argument("--header", help="roles of an edge list's columns, such as time,source,target,-")
+    parser.add_argument("--round-length", help="divide an edge list's times into rounds of this length, such as 5min")
     parser.add_argument("--link-failures", type=float, help="probability that a link fails in a round")
     parser.add_argument("--node-failures", type=float, help="probability that a node cannot communicate in a round")
     parser.add_argument("--quiet", action="store_true", help="report errors only")
@@ -112,13 +114,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _named(source: str, parsed: argparse.Namespace) -> str | Schedule:
     """Design the schedule that the options describe, identically on every rank."""
     failures = {name: value for name in FAILURES if (value := getattr(parsed, name))}
-    if (parsed.nodes, parsed.weights, parsed.directed) == (None, None, None) and not failures:
+    reading = {name: getattr(parsed, name) for name in ("nodes", "weights", *READING)}
+    if all(value is None for value in reading.values()) and not failures:
         with suppress(TopokitError):
             return as_schedule(source)
         return source  # `run_schedule` reads it again, so that all ranks raise the error together
     if parsed.nodes is not None and not is_name(source):
         raise InputError("--nodes only applies to a topology name, as in: ring --nodes 8")
-    schedule = as_schedule(source, parsed.nodes, weights=parsed.weights, directed=parsed.directed)
+    schedule = as_schedule(source, **reading)
     return with_failures(schedule, **failures)
 
 
