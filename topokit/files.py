@@ -26,6 +26,7 @@ FRACTION = re.compile(r"[-+]?[0-9]+/[0-9]+")
 MARKDOWN_RULE = re.compile(r" *\|?(?: *:?-{3,}:? *\|)+(?: *:?-{3,}:?)? *")  # the line below a header
 MARKDOWN_MARKS = re.compile(r"^ *\||\*\*|`")  # the left border of a table, bold and code
 MISSING = {"n/a", "na", "#n/a", "<na>", "nan", "null", "none", "-", "--", "?"}  # cells without a value, in lower case
+SAMPLE = 5000  # the lines that decide on the separator
 MOVE_RETRIES = 20 if os.name == "nt" else 0  # Windows refuses to rename a file while a reader has it or its target open
 
 Row: TypeAlias = "tuple[int, list[str]]"  # the line number where the row begins, and the row's cells
@@ -115,13 +116,14 @@ def read_table(text: str) -> Table:
     [(2, ['a', 'b']), (4, ['c;d', 'e'])]
     """
     lines = text.split("\n")
-    kept = list(map(_without_comment, lines))
-    if markdown := any(map(MARKDOWN_RULE.fullmatch, kept)):
+    has_comments = "#" in text or "```" in text
+    kept = list(map(_without_comment, lines) if has_comments else lines)
+    if markdown := "---" in text and any(map(MARKDOWN_RULE.fullmatch, kept)):
         kept = ["" if MARKDOWN_RULE.fullmatch(line) else MARKDOWN_MARKS.sub("", line) for line in kept]
-    separator = "|" if markdown else _separator(kept)
+    separator = "|" if markdown else _separator(kept[:SAMPLE])
     if kept[0].lower() == f"sep={separator}":  # Excel declares the separator in a first line such as "sep=;"
         kept[0] = ""
-    return Table(_rows(kept, separator), separator, _notes_on_comments(lines, separator))
+    return Table(_rows(kept, separator), separator, _notes_on_comments(lines, separator) if has_comments else [])
 
 
 def _without_comment(line: str) -> str:
@@ -136,7 +138,7 @@ def _rows(lines: list[str], separator: str) -> list[Row]:
     rows, begin = [], 1
     try:
         for row in reader:
-            cells = [cell.strip() for cell in row]
+            cells = list(map(str.strip, row))
             while cells and not cells[-1]:
                 cells.pop()
             if cells:

@@ -130,7 +130,7 @@ def edge_table(table: Table, how: Reading, notes: list[str]) -> EdgeTable:
     if is_one := any(map(_is_one_event, rows[:1000])):
         rows = _without_messages(rows, notes)
     # networkx writes the attributes of an edge as a Python dict.
-    plain = [(row[0], row[1][:2]) if row[1][2:] and row[1][2].startswith("{") else row for row in rows]
+    plain = [(row[0], row[1][:2]) if len(row[1]) > 2 and row[1][2][:1] == "{" else row for row in rows]
     columns = filled(columns, plain)
     if how.header is not None or is_one:
         header = how.header or "time,-,source,target,state" + ",-" * (len(columns) - 5)

@@ -6,11 +6,12 @@ Every reader produces the same list of edges between named nodes, which is valid
 from __future__ import annotations
 
 import ast
+import gc
 import io
 import re
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import partial
@@ -104,11 +105,23 @@ def links_of_file(path: str | Path, data: bytes, how: Reading, *, is_edges: bool
     """Read the content of a graph file. If it `is_edges` for sure, an unknown suffix means a table."""
     read = READERS.get(matrix_files.suffix_of(path), _read_table) if is_edges else READERS[_graph_suffix(path)]
     draft = _Draft(how)
-    with located(str(path), GraphError):
+    with located(str(path), GraphError), _collector_paused():
         read(draft, matrix_files.unpacked(data))
         if read is not _read_table and how.directed not in (None, draft.directed):
             raise GraphError(f"a {_graph_suffix(path)} file already specifies whether it is directed; omit the option")
         return draft.finish()
+
+
+@contextmanager
+def _collector_paused() -> Iterator[None]:
+    """Keep the garbage collector from searching the rows of a long table again and again. They form no cycles."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def links_of_matrix(found: Matrices) -> Links:
@@ -296,10 +309,12 @@ def _read_edges(draft: _Draft, table: EdgeTable, separator: str) -> None:
     draft.form = "edge list"
     draft.directed = _is_directed(table, draft.how.directed, draft.notes)
     has_clock = bool(table.clocks)
-    for (line, cells), (u, v) in zip(table.rows, table.pairs, strict=True):
-        if not (u and v) and (u or v or not has_clock):
+    for u, v in dict.fromkeys(table.pairs):
+        if u and v:
+            draft.nodes.update({u: {}, v: {}})
+        elif u or v or not has_clock:
+            line, cells = table.rows[table.pairs.index((u, v))]
             raise GraphError(f"line {line}: an edge needs source{separator}target, found {separator.join(cells)!r}")
-    draft.nodes.update((node, {}) for pair in dict.fromkeys(table.pairs) for node in pair if node)
     how = draft.how
     is_one_graph = how.merges or (how.is_graph and "end" in table.used and not table.is_given)
     if is_one_graph and how.round_length is None and LASTING.keys() & table.used:

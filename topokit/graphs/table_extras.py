@@ -62,7 +62,7 @@ def units_row(rows: Sequence[Row]) -> str | None:
 def totals_row(rows: Sequence[Row]) -> str | None:
     """Describe a row that begins with a word such as "Total", unless other rows use that word as a node's name."""
     for line, cells in rows[1:]:
-        name = next(filter(None, cells))
+        name = cells[0] or next(filter(None, cells))
         if name[0].isalpha() and is_total(name) and _uses(name, rows) == 1 and not _is_edge(cells, rows):
             return f"line {line} is a row of totals ({name}); remove it"
     return None

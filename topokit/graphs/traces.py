@@ -38,11 +38,12 @@ class Trace(NamedTuple):
         """Count the rounds. A contact that ends with a round does not begin another one."""
         return max(floor((self.times[-1] - self.times[0]) / length) + 1, ceil((self.end - self.times[0]) / length))
 
-    def check(self, period: int, length: Decimal = NEVER) -> None:
+    def check(self, period: int, length: Decimal) -> None:
         """Raise `InputError` if the rounds exceed a limit."""
         TRACE.check(period)
         TRACE_NODES.check(period * self.nodes)
-        TRACE_CONTACTS.check(floor(sum(min(end, self.end) - start for _, start, end in self.contacts) / length))
+        duration = sum(min(end, self.end) - start for _, start, end in self.contacts if end > start)
+        TRACE_CONTACTS.check(floor(duration / length))
 
     def fitting_length(self, most: int = TRACE.most) -> str:
         """Suggest the shortest usual round length that stays within the limits, and gives at `most` so many rounds."""
@@ -112,7 +113,9 @@ def _notes(table: EdgeTable, trace: Trace, length: RoundLength | None, period: i
 
 
 def _weights(table: EdgeTable) -> list[Fraction | float | None]:
-    cells = table.used["weight"].cells if "weight" in table.used else [""] * len(table.rows)
+    if "weight" not in table.used:
+        return [None] * len(table.rows)
+    cells = table.used["weight"].cells
     values = {cell: read_number(cell) for cell in set(cells)}
     for (line, _), cell, is_link in zip(table.rows, cells, table.linked, strict=True):
         if cell and is_link and values[cell] is None:
@@ -141,7 +144,7 @@ def _trace(table: EdgeTable, needs_unit: bool, directed: bool, notes: list[str])
         spans = _durations(span._replace(unit=span.unit or (clock.unit if needs_unit else "")), clock, own, lines)
         ends = [start + duration for start, duration in zip(starts, spans, strict=True)]
     contacts = [(row, starts[row], ends[row]) for row, is_link in enumerate(table.linked) if is_link]
-    times = sorted(set(starts))
+    times = sorted(dict.fromkeys(starts))
     return Trace(contacts, times, max({times[-1], *ends} - {NEVER}), nodes)
 
 
