@@ -19,6 +19,7 @@ from topokit.convergence.proofs.numerical import Contraction, contraction_of
 from topokit.convergence.proofs.push_pull import PushPullProof, prove_push_pull
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.convergence.push_sum import asymptotic_rate, dense_product, rounds_to_agree
+from topokit.convergence.stability import MIXED_THRESHOLD, smallest_eigenvalue
 from topokit.convergence.sustained import rate_over, sustained_contraction
 from topokit.errors import GraphError, count, factor
 from topokit.kinds.failing import Failing
@@ -144,6 +145,26 @@ class Rates(Structure):
         if self.beta is None or self.slem is not None:
             return None
         return f"{factor(self.beta)} (not normal: no reliable SLEM)"
+
+    @cached_property
+    def smallest_eigenvalue(self) -> float | None:
+        """The smallest real part of an eigenvalue of W, if the period is one round with reliable eigenvalues."""
+        if self.period != 1 or self.kind == "trees":
+            return None
+        if self._plain and self.symmetric:
+            return self._attempt("the smallest eigenvalue", smallest_eigenvalue, self._cycle[0])
+        return None if self.eigenvalues is None else min(value.real for value in self.eigenvalues)
+
+    @property
+    @figure("smallest eigenvalue")
+    def _smallest_text(self) -> str | None:
+        """The smallest eigenvalue of W. The closer it is to -1, the lower the learning rate must be in training."""
+        if (value := self.smallest_eigenvalue) is None:
+            return None
+        text = f"{round(value, 4) + 0.0:g}"  # the sum turns -0 into 0
+        if not self.symmetric and any(each.imag for each in self.eigenvalues or ()):
+            text += " (real part)"
+        return f"{text}, which limits the learning rate" if value < MIXED_THRESHOLD else text
 
     @cached_property
     def rounds(self) -> tuple[RoundReport, ...]:

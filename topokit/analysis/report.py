@@ -35,6 +35,7 @@ __all__ = ["Degree", "Report", "RoundReport", "answer", "main_lines"]
 
 FIRST_LINES = ("lost nodes", "added links", "expected rounds", "drift")  # these come before the spectral gap
 MAIN_LINES = (
+    "smallest eigenvalue",
     *("exact averaging", "push-pull", "trees", "peers per node", "messages", "weights", "optimal weights"),
     *("seconds", "disagreement", "note"),
 )
@@ -98,6 +99,7 @@ class Report(Costs):
     slem: float | None = _computed()
     spectral_gap: float | None = _computed()
     beta: float | None = _computed()
+    smallest_eigenvalue: float | None = _computed()
     spectrum: Spectrum | None = _computed()
     eigenvalues: tuple[float | complex, ...] | None = _computed()
     rounds: tuple[RoundReport, ...] = field(default_factory=tuple)

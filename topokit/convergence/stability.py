@@ -1,0 +1,188 @@
+"""Negative eigenvalues limit the learning rate. Scaling the weights towards the identity raises them.
+
+Take a quadratic loss, and let h be its curvature times the learning rate. An overlapped step with mixed momentum b is
+
+    m+ = b W m + h x,    x+ = W x - m+
+
+Along an eigenvector of W with the real eigenvalue l, this is stable only for h < (1 + l)(1 + b l). Plain SGD has b = 0.
+The weights with the largest spectral gap have an l near -1, and so allow hardly any learning rate. The scaled weights
+I + s (W - I) use the same links, and have the eigenvalues 1 - s (1 - l).
+
+Other schedules than one symmetric matrix have no such formula. One round of `base-2` on 17 nodes has the eigenvalue
+-0.88, and does no harm, because the next rounds remove what it leaves. They are therefore judged by simulating the
+steps above, at the largest h that a given eigenvalue would allow.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import floor, inf
+
+import numpy as np
+from scipy import sparse
+
+from topokit.graphs.adjacency import as_csr, largest_row_sum
+from topokit.kinds import Kind
+from topokit.matrix import FloatArray, MixingMatrix
+from topokit.spectral import DENSE_LIMIT, Interval, is_symmetric
+from topokit.spectral.groups import group_shape, group_symbol
+from topokit.spectral.lanczos import Goal, lanczos
+
+# Overlapped steps scale weights whose smallest eigenvalue is below a threshold. docs/weights.md has the measurements.
+THRESHOLD = -0.75
+MIXED_THRESHOLD = -0.6  # with mixed momentum
+TARGET = -1 / 3  # the smallest eigenvalue after scaling
+SUSPECT = -0.5  # a smaller eigenvalue is a likely cause if a run diverges
+MOMENTUM = 0.9  # the usual value; the optimizer's own may change during a run
+DIGITS = 12  # eigenvalues are rounded, so that a ring's -1/3 or a torus's -0.6 is the same number on all machines
+WIDTH = 0.005  # of the bounds from an iteration; its estimate is far more accurate
+
+FEWEST_STEPS = 300  # of a simulation
+MOST_STEPS = 3000
+EXPLODED = 200.0  # with noise of size 1 in each step, stable values stay below about 30
+SHRINK = 0.9  # the ratio of two scales that are tried
+
+
+@dataclass(frozen=True)
+class Scaling:
+    """The factor s of the weights I + s (W - I), and what is wrong with W, as words that follow a schedule's name."""
+
+    scale: float = 1.0
+    fault: str = ""
+
+    def sentence(self, name: str, method: str) -> str:
+        """Say why and how `method` scales the weights of the schedule `name`."""
+        return (
+            f"{name} {self.fault}, which can make {method} diverge, so this run scales the weights towards the "
+            f"identity, and mixes with {1 - self.scale:g} I + {self.scale:g} W"
+        )
+
+
+def smallest_eigenvalue(matrix: MixingMatrix) -> float:
+    """Return the smallest eigenvalue of a symmetric mixing matrix.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> smallest_eigenvalue(design("hypercube", 16).round(0))
+    -0.6
+    """
+    W = as_csr(matrix)
+    if (shape := group_shape(W)) is not None:
+        value = float(group_symbol(W, shape).real.min())
+    elif matrix.nodes <= DENSE_LIMIT:
+        value = float(np.linalg.eigvalsh(W.toarray())[0])
+    else:
+        # `spectrum` may stop before it has reached this end. Without a time limit, all ranks get the same result.
+        goal = Goal(tolerance=WIDTH, max_seconds=inf)
+        within = Interval(-largest_row_sum(W), largest_row_sum(W))
+        work = W.nnz + 8 * matrix.nodes
+        ends = lanczos(lambda x: W @ x, matrix.nodes, within, lambda low, _, width: low.width > width, work, goal)
+        value = ends.low.upper
+    return round(value, DIGITS) + 0.0  # the sum turns -0 into 0
+
+
+def towards_identity(matrix: MixingMatrix, scale: float) -> MixingMatrix:
+    """Return I + scale (W - I). Rows and columns that sum to 1 still do.
+
+    Examples
+    --------
+    >>> towards_identity(MixingMatrix.from_matrix([[0, 1], [1, 0]]), 0.25).to_dense().tolist()
+    [[0.75, 0.25], [0.25, 0.75]]
+    """
+    if scale == 1:
+        return matrix
+    return MixingMatrix.from_matrix(scale * matrix.to_csr() + (1 - scale) * sparse.eye_array(matrix.nodes))
+
+
+def scaling_for(rule: Kind, threshold: float, target: float, momentum: float = 0.0) -> Scaling:
+    """Return the scaling that raises the smallest eigenvalue to `target`, if it is below `threshold`.
+
+    Parameters
+    ----------
+    rule : Kind
+        Rounds whose rows sum to 1, with one copy of the model per node.
+    threshold, target : float
+        Eigenvalues above -1 and at most 0. Directed and changing rounds are compared with a symmetric matrix that has
+        this eigenvalue, by the learning rate that they allow in overlapped steps.
+    momentum : float
+        The coefficient of the mixed momentum in those steps.
+
+    Returns
+    -------
+    Scaling
+        The scale has few digits, so that ranks agree on it although their processors round differently.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> scaling_for(design("hypercube", 16).rule, threshold=-0.5, target=-0.2)
+    Scaling(scale=0.75, fault='has the smallest eigenvalue -0.6')
+    """
+    if rule.period == 1 and is_symmetric(rule.round(0)):
+        smallest = smallest_eigenvalue(rule.round(0))
+        if smallest >= round(threshold, DIGITS):
+            return Scaling()
+        hundredths = floor(round(100 * (1 - target) / (1 - smallest), 6))
+        return Scaling(hundredths / 100, f"has the smallest eigenvalue {smallest:.4g}")
+    if _is_stable(rule, 1.0, threshold, momentum):
+        return Scaling()
+    scale = SHRINK
+    while not _is_stable(rule, scale, target, momentum):  # this ends, because the identity is stable
+        scale = float(f"{SHRINK * scale:.2g}")
+    return Scaling(scale, f"acts like a matrix whose smallest eigenvalue is below {threshold:.4g}")
+
+
+def overlap_scaling(rule: Kind, *, mixed_momentum: bool) -> Scaling:
+    """Return the scaling that the trainer applies to rounds that overlap with the computation of the gradient.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> overlap_scaling(design("grid", 12, weights="laplacian").rule, mixed_momentum=True).scale
+    0.72
+    >>> overlap_scaling(design("base", 17).rule, mixed_momentum=True).scale
+    1.0
+    """
+    if mixed_momentum:
+        return scaling_for(rule, MIXED_THRESHOLD, TARGET, MOMENTUM)
+    return scaling_for(rule, THRESHOLD, TARGET)
+
+
+def cause_of_divergence(rule: Kind, name: str) -> str:
+    """Say why the weights are a likely cause of a run's divergence. Return an empty string if they are not.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> cause_of_divergence(design("torus", 16).rule, "the torus")  # doctest: +ELLIPSIS
+    'a likely cause is that the torus has the smallest eigenvalue -0.6, which limits the learning rate; ...'
+    """
+    fault = scaling_for(rule, SUSPECT, SUSPECT).fault
+    if not fault:
+        return ""
+    return (
+        f"a likely cause is that {name} {fault}, which limits the learning rate; lower the rate, or use a schedule "
+        "with larger self weights"
+    )
+
+
+def _is_stable(rule: Kind, scale: float, eigenvalue: float, momentum: float) -> bool:
+    """Simulate overlapped steps with the scaled rounds, at the largest learning rate that `eigenvalue` allows."""
+    rate = (1 + eigenvalue) * (1 + momentum * eigenvalue)
+    noise = np.random.RandomState(0)  # unlike a Generator, it draws the same numbers in all versions of NumPy
+    x = np.zeros(rule.nodes)
+    m = np.zeros(rule.nodes)
+    for t in range(min(max(FEWEST_STEPS, rule.period or 0), MOST_STEPS)):
+        W = rule.round(t)
+        # New noise in every step also reveals a stretch of unstable rounds late in a long period.
+        m = momentum * _mixed(W, scale, m) + rate * x + noise.standard_normal(rule.nodes)
+        x = _mixed(W, scale, x) - m
+        if np.abs(x).max() > EXPLODED:
+            return False
+    return True
+
+
+def _mixed(W: MixingMatrix, scale: float, values: FloatArray) -> FloatArray:
+    """Apply a scaled round, without building a sparse matrix for a single product."""
+    return (1 - scale) * values + scale * np.bincount(W.target, W.weight * values[W.source], W.nodes)
