@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.utils.data import random_split
 
 from topokit.designer import design
 from topokit.errors import InputError, TopokitError
@@ -48,6 +49,16 @@ def train_in_own_folder(folder: Path, schedule: Schedule, config: TrainConfig) -
     os.chdir(own)
     with open_world(config) as world:
         return error_of(lambda: Trainer(schedule, config, world).run())
+
+
+def train_on_random_split() -> tuple[list[int], str]:
+    """Return the test samples if a function draws the split, and the error if each rank has drawn its own."""
+    torch.manual_seed(int(os.environ["RANK"]))
+    split = partial(random_split, blobs().train, [0.75, 0.25])
+    config = TrainConfig(batch_size=4)
+    with open_world(config) as world:
+        start = partial(Trainer, design("ring", 4), config, world, model=linear)
+        return start(data=split).data.test.indices, error_of(lambda: start(data=split()))
 
 
 def train_all(

@@ -13,7 +13,9 @@ from topokit_cli.main import main
 from topokit_trainer import Trainer
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.local.models import cnn, mlp
+from topokit_trainer.runner.local.samples import Request
 
+from support.cases.own_models import Net, Noisy, X, Y
 from support.cases.own_schedules import own_schedules
 from support.cases.problems import CLASSES, FEATURES, blobs, image_blobs, settings
 from support.devices.emulated_cuda import counted
@@ -60,6 +62,18 @@ def agree(runs, tolerance):
             assert (a[key] is None) == (b[key] is None)
             if a[key] is not None:
                 assert b[key] == pytest.approx(a[key], rel=1e3 * tolerance, abs=tolerance)
+
+
+@pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*is multi-threaded")
+def test_loader_workers_feed_the_gpu_from_pinned_memory():
+    data = Noisy(X, Y), Noisy(X, Y)
+    runs = [
+        run(device, design("ring", 4), Net, lambda: data, steps=4, loader_workers=workers)
+        for device, workers in (("cpu", 0), ("cuda", 1))
+    ]
+    agree(runs, 1e-12)
+    [(inputs, _)] = runs[1][0].evaluator.dataset.load([Request([0, 1])])
+    assert inputs.is_pinned()
 
 
 def test_the_command_trains_on_the_gpu_that_it_finds(tmp_path):

@@ -90,6 +90,9 @@ ANYTHING = {
     "out": st.none() | NAMES.map(Path),
     "device": st.sampled_from(["auto", "cpu", "cuda:1"]),
     **dict.fromkeys(("overwrite", "search_active", "acid", "tensorboard", "average_only", "validate"), st.booleans()),
+    "loss": st.sampled_from(["bce", "own.module:name"]),
+    "loader_workers": st.integers(0, 64),
+    "tf32": st.booleans(),
     "warmup": st.integers(0, 1),
     "split_eval": st.booleans(),
     "exact_eval": st.booleans(),
@@ -121,8 +124,8 @@ def test_command_lines_lead_back_to_the_configuration(values):
 
 def test_every_field_is_covered_by_the_round_trip():
     rest = {f.name for f in fields(TrainConfig)} - set(ANYTHING)
-    assert rest == {"algorithm", "momentum", "nesterov", "beta2", "scale_beta2"}
-    adam = TrainConfig(optimizer="adam", beta2=0.9, scale_beta2=True)
+    assert rest == {"algorithm", "momentum", "nesterov", "beta2", "scale_beta2", "autocast"}
+    adam = TrainConfig(optimizer="adam", beta2=0.9, scale_beta2=True, autocast=True)
     assert config_from_arguments(parser().parse_args(list(arguments_from_config(adam)))) == adam
     config = TrainConfig(algorithm="dsgd", order="awc", momentum=0.9, nesterov=True)
     assert config_from_arguments(parser().parse_args(arguments_from_config(config))) == config
@@ -301,6 +304,7 @@ def test_what_decides_the_trajectory():
     assert everything - kept == {
         "out", "overwrite", "timeout", "keep_checkpoints", "checkpoint_every", "eval_every", "threads", "backend",
         "lost_after", "on_failure", "slow_by", "tensorboard", "average_only", "split_eval", "exact_eval", "device",
+        "loader_workers", "tf32",
     }  # fmt: skip
 
 

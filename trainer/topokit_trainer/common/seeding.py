@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import pickle
+import random
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import numpy as np
 import torch
+
+from topokit.own_code import import_object
+
+CPU = torch.device("cpu")
 
 
 def keyed_generator(seed: int, purpose: str, *key: int) -> np.random.Generator:
@@ -21,10 +28,35 @@ def keyed_seed(seed: int, purpose: str, *key: int) -> int:
 
 
 @contextmanager
-def seeded(seed: int, device: torch.device) -> Iterator[None]:
-    """Seed PyTorch's generators of the CPU and of a device, and restore them afterwards."""
+def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
+    """Seed the global generators of `random`, NumPy and PyTorch (CPU and `device`), and restore them afterwards."""
     cuda = device.type == "cuda"
-    with torch.random.fork_rng(devices=[device] if cuda else []):
-        # `torch.manual_seed` formats a traceback for each kind of accelerator that is not initialized, which is slow.
-        (torch.manual_seed if cuda else torch.default_generator.manual_seed)(seed)
-        yield
+    python_state = random.getstate()
+    numpy_state = np.random.get_state(legacy=False)  # noqa: NPY002 (users' code draws from the global generator)
+    try:
+        with torch.random.fork_rng(devices=[device] if cuda else []):
+            # `torch.manual_seed` is slow: it formats a traceback for each kind of accelerator that is not initialized.
+            (torch.manual_seed if cuda else torch.default_generator.manual_seed)(seed)
+            # All three are Mersenne Twisters, which equal seeds could correlate.
+            random.seed(seed + 1)
+            np.random.seed((seed + 2) % 2**32)  # noqa: NPY002
+            yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)  # noqa: NPY002
+
+
+def generator_states(device: torch.device = CPU) -> list[object]:
+    """Return the states of the generators that `seeded` seeds. They compare equal unless a number was drawn."""
+    states = [torch.get_rng_state(), *([torch.cuda.get_rng_state(device)] if device.type == "cuda" else [])]
+    numpy_state = pickle.dumps(np.random.get_state(legacy=False))  # noqa: NPY002
+    return [random.getstate(), numpy_state, *(state.numpy().tobytes() for state in states)]
+
+
+def import_seeded(path: str, option: str) -> Any:
+    """Import the user's ``module:name``, whose module may split its data at random while it is imported.
+
+    The seed is fixed, because the runs of a sweep share one import.
+    """
+    with seeded(keyed_seed(0, "import")):
+        return import_object(path, option)

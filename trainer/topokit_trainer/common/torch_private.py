@@ -75,6 +75,11 @@ def never_compiled(hook: Callable[..., None]) -> Callable[..., None]:
     return torch._disable_dynamo(lambda *arguments: hook(*arguments))  # type: ignore[attr-defined]
 
 
+def has_gradient_hooks(tensor: Tensor) -> bool:
+    """Return whether hooks are registered on a tensor."""
+    return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
+
+
 def version_of(tensor: Tensor) -> int:
     """Return the counter that autograd increments when a tensor is changed in place."""
     return tensor._version

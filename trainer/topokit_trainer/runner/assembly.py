@@ -3,29 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from topokit.errors import InputError
-from topokit.own_code import import_object
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.seeding import keyed_seed
+from topokit_trainer.common.seeding import import_seeded, keyed_seed, seeded
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.failing_links import check_failures
 from topokit_trainer.runner.for_data import for_data
-from topokit_trainer.runner.local.calls import NamedTensors, take_by_name
+from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.data import Data, NodeBatches, given_data, load_data, split_validation
+from topokit_trainer.runner.local.fingerprint import Fingerprint, fingerprint
+from topokit_trainer.runner.local.forms import Signature, lacks_targets
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.gradients import GradientEngine, choose_engine
-from topokit_trainer.runner.local.losses import cross_entropy, loss_of_logits
+from topokit_trainer.runner.local.losses import choose_loss, cross_entropy
 from topokit_trainer.runner.local.models import IMAGE_MODELS, ModelFactory, mlp
 from topokit_trainer.runner.local.optimizers import (
     NodeOptimizer,
@@ -39,7 +40,9 @@ from topokit_trainer.runner.local.optimizers import (
     is_elementwise,
 )
 from topokit_trainer.runner.local.own_split import own_split
-from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks, model_traits
+from topokit_trainer.runner.local.samples import Request, Samples
+from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
+from topokit_trainer.runner.local.trial import try_model
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
@@ -75,6 +78,7 @@ class Assembly:
     notes: list[str]
     given: dict[str, str]  # names of the objects that the script passed
     schedule: Schedule  # with --for-data, this differs from the schedule that was passed
+    fingerprint: Fingerprint  # empty if there is neither another rank nor a run folder to compare it with
 
 
 def misplaced(schedule: Schedule, world: World) -> str | None:
@@ -111,11 +115,14 @@ def assemble(
 
     Pass `engine`, the name of a gradient engine, to override ``config.gradients``, as a resumed run does.
     """
-    data = load_data(config) if given.data is None else given_data(given.data)
+    data = load_data(config) if given.data is None else given_data(given.data, config.seed)
     local = world.nodes_of(world.rank, schedule.nodes)
     dtype = getattr(torch, config.dtype)
-    split = split_validation(data) if config.validate else data
-    shares, notes = (None, []) if config.partition in PARTITIONS else own_split(data, schedule, config)
+    create = partial(_fresh, given.model or _named_model(config, data), config, world.device)
+    model = create()
+    readable = _readable(data, model, config, world.device)
+    split = split_validation(readable) if config.validate else readable
+    shares, notes = (None, []) if config.partition in PARTITIONS else own_split(readable, schedule, config)
     batches = NodeBatches(split.train, schedule.nodes, local, config, world.device, dtype, shares)
     notes += check_failures(schedule, config)
     schedule = for_data(schedule, split.train, config, shares)
@@ -124,16 +131,14 @@ def assemble(
     rows = algorithm.capacity(schedule, local)
     first_batch = batches.of(local[:rows], [0] * rows)
 
-    inputs = first_batch[0][0]
-    model = _fresh(given.model or _named_model(config.model, data, inputs), config, world.device, dtype)
-    if isinstance(inputs, NamedTensors):
-        take_by_name(model)
-    traits = _traits(model, inputs)
-    loss = loss_of_logits(given.loss)
+    copier = ModelCopier(model, create)
+    samples = Samples.of(readable.train)
+    choose = partial(choose_loss, _wanted_loss(config, given, world.device), samples)
+    traits, loss = try_model(copier, (first_batch[0][0], first_batch[1][0]), choose, world.device)
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     template = make_optimizer(model)
     groups, copies = group_names(model, template), algorithm.copies(schedule)
-    stacks = NodeStacks(model, rows, groups, traits.changing_buffers, copies)
+    stacks = NodeStacks(model, rows, groups, traits.changing_buffers, copies, copier)
     optimizer = _node_optimizer(stacks, template, make_optimizer, config, given)
     algorithm.check(schedule, optimizer)
 
@@ -141,19 +146,39 @@ def assemble(
         return keyed_seed(config.seed, "forward", nodes.keys[row], step)
 
     def engine_for(name: str) -> tuple[GradientEngine, str]:
-        return choose_engine(name, stacks, loss, traits, first_batch, random_key, optimizer.needs_closure)
+        return choose_engine(
+            name, stacks, loss, traits, first_batch, random_key, optimizer.needs_closure, config.autocast
+        )
 
     chosen, reason = engine_for(engine or config.gradients)
     # Lost ranks are detected by their broken connections, so runs that survive a lost rank cannot use shared memory.
     sharing = None if config.on_failure == "reweight" else config.timeout
     nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, sharing)
-    evaluator = Evaluator(stacks, loss, data.test, world, dtype)
+    evaluator = Evaluator(stacks, loss, readable.test, world, dtype)
     evaluator.own, evaluator.average_only = given.evaluate, config.average_only
+    evaluator.is_random = traits.random
     evaluator.split_eval = config.split_eval
     evaluator.validation = split.test if config.validate else None
-    notes += _notes(schedule, config, stacks)
+    notes += _notes(schedule, config, stacks) + _notes_on_samples(samples, config)
     names = _given_names(given, data=data.train, model=model, optimizer=template)
-    return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule)
+    checksums = fingerprint(readable) if config.out or world.size > 1 else {}
+    return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums)
+
+
+def _readable(data: Data, model: nn.Module, config: TrainConfig, device: torch.device) -> Data:
+    """Return the datasets as `Samples` whose batches fit the model's arguments."""
+    adapt = partial(replace, signature=Signature.of(model), workers=config.loader_workers, device=device)
+    return Data(adapt(Samples.of(data.train)), adapt(Samples.of(data.test)))
+
+
+def _wanted_loss(config: TrainConfig, given: Overrides, device: torch.device) -> str | LossFunction:
+    """Return the user's loss function, or the name of a built-in one."""
+    loss = given.loss
+    if loss is cross_entropy:  # the default
+        if ":" not in config.loss:
+            return config.loss
+        loss = import_seeded(config.loss, "--loss")
+    return loss.to(device) if isinstance(loss, nn.Module) else loss  # it may hold the weights of the classes
 
 
 def _node_optimizer(
@@ -181,6 +206,14 @@ def _notes(schedule: Schedule, config: TrainConfig, stacks: NodeStacks) -> list[
     return notes
 
 
+def _notes_on_samples(samples: Samples, config: TrainConfig) -> list[str]:
+    with seeded(0, samples.device):
+        notes = samples.signature.notes(samples.collated([0])[0])
+    if samples.batch_size not in (None, config.batch_size):
+        notes.append(f"each node uses --batch-size {config.batch_size}, not the DataLoader's {samples.batch_size}")
+    return notes
+
+
 def _given_names(given: Overrides, **built: Any) -> dict[str, str]:
     """Return the names of the objects that the script passed. `built` has what was built from its factories."""
     used = built | {"scheduler": given.scheduler, "loss": given.loss}
@@ -201,33 +234,28 @@ def _warn_about(schedule: Schedule, world: World) -> None:
         )
 
 
-def _traits(model: nn.Module, inputs: Any) -> ModelTraits:
-    """Run the model on one batch and return its traits. Raise `InputError` if the forward pass fails."""
-    try:
-        return model_traits(model, inputs)
-    except (RuntimeError, TypeError, ValueError) as error:
-        named = isinstance(inputs, NamedTensors)
-        batch = f"with {', '.join(inputs.tensors)}" if named else f"of shape {tuple(inputs.shape)}"
-        raise InputError(f"the model cannot process a batch {batch}: {str(error).splitlines()[0]}") from error
-
-
 def _name(part: Any) -> str:
     """Return the qualified name of a function or class. For any other object, return the name of its class."""
     named = part if hasattr(part, "__qualname__") else type(part)
     return f"{named.__module__}.{named.__qualname__}"
 
 
-def _named_model(name: str, data: Data, inputs: Any) -> ModelFactory:
+def _named_model(config: TrainConfig, data: Data) -> ModelFactory:
     """Return a function that creates the model that ``--model`` names."""
+    name = config.model
     if ":" in name:
-        return import_object(name, "--model")  # type: ignore[no-any-return]
-    if isinstance(inputs, NamedTensors) or inputs.is_floating_point() == (name == "gpt"):
+        return import_seeded(name, "--model")  # type: ignore[no-any-return]
+    inputs, targets = Samples.of(data.train).read(Request([0]))
+    if not isinstance(targets, Tensor) or lacks_targets(targets):
+        raise InputError(f"--model {name} needs samples (input, target), whose target is a number or a tensor")
+    if not isinstance(inputs, Tensor) or inputs.is_floating_point() == (name == "gpt"):
         wanted, other = (
             ("tokens", "no tokens; try --data text") if name == "gpt" else ("images", "tokens; try --model gpt")
         )
-        found = "several inputs" if isinstance(inputs, NamedTensors) else other
+        found = other if isinstance(inputs, Tensor) else "several inputs"
         raise InputError(f"--model {name} expects {wanted}, but the data has {found}")
-    shape, classes = data.sample_shape, data.classes
+    shape = data.sample_shape
+    classes = data.classes if name == "gpt" or _are_classes(targets, config.loss) else targets.numel()
     if name in IMAGE_MODELS and len(shape) != 3:
         raise InputError(f"--model {name} needs images (channels, height, width); the data has shape {shape}")
     if name == "gpt" and len(shape) != 1:
@@ -237,15 +265,26 @@ def _named_model(name: str, data: Data, inputs: Any) -> ModelFactory:
     return partial(IMAGE_MODELS.get(name, mlp), shape, classes)
 
 
-def _fresh(make: ModelFactory, config: TrainConfig, device: torch.device, dtype: torch.dtype) -> nn.Module:
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(keyed_seed(config.seed, "model"))
+def _are_classes(target: Tensor, loss: str) -> bool:
+    """Return whether a built-in model needs an output for each class, instead of one for each number of a target."""
+    if target.numel() > 1 or loss in ("bce", "mse", "l1"):
+        return False
+    return loss == "cross-entropy" or not target.is_floating_point()
+
+
+def _fresh(make: ModelFactory, config: TrainConfig, device: torch.device) -> nn.Module:
+    if isinstance(make, nn.Module):
+        raise InputError("model must be a function or class that creates the module, not the module itself")
+    with seeded(keyed_seed(config.seed, "model"), device), torch.enable_grad():
         model = make()
     if not isinstance(model, nn.Module):
         raise InputError(f"the model factory returned {type(model).__name__}, not a torch module")
     if not any(p.requires_grad for p in model.parameters()):
         raise InputError("the model has no parameters to train")
-    return model.to(device, dtype).train()
+    # Unlike `to(dtype)`, these methods keep complex tensors complex.
+    cast = {"float32": model.float, "float64": model.double, "bfloat16": model.bfloat16}[config.dtype]
+    cast().to(device).train()
+    return model
 
 
 def perturb(nodes: Nodes, config: TrainConfig) -> None:

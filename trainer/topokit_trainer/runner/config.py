@@ -60,6 +60,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
     if TYPE_CHECKING:  # for inherited fields, mypy would forget that the stored value is a name
         data: NameOrCode = NameOrCode()
         model: NameOrCode = NameOrCode()
+        loss: NameOrCode = NameOrCode()
         algorithm: NameOrCode = NameOrCode()
 
     def __post_init__(self) -> None:

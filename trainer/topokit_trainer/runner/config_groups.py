@@ -91,11 +91,22 @@ class DataSettings:
         own="package.module:function",
         everyday=True,
     )
+    loss: NameOrCode = option(
+        "auto",
+        "loss: 'cross-entropy', 'bce' (binary), 'mse', 'l1', or a 'package.module:function' of the outputs and the "
+        "targets; 'auto' uses the model's own loss, or the one that fits the targets",
+        known=("auto", "cross-entropy", "bce", "mse", "l1"),
+        own="package.module:function",
+        everyday=True,
+    )
     batch_size: int = option(32, "number of samples per node and step", at_least=1, everyday=True)
     perturb: float = option(0.0, "standard deviation of the noise added to each node's initial model", at_least=0)
     dtype: Literal["float32", "float64", "bfloat16"] = option("float32", "dtype of the parameters")
+    autocast: bool = option(False, "run the training's forward passes in bfloat16; the parameters stay in float32")
 
     def _check_data(self) -> None:
+        if self.autocast and self.dtype != "float32":
+            raise InputError(f"--autocast needs float32 parameters; omit --dtype {self.dtype}")
         if self.data == "mnist" and self.data_path is None:
             raise InputError("--data mnist needs --data-path, a folder with files in MNIST format")
         if text_length(self.data) is not None and self.data_path is None:
@@ -318,6 +329,10 @@ class MachineSettings:
         "auto",
         "how a rank computes the gradients of several nodes; 'auto' times 'vmap' and 'loop' and uses the faster; "
         "'compiled' is 'vmap' with torch.compile, which pays off in long runs",
+    )
+    tf32: bool = option(False, "let GPUs use TensorFloat-32 in float32 matrix products", changeable=True)
+    loader_workers: int = option(
+        0, "number of DataLoader processes per rank that read the samples of your dataset", at_least=0, changeable=True
     )
     threads: int | None = option(
         None, "number of threads per process; default: chosen by PyTorch", above=0, changeable=True

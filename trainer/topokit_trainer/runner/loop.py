@@ -6,14 +6,14 @@ import shutil
 import signal
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import asdict
 from math import inf, isfinite, sqrt
 from typing import Any, TypeVar
 
 from torch import nn
 
-from topokit.errors import InputError, TopokitError
+from topokit.errors import InputError, TopokitError, located
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
@@ -27,8 +27,10 @@ from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
 from topokit_trainer.runner.algorithms.algorithm import notes_on_baseline
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb
 from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
+from topokit_trainer.runner.catalog import DATASETS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.local.data import Data
+from topokit_trainer.runner.local.fingerprint import UNKNOWN_SPLIT, require_same_as_saved, require_same_data
 from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.local.models import ModelFactory
 from topokit_trainer.runner.local.optimizers import OptimizerFactory, SchedulerFactory
@@ -99,7 +101,7 @@ class Trainer:
     schedule : Schedule
     config : TrainConfig
     world : World, optional
-    data : Data or pair of datasets, or callable that returns one, optional
+    data : Data or pair of datasets or DataLoaders, or callable that returns one, optional
         The training and test sets. Replaces the configured dataset.
     model : callable, optional
         Returns a new model. Replaces the configured model.
@@ -108,7 +110,7 @@ class Trainer:
     scheduler : callable, optional
         ``scheduler(optimizer)`` returns a torch learning-rate scheduler, which is stepped after every optimizer step.
     loss : callable, optional
-        ``loss(logits, targets)``, a mean over the batch. Default: the loss that the model returns, or cross entropy.
+        ``loss(logits, targets)``, a mean over the batch. Replaces the configured loss.
     evaluate : callable, optional
         ``evaluate(model)`` is called with the averaged model at every evaluation, on every rank. It returns a
         dictionary of numbers, which are logged with the other metrics.
@@ -179,6 +181,11 @@ class Trainer:
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
         self._engine_for, self.given = assembly.engine_for, assembly.given
         self.schedule = assembly.schedule
+        if saved and config.out:
+            require_same_as_saved(assembly.fingerprint, saved.data, config.out)
+            if not saved.data and (callable(given.data) or config.data.partition(":")[0] not in DATASETS):
+                assembly.notes.append(UNKNOWN_SPLIT)
+        self.progress.data = assembly.fingerprint
         if config.algorithm not in ASYNCHRONOUS:  # asynchronous algorithms apply the speeds to their clock
             self.nodes.pace = pace_of(config, schedule.nodes, world)
         self.engine_reason = f"{self.nodes.engine.name} ({'as before' if saved else assembly.reason})"
@@ -226,13 +233,15 @@ class Trainer:
         return Checkpoints(out / "checkpoints", self.world, trajectory, self.config.keep_checkpoints)
 
     def _agree(self) -> None:
-        """Check that all ranks have the same schedule, partition and first step, and adopt rank 0's gradient engine."""
+        """Check that all ranks have the same schedule, partition, data and first step, and adopt rank 0's engine."""
         progress = self.progress
         hashes = {"schedule": self.schedule.content_hash, "partition": partition_hash(self.config)}
-        everyone = self.world.gather((hashes | {"first step": progress.step}, progress.engine))
-        first, engine = everyone[0]
-        for rank, (theirs, _) in enumerate(everyone):
+        everyone = self.world.gather((hashes | {"first step": progress.step}, progress.data, progress.engine))
+        first, first_data, engine = everyone[0]
+        for rank, (theirs, data, _) in enumerate(everyone):
             require_same_as_first(rank, theirs, first)
+            with located(f"rank {rank}"):
+                require_same_data(data, first_data, "rank 0")
         # The faster engine is found by timing, so ranks may have chosen differently.
         if progress.engine != engine:
             self.nodes.engine, _ = self._engine_for(engine)
@@ -256,7 +265,7 @@ class Trainer:
         self._begin()
         # A single process finishes and saves the current step or round; several ranks stop immediately.
         signals = [signal.SIGINT] if self.world.size == 1 else []
-        with stop_request(*signals) as stop:
+        with stop_request(*signals) as stop, closing(self.nodes.batches):
             self._since = time.perf_counter()
             checkpoint_due = False  # stays true until no exchange is in flight, so that saving is possible
             while self.progress.step < self.config.steps:
@@ -283,6 +292,7 @@ class Trainer:
         self.folder.open(config, self._passed, self.progress.step, self.progress.engine, self.given, self.world.size)
         self.folder.store_designed(None if config.for_data == "no" else self.schedule)
         self.report(f"gradients: {self.engine_reason}")
+        self.report(f"loss: {self.evaluator.loss.name}")
         if self.world.why:
             self.report(f"messages: {self.world.backend}, {self.world.why}")
         if self.progress.step == config.steps:
@@ -431,6 +441,7 @@ class Trainer:
         if (out := self.config.out) is not None and self.world.rank == 0:
             write_state_dict(out / "averaged-model.pt", full_state_dict(model))
             summary = {"finished": True, "engine": self.engine_reason, "ranks": self.world.size, **self.folder.rows[-1]}
+            summary["loss_function"] = self.evaluator.loss.name
             if self.recovery is not None:
                 summary["lost"] = self.lost
             telemetry.write_json(out / "summary.json", summary)

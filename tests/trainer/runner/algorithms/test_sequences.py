@@ -13,7 +13,7 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Trainer, train
 from topokit_trainer.runner.local.data import labels_of
-from topokit_trainer.runner.local.losses import loss_of_logits
+from topokit_trainer.runner.local.losses import own_loss
 from topokit_trainer.runner.record.telemetry import describe
 
 from support.cases.problems import blobs, linear, settings
@@ -59,7 +59,7 @@ def test_figures_are_those_by_hand(length, second, loss, gradients):
 
 def test_the_cross_entropy_of_pytorch_takes_classes_on_the_last_axis_too():
     logits, targets = torch.randn(2, 7, 30), torch.randint(30, (2, 7))
-    loss = loss_of_logits(cross_entropy)
+    loss = own_loss(cross_entropy)
     assert loss(logits, targets) == flat(logits, targets)
     assert loss(logits.movedim(-1, 1), targets) == cross_entropy(logits.movedim(-1, 1), targets)
     assert loss(logits[:, :, :7], targets % 7) == cross_entropy(logits[:, :, :7], targets % 7)
@@ -168,11 +168,11 @@ def test_dictionaries_and_losses_of_the_model_give_the_same_run(gradients, as_pa
     plain = train(design("ring", 4), config, data=tokens(), model=small_gpt)
     calls = []
 
-    def own_loss(logits, targets):
+    def counted_loss(logits, targets):
         calls.append(logits.shape[-1])
         return flat(logits, targets)
 
-    for parts in ({}, {"loss": own_loss}):
+    for parts in ({}, {"loss": counted_loss}):
         result = train(design("ring", 4), config, data=named(), model=lambda: Telling(as_pair), **parts)
         for row, expected in zip(result.metrics, plain.metrics, strict=True):
             for name in ("loss", "accuracy", "perplexity", "node_perplexity_worst"):
@@ -244,7 +244,7 @@ def test_what_evaluate_must_not_return(evaluate, message):
     ("data", "model", "message"),
     [
         (tokens(), lambda: nn.LSTM(5, 3), "the model cannot process a batch of shape"),
-        (named(), small_gpt, "the model cannot process a batch with input_ids, labels: "),
+        (named(), nn.ParameterList, "the model has no parameters to train"),
         (blobs(), lambda: nn.GRU(5, 3), "the model returns tuple; it should return logits, a pair"),
     ],
 )

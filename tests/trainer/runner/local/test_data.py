@@ -176,15 +176,19 @@ def test_iterable_data_sets_are_refused():
 
 
 class Labelled(Augmented):
-    targets = (2, 0, 1)
+    targets = (2, 0, 1) * 100
+    reads = 0
 
     def __getitem__(self, index):
-        raise AssertionError("the labels are known without reading samples")
+        self.reads += 1
+        return torch.zeros(3), self.targets[index]
 
 
-def test_labels_without_reading_samples():
+def test_labels_without_reading_all_samples():
     assert labels_of(numbered(5)).tolist() == [0, 1, 2, 0, 1]
-    assert labels_of(Labelled()).tolist() == [2, 0, 1]
+    labelled = Labelled(300)
+    assert labels_of(labelled).tolist() == [2, 0, 1] * 100
+    assert labelled.reads < 100
     assert labels_of(Subset(numbered(5), [4, 2])).tolist() == [1, 2]
 
 

@@ -168,7 +168,5 @@ def test_traits_are_found_without_changing_anything():
 def test_what_cannot_be_stacked_is_refused():
     with pytest.raises(InputError, match="no parameters to train"):
         NodeStacks(nn.ReLU(), 2, [[]])
-    with pytest.raises(InputError, match=r"torch\.complex64 cannot be averaged"):
-        stacks_of(nn.Linear(2, 2, dtype=torch.complex64))
     with pytest.raises(InputError, match="parameter weight has no shape yet"):
         stacks_of(nn.LazyLinear(3))

@@ -81,7 +81,7 @@ def test_samples_count_alike_however_they_are_chunked(wrap, chunk):
     nodes = trainer.nodes
     test = wrap(trainer.data.test)
     assert len(test) == 31
-    evaluator = Evaluator(nodes.stacks, nn.functional.cross_entropy, test, trainer.world, torch.float64)
+    evaluator = Evaluator(nodes.stacks, trainer.evaluator.loss, test, trainer.world, torch.float64)
     evaluator.chunk = chunk
     x, y = (t.numpy() for t in trainer.data.test.tensors)
     found, expected = evaluator({"": nodes.uniform})[""], figures(final_parameters(trainer), x, y)
@@ -237,7 +237,7 @@ def test_targets_that_are_no_classes_have_no_accuracy(tmp_path):
     for key in ("accuracy", "node_accuracy_mean", "node_accuracy_worst"):
         assert result.final[key] is None
     assert read_metrics(tmp_path) == result.metrics
-    assert "accuracy nan" in lines[-1]
+    assert "accuracy" not in lines[-1]
 
 
 def test_a_run_that_diverges_leaves_readable_metrics(tmp_path):

@@ -9,6 +9,7 @@ from typing import cast
 from topokit.errors import InputError
 from topokit.own_code import import_object
 from topokit.schedule import Schedule
+from topokit_trainer.common.seeding import import_seeded
 from topokit_trainer.runner.algorithms.algorithm import (
     Algorithm,
     refuse_closures,
@@ -89,7 +90,7 @@ def make_algorithm(config: TrainConfig) -> Algorithm:
 def own_class(algorithm: str) -> type[Algorithm]:
     """Import the class that ``--algorithm package.module:Class`` names."""
     path, _ = parse_algorithm(algorithm)
-    made = import_object(path, "--algorithm")
+    made = import_seeded(path, "--algorithm")
     if not isinstance(made, type) or not issubclass(made, Algorithm):
         raise InputError(f"--algorithm {path} must be a class derived from {__name__}.Algorithm, not {made!r}")
     if unwritten := sorted(getattr(made, "__abstractmethods__", ())):

@@ -6,8 +6,6 @@ use this all-reduce, so it is the baseline for the other algorithms.
 
 from __future__ import annotations
 
-import copy
-import random
 import warnings
 import weakref
 from inspect import signature
@@ -18,8 +16,10 @@ from torch import Tensor, fx, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from topokit.schedule import Schedule
+from topokit_trainer.common.seeding import generator_states, seeded
 from topokit_trainer.common.torch_private import set_names_ignored_by_ddp
 from topokit_trainer.runner.algorithms.algorithm import Configured, refuse_closures
+from topokit_trainer.runner.local.calls import call
 from topokit_trainer.runner.local.gradients import LoopGradients
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.local.pace import speeds_of
@@ -34,7 +34,7 @@ class ReducedGradients(LoopGradients):
 
     def __init__(self, nodes: Nodes, step: int) -> None:
         assert isinstance(nodes.engine, LoopGradients)
-        super().__init__(nodes.stacks, nodes.engine.loss, nodes.engine.random_key)
+        super().__init__(nodes.stacks, nodes.engine.loss, nodes.engine.random_key, nodes.engine.autocast)
         inputs, targets = nodes.batches(step)
         here = self._reaches_all(inputs[0], targets[0])
         # A parameter may be unused on some ranks only, and all ranks must still wait for the same messages.
@@ -74,29 +74,27 @@ class ReducedGradients(LoopGradients):
 
     def _reaches_all(self, x: Tensor, y: Tensor) -> bool:
         """Return whether every batch is known to produce a gradient for every parameter."""
-        model = copy.deepcopy(self.stacks.template)
+        model = self.stacks.copier.independent()
         parameters = dict(model.named_parameters())
         trained = [parameters[slot.name] for slot in self.stacks.slots]
-        with torch.random.fork_rng(devices=[y.device] if y.is_cuda else []):
-            if not _has_static_graph(model):
+        with seeded(0, trained[0].device):
+            if not _has_static_graph(self.stacks.copier.independent()):  # tracing may leave proxies in a model
                 return False
             with torch.enable_grad():
-                gradients = torch.autograd.grad(self.loss(model(x), y), trained, allow_unused=True)
+                gradients = torch.autograd.grad(self.loss(call(model, x), y), trained, allow_unused=True)
         return all(gradient is not None for gradient in gradients)
 
 
 def _has_static_graph(model: nn.Module) -> bool:
     """Return whether the model's control flow depends neither on the data nor on random numbers."""
-    drawn = torch.get_rng_state(), random.getstate()
+    states = generator_states()
     try:
         with warnings.catch_warnings(action="ignore"):
             fx.symbolic_trace(model)  # fails if the control flow depends on the data; layers are not run
         # Random numbers drawn during tracing could affect the control flow.
-        return torch.equal(torch.get_rng_state(), drawn[0]) and random.getstate() == drawn[1]
+        return generator_states() == states
     except Exception:  # a model can raise anything when it gets proxies instead of tensors
         return False
-    finally:
-        random.setstate(drawn[1])
 
 
 def reducible(nodes: Nodes) -> bool:

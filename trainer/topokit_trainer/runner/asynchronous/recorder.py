@@ -23,6 +23,7 @@ from topokit_trainer.common.parameters.state_dicts import full_state_dict, write
 from topokit_trainer.common.ranks.world import reason_of
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_data
 from topokit_trainer.runner.record.code_hashes import partition_hash, require_same_as_first, require_same_code
 from topokit_trainer.runner.record.estimates import SampleSizes, corrected
 from topokit_trainer.runner.record.evaluation import MEASURED, Evaluator, figures
@@ -53,32 +54,35 @@ class Recorder:
         self.snapshots, self.folder = Snapshots(out), RunFolder(out)
         self._averaged = -1  # the step of the snapshots that `evaluator.average` was last computed from
 
-    def open(self, store: Store, rank: int, engine: str, given: Mapping[str, str]) -> bool:
+    def open(self, store: Store, rank: int, engine: str, given: Mapping[str, str], data: Fingerprint) -> bool:
         """Let rank 0 prepare the folder, only once even if ranks restart. Return whether the run is resumed."""
         try:
             if rank == 0 and not store.check(["folder"]):
-                store.set("folder", json.dumps(self._prepare(engine, given)))
+                store.set("folder", json.dumps(self._prepare(engine, given, data)))
             found = json.loads(store.get("folder"))
         except RuntimeError as error:
             raise TopokitError(f"rank 0 did not join the rendezvous: {reason_of(error)}") from error
         if "refused" in found:
             raise InputError(found["refused"])
         require_same_as_first(rank, self._hashes(), found)
+        require_same_data(data, found["data"], "rank 0")
         if not (self.out / "config.json").exists():
             raise InputError(
                 f"rank {rank} does not see what rank 0 wrote in --out {self.out}: all ranks must share this folder"
             )
         return bool(found["resumed"])
 
-    def _prepare(self, engine: str, given: Mapping[str, str]) -> dict[str, Any]:
+    def _prepare(self, engine: str, given: Mapping[str, str], data: Fingerprint) -> dict[str, Any]:
         config, schedule = self.config, self.schedule
         try:
             require_same_code(self.out, config)
-            resumed = self.snapshots.begin(config.trajectory() | {"schedule": schedule.content_hash}, config.overwrite)
+            resumed = self.snapshots.begin(
+                config.trajectory() | {"schedule": schedule.content_hash}, config.overwrite, data
+            )
             self.folder.open(config, schedule, config.steps if resumed else 0, engine, given, schedule.nodes)
         except TopokitError as error:
             return {"refused": str(error)}
-        return {"resumed": resumed, **self._hashes()}
+        return {"resumed": resumed, "data": data, **self._hashes()}
 
     def _hashes(self) -> dict[str, str]:
         """Return the hashes of the files that must be the same on all ranks."""

@@ -17,6 +17,7 @@ import torch
 
 from topokit.errors import InputError
 from topokit.files import replacing
+from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_as_saved
 from topokit_trainer.runner.record.checkpoint import read_header, read_state, require_same_settings
 from topokit_trainer.runner.record.telemetry import make_folder, refuse_search, write_json
 
@@ -36,7 +37,7 @@ class Snapshots:
     def __init__(self, out: Path) -> None:
         self.out, self.folder, self.planned = out, out / "marks", 0
 
-    def begin(self, trajectory: dict[str, Any], overwrite: bool) -> bool:
+    def begin(self, trajectory: dict[str, Any], overwrite: bool, data: Fingerprint | None = None) -> bool:
         """Prepare the folder for these settings, and return whether the run resumes. Call this on one rank only."""
         make_folder(self.out)
         refuse_search(self.out)
@@ -49,6 +50,7 @@ class Snapshots:
         elif resumed := header.exists():
             saved = read_header(header, VERSION, ("trajectory",), "use another --out or --overwrite")
             self.planned = require_same_settings(self.out, saved["trajectory"], trajectory)
+            require_same_as_saved(data or {}, saved.get("data", {}), self.out)
             if self.planned < trajectory["steps"]:
                 (self.out / "summary.json").unlink(missing_ok=True)
         elif (self.out / "checkpoints").exists() or (self.out / "metrics.jsonl").exists():
@@ -57,7 +59,7 @@ class Snapshots:
                 "another --out or --overwrite"
             )
         self.folder.mkdir(parents=True, exist_ok=True)
-        write_json(header, {"version": VERSION, "trajectory": trajectory})
+        write_json(header, {"version": VERSION, "trajectory": trajectory, "data": data or {}})
         return resumed
 
     def steps(self) -> list[int]:

@@ -86,6 +86,7 @@ class Worker:
         self.learner = Learner(assembly, algorithm, algorithm.local_steps / sum(self.near.values()))
         self.engine = f"{assembly.nodes.engine.name} ({assembly.reason})"
         self.notes, self.given = assembly.notes, assembly.given
+        self.fingerprint = assembly.fingerprint
         self.on_step = given.on_step if world.rank == 0 else None
         # The target number of averagings per gradient, for an average node.
         self.rate = 2.0 if self.late else 2 * float(sum(rule.rates)) / schedule.nodes / algorithm.local_steps
@@ -102,7 +103,7 @@ class Worker:
         """Join the other ranks and train. The rank that writes the summary then calls ``finish`` with the folder."""
         config, store = self.config, self.world.store
         assert store is not None
-        resumed = self.recorder.open(store, self.rank, self.learner.nodes.engine.name, self.given)
+        resumed = self.recorder.open(store, self.rank, self.learner.nodes.engine.name, self.given, self.fingerprint)
         if self.recorder.finished:
             if self.rank == 0:
                 self.report(f"the run is already finished, with {config.steps} steps")
@@ -118,6 +119,7 @@ class Worker:
                 self._train()
             finally:
                 self.gossip.stop()
+                self.learner.nodes.batches.close()
             led = self._end()
         if led and finish is not None:
             finish(self.out)
@@ -142,6 +144,7 @@ class Worker:
             for note in (*self.notes, *more):
                 self.report(f"note: {note}")
             self.report(f"gradients: {self.engine}")
+            self.report(f"loss: {self.learner.evaluator.loss.name}")
             if resumed:
                 self.report(f"resuming after step {max(self.step, 0)}")
         self._started = time.perf_counter()

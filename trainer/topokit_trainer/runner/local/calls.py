@@ -1,95 +1,104 @@
-"""Model inputs (one tensor, or several named ones) and outputs (logits, optionally with a loss)."""
+"""Call a model: its inputs (one tensor, or any arguments) and its outputs (logits, optionally with a loss)."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from math import nan
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
-from torch.utils.data import default_collate
+from torch import Tensor
 
-from topokit.errors import InputError
+from topokit_trainer.common.batches import to_device
 
-Outputs = Tensor | tuple[Tensor, ...]
-
-TARGETS = ("labels", "targets")  # the keys that hold the targets in a dictionary sample
+Batch = tuple[Any, Any]  # inputs (a tensor or `Arguments`) and targets
 
 
-class NamedTensors:
-    """Named tensors that are indexed and moved together, as the inputs of a model with several inputs."""
+class Arguments:
+    """The inputs of a model that takes more than a tensor. Positional arguments have their numbers as keys."""
 
-    def __init__(self, tensors: dict[str, Tensor]) -> None:
-        self.tensors = tensors
+    def __init__(self, values: dict[Any, Any]) -> None:
+        self.values = values
 
-    def __getitem__(self, index: Any) -> NamedTensors:
-        """Index every tensor."""
-        return NamedTensors({name: tensor[index] for name, tensor in self.tensors.items()})
-
-
-def stacked(parts: Sequence[Any]) -> Any:
-    """Stack tensors, or `NamedTensors` name by name."""
-    if not isinstance(parts[0], NamedTensors):
-        return torch.stack(list(parts))
-    return NamedTensors({name: torch.stack([p.tensors[name] for p in parts]) for name in parts[0].tensors})
+    def __getitem__(self, index: Any) -> Arguments:
+        """Index every argument."""
+        return Arguments({key: value[index] for key, value in self.values.items()})
 
 
-def placed(inputs: Any, device: torch.device, dtype: torch.dtype) -> Any:
-    """Move inputs to a device, and cast floating-point inputs to the parameters' dtype."""
-    if isinstance(inputs, NamedTensors):
-        return NamedTensors({name: placed(tensor, device, dtype) for name, tensor in inputs.tensors.items()})
-    return inputs.to(device, dtype if inputs.is_floating_point() else inputs.dtype)
+def call(model: Callable[..., Any], inputs: Any) -> Any:
+    """Return the outputs of a model for a tensor or `Arguments`."""
+    if not isinstance(inputs, Arguments):
+        return model(inputs)
+    positional = [value for key, value in inputs.values.items() if isinstance(key, int)]
+    return model(*positional, **{key: value for key, value in inputs.values.items() if isinstance(key, str)})
 
 
-def take_by_name(model: nn.Module) -> None:
-    """Make a model accept `NamedTensors` or a dictionary as its only argument, unpacked as keyword arguments."""
+def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
+    """Apply a function to everything inside nested lists, tuples, dictionaries and `Arguments`."""
+    if isinstance(value, Arguments):
+        return Arguments(map_leaves(function, value.values))
+    if isinstance(value, Mapping):
+        return {key: map_leaves(function, entry) for key, entry in value.items()}
+    if isinstance(value, list | tuple) and not hasattr(value, "to"):  # a PackedSequence moves itself
+        return getattr(value, "_make", type(value))([map_leaves(function, entry) for entry in value])
+    return function(value)
 
-    def spread(module: nn.Module, args: Any, named: dict[str, Any]) -> Any:
-        if not args or not isinstance(args[0], dict | NamedTensors):
-            return None
-        return (), args[0] if isinstance(args[0], dict) else args[0].tensors
 
-    model.register_forward_pre_hook(spread, with_kwargs=True)
+def tensors_in(value: Any) -> list[Tensor]:
+    """Return the tensors inside a nested value."""
+    leaves: list[Any] = []
+    map_leaves(leaves.append, value)
+    return [leaf for leaf in leaves if isinstance(leaf, Tensor)]
 
 
-def answer(outputs: Any) -> Outputs:
-    """Extract the logits from a model's output. Return (logits, loss) if the output also has a loss.
+def cloned(value: Any) -> Any:
+    """Copy the tensors inside a nested value."""
+    return map_leaves(lambda leaf: leaf.clone() if isinstance(leaf, Tensor) else leaf, value)
 
-    Parameters
-    ----------
-    outputs : Any
-        Logits, a pair (logits, loss), or an object with a `loss` attribute and optionally `logits`.
+
+def stacked(batches: Sequence[Batch]) -> Batch:
+    """Stack the inputs and the targets of several nodes. Return two lists unless all are tensors of equal shapes."""
+    inputs, targets = map(list, zip(*batches, strict=True))
+    if _are_alike(targets) and _are_alike(inputs):
+        return torch.stack(inputs), torch.stack(targets)
+    if _are_alike(targets) and isinstance(inputs[0], Arguments):
+        keys = dict.fromkeys(key for each in inputs for key in each.values)
+        columns = {key: [each.values.get(key) for each in inputs] for key in keys}
+        if all(map(_are_alike, columns.values())):
+            return Arguments({key: torch.stack(column) for key, column in columns.items()}), torch.stack(targets)
+    return inputs, targets
+
+
+def _are_alike(parts: Sequence[Any]) -> bool:
+    return all(isinstance(part, Tensor) and part.shape == parts[0].shape for part in parts)
+
+
+def placed(batch: Batch, device: torch.device, dtype: torch.dtype, *, pin: bool = True) -> Batch:
+    """Move a batch to a device. Floating-point inputs get the parameters' dtype, and targets at least float32."""
+
+    def move(leaf: Any, dtype: torch.dtype) -> Any:
+        if not isinstance(leaf, Tensor):
+            return leaf.to(device) if hasattr(leaf, "to") else leaf
+        leaf = leaf.to(dtype) if leaf.is_floating_point() else leaf
+        return to_device(leaf, device) if pin and not leaf.is_sparse else leaf.to(device)
+
+    wide = torch.promote_types(dtype, torch.float32)
+    return map_leaves(lambda x: move(x, dtype), batch[0]), map_leaves(lambda y: move(y, wide), batch[1])
+
+
+def logits_and_loss(outputs: Any) -> tuple[Any, Tensor | None]:
+    """Split a model's outputs into its logits and its own loss, if it has one.
+
+    The known forms are a pair (logits, loss), and an object or dictionary with `logits` or `loss`. Anything else is
+    returned whole in place of the logits, for the user's loss function.
     """
-    if isinstance(outputs, Tensor):
-        return outputs
-    if isinstance(outputs, tuple) and len(outputs) == 2:
+    if isinstance(outputs, tuple) and len(outputs) == 2 and not hasattr(outputs, "loss"):
         logits, loss = outputs
+    elif isinstance(outputs, Mapping) and not hasattr(outputs, "logits"):
+        loss = outputs.get("loss")
+        logits = outputs.get("logits", loss)
     else:
         loss = getattr(outputs, "loss", None)
         logits = getattr(outputs, "logits", loss)
-    if not isinstance(logits, Tensor) or not (loss is None or (isinstance(loss, Tensor) and not loss.ndim)):
-        raise InputError(
-            f"the model returns {type(outputs).__name__}; it should return logits, a pair (logits, loss), or an "
-            "object with the attribute 'loss'"
-        )
-    return logits if loss is None else (logits, loss)
-
-
-def collate(samples: Sequence[Any]) -> tuple[Any, Tensor]:
-    """Stack samples into a batch: the inputs of a model (Tensor or `NamedTensors`) and its targets.
-
-    Samples are (input, target) pairs or dictionaries. All entries of a dictionary are passed to the model. Its
-    ``labels`` or ``targets`` entry supplies the targets. If the dictionary has neither entry, the targets are NaN.
-    """
-    try:
-        if not isinstance(samples[0], Mapping):
-            inputs, targets = default_collate(list(samples))
-            return inputs, targets
-        batch = {name: torch.stack([torch.as_tensor(s[name]) for s in samples]) for name in samples[0]}
-    except RuntimeError as error:
-        raise InputError(
-            f"samples cannot be stacked into a batch; they must all have the same shape: {error}"
-        ) from error
-    named = [batch[name] for name in TARGETS if name in batch]
-    return NamedTensors(batch), named[0] if named else torch.full((len(samples),), nan)
+    if isinstance(logits, Tensor) and (loss is None or (isinstance(loss, Tensor) and not loss.ndim)):
+        return logits, loss
+    return outputs, None

@@ -6,8 +6,8 @@ import copy
 import gzip
 import struct
 import zlib
-from collections.abc import Sequence, Sized
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence, Sized
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from math import prod
 from pathlib import Path
@@ -16,44 +16,52 @@ from typing import Any, cast
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, TensorDataset
 
 from topokit.errors import InputError
 from topokit.matrix import IntArray
-from topokit.own_code import import_object
 from topokit_trainer.common.batches import to_device
-from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded
+from topokit_trainer.common.seeding import import_seeded, keyed_generator, keyed_seed, seeded
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local import downloads
-from topokit_trainer.runner.local.calls import collate, placed, stacked
+from topokit_trainer.runner.local.calls import placed, stacked
 from topokit_trainer.runner.local.cifar import AugmentedImages, read_cifar10
+from topokit_trainer.runner.local.forms import lacks_targets
+from topokit_trainer.runner.local.samples import Prefetcher, Request, Samples, is_plain
 from topokit_trainer.runner.local.text import read_texts
 from topokit_trainer.runner.option_values import PARTITIONS, text_length
 
 DEBIAN_FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")  # from the package dataset-fashion-mnist
+CHECKED_TARGETS = 64  # the attribute `targets` is trusted if so many samples agree with it
 
 
 @dataclass(frozen=True)
 class Data:
-    """A training and a test set (map-style)."""
+    """A training and a test set: map-style datasets, or DataLoaders of them."""
 
     train: Dataset[Any]
     test: Dataset[Any]
 
     def __post_init__(self) -> None:
         """Reject empty datasets, and datasets without a length, which cannot be split into equal shares."""
-        for name, part in (("training", self.train), ("test", self.test)):
+        for field, name in (("train", "training"), ("test", "test")):
+            source = getattr(self, field)
+            part = source.dataset if isinstance(source, DataLoader) else source
             if isinstance(part, IterableDataset) or not hasattr(part, "__len__"):
                 raise InputError(
                     f"the {name} data is an iterable dataset; pass a map-style dataset, which has a length"
                 )
             if not len(part):
                 raise InputError(f"the {name} data is empty")
+            if isinstance(part, tuple) and len(part) == 2 and all(hasattr(entry, "shape") for entry in part):
+                raise InputError(f"the {name} data is a pair of arrays; pass TensorDataset(inputs, targets)")
+            if isinstance(source, DataLoader):
+                vars(self)[field] = Samples.of(source)
 
     @property
     def sample_shape(self) -> tuple[int, ...]:
         """Shape of one input."""
-        return tuple(self.train[0][0].shape)
+        return tuple(Samples.of(self.train).read(Request([0]))[0].shape[1:])
 
     @property
     def classes(self) -> int:
@@ -77,12 +85,13 @@ def load_data(config: TrainConfig) -> Data:
         return Data(*read_cifar10(config.data_path or downloads.CIFAR10.fetch()))
     if (length := text_length(config.data)) is not None:
         return Data(*read_texts(cast(Path, config.data_path), length))
-    return given_data(import_object(config.data, "--data"), f"--data {config.data} must return")
+    return given_data(import_seeded(config.data, "--data"), config.seed, f"--data {config.data} must return")
 
 
-def given_data(data: Any, wanted: str = "data must be a pair") -> Data:
+def given_data(data: Any, seed: int = 0, wanted: str = "data must be a pair") -> Data:
     """Convert to `Data` from a `Data`, a pair of map-style datasets, or a function that returns either."""
-    made = data() if callable(data) else data
+    with seeded(keyed_seed(seed, "data")):  # all ranks and every resumed run must draw the same split
+        made = data() if callable(data) else data
     if isinstance(made, Data):
         return made
     if not isinstance(made, tuple | list) or len(made) != 2:
@@ -184,41 +193,66 @@ def validation_samples(data: Data) -> IntArray:
 
 def subset(dataset: Dataset[Any], chosen: IntArray) -> Dataset[Any]:
     """Return the chosen samples of a dataset."""
-    if not isinstance(dataset, TensorDataset):
+    if isinstance(dataset, Samples):
+        return replace(dataset, dataset=subset(dataset.dataset, chosen))
+    if not is_plain(dataset, TensorDataset):
         return Subset(dataset, chosen.tolist())
-    made = copy.copy(dataset)  # batches of a Subset are slower
+    made: Any = copy.copy(dataset)  # batches of a Subset are slower
     made.tensors = tuple(tensor[chosen] for tensor in made.tensors)
     if hasattr(made, "labels"):
         made.labels = np.asarray(made.labels)[chosen]
     return made
 
 
-def targets_of(dataset: Dataset[Any]) -> IntArray:
-    """Return the targets of a data set without decoding its inputs where that can be avoided."""
-    stored = _stored_targets(dataset)
-    if stored is None:
-        stored = [collate([dataset[i]])[1][0].numpy() for i in range(len(cast(Sized, dataset)))]
-    return np.asarray(stored).astype(np.int64)
+def targets_of(dataset: Dataset[Any]) -> np.ndarray:
+    """Return the targets of a data set without decoding all its inputs where that can be avoided."""
+    samples = Samples.of(dataset)
+    if samples.tensors is not None:
+        return _as_array(samples.tensors[1])
+
+    def read(indices: Iterable[int]) -> np.ndarray:
+        return np.array(samples.read_singly(indices, lambda x, y: _as_array(y[0])))
+
+    stored = _per_sample(samples.dataset, "targets")
+    checked = samples.spot_check(CHECKED_TARGETS)
+    # `__getitem__` may transform the stored targets.
+    if len(stored) and np.array_equal(stored[checked], read(checked)):
+        return stored
+    return read(range(len(samples)))
 
 
-def _stored_targets(dataset: Dataset[Any]) -> Any:
-    return dataset.tensors[1].cpu() if isinstance(dataset, TensorDataset) else getattr(dataset, "targets", None)
+def _as_array(values: Any) -> np.ndarray:
+    return np.atleast_1d(values) if not isinstance(values, Tensor) else values.numpy(force=True)
+
+
+def _per_sample(dataset: Any, attribute: str) -> np.ndarray:
+    """Return a dataset's attribute if it has an entry for each sample, and otherwise an empty array."""
+    if isinstance(dataset, Subset) and not hasattr(dataset, attribute):
+        whole = _per_sample(dataset.dataset, attribute)
+        return whole[np.asarray(dataset.indices)] if len(whole) else whole
+    in_tensors = isinstance(dataset, TensorDataset) and attribute == "targets"
+    found = _as_array(dataset.tensors[-1] if in_tensors else getattr(dataset, attribute, ()))
+    return found if len(found) == len(dataset) else np.empty(0)
 
 
 def labels_of(dataset: Dataset[Any]) -> IntArray:
-    """Return one label per sample: its target, or the dataset's `labels` if samples have several targets."""
-    if isinstance(dataset, Subset):
-        return np.take(labels_of(dataset.dataset), dataset.indices)
-    size = len(cast(Sized, dataset))
-    stored = _stored_targets(dataset)
-    target = np.asarray(collate([dataset[0]])[1][0] if stored is None else stored[0])
-    if target.size == 1 and not np.isnan(target).all():
-        return targets_of(dataset).reshape(-1)
-    labels = np.asarray(getattr(dataset, "labels", ()))
+    """Return one label per sample: its class, its target's decile, or the dataset's `labels` for other targets."""
+    samples = Samples.of(dataset)
+    size = len(samples)
+    target = samples.read(Request([0]))[1]
+    if isinstance(target, Tensor) and target.numel() == 1 and not lacks_targets(target):
+        targets = targets_of(samples).reshape(-1)
+        if (targets % 1).any():
+            targets = np.searchsorted(np.quantile(targets, np.arange(1, 10) / 10), targets)
+        return targets.astype(np.int64)
+    if is_plain(samples.dataset, Subset) and not hasattr(samples.dataset, "labels"):  # keep the whole set's numbering
+        return np.take(labels_of(replace(samples, dataset=samples.dataset.dataset)), samples.dataset.indices)
+    labels = _per_sample(samples.dataset, "labels")
+    found = f"shape {tuple(target.shape[1:])}" if isinstance(target, Tensor) else f"type {type(target).__name__}"
     if labels.shape != (size,):
         raise InputError(
-            f"label counts and --partition 'sorted' and 'dirichlet' need one label per sample, but targets have shape "
-            f"{target.shape}: add an attribute 'labels' with {size} numbers to the training set, such as each "
+            f"label counts and --partition 'sorted' and 'dirichlet' need one label per sample, but targets have "
+            f"{found}: add an attribute 'labels' with {size} numbers to the training set, such as each "
             "sample's document, or use --partition iid"
         )
     return np.unique(labels, return_inverse=True)[1].astype(np.int64)
@@ -273,7 +307,7 @@ class NodeBatches:
 
     Each node owns a share of the training data, and reshuffles it after each of its own epochs. An incomplete last
     batch is dropped, and a share smaller than a batch is repeated to fill one. `shares` has the sample indices of all
-    nodes; the default is the configured equal split. A `TensorDataset` is moved to the device once, in full.
+    nodes; the default is the configured equal split. A plain `TensorDataset` is moved to the device once, in full.
     """
 
     def __init__(
@@ -291,10 +325,10 @@ class NodeBatches:
             shares = list(partition(dataset, nodes, config))
         self.shares = dict(zip(local, shares[local.start : local.stop], strict=True))
         self.local, self.config, self.device, self.dtype = local, config, device, dtype
-        self.dataset = dataset
-        self.tensors = (
-            tuple(placed(t, device, dtype) for t in dataset.tensors) if isinstance(dataset, TensorDataset) else None
-        )
+        samples = Samples.of(dataset)
+        self.dataset = samples.dataset
+        self.tensors = None if samples.tensors is None else placed(samples.tensors, device, dtype, pin=False)
+        self._prefetcher = Prefetcher(samples, self._request)
         self.batches_per_epoch = max(1, sum(map(len, shares)) // nodes // config.batch_size)  # of an average node
         self._orders: dict[int, tuple[int, IntArray]] = {}
 
@@ -317,25 +351,28 @@ class NodeBatches:
         return self.of(self.local, [step] * len(self.local))
 
     def of(self, nodes: Sequence[int], numbers: Sequence[int]) -> tuple[Any, Tensor]:
-        """Return batch ``numbers[k]`` of each local node ``nodes[k]``: inputs and targets (len(nodes), batch, ...)."""
-        chosen = np.stack([self.samples(node, number) for node, number in zip(nodes, numbers, strict=True)])
+        """Return batch ``numbers[k]`` of each local node ``nodes[k]``: inputs and targets (len(nodes), batch, ...).
+
+        Batches that cannot be stacked, such as sequences with different padding, come as two lists.
+        """
+        keys = list(zip(nodes, numbers, strict=True))
         if self.tensors is not None:
+            chosen = np.stack([self.samples(*key) for key in keys])
             index = to_device(torch.from_numpy(chosen), self.device)
             images = _rows(self.tensors[0], index)
             if isinstance(self.dataset, AugmentedImages):
-                keys = zip(nodes, numbers, strict=True)
                 generators = [keyed_generator(self.config.seed, "augmentation", *key) for key in keys]
                 images = self.dataset.augment(images, generators)
             return images, _rows(self.tensors[1], index)
-        inputs, targets = [], []
-        for node, number, row in zip(nodes, numbers, chosen, strict=True):
-            # Random augmentation uses PyTorch's global generator. Seed it per node and batch, so that the result does
-            # not depend on the rank.
-            with seeded(keyed_seed(self.config.seed, "augmentation", node, number), self.device):
-                x, y = collate([self.dataset[int(i)] for i in row])
-            inputs.append(x)
-            targets.append(y)
-        return placed(stacked(inputs), self.device, self.dtype), to_device(torch.stack(targets), self.device)
+        # Stack on the device: a stack of pinned batches would not be pinned.
+        return stacked([placed(self._prefetcher.get(*key), self.device, self.dtype) for key in keys])
+
+    def close(self) -> None:
+        """End the loader's workers."""
+        self._prefetcher.close()
+
+    def _request(self, node: int, number: int) -> Request:
+        return Request(self.samples(node, number), keyed_seed(self.config.seed, "augmentation", node, number))
 
 
 def _require_batches(samples: int, nodes: int, batch_size: int) -> None:

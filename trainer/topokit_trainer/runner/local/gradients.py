@@ -7,8 +7,8 @@ is used for the whole run.
 
 from __future__ import annotations
 
-import copy
 import time
+import warnings
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from typing import Any
@@ -24,9 +24,19 @@ from topokit.errors import InputError
 from topokit_trainer.common.seeding import seeded
 from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.common.torch_private import compile_error
-from topokit_trainer.runner.local.calls import NamedTensors
+from topokit_trainer.runner.local.calls import Arguments, call, cloned, logits_and_loss, map_leaves, stacked
 from topokit_trainer.runner.local.image_layers import faster_rule
 from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks
+
+
+def _outputs(model: Callable[..., Any], inputs: Any, device: torch.device, autocast: bool) -> Any:
+    """Run the forward pass. With `autocast`, it computes in bfloat16, and returns float32 for the loss."""
+    if not autocast:
+        return call(model, inputs)
+    with torch.autocast(device.type, torch.bfloat16):
+        logits, loss = logits_and_loss(call(model, inputs))
+    outputs = logits if loss is None else (logits, loss)
+    return map_leaves(lambda x: x.float() if isinstance(x, Tensor) and x.dtype == torch.bfloat16 else x, outputs)
 
 
 class LoopGradients:
@@ -36,9 +46,15 @@ class LoopGradients:
     wrapper: nn.Module | None = None  # a DDP wrapper to call instead of the module; needs one node per rank
 
     def __init__(
-        self, stacks: NodeStacks, loss: LossFunction, random_key: Callable[[int, int], int] | None = None
+        self,
+        stacks: NodeStacks,
+        loss: LossFunction,
+        random_key: Callable[[int, int], int] | None = None,
+        autocast: bool = False,
     ) -> None:
-        self.stacks, self.loss = stacks, loss
+        self.stacks = stacks
+        self.loss = loss
+        self.autocast = autocast
         self.random_key = random_key  # maps (row, step) to the forward pass's seed, for models that draw random numbers
 
     def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
@@ -55,11 +71,12 @@ class LoopGradients:
         module = self.wrapper or self.stacks.modules[row]
         for gradient in self.stacks.gradients:
             gradient[row].zero_()  # the module's gradients are views of these, and backward accumulates
-        with torch.enable_grad():
-            with nullcontext() if self.random_key is None else seeded(self.random_key(row, step), y.device):
-                loss = self.loss(module(x), y)
+        device = self.stacks.stacks[0].device
+        seeding = nullcontext() if self.random_key is None else seeded(self.random_key(row, step), device)
+        with torch.enable_grad(), seeding:
+            loss = self.loss(_outputs(module, x, device, self.autocast), y)
             loss.backward()
-        self.stacks.gather_buffers(row)
+        self.stacks.gather_replaced(row)
         return loss.detach()
 
 
@@ -96,21 +113,31 @@ class VmapGradients:
     name = "vmap"
     _image_rules = True
 
-    def __init__(self, stacks: NodeStacks, loss: LossFunction) -> None:
+    def __init__(self, stacks: NodeStacks, loss: LossFunction, autocast: bool = False) -> None:
         self.stacks = stacks
-        model = stacks.template
+        self._loop = LoopGradients(stacks, loss, autocast=autocast)  # for batches that cannot be stacked
+        model = stacks.copier.sharing({})  # not the template, because a model may keep vmap's tensors as attributes
+        # vmap loops over operators that have no batching rule, and `choose_engine` measures whether it still pays.
+        warnings.filterwarnings("ignore", "There is a performance drop because we have not yet implemented")
 
         def node_loss(parameters: dict[str, Tensor], x: Any, y: Tensor) -> Tensor:
-            return loss(functional_call(model, parameters, (x,)), y)
+            def forward(*args: Any, **kwargs: Any) -> Any:
+                return functional_call(model, parameters, args, kwargs)
+
+            return loss(_outputs(forward, Arguments(x) if isinstance(x, dict) else x, y.device, autocast), y)
 
         self._losses = vmap(node_loss)
 
     def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
         """Return the losses, and store the gradients in the stacks."""
+        if isinstance(inputs, list):
+            return self._loop(inputs, targets, step)
         return self._differentiate(slice(None), inputs, targets)
 
     def some(self, rows: Sequence[int], inputs: Any, targets: Tensor, numbers: Sequence[int]) -> Tensor:
         """Return the losses of the selected rows, and store their gradients in the stacks."""
+        if isinstance(inputs, list):
+            return self._loop.some(rows, inputs, targets, numbers)
         return self._differentiate(torch.tensor(rows, device=targets.device), inputs, targets)
 
     def _differentiate(self, rows: slice | Tensor, inputs: Any, targets: Tensor) -> Tensor:
@@ -124,7 +151,7 @@ class VmapGradients:
     def _forward_and_backward(self, rows: slice | Tensor, inputs: Any, targets: Tensor) -> Tensor:
         leaves = {name: x[rows].requires_grad_() for name, x in self.stacks.views(self.stacks.stacks).items()}
         with torch.enable_grad():
-            losses = self._forward(leaves, inputs.tensors if isinstance(inputs, NamedTensors) else inputs, targets)
+            losses = self._forward(leaves, inputs.values if isinstance(inputs, Arguments) else inputs, targets)
         # Nodes share no parameters, so the gradient of the sum gives each node its own gradient.
         gradients = torch.autograd.grad(losses.sum(), list(leaves.values()), allow_unused=True)
         for place, gradient in zip(self.stacks.views(self.stacks.gradients).values(), gradients, strict=True):
@@ -169,23 +196,24 @@ def choose_engine(
     batch: tuple[Any, Tensor],
     random_key: Callable[[int, int], int],
     closures: bool = False,
+    autocast: bool = False,
 ) -> tuple[GradientEngine, str]:
     """Return the gradient engine for the ``--gradients`` option, and the reason for that choice.
 
     Set `closures` for optimizers that evaluate the loss themselves, such as LBFGS.
     """
-    loop = LoopGradients(stacks, loss, random_key if traits.random else None)
+    loop = LoopGradients(stacks, loss, random_key if traits.random else None, autocast)
     if wanted == "loop":
         return loop, "asked for"
     if wanted == "auto" and stacks.rows == 1:
         return loop, "one node on this rank"
     obstacle = "the optimizer evaluates the loss itself, node by node" if closures else None
-    obstacle = obstacle or _vmap_obstacle(stacks, loss, traits, batch)
+    obstacle = obstacle or _vmap_obstacle(stacks, loss, traits, batch, autocast)
     if obstacle is not None:
         if wanted != "auto":
             raise InputError(f"--gradients {wanted} does not work with this model: {obstacle}; use 'loop' or 'auto'")
         return loop, obstacle
-    vmapped = (CompiledGradients if wanted == "compiled" else VmapGradients)(stacks, loss)
+    vmapped = (CompiledGradients if wanted == "compiled" else VmapGradients)(stacks, loss, autocast)
     if wanted != "auto":
         return vmapped, "asked for"
     seconds = _measure((vmapped, loop), batch)
@@ -196,26 +224,33 @@ def choose_engine(
 
 
 def _vmap_obstacle(
-    stacks: NodeStacks, loss: LossFunction, traits: ModelTraits, batch: tuple[Any, Tensor]
+    stacks: NodeStacks, loss: LossFunction, traits: ModelTraits, batch: tuple[Any, Tensor], autocast: bool
 ) -> str | None:
     if traits.changing_buffers:
         return f"the model's forward pass changes the buffer {traits.changing_buffers[0]}"
     if traits.random:
         return "the model's forward pass draws random numbers, which need a separate seed per node"
+    if stacks.copier.has_gradient_hooks or any(p.is_complex() for p in stacks.template.parameters()):
+        return "the model's parameters are complex, or have hooks"
+    x, y = stacked([(batch[0][0], batch[1][0])] * 2)
+    if isinstance(x, list):
+        return "the model's arguments and targets are not all tensors"
     # Two nodes are enough to test vmap. They get different parameters, so that a mix-up between nodes is detected.
-    trial = NodeStacks(copy.deepcopy(stacks.template), 2, stacks.groups)
+    copier = stacks.copier.for_trial()
+    trial = NodeStacks(copier.template, 2, stacks.groups, copier=copier)
     with torch.no_grad():
         for stack in trial.stacks:
             stack[1].mul_(1.1)
-    x, y = (part[[0, 0]] for part in batch)
+    engine = VmapGradients(trial, loss, autocast)
     try:
-        VmapGradients(trial, loss)(x, y, 0)
+        for _ in range(2):  # state that a model carries to its next call shows only then
+            engine(cloned(x), y, 0)
     except (RuntimeError, ValueError, NotImplementedError) as error:
         return f"vmap does not support the model or its loss ({str(error).splitlines()[0][:120]})"
     vmapped = [gradient.clone() for gradient in trial.gradients]
-    LoopGradients(trial, loss)(x, y, 0)
+    LoopGradients(trial, loss, autocast=autocast)(x, y, 0)
     for a, b in zip(vmapped, trial.gradients, strict=True):
-        tolerance = 0.05 if a.dtype in (torch.bfloat16, torch.float16) else 1e-3
+        tolerance = 0.05 if autocast or a.dtype in (torch.bfloat16, torch.float16) else 1e-3
         if not (a - b).abs().max() <= tolerance * b.abs().max() + 1e-12:
             return "vmap computes different gradients than the plain model"
     return None

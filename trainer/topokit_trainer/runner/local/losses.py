@@ -1,18 +1,168 @@
-"""The default loss, and the detection of how a loss function pairs logits with targets."""
+"""Choose the loss for a model and its data, and detect how a loss function pairs logits with targets."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional
 
-from topokit_trainer.runner.local.calls import answer
+from topokit.errors import InputError
+from topokit_trainer.common.messages import warn
+from topokit_trainer.runner.local.calls import Arguments, Batch, logits_and_loss
+from topokit_trainer.runner.local.forms import NO_TARGETS, lacks_targets
+from topokit_trainer.runner.local.samples import Samples
 from topokit_trainer.runner.local.stacks import LossFunction
 
 Reading = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
+
+INSPECTED = 256  # the number of samples whose targets decide between classification and regression
+RESHAPES = ("View", "UnsafeView", "Reshape", "Squeeze", "Unsqueeze", "Select", "Slice", "Permute", "Transpose", "Clone")
+
+
+@dataclass(frozen=True)
+class Loss:
+    """A loss function of a model's outputs and the targets."""
+
+    name: str
+    of_logits: LossFunction | None = None  # None selects the model's own loss
+    threshold: float | None = None  # in binary classification, larger outputs predict the class 1
+    classes: tuple[int, ...] | None = None  # the axes of length 1 to drop from targets that are class numbers
+
+    def __call__(self, outputs: Any, targets: Any) -> Tensor:
+        """Return the loss of a batch."""
+        if self.of_logits is None:
+            return outputs if isinstance(outputs, Tensor) and not outputs.ndim else cross_entropy(outputs, targets)
+        return self.of_logits(logits_of(outputs), self.prepared(targets))
+
+    def prepared(self, targets: Any) -> Any:
+        """Return class numbers as PyTorch's losses need them, and other targets unchanged."""
+        if self.classes is None:
+            return targets
+        return (targets.squeeze(self.classes) if self.classes else targets).long()
+
+    def accuracy(self, logits: Any, targets: Any) -> float:
+        """Return the share of right predictions, or NaN if the targets are not classes."""
+        if not isinstance(logits, Tensor) or not isinstance(targets, Tensor):
+            return torch.nan
+        if self.threshold is not None:
+            is_binary = ((targets == 0) | (targets == 1)).all()
+            hits = (logits.flatten() > self.threshold) == targets.flatten()
+            return float(hits.double().mean()) if is_binary else torch.nan
+        has_classes = logits.ndim == 2 and logits.shape[1] > 1 and targets.shape == logits.shape[:1]
+        if has_classes and not targets.is_floating_point():
+            return float((logits.argmax(1) == targets).double().mean())
+        return torch.nan
+
+
+def own_loss(function: Any) -> Loss:
+    """Wrap the user's function, module or class. It receives the logits, or else all outputs of the model."""
+    function = function() if isinstance(function, type) else function
+    name = getattr(function, "__name__", type(function).__name__)
+    if isinstance(function, nn.Module) and any(p.requires_grad for p in function.parameters()):
+        warn(f"the parameters of the loss {name} are not trained; to train them, let the model return its loss")
+    threshold = None
+    if isinstance(function, nn.BCEWithLogitsLoss) or function is functional.binary_cross_entropy_with_logits:
+        threshold = 0.0
+    elif isinstance(function, nn.BCELoss) or function is functional.binary_cross_entropy:
+        threshold = 0.5
+    return Loss(name, _on_any_axis if function is functional.cross_entropy else function, threshold)
+
+
+def choose_loss(wanted: str | LossFunction, samples: Samples, outputs: Any, batch: Batch) -> Loss:
+    """Return the loss for the user's function or a name of ``--loss``, given a model's outputs for a batch."""
+    if not isinstance(wanted, str):
+        return own_loss(wanted)
+    inputs, targets = batch
+    logits, own = logits_and_loss(outputs)
+    may_be_loss = isinstance(inputs, Arguments) or lacks_targets(targets)  # otherwise it predicts a single sample
+    if wanted == "auto" and (own is not None or (isinstance(logits, Tensor) and not logits.ndim and may_be_loss)):
+        return Loss("the model's own")
+    _require_tensors(logits, targets)
+    # Class numbers lack the logits' axis of classes; all other targets have one number for each output.
+    is_paired = logits.squeeze().shape == targets.squeeze().shape
+    name = wanted
+    if wanted == "auto":
+        name = _name_for_paired(_inspected_targets(samples)) if is_paired else "cross-entropy"
+    if name == "cross-entropy":
+        return _with_classes(logits, targets, samples, is_paired)
+    if not is_paired:
+        raise InputError(f"--loss {name} needs one target for each output, but {_shapes(logits, targets)}")
+    if name != "bce":
+        return Loss(name, partial(_elementwise, {"mse": functional.mse_loss, "l1": functional.l1_loss}[name]))
+    if any(((row < 0) | (row > 1)).any() for row in _inspected_targets(samples)):
+        raise InputError("--loss bce needs targets from 0 to 1; convert them, or use --loss mse")
+    if _ends_in_sigmoid(logits):
+        return Loss("bce of probabilities", partial(_elementwise, functional.binary_cross_entropy), 0.5)
+    return Loss("bce of logits", partial(_elementwise, functional.binary_cross_entropy_with_logits), 0.0)
+
+
+def _require_tensors(logits: Any, targets: Any) -> None:
+    if not isinstance(logits, Tensor):
+        raise InputError(
+            f"the model returns {type(logits).__name__}; it should return logits, a pair (logits, loss), or an "
+            "object with the attribute 'loss'. For other outputs, pass --loss module:function"
+        )
+    if not isinstance(targets, Tensor):
+        raise InputError(
+            "each sample's target must be a number or a tensor; convert it, or pass --loss module:function"
+        )
+    if lacks_targets(targets):
+        raise InputError(NO_TARGETS)
+
+
+def _inspected_targets(samples: Samples) -> list[Tensor]:
+    """Return some batches of targets, the same on every rank."""
+    if samples.tensors is not None:
+        return [samples.tensors[1]]
+    return samples.read_singly(samples.spot_check(INSPECTED), lambda x, y: y)
+
+
+def _name_for_paired(batches: list[Tensor]) -> str:
+    if all(_are_probabilities_of_classes(targets) for targets in batches):
+        return "cross-entropy"
+    return "bce" if all(((targets == 0) | (targets == 1)).all() for targets in batches) else "mse"
+
+
+def _are_probabilities_of_classes(targets: Tensor) -> bool:
+    has_classes = targets.ndim > 1 and targets.shape[1] > 1
+    return has_classes and bool((targets >= 0).all() and ((targets.sum(1) - 1).abs() < 0.01).all())
+
+
+def _with_classes(logits: Tensor, targets: Tensor, samples: Samples, is_paired: bool) -> Loss:
+    """Return the cross entropy for targets that are probabilities (`is_paired`) or class numbers."""
+    if is_paired:
+        if logits.shape != targets.shape or logits.ndim < 2 or logits.shape[1] == 1:
+            raise InputError("--loss cross-entropy needs an output for each class; with one output, use bce or mse")
+        return Loss("cross-entropy", lambda logits, targets: cross_entropy(logits, targets.type_as(logits)))
+    if targets.is_floating_point() and any(batch.frac().any() for batch in _inspected_targets(samples)):
+        raise InputError(
+            f"no built-in loss fits: {_shapes(logits, targets)}, and are not class numbers; give the model one output "
+            "for each target, or pass --loss module:function"
+        )
+    is_column = targets.ndim == logits.ndim > 1 and targets.shape[1] == 1
+    return Loss("cross-entropy", cross_entropy, classes=(1,) if is_column else ())
+
+
+def _shapes(logits: Tensor, targets: Tensor) -> str:
+    return f"the outputs have shape {tuple(logits.shape)}, while the targets have shape {tuple(targets.shape)}"
+
+
+def _elementwise(loss: LossFunction, outputs: Tensor, targets: Tensor) -> Tensor:
+    """Apply a loss to outputs and targets whose shapes differ by axes of length 1, which PyTorch would broadcast."""
+    dtype = torch.promote_types(outputs.dtype, torch.float32)
+    return loss(outputs.to(dtype), targets.to(dtype).reshape(outputs.shape))
+
+
+def _ends_in_sigmoid(outputs: Tensor) -> bool:
+    operation = outputs.grad_fn
+    while operation is not None and operation.name().startswith(RESHAPES):
+        operation = operation.next_functions[0][0]
+    return operation is not None and operation.name().startswith("Sigmoid")
 
 
 def cross_entropy(outputs: Any, targets: Tensor) -> Tensor:
@@ -21,8 +171,8 @@ def cross_entropy(outputs: Any, targets: Tensor) -> Tensor:
     Classes may be on the second axis, as in PyTorch, or on the last axis, as in language models. If both fit, the last
     axis is used for sequences, whose targets have shape (batch, length), and the second axis for images.
     """
-    found = answer(outputs)
-    return found[1] if isinstance(found, tuple) else _on_any_axis(found, targets, prefer_last=targets.ndim == 2)
+    logits, own = logits_and_loss(outputs)
+    return _on_any_axis(logits, targets, prefer_last=targets.ndim == 2) if own is None else own
 
 
 def _on_any_axis(logits: Tensor, targets: Tensor, prefer_last: bool = False) -> Tensor:
@@ -39,18 +189,9 @@ def _fits(logits: Tensor, targets: Tensor) -> tuple[bool, bool]:
     return logits.shape[:-1] == targets.shape, logits.shape[:1] + logits.shape[2:] == targets.shape
 
 
-def logits_of(outputs: Any) -> Tensor:
+def logits_of(outputs: Any) -> Any:
     """Return the logits that a model has returned, without its loss."""
-    found = answer(outputs)
-    return found[0] if isinstance(found, tuple) else found
-
-
-def loss_of_logits(loss: LossFunction) -> LossFunction:
-    """Wrap a loss function so that it accepts any model output. A user-defined loss receives the logits."""
-    if loss is cross_entropy:
-        return loss
-    own = _on_any_axis if loss is functional.cross_entropy else loss
-    return lambda outputs, targets: own(logits_of(outputs), targets)
+    return logits_and_loss(outputs)[0]
 
 
 def _last(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
@@ -70,27 +211,29 @@ def _next(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     return _last(values[:, :-1], targets[:, 1:])
 
 
-def find_reading(outputs: Any, targets: Tensor, loss: LossFunction) -> Reading | None:
+def find_reading(outputs: Any, targets: Tensor, loss: Loss) -> Reading | None:
     """Detect how a loss pairs logits with targets, and return a function that pairs them in the same way.
 
     The returned function flattens logits and targets into single predictions, and drops those whose target is not a
     class. The result is None if no layout fits.
     """
-    outputs = answer(outputs)
-    logits = logits_of(outputs)
-    if targets.is_floating_point() or logits.ndim != targets.ndim + 1:
+    logits, own = logits_and_loss(outputs)
+    classes = loss.prepared(targets)
+    if not isinstance(logits, Tensor) or loss.threshold is not None or classes.is_floating_point():
+        return None
+    if logits.ndim != classes.ndim + 1 or logits.numel() == classes.numel():
         return None
     with torch.enable_grad():
-        if not (isinstance(outputs, tuple) and loss is cross_entropy):
+        if own is None or loss.of_logits is not None:
             # With uniform logits, no gradient vanishes.
             logits = outputs = torch.zeros_like(logits, requires_grad=True)
         (slopes,) = torch.autograd.grad(loss(outputs, targets), logits, allow_unused=True)
     if slopes is None:
         return None
-    last, second = _fits(logits, targets)
+    last, second = _fits(logits, classes)
     for reading, fits in ((_last, last), (_second, second), (_next, last)):
         if fits:
-            every, right = reading(slopes, targets)
+            every, right = reading(slopes, classes.long())
             of_right = every.gather(1, right.unsqueeze(1))
             if (of_right <= 0).all() and (of_right < 0).any():
                 return reading

@@ -7,7 +7,6 @@ once per node. A user's optimizer is classified by a few test steps, not by its 
 
 from __future__ import annotations
 
-import copy
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -160,13 +159,17 @@ def _required(function: Callable[..., Any]) -> list[str]:
 
 def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
     """Test whether one optimizer on a stack of two nodes gives the same result as two separate optimizers."""
-    model = copy.deepcopy(stacks.template).double()  # in half precision, rounding alone would make the results differ
+    copier = stacks.copier.for_trial()
+    model = copier.template.double()  # in half precision, rounding alone would make the results differ
     template = factory(model)
+    if isinstance(template, torch.optim.SparseAdam):
+        raise InputError("SparseAdam needs sparse gradients, but those of the nodes are dense; use Adam")
     # State that the constructor creates has the shapes of a single model, and cannot be stacked afterwards.
     if "closure" in _required(template.step) or template.state:
         return False
     groups = group_names(model, template)
-    together, apart = NodeStacks(model, 2, groups), NodeStacks(model, 2, groups)
+    together = NodeStacks(model, 2, groups, copier=copier)
+    apart = NodeStacks(model, 2, groups, copier=copier)
     with seeded(0, together.stacks[0].device):
         for a, b in zip(apart.stacks, together.stacks, strict=True):
             a.data.copy_(b.data.normal_())

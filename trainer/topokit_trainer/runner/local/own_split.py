@@ -18,6 +18,7 @@ from topokit.skew.partitions import read_partition
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.data import Data, labels_of, validation_samples
+from topokit_trainer.runner.local.samples import Samples
 
 NUMBERED = re.compile(r"(?:(?:class|label|digit)[\W_]*)?([0-9]+)(?:\.0)?", re.IGNORECASE)  # a heading such as class_3
 
@@ -57,7 +58,9 @@ def _count_classes(dataset: Dataset[Any]) -> int:
 def _drawn(found: LabelCounts, dataset: Dataset[Any], is_held: np.ndarray, seed: int) -> OwnSplit:
     """Draw each node's samples of each class at random, without replacement."""
     labels = labels_of(dataset)
-    columns, notes = _labels_of_columns(found, np.unique(labels).tolist(), list(getattr(dataset, "classes", ())))
+    columns, notes = _labels_of_columns(
+        found, np.unique(labels).tolist(), list(getattr(Samples.of(dataset).dataset, "classes", ()))
+    )
     members = [np.flatnonzero(labels == label) for label in columns]
     counts = _whole_counts(found.counts, columns, np.array([len(samples) for samples in members]))
     rng = keyed_generator(seed, "partition")

@@ -8,8 +8,8 @@ have one row per node; `common.parameters.untrained` has their rule.
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Sequence
+from itertools import chain
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -21,7 +21,10 @@ from topokit.errors import InputError, listed
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.layout import Layout, Roles
 from topokit_trainer.common.parameters.untrained import NAMED, Kind, kinds_of
+from topokit_trainer.common.seeding import CPU, generator_states, seeded
 from topokit_trainer.common.torch_private import persistent_buffers
+from topokit_trainer.runner.local.calls import call
+from topokit_trainer.runner.local.copies import ModelCopier
 
 LossFunction = Callable[[Any, Tensor], Tensor]
 
@@ -33,21 +36,17 @@ class ModelTraits(NamedTuple):
     changing_buffers: tuple[str, ...]
 
 
-def model_traits(model: nn.Module, inputs: Any) -> ModelTraits:
+def model_traits(model: nn.Module, inputs: Any, copier: ModelCopier | None = None) -> ModelTraits:
     """Detect a model's side effects by running one forward pass of a copy in training mode."""
-    trial = copy.deepcopy(model).train()
+    trial = (copier or ModelCopier(model)).independent().train()
     for parameter in trial.parameters():
-        if parameter.requires_grad and not is_lazy(parameter):
+        if parameter.requires_grad:
             parameter.detach().add_(0.01)  # a moving average of the weights changes only once they have changed
-    devices = list({p.device for p in trial.parameters() if p.is_cuda})
-
-    def generator_states() -> list[Tensor]:
-        return [torch.get_rng_state(), *(torch.cuda.get_rng_state(d) for d in devices)]
-
-    with torch.random.fork_rng(devices=devices), torch.no_grad():
-        states = generator_states()
-        trial(inputs)
-        drew = any(not torch.equal(a, b) for a, b in zip(states, generator_states(), strict=True))
+    device = next((p.device for p in trial.parameters()), CPU)
+    with seeded(0, device), torch.no_grad():
+        states = generator_states(device)
+        call(trial, inputs)
+        drew = states != generator_states(device)
     before = _untrained_tensors(model)
     after = _untrained_tensors(trial)
     changed = tuple(name for name, x in before.items() if name in after and not _are_equal(x, after[name]))
@@ -80,6 +79,11 @@ def _rebind(model: nn.Module, name: str, values: Tensor) -> None:
         setattr(module, attribute, values)
 
 
+def _as_real(parameter: Tensor) -> Tensor:
+    """Return a parameter's values. Complex numbers become pairs, as in PyTorch's optimizers."""
+    return torch.view_as_real(parameter.detach()) if parameter.is_complex() else parameter.detach()
+
+
 class StackSlot(NamedTuple):
     """The location of a parameter: a range of columns in a stack."""
 
@@ -109,8 +113,10 @@ class NodeStacks:
         groups: Sequence[Sequence[str]],  # parameter names per optimizer group; all other parameters are frozen
         changing_buffers: Sequence[str] = (),
         copies: int = 1,
+        copier: ModelCopier | None = None,  # of `model`; the default makes deep copies
     ) -> None:
         self.template, self.rows, self.groups = model, rows, groups
+        self.copier = copier or ModelCopier(model)
         parameters = dict(model.named_parameters())
         self.slots: list[StackSlot] = []
         self.stacks: list[nn.Parameter] = []  # each of shape (rows, columns), with its `grad`
@@ -119,23 +125,19 @@ class NodeStacks:
         self.wide: list[Tensor] = []
         self._all_gradients: list[Tensor] = []
         for group, names in enumerate(groups):
-            if lazy := [name for name in names if is_lazy(parameters[name])]:
-                raise InputError(
-                    f"parameter {lazy[0]} has no shape yet; run the lazy model once in the function that creates it"
-                )
             if empty := [name for name in names if not parameters[name].numel()]:
                 raise InputError(f"parameter {empty[0]} has no elements; remove it, or freeze it")
             kinds: dict[tuple[torch.dtype, torch.device], dict[str, Tensor]] = {}
             for name in names:
-                kinds.setdefault((parameters[name].dtype, parameters[name].device), {})[name] = parameters[name]
-            for (dtype, _), members in kinds.items():
-                if not dtype.is_floating_point:
-                    raise InputError(f"parameters of type {dtype} cannot be averaged; use floating point")
+                kinds.setdefault((parameters[name].dtype, parameters[name].device), {})[name] = _as_real(
+                    parameters[name]
+                )
+            for members in kinds.values():
                 offset = 0
                 for name, p in members.items():
                     self.slots.append(StackSlot(name, p.shape, len(self.stacks), slice(offset, offset + p.numel())))
                     offset += p.numel()
-                wide = torch.cat([p.detach().reshape(-1) for p in members.values()]).repeat(copies * rows, 1)
+                wide = torch.cat([p.reshape(-1) for p in members.values()]).repeat(copies * rows, 1)
                 stack = nn.Parameter(wide[:rows])
                 stack.grad = torch.zeros_like(stack)
                 self.stacks.append(stack)
@@ -146,6 +148,9 @@ class NodeStacks:
             raise InputError("the model has no parameters to train")
         self._add_buffers(changing_buffers)
         self._modules: list[nn.Module] = []
+        self._bindings: list[
+            list[tuple[Tensor, Tensor]]
+        ] = []  # each module's parameters, and their views of the stacks
         self._changed_late: set[str] = set()
 
     def _add_buffers(self, names: Sequence[str]) -> None:
@@ -180,7 +185,7 @@ class NodeStacks:
         parameters = dict(self.template.named_parameters())
         rows: list[list[Tensor]] = [[] for _ in self.stacks]
         for slot in self.slots:
-            rows[slot.stack].append(parameters[slot.name].detach().reshape(-1))
+            rows[slot.stack].append(_as_real(parameters[slot.name]).reshape(-1))
         return [torch.cat(parts) for parts in rows]
 
     def layout(self) -> Layout:
@@ -200,29 +205,37 @@ class NodeStacks:
     def modules(self) -> list[nn.Module]:
         """One module per row in use. Its parameters, gradients and changing buffers are views of the stacks."""
         while len(self._modules) < self.rows:
-            self._modules.append(self._module_of(len(self._modules)))
+            self._add_module(len(self._modules))
         return self._modules[: self.rows]
 
-    def _module_of(self, row: int) -> nn.Module:
-        parameters, buffers = dict(self.template.named_parameters()), dict(self.template.named_buffers())
-        # Frozen tensors stay shared. Trained tensors are replaced wherever the model refers to them, even in plain
-        # lists.
-        copies: dict[int, Any] = {id(t): t for t in (*parameters.values(), *buffers.values())}
-        for slot in self.slots:
-            parameter = nn.Parameter(self.stacks[slot.stack].detach()[row, slot.columns].view(slot.shape))
-            parameter.grad = self.gradients[slot.stack][row, slot.columns].view(slot.shape)
-            copies[id(parameters[slot.name])] = parameter
-        for name, rows in self.buffers.items():
-            if name in parameters:
-                copies[id(parameters[name])] = nn.Parameter(rows[row], requires_grad=False)
-            else:
-                copies[id(buffers[name])] = rows[row]
-        return copy.deepcopy(self.template, copies)
+    def _add_module(self, row: int) -> None:
+        values = self._of_row(self.stacks, row)
+        module = self.copier.sharing(values | {name: rows[row] for name, rows in self.buffers.items()})
+        parameters = dict(module.named_parameters())
+        for name, gradient in self._of_row(self.gradients, row).items():
+            parameters[name].grad = gradient
+        self._modules.append(module)
+        self._bindings.append([(parameters[name], view) for name, view in values.items()])
+
+    def _of_row(self, tensors: Sequence[Tensor], row: int) -> dict[str, Tensor]:
+        """Return one node's views of stack-shaped tensors, with the dtypes of the model's parameters."""
+        parameters = dict(self.template.named_parameters())
+        views = {name: rows[row] for name, rows in self.views(tensors).items()}
+        return {name: torch.view_as_complex(x) if parameters[name].is_complex() else x for name, x in views.items()}
+
+    def reattach(self) -> None:
+        """After an evaluation, return all parameters to the stacks, and drop the values that it has given them."""
+        for parameter, view in chain.from_iterable(self._bindings):
+            if parameter.data_ptr() != view.data_ptr():
+                parameter.data = view
 
     @torch.no_grad()
-    def gather_buffers(self, row: int) -> None:
-        """After a forward pass, move into `buffers` the tensors that a node's module has replaced by new ones."""
+    def gather_replaced(self, row: int) -> None:
+        """After a training pass, move into the stacks the tensors that a node's module has replaced by new ones."""
         module = self._modules[row]
+        for parameter, view in self._bindings[row]:
+            if parameter.data_ptr() != view.data_ptr():  # max-norm constraints assign to `weight.data`
+                parameter.data = view.copy_(parameter)
         for name, rows in self.buffers.items():
             if self.kinds[name] is not Kind.STATISTIC:  # those are numerous, and change in place
                 now = attrgetter(name)(module)
@@ -234,7 +247,7 @@ class NodeStacks:
         """Write averaged parameters (one flat tensor per stack) and buffers into a copy of the template model."""
         parameters, own = dict(module.named_parameters()), _untrained_tensors(module)
         for slot in self.slots:
-            parameters[slot.name].copy_(means[slot.stack][slot.columns].view(slot.shape))
+            _as_real(parameters[slot.name]).copy_(means[slot.stack][slot.columns].view(slot.shape))
         for name, value in buffers.items():
             own[name].copy_(value)
         self._load_late_changes(module, own)

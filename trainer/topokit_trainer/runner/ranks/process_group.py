@@ -73,6 +73,9 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
         restore.callback(torch.set_num_threads, torch.get_num_threads())
         if config.threads is not None:
             torch.set_num_threads(config.threads)
+        if config.tf32:  # PyTorch's convolutions use it by default
+            restore.callback(setattr, torch.backends.cuda.matmul, "allow_tf32", torch.backends.cuda.matmul.allow_tf32)
+            torch.backends.cuda.matmul.allow_tf32 = True
         if size == 1 and not (announced and config.backend != "auto"):
             yield World(device=device)
         elif not grouped:

@@ -12,7 +12,7 @@ import re
 import shutil
 import uuid
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -30,6 +30,7 @@ from topokit_trainer.common.parameters.state_dicts import full_state_dict, write
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.released_schedules import as_released
 from topokit_trainer.runner.config import TrainConfig, stored_settings
+from topokit_trainer.runner.local.fingerprint import Fingerprint
 from topokit_trainer.runner.nodes import Losses, Nodes
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
 
@@ -44,6 +45,7 @@ class RunProgress:
     step: int = 0
     seconds: float = 0.0  # the training time, summed over restarts, without evaluations and checkpoints
     engine: str = ""  # the name of the gradient engine
+    data: Fingerprint = field(default_factory=dict)  # empty in the checkpoints of topokit 0.6 and before
 
 
 class Checkpoints:

@@ -16,7 +16,6 @@ from typing import Any
 
 from topokit.errors import InputError
 from topokit.files import read_bytes
-from topokit.own_code import import_object
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.option_values import PARTITIONS
 
@@ -30,11 +29,13 @@ _LOADED: dict[str, tuple[object, str]] = {}
 def code_hashes(config: TrainConfig) -> dict[str, str]:
     """Hash the user's modules that the settings name, those that they import, and the partition's file."""
     found: dict[str, str] = {}
-    for name in ("algorithm", "model", "data"):
+    for name in ("algorithm", "data", "model", "loss"):  # in the order in which a new run imports them
         path = getattr(config, name).partition(",")[0]
         if ":" in path and not path.startswith("text:"):
+            from topokit_trainer.common.seeding import import_seeded  # imported late, because it loads PyTorch
+
             with suppress(InputError):  # the script may pass its own model or data in place of this setting
-                _add(import_object(path, f"--{name}"), found, named=True)
+                _add(import_seeded(path, f"--{name}"), found, named=True)
     if config.partition not in PARTITIONS:
         found[PARTITION] = partition_hash(config)
     return found

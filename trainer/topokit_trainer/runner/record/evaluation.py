@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import copy
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Sized
+from contextlib import nullcontext
 from functools import cached_property
 from typing import Any, cast
 
@@ -12,18 +12,19 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.utils.data import DataLoader, Dataset, TensorDataset
+from torch.utils.data import Dataset
 
 from topokit.errors import InputError
 from topokit_trainer.common.mixing.consensus import consensus_distance, node_mean
 from topokit_trainer.common.parameters.untrained import warn_of_misfit
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.seeding import keyed_generator
+from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.local.calls import Outputs, answer, collate, placed
+from topokit_trainer.runner.local.calls import Batch, call, cloned, placed, tensors_in
 from topokit_trainer.runner.local.data import subset
-from topokit_trainer.runner.local.losses import Reading, find_reading, logits_of
-from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
+from topokit_trainer.runner.local.losses import Loss, Reading, find_reading, logits_of
+from topokit_trainer.runner.local.samples import Request, Samples
+from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.record.estimates import EXACT, SampleSizes, corrected, sample_of, sample_sizes
 
 Averages = dict[str, Tensor]  # for each averaged model, by name: the weights of the local nodes
@@ -51,15 +52,15 @@ def figures(average: Tensor, nodes: Tensor) -> dict[str, float]:
 class Evaluator:
     """Evaluates the nodes on a test set."""
 
-    def __init__(
-        self, stacks: NodeStacks, loss: LossFunction, dataset: Dataset[Any], world: World, dtype: torch.dtype
-    ) -> None:
+    def __init__(self, stacks: NodeStacks, loss: Loss, dataset: Dataset[Any], world: World, dtype: torch.dtype) -> None:
         self.stacks, self.loss = stacks, loss
         self.dataset, self.world, self.dtype = dataset, world, dtype
-        self._example = collate([dataset[0]])[1]  # the targets of a batch with one sample
+        targets = tensors_in(Samples.of(dataset).read(Request([0]))[1])
+        self._example = targets[0] if targets else torch.zeros(1)  # the targets of a batch with one sample
         self.chunk = min(SAMPLES_AT_ONCE, max(1, TARGETS_AT_ONCE // max(1, self._example.numel())))
-        self.average = copy.deepcopy(stacks.template)
+        self.average = stacks.copier.independent()
         self.average_only = self.split_eval = False
+        self.is_random = False  # whether the model or the loss draws random numbers
         self.own: EvaluationFunction | None = None  # the user's function that returns more metrics
         self.validation: Dataset[Any] | None = None
 
@@ -73,7 +74,7 @@ class Evaluator:
     @torch.no_grad()
     def __call__(self, averages: Averages, sizes: SampleSizes = EXACT) -> dict[str, dict[str, float]]:
         """Return the test metrics and the consensus distance for each averaged model. All ranks must call this."""
-        models = [self.average, *(copy.deepcopy(self.average) for _ in range(len(averages) - 1))]
+        models = [self.average, *(self.stacks.copier.independent() for _ in range(len(averages) - 1))]
         means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
         on_shares = self.split_eval and not self.average_only
         tested = [*([] if on_shares else self.nodes), *models]
@@ -175,12 +176,13 @@ class Evaluator:
         for model in models:
             model.eval()
         batches = self._batches(sample_of(self.dataset if dataset is None else dataset, size)) if models else ()
-        for number, (inputs, targets) in enumerate(batches):
+        for number, batch in enumerate(batches):
             mine = number % self.world.size == self.world.rank
             for row, model in enumerate(models if mine else models[:own]):
-                totals[row] += self._sums(answer(model(inputs)), targets)
+                totals[row] += self._sums(model, batch, number)
         for model in set(models).intersection(self.nodes):
             model.train()
+        self.stacks.reattach()
         if shared:
             totals[own:] = torch.as_tensor(sum(self.world.gather(totals[own:].numpy())))  # arrays pickle faster
         means = totals[:, :3] / totals[:, 3:]
@@ -192,29 +194,43 @@ class Evaluator:
         """The function that pairs logits with targets, if each sample has several targets; otherwise None."""
         if self._example.ndim < 2 or self._example.is_floating_point():
             return None
-        inputs, targets = next(self._batches(self.dataset))
+        samples = Samples.of(self.dataset)
+        first = Request(range(min(8, samples.batch_size or self.chunk, len(samples))))
+        inputs, targets = placed(samples.read(first), self.world.device, self.dtype)
+        if not isinstance(targets, Tensor) or self.loss.prepared(targets).ndim < 2:
+            return None
         self.average.eval()
         with torch.enable_grad():
-            return find_reading(self.average(inputs[:8]), targets[:8], self.loss)
+            return find_reading(call(self.average, inputs), targets, self.loss)
 
-    def _sums(self, outputs: Outputs, targets: Tensor) -> Tensor:
+    def _sums(self, model: nn.Module, batch: tuple[Batch, int], number: int) -> Tensor:
         """Return (loss, accuracy, cross entropy, 1) for a batch, multiplied by the batch's number of targets."""
-        loss, logits, entropy = float(self.loss(outputs, targets)), logits_of(outputs), math.nan
+        (inputs, targets), count = cloned(batch)  # a model may change its inputs in place
+        with seeded(keyed_seed(0, "test forward", number), self.world.device) if self.is_random else nullcontext():
+            outputs = call(model, inputs)
+            loss = float(self.loss(outputs, targets))
+        logits = logits_of(outputs)
+        targets = self.loss.prepared(targets)
+        entropy = math.nan
         if self._reading is not None:
-            logits, targets = self._reading(logits, targets)
-            if not len(targets):
+            logits, targets = self._reading(logits, targets.long())
+            count = len(targets)
+            if not count:
                 return torch.zeros(4, dtype=torch.float64)
             entropy = float(functional.cross_entropy(logits, targets))
-        classes = targets.ndim == 1 and logits.ndim == 2 and not targets.is_floating_point()
-        hits = float((logits.argmax(1) == targets).double().mean()) if classes else math.nan
-        return torch.tensor([loss, hits, entropy, 1], dtype=torch.float64) * len(targets)
+        return torch.tensor([loss, self.loss.accuracy(logits, targets), entropy, 1], dtype=torch.float64) * count
 
-    def _batches(self, dataset: Dataset[Any]) -> Iterator[tuple[Any, Tensor]]:
-        device = self.world.device
-        if isinstance(dataset, TensorDataset):
-            x, y = (t.to(device) for t in dataset.tensors)
-            pairs: Any = zip(torch.split(x, self.chunk), torch.split(y, self.chunk), strict=True)
+    def _batches(self, dataset: Dataset[Any]) -> Iterator[tuple[Batch, int]]:
+        """Yield each batch on the device, with its number of samples."""
+        samples = Samples.of(dataset)
+        size = samples.batch_size or self.chunk
+        parts = [range(start, min(start + size, len(samples))) for start in range(0, len(samples), size)]
+        batches: Iterator[Batch]
+        if samples.tensors is not None:
+            inputs, targets = samples.tensors
+            batches = zip(torch.split(inputs, size), torch.split(targets, size), strict=True)
         else:
-            pairs = DataLoader(dataset, batch_size=self.chunk, collate_fn=collate)
-        for inputs, targets in pairs:
-            yield placed(inputs, device, self.dtype), targets.to(device)
+            requests = [Request(part, keyed_seed(0, "test augmentation", part.start)) for part in parts]
+            batches = samples.load(requests) if len(parts) > 1 else map(samples.read, requests)
+        for batch, part in zip(batches, parts, strict=True):
+            yield placed(batch, self.world.device, self.dtype), len(part)

@@ -51,7 +51,7 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
 
     quality, steps = quality_of(rows), column(rows, "step")
     panels = {
-        ("Loss", "cross entropy"): {"loss": "averaged model, test", "train_loss": "nodes, training"},
+        ("Loss", "loss"): {"loss": "averaged model, test", "train_loss": "nodes, training"},
         (f"Test {quality}", quality): {
             quality: "averaged model",
             f"node_{quality}_mean": "nodes, mean",
@@ -174,7 +174,7 @@ def _metric_keys(metrics: str | Sequence[str], last: Sequence[Metrics], wide: bo
     if not keys:
         has_worst = all(row.get(f"node_{quality}_worst") is not None for row in last)  # not with --split-eval
         nodes = f"node_{quality}_worst" if has_worst else f"node_{quality}_mean"
-        keys = ["loss", quality, nodes, "consensus_distance"] if wide else [quality]
+        keys = [*dict.fromkeys(["loss", quality]), nodes, "consensus_distance"] if wide else [quality]
     known = dict.fromkeys(key for row in last for key, value in row.items() if not isinstance(value, str | dict))
     known.pop("estimated", None)
     for key in keys:

@@ -12,7 +12,7 @@ from topokit.tables import is_terminal
 from topokit_trainer.runner.record.telemetry import Reporter
 
 EVERY = 0.5  # seconds between two updates
-ROUTINE = ("step ", "gradients: ", "messages: ")  # how the lines that every run prints begin
+ROUTINE = ("step ", "gradients: ", "loss: ", "messages: ")  # how the lines that every run prints begin
 # The parts of an evaluation's line that a narrow terminal leaves out, in this order. metrics.csv has them all.
 OPTIONAL = (r" \(nodes [^)]*\)", r"  consensus \S+", r" +[\d.]+ s\b", r"  train loss .{8}")
 

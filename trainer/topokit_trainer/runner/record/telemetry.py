@@ -174,8 +174,11 @@ def read_metrics(folder: Path) -> list[Metrics]:
 
 
 def quality_of(rows: Iterable[Metrics]) -> str:
-    """Return the name of the main quality metric: perplexity if all rows have it, otherwise accuracy."""
-    return "perplexity" if all("perplexity" in row for row in rows) else "accuracy"
+    """Return the name of the main quality metric: perplexity if all rows have it, or else accuracy, or the loss."""
+    rows = list(rows)
+    if all("perplexity" in row for row in rows):
+        return "perplexity"
+    return "accuracy" if any(finite(row.get("accuracy")) is not None for row in rows) else "loss"
 
 
 def describe(row: Metrics) -> str:
@@ -188,10 +191,10 @@ def describe(row: Metrics) -> str:
     nodes = "" if isnan(mean) else f" (nodes {node_mark}{mean:.4f}{worst_node})"
     best = f"  best {row['best']}" if "best" in row else ""
     loss = "        " if row["step"] == 0 else f"{row['train_loss']:8.4f}"
+    shown = "" if quality == "loss" else f"  {quality} {mark}{own:.4f}"
     test_loss = f"{mark}{row['loss']:.4f}"
     return (
-        f"step {row['step']:>6}  train loss {loss}  test loss {test_loss:>8}  "
-        f"{quality} {mark}{own:.4f}{nodes}  "
+        f"step {row['step']:>6}  train loss {loss}  test loss {test_loss:>8}{shown}{nodes}  "
         f"consensus {row['consensus_distance']:.3e}  {row['seconds']:7.1f} s{best}{_skipped(row)}"
     )
 

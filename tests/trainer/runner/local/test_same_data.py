@@ -1,0 +1,184 @@
+"""All ranks, loader workers and resumed runs see the same samples."""
+
+import json
+import multiprocessing
+import os
+import random
+import sys
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, TensorDataset
+
+from topokit.designer import design
+from topokit.errors import InputError
+from topokit.names import as_schedule
+from topokit_trainer import Data, Trainer
+from topokit_trainer.runner.local.data import labels_of
+from topokit_trainer.runner.local.fingerprint import UNKNOWN_SPLIT, fingerprint, require_same_data
+from topokit_trainer.runner.local.samples import Prefetcher, Request, Samples
+
+from support.cases.own_models import PAIRS, SIZE, Net, Noisy, Scaled, X, Y, calling
+from support.cases.problems import settings
+from support.processes.ranks import run_ranks
+from support.runner.workers import final_parameters, train_on_random_split
+
+pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*is multi-threaded")
+
+TASK = """
+import random
+import numpy as np
+from torch.utils.data import Subset, random_split
+from support.cases.own_models import PAIRS
+
+def inside():
+    return random_split(Subset(PAIRS, np.random.permutation(random.sample(range(24), 24))), [16, 8])
+
+SPLIT = inside()
+
+def at_import():
+    return SPLIT
+"""
+
+
+def trainer_of(data, model=Net, schedule=None, report=None, **changes):
+    config = settings(**{"steps": 2, "checkpoint_every": 2, "batch_size": 2} | changes)
+    return Trainer(schedule or design("ring", 4), config, data=data, model=model, report=report)
+
+
+@pytest.mark.parametrize("function", ["inside", "at_import"])
+def test_a_resumed_run_draws_the_same_split(function, tmp_path, monkeypatch):
+    (tmp_path / "random_task.py").write_text(TASK)
+    monkeypatch.syspath_prepend(tmp_path)
+    tested = []
+    for steps in (2, 4):
+        config = settings(steps=steps, data=f"random_task:{function}", out=tmp_path / "run", checkpoint_every=2)
+        trainer = Trainer(design("ring", 4), config, model=Net)
+        trainer.run()
+        tested.append([x.tolist() for x, _ in trainer.data.test])
+        sys.modules.pop("random_task").inside()  # as in a new process, whose generators have other states
+    assert tested[0] == tested[1]
+
+
+@pytest.mark.parametrize(
+    ("other", "message"),
+    [
+        (TensorDataset(X.flip(0), Y), "checked samples have other inputs"),
+        (TensorDataset(X, (Y + 1) % 3), "checked samples have other targets"),
+        (Subset(PAIRS, range(20)), "20 samples instead of 24"),
+    ],
+)
+def test_a_run_does_not_resume_with_other_data(other, message, tmp_path):
+    trainer_of((PAIRS, PAIRS), out=tmp_path).run()
+    with pytest.raises(InputError, match=f"the test data differs from that of the run in .*{message}"):
+        trainer_of((PAIRS, other), out=tmp_path, steps=4)
+
+
+def test_a_checkpoint_without_a_fingerprint_resumes_with_a_note(tmp_path):
+    trainer_of((PAIRS, PAIRS), out=tmp_path).run()
+    [file] = tmp_path.glob("checkpoints/*/run.json")
+    header = json.loads(file.read_text())
+    del header["progress"]["data"]
+    file.write_text(json.dumps(header))
+    lines = []
+    trainer_of(lambda: (PAIRS, PAIRS), out=tmp_path, steps=4, report=lines.append).run()
+    assert {f"note: {UNKNOWN_SPLIT}", "resuming after step 2"} <= set(lines)
+
+
+class Flipped(Subset):
+    """Augments with a generator that no global seed reaches."""
+
+    __getitems__ = None
+
+    def __init__(self, seed, probability):
+        super().__init__(PAIRS, range(SIZE))
+        self.generator = random.Random(seed)
+        self.probability = probability
+
+    def __getitem__(self, index):
+        return -X[index] if self.generator.random() < self.probability else X[index], Y[index]
+
+
+def compare(one, other):
+    require_same_data(fingerprint(Data(one, one)), fingerprint(Data(other, other)), "the other")
+
+
+def test_augmentation_and_rounding_pass_but_another_split_does_not():
+    compare(PAIRS, TensorDataset(X.nextafter(2 * X), Y))
+    for probability in (0.02, 0.5):
+        compare(Flipped(0, probability), Flipped(1, probability))
+    first, second = (Y == 1).nonzero().flatten()[:4].view(2, 2).repeat(1, 8).tolist()  # with equal targets
+    with pytest.raises(InputError, match="other indices"):
+        compare(Subset(Flipped(0, 0.5), first), Subset(Flipped(1, 0.5), second))
+
+
+@pytest.mark.integration
+def test_ranks_share_the_split_of_a_function_and_refuse_different_ones():
+    first, second = run_ranks(train_on_random_split, 2)
+    assert first == second
+    assert first[1].startswith("rank 1: the training data differs from that of rank 0")
+
+
+@pytest.mark.parametrize(
+    ("workers", "topology"),
+    [
+        (0, "ring"),
+        *(
+            pytest.param(2, name, marks=pytest.mark.integration)
+            for name in ("ring", "pairwise", "teleportation:active=2")
+        ),
+    ],
+)
+def test_random_augmentation_and_layers_resume_exactly(workers, topology, tmp_path):
+    data = Noisy(X, Y), DataLoader(Noisy(X, Y), 12)
+    model = calling(lambda self, x: self.logits(x) * random.random())
+    schedule = as_schedule(topology, 4)
+    whole = trainer_of(data, model, schedule, steps=12)
+    expected = whole.run().final["loss"]
+    children = set(multiprocessing.active_children())
+    for steps in (4, 12):
+        data[0][0]  # advances all global generators
+        part = trainer_of(data, model, schedule, steps=steps, out=tmp_path, loader_workers=workers)
+        loss = part.run().final["loss"]
+    assert loss == expected
+    assert np.array_equal(final_parameters(part), final_parameters(whole))
+    assert set(multiprocessing.active_children()) <= children
+
+
+class Readers:
+    def __getitem__(self, index):
+        return index, os.getpid()
+
+
+@pytest.mark.integration
+def test_workers_read_the_batches_of_nodes_with_different_speeds():
+    prefetcher = Prefetcher(Samples(Readers(), workers=2), lambda node, number: Request([1000 * node + number]))
+    counts = [0, 0, 0]
+    for node in random.Random(0).choices(range(3), [10, 3, 1], k=80):
+        index, reader = prefetcher.get(node, counts[node])
+        assert index == 1000 * node + counts[node]
+        assert (reader == os.getpid()) == (counts[node] == 0)
+        assert len(prefetcher._ready) <= 3 * 5
+        counts[node] += 1
+    assert [int(prefetcher.get(1, number)[0]) for number in (2, 500, 501)] == [1002, 1500, 1501]
+    prefetcher.close()
+
+
+def test_loaders_of_one_dataset_keep_the_samples_of_their_samplers():
+    loaders = [DataLoader(PAIRS, 8, sampler=SubsetRandomSampler(part)) for part in (range(16), range(16, SIZE))]
+    lines = []
+    found = trainer_of(loaders, report=lines.append).run().final["loss"]
+    assert found == pytest.approx(
+        trainer_of((TensorDataset(*PAIRS[:16]), TensorDataset(*PAIRS[16:]))).run().final["loss"]
+    )
+    assert "note: each node uses --batch-size 2, not the DataLoader's 8" in lines
+
+
+def test_labels_are_those_that_getitem_returns():
+    assert labels_of(Scaled(X, Y + 1)).tolist() == Y.tolist()
+    assert labels_of(Subset(Scaled(X, Y + 1), [5, 2])).tolist() == Y[[5, 2]].tolist()
+
+
+def test_the_labels_of_a_regression_are_deciles():
+    assert labels_of(TensorDataset(X[:20], torch.arange(20) / 20)).tolist() == [k // 2 for k in range(20)]

@@ -1,0 +1,121 @@
+"""Copy the user's model for the nodes, the averaged model and trial runs.
+
+A deep copy is cheap, but its lambdas and hooks still refer to the original, it loses hooks on parameters, and it fails
+on the computed weights of ``weight_norm``. Such models are created anew with the user's function.
+"""
+
+from __future__ import annotations
+
+import copy
+import io
+import pickle
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from topokit.errors import InputError
+from topokit_trainer.common.torch_private import has_gradient_hooks
+
+CREATE_ANEW = "create the model and all its layers inside the function that returns it"
+
+
+class ModelCopier:
+    """Makes copies of the model `template`, which the function `create` has returned."""
+
+    def __init__(self, template: nn.Module, create: Callable[[], nn.Module] | None = None) -> None:
+        _require_own_memory(template)
+        self.template = template
+        self.has_gradient_hooks = any(map(has_gradient_hooks, template.parameters()))
+        needs_function = create is not None and (self.has_gradient_hooks or not _is_self_contained(template))
+        self._create = create if needs_function and create and _is_new(create(), template) else None
+        self.may_refer_to_template = needs_function and self._create is None
+        if self.has_gradient_hooks and self._create is None:
+            raise InputError(f"the hooks on the model's parameters cannot be copied for the nodes; {CREATE_ANEW}")
+
+    def independent(self) -> nn.Module:
+        """Return a copy with its own memory."""
+        if self._create is None:
+            return self._deep_copy({})
+        return self.sharing({name: x.detach().clone() for name, x in _tensors(self.template).items()})
+
+    def for_trial(self) -> ModelCopier:
+        """Return the copier of an independent copy, which a trial may change."""
+        copier = copy.copy(self)
+        copier.template = self.independent()
+        return copier
+
+    def sharing(self, memory: Mapping[str, Tensor]) -> nn.Module:
+        """Return a copy whose parameters and buffers use `memory`, by name, or else the memory of the template."""
+        originals = _tensors(self.template)
+        if self._create is None:
+            model = self._deep_copy({id(x): _alias(x) if name in memory else x for name, x in originals.items()})
+        else:
+            model = self._create()
+        for name, tensor in _tensors(model).items():
+            if tensor is not originals[name]:
+                # The tensor object stays, because lambdas, hooks and plain lists may refer to it.
+                tensor.data = memory.get(name, originals[name]).detach()
+                tensor.requires_grad_(originals[name].requires_grad)  # the optimizer's function may have frozen it
+        return model
+
+    def _deep_copy(self, replacements: dict[int, Any]) -> nn.Module:
+        try:
+            return copy.deepcopy(self.template, replacements)
+        except (RuntimeError, TypeError) as error:
+            reason = str(error).partition(". ")[0]
+            raise InputError(f"the model cannot be copied for the nodes ({reason}); {CREATE_ANEW}") from error
+
+
+def _tensors(model: nn.Module) -> dict[str, Tensor]:
+    return {**dict(model.named_parameters()), **dict(model.named_buffers())}
+
+
+def _alias(tensor: Tensor) -> Tensor:
+    return nn.Parameter(tensor.data, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else tensor.data
+
+
+def _is_new(model: nn.Module, template: nn.Module) -> bool:
+    """Return whether a model has the structure of the template, and none of its tensors."""
+    own = _tensors(model)
+    theirs = _tensors(template)
+    return own.keys() == theirs.keys() and set(own.values()).isdisjoint(theirs.values())
+
+
+class _StructurePickler(pickle.Pickler):
+    """Pickles a model without its classes and the values of its tensors."""
+
+    def persistent_id(self, value: Any) -> int | None:
+        if isinstance(value, Tensor) and not value.is_leaf:
+            raise pickle.PicklingError("a computed tensor")
+        return 0 if isinstance(value, Tensor | type) else None
+
+
+def _is_self_contained(model: nn.Module) -> bool:
+    """Return whether a deep copy is safe. Pickling visits the same objects, but fails on lambdas and closures."""
+    try:
+        _StructurePickler(io.BytesIO()).dump(model)
+    except Exception:  # the user's objects can raise anything
+        return False
+    return True
+
+
+def _require_own_memory(model: nn.Module) -> None:
+    """Refuse parameters that cannot be moved into the stacks."""
+    if lazy := [name for name, parameter in model.named_parameters() if is_lazy(parameter)]:
+        raise InputError(
+            f"parameter {lazy[0]} has no shape yet; run the lazy model once in the function that creates it"
+        )
+    owners: dict[int, str] = {}
+    trained = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
+    attributes = [item for module in model.modules() for item in vars(module).items()]
+    computed = [(name, x) for name, x in attributes if isinstance(x, Tensor) and not x.is_leaf and not x.is_sparse]
+    for name, tensor in trained + computed:
+        if tensor.data_ptr() in owners:
+            raise InputError(
+                f"{name} shares its memory with the parameter {owners[tensor.data_ptr()]}, which the nodes' copies "
+                "would not; use the same Parameter in both places, and transpose or slice it in forward"
+            )
+        if tensor.is_leaf and tensor.data_ptr():  # empty tensors have no address
+            owners[tensor.data_ptr()] = name

@@ -1,0 +1,79 @@
+"""A cheap fingerprint of the data, to check that all ranks and every resumed run have the same split.
+
+It consists of numbers instead of hashes, because processors may round the same preprocessing differently.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import Subset
+
+from topokit.errors import InputError
+from topokit_trainer.runner.local.calls import tensors_in
+from topokit_trainer.runner.local.data import Data
+from topokit_trainer.runner.local.samples import Samples
+
+Fingerprint = dict[str, dict[str, Any]]
+
+CHECKED = 32  # samples of each dataset
+TOLERATED = 0.1  # this share of them may differ, because a rare augmentation can go unnoticed in two readings
+UNKNOWN_SPLIT = (
+    "the checkpoint has no fingerprint of its data. If your function splits the data at random without a seed of its "
+    "own, the test set now has samples that were trained on; in that case, start again with --overwrite"
+)
+
+
+def fingerprint(data: Data) -> Fingerprint:
+    """Return the sizes of the datasets, and checksums of a few samples, as JSON values."""
+    return {"training": _of_dataset(Samples.of(data.train)), "test": _of_dataset(Samples.of(data.test))}
+
+
+def _of_dataset(samples: Samples) -> dict[str, Any]:
+    indices = samples.spot_check(CHECKED)
+    found: dict[str, Any] = {"size": len(samples)}
+    if type(samples.dataset) is Subset:
+        found["indices"] = [int(samples.dataset.indices[index]) for index in indices]
+    readings = np.array([samples.read_singly(indices, lambda x, y: (_checksum(x), _checksum(y))) for _ in range(2)])
+    for name, (first, second) in zip(("inputs", "targets"), readings.transpose(2, 0, 1), strict=True):
+        if np.array_equal(first, second):  # otherwise the dataset augments them with a generator of its own
+            found[name] = first.tolist()
+    return found
+
+
+def _checksum(value: Any) -> float:
+    total = 0.0
+    for tensor in tensors_in(value):
+        values = tensor.detach().cpu().to_dense().real.flatten().double().nan_to_num(0, 0, 0)
+        total += float(values @ torch.arange(len(values), dtype=torch.float64).cos())  # so that the order counts
+    return total
+
+
+def require_same_data(own: Fingerprint, other: Fingerprint, whose: str, advice: str = "") -> None:
+    """Raise `InputError` if the data differ. `whose` names the owner of `other`, which is empty if it is unknown."""
+    for part, theirs in other.items():
+        if difference := _difference(own[part], theirs):
+            raise InputError(
+                f"the {part} data differs from that of {whose} ({difference}), so test samples could be trained on. "
+                "Use the same files, give random splits a fixed seed, and sort sets and lists of files"
+                f"{advice}"
+            )
+
+
+def require_same_as_saved(own: Fingerprint, saved: Fingerprint, out: Path) -> None:
+    """Raise `InputError` if a run would resume with other data."""
+    require_same_data(own, saved, f"the run in {out}", "; or pass another --out or --overwrite")
+
+
+def _difference(own: dict[str, Any], theirs: dict[str, Any]) -> str | None:
+    if own["size"] != theirs["size"]:
+        return f"{own['size']} samples instead of {theirs['size']}"
+    for name in ("inputs", "targets", "indices"):
+        if name in own and name in theirs:
+            differs = ~np.isclose(own[name], theirs[name], rtol=1e-6, atol=1e-3 * np.std(own[name]))
+            if differs.mean() > TOLERATED:
+                return f"{differs.sum()} of {len(differs)} checked samples have other {name}"
+    return None

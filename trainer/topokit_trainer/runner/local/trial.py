@@ -1,0 +1,70 @@
+"""Try the user's model and loss on one batch, so that what would fail or go wrong later is refused with its cause."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from topokit.errors import InputError, TopokitError
+from topokit_trainer.common.seeding import generator_states, seeded
+from topokit_trainer.runner.local.calls import Arguments, Batch, call, cloned
+from topokit_trainer.runner.local.copies import CREATE_ANEW, ModelCopier
+from topokit_trainer.runner.local.forms import NO_TARGETS, lacks_targets
+from topokit_trainer.runner.local.losses import Loss
+from topokit_trainer.runner.local.stacks import ModelTraits, model_traits
+
+
+def try_model(
+    copier: ModelCopier, batch: Batch, choose_loss: Callable[[Any, Batch], Loss], device: torch.device
+) -> tuple[ModelTraits, Loss]:
+    """Compute a gradient with a copy of the model. Return the model's traits, and ``choose_loss(outputs, batch)``."""
+    inputs, targets = cloned(batch)
+    model = copier.independent()
+    advice = f". If its hooks or lambdas refer to the model, {CREATE_ANEW}" if copier.may_refer_to_template else ""
+    copier.template.zero_grad()
+    with seeded(0, device), torch.enable_grad():
+        states = generator_states(device)
+        with _explained(f"the model cannot process a batch {_described(inputs)}", advice):
+            traits = model_traits(copier.template, cloned(inputs), copier)
+            outputs = call(model, inputs)
+        loss = choose_loss(outputs, batch)
+        with _explained(
+            f"the loss ({loss.name}) fails for outputs {_described(outputs)} and targets {_described(targets)}"
+        ):
+            value = loss(outputs, targets)
+            if not isinstance(value, Tensor) or value.numel() != 1:
+                raise InputError(
+                    f"the loss returns a value {_described(value)}; return a tensor, the mean over the batch"
+                )
+            value.backward()
+        is_random = traits.random or states != generator_states(device)  # the loss may draw numbers too
+    if lacks_targets(targets) and value.isnan():
+        raise InputError(NO_TARGETS)
+    if reached := [name for name, parameter in copier.template.named_parameters() if parameter.grad is not None]:
+        raise InputError(
+            f"{reached[0]} would not be trained: a lambda, a hook or the loss uses the original model instead of a "
+            f"node's copy; {CREATE_ANEW}, and compute penalties on the weights in forward"
+        )
+    return traits._replace(random=is_random), loss
+
+
+@contextmanager
+def _explained(what: str, advice: str = "") -> Iterator[None]:
+    try:
+        yield
+    except TopokitError:
+        raise
+    except (RuntimeError, TypeError, ValueError, LookupError, AttributeError) as error:
+        reason = repr(error) if isinstance(error, KeyError) else str(error).strip().partition("\n")[0]
+        raise InputError(f"{what}: {reason}{advice}") from error
+
+
+def _described(value: Any) -> str:
+    if isinstance(value, Arguments):
+        parts = [key if isinstance(key, str) else f"an input {_described(x)}" for key, x in value.values.items()]
+        return f"with {', '.join(parts)}"
+    return f"of shape {tuple(value.shape)}" if isinstance(value, Tensor) else f"of type {type(value).__name__}"
