@@ -18,6 +18,7 @@ from topokit.network import Network
 from topokit_cli.main import app
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.gossip import OuterStep
+from topokit_trainer.mixer.state_keys import unpacked
 
 from support.gossip.workers import upgraded
 from support.processes.ranks import run_ranks
@@ -225,5 +226,6 @@ def test_a_site_has_the_released_defaults():
 
     from topokit_trainer.elastic import ElasticMixer
 
-    settings = ElasticMixer(nn.Linear(1, 1), "ring", state=[]).state_dict()["description"]["settings"]
+    checkpoint = ElasticMixer(nn.Linear(1, 1), "ring", state=[]).state_dict()
+    settings = unpacked(checkpoint, "history")["description"]["settings"]
     assert (settings["number of local steps"], settings["outer step"]) == (30, "gossip-diloco")

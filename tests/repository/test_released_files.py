@@ -22,6 +22,7 @@ from topokit_trainer.elastic.quorum.lighthouse import coordination, host_and_por
 from support.elastic.sites import FOREVER
 from support.processes.ranks import in_turn, run_ranks
 from support.released import runs, trainers
+from support.released.reloaded import flatten_and_convert
 from support.released.resumed import resume_mixer
 from support.released.runs import ELASTIC, FOURTH, MIXERS, RELEASES, RUNS, SCHEDULES, THIRD, cases_of
 
@@ -160,6 +161,17 @@ def test_mixers_resume_from_later_releases(stored, ranks):
     check_mixers(stored, ranks, repeated=True)
 
 
+@pytest.mark.slow
+@pytest.mark.dist
+@pytest.mark.parametrize("ranks", [3, 4])
+def test_mixers_resume_from_converted_distributed_checkpoints(ranks, tmp_path):
+    stored = {release: runs.unpack(release, tmp_path / release) for release in RELEASES}
+    for name, (release, size, *_) in MIXERS.items():
+        for rank in range(ranks) if size == ranks else ():
+            flatten_and_convert(stored[release] / "mixers" / f"{name}.{rank}.pt", "mixer")
+    check_mixers(stored, ranks, repeated=False)
+
+
 def assert_same_end(result, expected):
     assert result["warnings"] == []
     assert result["batches"] == expected["batches"]
@@ -192,13 +204,16 @@ def test_a_trainers_checkpoint_resumes_an_elastic_run(stored, release, library, 
     assert_same_end(result, read(folder / "a.json"))
 
 
-@pytest.mark.parametrize("site", ["a", "other"])
+@pytest.mark.parametrize(("site", "is_converted"), [("a", False), ("other", False), ("a", True)])
 @pytest.mark.parametrize(("release", "name"), ELASTIC_CASES)
-def test_an_elastic_checkpoint_resumes(stored, release, name, site):
+def test_an_elastic_checkpoint_resumes(stored, release, name, site, is_converted, tmp_path):
     """Site a saved it among others, in the middle of a round; now one site continues alone."""
     folder = stored[release] / "elastic"
     expected = read(folder / f"{name}.json")[site]
-    result = runs.run_site(name, folder / f"{name}.pt", site=site)
+    file = shutil.copy(folder / f"{name}.pt", tmp_path / "site.pt")
+    if is_converted:
+        flatten_and_convert(file)
+    result = runs.run_site(name, file, site=site)
     assert result["batches"] == expected["batches"]
     assert result["rounds"] == expected["rounds"]
     assert result["weights"] == pytest.approx(expected["weights"], **CLOSE)

@@ -14,6 +14,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils._pytree import tree_map
 
 from topokit_trainer.gossip import GossipMixer, OuterStep
+from topokit_trainer.mixer.state_keys import unpacked
 
 from support.gossip.workers import designed, mesh_of, rank, said
 from support.mixer.invariants import settled_socket_bytes, vector
@@ -131,7 +132,7 @@ def loaded_with(saved_options, options, old=False):
     """Return what a rank is told when it loads a state into a mixer with other options."""
     state = mixer_of(network(0), **saved_options).state_dict()
     if old:
-        state = {name: state[name] for name in ("schedule", "name", "steps", "rounds", "compressed", "outer")}
+        state = {name: unpacked(state)[name] for name in ("schedule", "name", "steps", "rounds", "compressed", "outer")}
         state["version"] = 1
     file = io.BytesIO()
     torch.save(state, file)

@@ -18,6 +18,7 @@ from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.elastic.routing.schedules import schedule_of
 from topokit_trainer.mixer.combinations import combine
 from topokit_trainer.mixer.settings import Settings
+from topokit_trainer.mixer.state_keys import unpacked
 
 from support.elastic.threads import run_sites
 from support.processes.ranks import error_of
@@ -181,7 +182,7 @@ def checkpoint_on(topology, **options):
     """Return a checkpoint after one round, as a release that accepted any topology has saved it, and its weight."""
     with ElasticMixer(model(), "complete", state=[], site="a", every=2, **options) as site:
         distance(site, 2)
-        checkpoint = site.state_dict()
+        checkpoint = unpacked(site.state_dict(), "history")
     checkpoint["description"]["settings"]["topology"] = topology
     return checkpoint, site.model.weight.item()
 
@@ -209,7 +210,7 @@ def test_the_refusal_of_a_split_batch_with_gossip_says_how_to_resume():
     with pytest.raises(InputError, match="change only the topology, to 'complete'"):
         ElasticMixer(model(), "ring", **options)
     with ElasticMixer(model(), "complete", **options) as site:
-        checkpoint = site.state_dict()
+        checkpoint = unpacked(site.state_dict(), "history")
     checkpoint["description"]["settings"]["topology"] = "ring"
     with pytest.warns(RuntimeWarning, match="resumes on 'complete'"):
         ElasticMixer(model(), "complete", **options).load_state_dict(checkpoint)

@@ -31,6 +31,7 @@ from topokit_trainer.gossip.split import name_of
 from topokit_trainer.mixer.checks.long_waits import reporting_long_waits
 from topokit_trainer.mixer.combinations import ONLY_IN_A_LOOP
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
+from topokit_trainer.mixer.state_keys import unpacked
 
 SAMPLE = 1024  # the number of parameter values that are sampled to estimate the logged consensus distance
 
@@ -232,7 +233,7 @@ class FixedRanks(Driver[GossipMixer]):
         """
         if state is None or state["ranks"] == self.mixer.size or not self.averages_gradients:
             return None
-        split = state["mixer"].get("split") or {}
+        split = unpacked(state["mixer"]).get("split") or {}
         plan = split.get("plan")
         is_exact = plan is not None and plan["is_exact"] and name_of(0) in plan["counts"]
         return split["order"] if is_exact else None

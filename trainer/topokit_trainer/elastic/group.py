@@ -17,7 +17,7 @@ from topokit.errors import InputError
 from topokit.network import Network
 from topokit_trainer.common.messages import logger
 from topokit_trainer.common.parameters.rows import mixing_device
-from topokit_trainer.compat import formats
+from topokit_trainer.compat import flattened, formats
 from topokit_trainer.elastic.data.batches import BatchQueue
 from topokit_trainer.elastic.data.split import SiteShare
 from topokit_trainer.elastic.protocol.averagings import QuorumAveragings
@@ -48,6 +48,7 @@ from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.sampling import RandomStates
 from topokit_trainer.mixer.settings import Settings
 from topokit_trainer.mixer.split.plan import SplitPlan
+from topokit_trainer.mixer.state_keys import is_excerpt, packed, unpacked
 
 
 @dataclass(frozen=True)
@@ -372,15 +373,19 @@ class SiteGroup(Group):
             "frozen": self._replica.saved_frozen(whole=frozen),
             "description": self._description().model_dump() | {"frozen": self.participant.admission.description.frozen},
         }
-        copy: dict[str, Any] = self.ranks.copy_of(checkpoint)
-        return copy
+        # Nearly all keys depend on the run: on its sites, on the optimizer's steps, and on the exchange in progress.
+        return packed(self.ranks.copy_of(checkpoint), {}, "history")
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a checkpoint of any site of the run."""
         if self.has_joined or "history" not in state:
             raise InputError("load the state_dict() of an ElasticMixer with the same model and settings, before 'with'")
+        if is_excerpt(state, "history"):
+            raise InputError(flattened.advice("its tensors"))
+        if isinstance(state["history"], list):
+            state = flattened.restored_checkpoint(state, self.state.objects)
         own = self._description()
-        state = formats.current_elastic_checkpoint(state, self._replica, own)
+        state = formats.current_elastic_checkpoint(unpacked(state, "history"), self._replica, own)
         saved = Description.model_validate(state["description"])
         require_fitting_checkpoint(saved, own)
         if not self._replay:

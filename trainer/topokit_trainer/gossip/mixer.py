@@ -31,6 +31,7 @@ from topokit_trainer.gossip.momentum import GROUPS, MomentumBuffers
 from topokit_trainer.gossip.ranks import on_working_links, ranks_of
 from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.gossip.split_group import SplitGroup
+from topokit_trainer.gossip.state_format import StateFormat
 from topokit_trainer.gossip.teleportation import TeleportGroup
 from topokit_trainer.gossip.triggered import LearningRate, TriggeredGroup
 from topokit_trainer.mixer.checks.long_waits import report_long_waits
@@ -201,6 +202,7 @@ class GossipMixer(Mixer[FixedGroup]):
         replica = Replica(tensors, master_weights, combination.settings)
         group = self._group_for(world, replica, optimizers, broadcast=broadcast, consensus_step=consensus_step)
         super().__init__(replica, group)
+        self._format = StateFormat(replica, self.size)
         if self.size > 1:
             uses_optimizers = isinstance(group, TeleportGroup | TriggeredGroup) or momentum_mixing in GROUPS
             replica.training.begin(optimizers if uses_optimizers else ())
@@ -346,6 +348,7 @@ class GossipMixer(Mixer[FixedGroup]):
         self._combination.require_overlap()
         if not self._replica.training.paused:
             self._require_ready()
+            self._format.require_messages(self._group.steps)
             self._group.start()
             self._undone.after_start()
 
@@ -356,6 +359,7 @@ class GossipMixer(Mixer[FixedGroup]):
         The arguments, the return value and the exceptions are the same as for `mix`.
         """
         self._combination.require_overlap()
+        self._format.require_messages(self._group.steps)
         return self._step(self._group.count_started_step, self._group.finish_round, measure)
 
     def _step(self, count_step: Callable[[], bool], run_round: Callable[[], None], measure: bool) -> Round:
@@ -439,9 +443,9 @@ class GossipMixer(Mixer[FixedGroup]):
     def state_dict(self) -> dict[str, Any]:
         """Return the mixer's state, which is needed to resume along with the model and optimizer.
 
-        Each rank must save its own state.
+        Each rank must save its own state, with ``torch.save`` or ``torch.distributed.checkpoint``.
         """
-        return self._group.state_dict() | {"rank": self.rank}
+        return self._format.pack(self._group.state_dict() | {"rank": self.rank})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this rank's result of `state_dict`. Load the model after creating the mixer, before or after this.
@@ -455,7 +459,7 @@ class GossipMixer(Mixer[FixedGroup]):
             If the state is not from a `GossipMixer`, or was saved with another model, schedule, outer step or
             compressor.
         """
-        super().load_state_dict(state)
+        super().load_state_dict(self._format.unpack(state))
         self.schedule = self._group.schedule  # a released state may bring its own rounds
         share = self._group.share
         are_equal = share is not None and share.sync.is_on and not share.left_out

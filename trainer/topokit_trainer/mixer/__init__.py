@@ -11,6 +11,7 @@
 `loaded_weights`, `master_weights`  weights that are loaded into the model, or that the optimizer keeps
 `model_tensors`, `fingerprints`     the tensors that are synchronized, and their hashes
 `split`, `sampling`                 a split batch: each rank's share; the order in which a run reads a dataset
+`state_keys`                        the fixed keys that ``torch.distributed.checkpoint`` needs in a state
 `checks`                            the checks of the user's script
 `untrained`                         the buffers and frozen parameters that change
 `schedule_free`                     the optimizers that cannot be mixed

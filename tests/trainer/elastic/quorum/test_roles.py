@@ -11,6 +11,7 @@ from topokit_trainer.elastic.quorum.reports import FINISHED, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.routing.schedules import QuorumSchedules, schedule_of
 from topokit_trainer.elastic.site.shares import Shares, samples_of
+from topokit_trainer.mixer.state_keys import unpacked
 
 pytestmark = pytest.mark.integration
 
@@ -103,7 +104,7 @@ b,a,5Gbit/s,90ms
 
 def test_a_links_file_has_the_digest_that_released_checkpoints_store():
     mixer = ElasticMixer(nn.Linear(1, 1), "ring", state=[], site="a", links=Network.loads(LONG_LINK))
-    settings = mixer.state_dict()["description"]["settings"]
+    settings = unpacked(mixer.state_dict(), "history")["description"]["settings"]
     assert settings["links file"] == "70454eba75e451b5"  # as 7966dce computes it
 
 

@@ -1,0 +1,126 @@
+"""Runs that torch.distributed.checkpoint has saved continue like uninterrupted ones, or say what is missing."""
+
+import json
+
+import pytest
+import torch.distributed.checkpoint as dcp
+from torch import nn
+
+from topokit.errors import InputError
+from topokit_trainer.compat.flattened import read_state
+from topokit_trainer.gossip import GossipMixer
+
+from support.gossip.workers import run_all
+from support.released.flattened import CASES, RELEASES, STEPS, cases_of, in_one_process, run_site
+from support.released.reloaded import resumed, saved_and_resumed
+from support.released.runs import SAVED_AT, unpack
+
+pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(400)]
+
+CLOSE = {"abs": 1e-6}
+ADVICE = "read_state"
+# The released files that have other keys or shapes than a new mixer, and the errors that the manual lists for them
+REFUSED = {
+    "top-k,unfrozen": "Size mismatch",
+    "auto,unfrozen": "Size mismatch",
+    "quasi-global,unfrozen": "Size mismatch",
+    "auto,under-way": "Missing key",
+    "trees,start,under-way": "Missing key",
+    "gasloc,reloaded": "Missing key",
+    "int8,start,under-way": ADVICE,
+}
+STORED = [(release, name) for release in RELEASES for name in cases_of(release)]
+CONVERTED = [(release, name) for release, name in STORED if name in REFUSED or name == "buffer"]
+PARTIAL = [(release, name) for release, name in STORED if REFUSED.get(name) == "Missing key"]
+
+
+@pytest.fixture(scope="module")
+def stored(tmp_path_factory):
+    return {release: unpack(f"flattened-{release}", tmp_path_factory.mktemp(release)) for release in RELEASES}
+
+
+@pytest.fixture(scope="module")
+def found(stored, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("new")
+    calls = {name: (saved_and_resumed, name, folder) for name in CASES}
+    calls["changed"] = (resumed, "mixed", folder, (), {"momentum_mixing": "local", "message_dtype": "int8"})
+    calls["converted"] = (resumed, "auto,unfrozen", folder, ["converts"])
+    for how, cases in {(): STORED, ("converts",): CONVERTED, ("partial",): PARTIAL}.items():
+        calls |= {(release, name, *how): (resumed, name, stored[release], how) for release, name in cases}
+    return run_all(2, calls, timeout=300)
+
+
+def read(path):
+    return json.loads(path.read_text())
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_new_mixer_has_all_keys_and_resumes(found, name):
+    depends_on_time = name in ("acid", "split")
+    for expected, (result, warnings), (keys, keys_of_new) in found[name]:
+        assert keys == keys_of_new
+        assert result == (pytest.approx(expected, **CLOSE) if depends_on_time else expected)
+        assert warnings == []
+
+
+def test_a_new_file_can_be_converted_too(found):
+    assert list(found["converted"]) == [(expected, []) for expected, *_ in found["auto,unfrozen"]]
+
+
+def test_changed_settings_are_reported(found):
+    for _, (warning,) in found["changed"]:
+        assert "message_dtype was None and is 'int8', the momentum_mixing was 'mixed' and is 'local'" in warning
+
+
+@pytest.mark.parametrize(("release", "name"), STORED)
+def test_the_unchanged_script_resumes_a_released_file_or_fails(found, stored, release, name):
+    close = {"abs": 1e-3} if (release, name) == ("d91614f", "int8,start") else CLOSE  # it has rounded to other grids
+    for rank, (result, warnings) in enumerate(found[release, name]):
+        if name in REFUSED:
+            assert REFUSED[name] in result
+        else:
+            assert result == pytest.approx(read(stored[release] / f"{rank}.json")[name], **close)
+            assert [ADVICE in warning for warning in warnings] == [True] * (name == "buffer")
+
+
+@pytest.mark.parametrize(("release", "name"), CONVERTED)
+def test_a_converted_file_resumes(found, stored, release, name):
+    for rank, (result, warnings) in enumerate(found[release, name, "converts"]):
+        assert result == pytest.approx(read(stored[release] / f"{rank}.json")[name], **CLOSE)
+        assert warnings == []
+
+
+@pytest.mark.parametrize(("release", "name"), PARTIAL)
+def test_a_partial_load_is_refused(found, release, name):
+    for error, _ in found[release, name, "partial"]:
+        assert ADVICE in error
+
+
+@pytest.mark.parametrize("name", ["plain", "auto", "split"])
+def test_a_single_rank_resumes(name, tmp_path):
+    saved, new = (GossipMixer(nn.Linear(2, 2), **{"schedule": "ring"} | CASES[name]) for _ in range(2))
+    saved.skip_to(60)
+    with in_one_process():
+        dcp.save({"mixer": saved}, checkpoint_id=tmp_path)
+        dcp.load({"mixer": new}, checkpoint_id=tmp_path)
+    assert new.rounds == 60 // new.every
+
+
+def test_a_wrong_key_is_answered_with_the_right_ones(stored):
+    with pytest.raises(InputError, match=r"under 'mixer'; its mixers are: rank.\.mixer"):
+        read_state(stored["d91614f"] / "plain", "mixer")
+
+
+def test_a_site_resumes(tmp_path):
+    expected, _ = run_site(folder=tmp_path)
+    assert run_site(lambda mixer: dcp.load({"mixer": mixer}, checkpoint_id=tmp_path)) == (expected, STEPS - SAVED_AT)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_released_site_resumes_after_a_conversion(stored, release):
+    folder = stored[release] / "site"
+    with pytest.raises(InputError, match=ADVICE):
+        run_site(lambda mixer: dcp.load({"mixer": mixer}, checkpoint_id=folder))
+    weights, steps = run_site(lambda mixer: mixer.load_state_dict(read_state(folder, "mixer")))
+    assert steps == STEPS - SAVED_AT
+    assert weights == pytest.approx(read(folder.with_suffix(".json")), **CLOSE)

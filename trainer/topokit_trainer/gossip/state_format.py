@@ -1,0 +1,93 @@
+"""The keys of `GossipMixer.state_dict`.
+
+They depend only on the mixer's arguments, and every file since topokit 0.5 has them. Do not add any, or
+``torch.distributed.checkpoint`` refuses the stored files. A new entry of a state needs no key, because it is packed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from topokit.errors import InputError
+from topokit_trainer.compat import flattened
+from topokit_trainer.gossip.split import name_of
+from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.state_keys import KEPT, MOVED, Keys, is_excerpt, packed, unpacked
+
+COMMON = ("schedule", "name", "steps", "rounds", "unfrozen", "compressed", "outer", "speeds", "rank")
+SETTINGS = ("number of local steps", "outer step", "compressor", "split_batch", "trigger", "message_dtype")
+OUTER_SETTINGS = ("outer lr", "outer momentum", "outer fragments", "outer overlap", "outer mix_momentum")
+PLAN = ("phase", "way", "first", "steps", "compressor", "every", "is_exact", "is_settled")
+BROADCAST = ("source", "receivers", "behind", "drifted")
+MEASURED = ("linked", "since", "latency", "transfer", "codec", "failures")
+
+
+class StateFormat:
+    """Packs and unpacks the states of a mixer. Create it before the first step."""
+
+    def __init__(self, replica: Replica, ranks: int) -> None:
+        self._replica = replica
+        self._ranks = ranks
+        # These change if layers are unfrozen, or if a split batch chooses a compressor.
+        self._settings = replica.settings
+        self._stacks = len(replica.rows.stacks) if ranks > 1 else 0
+        self._errors = 0 if replica.outer is None else len(replica.outer.errors)
+        self._step_without_messages: int | None = None
+
+    def pack(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return a group's state with the fixed keys."""
+        keys = _each(COMMON, KEPT)
+        keys |= _each([name for name in ("weights", "acid", "offsets") if name in state], KEPT)
+        keys["settings"] = _each(SETTINGS if self._settings.outer is None else SETTINGS + OUTER_SETTINGS, KEPT)
+        if "followed" in state:
+            keys["followed"] = {"leader": KEPT}
+            keys["updates"] = {"recent": KEPT, "longest": KEPT}
+        if "split" in state:
+            keys["split"] = _each(("paces", "order", "is old"), KEPT) | {"plan": self._keys_of_plan()}
+        return packed(state, keys | self._keys_of_tensors(state), "version")
+
+    def _keys_of_tensors(self, state: dict[str, Any]) -> dict[str, Keys]:
+        keys = _each(("parameters", "loaded") if "loaded" in state else (), MOVED)
+        if compressed := state["compressed"]:
+            keys["compressed"] = {"gamma": KEPT, "replicas": self._rows(compressed["replicas"], self._stacks)}
+        if outer := state["outer"]:
+            rows = self._rows(outer["slow"], self._stacks)
+            errors = self._rows(outer["errors"], self._errors)
+            keys["outer"] = {"slow": rows, "kept": rows, "errors": errors, "rounds": KEPT, "under way": MOVED}
+        if momentum := state.get("quasi-global"):
+            keys["parameters"] = MOVED
+            keys["quasi-global"] = {"stacks": self._rows(momentum["stacks"], 2 * self._stacks), "rates": KEPT}
+        return keys
+
+    def _rows(self, tensors: list[Any], at_start: int) -> Keys:
+        """Keep a list of rows in its place, unless a new mixer has another number of them, or shorter ones."""
+        if len(tensors) == at_start and not self._replica.unfrozen:
+            return KEPT
+        return _each(map(str, range(at_start)), MOVED) or MOVED
+
+    def _keys_of_plan(self) -> Keys:
+        if not self._settings.adapts:
+            return MOVED
+        ranks = _each(map(name_of, range(self._ranks)), MOVED)
+        keys = _each(PLAN, MOVED) | {"counts": ranks, "last_work": ranks if self._ranks > 1 else {}}
+        return keys | {"broadcast": _each(BROADCAST, MOVED), "measured": _each(MEASURED, MOVED)}
+
+    def unpack(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return the state that the group loads."""
+        self._step_without_messages = None
+        whole = unpacked(state, "version")
+        if not is_excerpt(state, "version"):
+            return flattened.with_empty_records(whole)
+        if flattened.may_lack_messages(whole):
+            self._step_without_messages = whole["steps"]
+        return flattened.completed_excerpt(whole, self._replica)
+
+    def require_messages(self, steps: int) -> None:
+        """Refuse to continue an overlapped round whose messages were left in the file."""
+        if steps == self._step_without_messages:
+            raise InputError(flattened.advice("the messages of the round in progress"))
+
+
+def _each(names: Iterable[str], kind: str) -> dict[str, Keys]:
+    return dict.fromkeys(names, kind)
