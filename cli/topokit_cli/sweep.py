@@ -253,10 +253,14 @@ def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
         return options.get(name, getattr(TrainConfig, name))
 
     source = options["schedule"]
+    found = schedules.source(options)
+    read_as = getattr(found.content, "provenance", {}) if found.takes_weights else {}
     has = {
         "nodes": is_name(source),
-        "weights": schedules.source(options).takes_weights and value("algorithm") not in ASYNCHRONOUS,
-        **dict.fromkeys(READING, not is_name(source)),
+        "weights": found.takes_weights and value("algorithm") not in ASYNCHRONOUS,
+        "directed": not is_name(source),
+        "header": "columns" in read_as,
+        "round_length": "trace" in read_as,
         "alpha": value("partition") == "dirichlet",
         "data_path": value("data") != "digits",
         "momentum": value("optimizer") == "sgd",

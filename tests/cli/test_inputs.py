@@ -141,7 +141,7 @@ def test_a_form_means_the_same_everywhere(run, monkeypatch, name, way):
     ("content", "option"),
     [
         (csv("", 3 * adjacency(KITE)), "--weights metropolis"),
-        ("0 1 1\n1 2 2\n2 3 2\n0 3 4", "--header source,target,-"),
+        ("0 1 1\n1 2 2\n2 3 2\n0 3 4", "--header source,target,weight"),
         (csv("sender,receiver", KITE), "--undirected"),
     ],
 )

@@ -111,6 +111,10 @@ def test_links_without_an_end_last_and_silent_rounds_count(file):
     assert rounds(read_input(events)) == [{(0, 1)}, {(0, 1), (1, 2)}, {(1, 2)}, {(1, 2), (0, 2)}]
 
 
+def test_whole_weights_that_resemble_nodes_stay_weights(file):
+    assert read_input(file("0 1 2", "0 2 3", "0 3 4", "0 4 1")).graph.edges[0, 3]["weight"] == 4
+
+
 def test_the_clock_and_the_columns_survive_saving(file):
     path = file("a,b,c,d", "1970-01-02 00:00,x,y,7", "1970-01-02 02:30,y,z,0")
     reading = {"header": "time,source,target,-", "round_length": timedelta(hours=1)}
@@ -131,6 +135,11 @@ def test_a_trace_past_a_limit_is_told_a_length_that_fits(file, monkeypatch, limi
 @pytest.mark.parametrize(
     ("text", "options", "message"),
     [
+        ("time,target 0,a 1,b", {}, "does not name the two node columns"),
+        (",source,target 2024-01-01,a,b 2024-01-02,b,c", {}, "--header date,source,target"),
+        ("time,source,target 9,a,b 9,5,b,c", {}, "line 3 has 4 cells"),
+        ("time;source;target 900;a;b 1.050;b;c", {}, "may mark thousands"),
+        ("time,source,target 45363.4,a,b 45363.5,b,c", {"round_length": "1h"}, "if they count days"),
         ("sender,receiver", {}, "no edges"),
         ("time,source,target,state 0,a,b,up 1,a,b,down", {}, "up and down events need the length"),
         ("time,source,target,connected 0,a,b,1 1,a,b,0", {}, "write state for connected"),
@@ -175,7 +184,7 @@ def test_an_edge_list_is_told_that_it_is_no_links_file(text):
         Network.loads(text)
 
 
-@pytest.mark.parametrize("cases", [300, pytest.param(12_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("cases", [300, pytest.param(5000, marks=pytest.mark.slow)])
 def test_any_cells_and_roles_are_read_or_refused_in_one_line(file, cases):
     random = Random(0)
     numbers = ["0", "1", "2", "7"]

@@ -14,7 +14,6 @@ from topokit.columns import (
     IGNORED,
     TITLES,
     Column,
-    as_option,
     by_headings,
     filled,
     rows_above,
@@ -24,17 +23,9 @@ from topokit.errors import GraphError, count
 from topokit.files import Row, Table, read_number
 from topokit.graphs import matrix_files
 from topokit.graphs.counts_line import without_counts
-from topokit.graphs.edge_columns import (
-    CLOCKS,
-    EVENTS,
-    Doubt,
-    EdgeTable,
-    doubts,
-    is_on,
-    node_columns,
-    suggestion,
-)
+from topokit.graphs.edge_rows import CLOCKS, EVENTS, EdgeTable, is_on
 from topokit.graphs.times import RoundLength, form_of
+from topokit.graphs.unclear_columns import node_columns, require_clear, unclear
 
 ENDS = ("source", "target")
 SURE = {"source", "from", "src"}  # any other heading may also be the name of a node
@@ -119,11 +110,15 @@ def edge_table(table: Table, how: Reading, notes: list[str]) -> EdgeTable:
     """Give the columns their roles. Raise `GraphError`, with a value for ``--header``, if they are unclear."""
     rows = without_counts(table.rows, notes) if how.header is None else table.rows
     first, columns = find_header(rows)
-    if not first and (how.header is not None or len(rows[-1][1]) > 2):
-        first = rows_above(rows)
-        columns = by_headings(rows[first - 1][1], EDGES) if first else []
+    has_ends = first > 0
+    if not has_ends and (above := rows_above(rows)):
+        headed = by_headings(rows[above - 1][1], EDGES)
+        if how.header is not None or len(headed) > 2 or any(column.role != IGNORED for column in headed):
+            first = above
+            columns = headed
+    header_line, headings = rows[first - 1]
     if first > 1:
-        notes.append(f"the lines above the header in line {rows[first - 1][0]} were skipped")
+        notes.append(f"the lines above the header in line {header_line} were skipped")
     rows = rows[first:]
     if not rows:
         raise GraphError("the file contains no edges")
@@ -137,13 +132,16 @@ def edge_table(table: Table, how: Reading, notes: list[str]) -> EdgeTable:
         return _given(rows, columns, header)
     if not first:
         columns = _without_header(rows, columns, table.separator, notes)
-    if not first and len(columns) > 2 and columns[2].role == IGNORED and "-1" in columns[2].cells:
-        return EdgeTable(rows, columns, has_header=False)  # CAIDA's relationships, of which 0 is also a link
-    if first and not find_header(table.rows)[0]:
-        raise _unclear(rows, columns, f"line {table.rows[first - 1][0]} does not name the two node columns")
+        if len(columns) > 2 and columns[2].role == IGNORED and "-1" in columns[2].cells:
+            return EdgeTable(rows, columns, has_header=False)  # CAIDA's relationships, of which 0 is also a link
+    elif not has_ends:
+        raise unclear(rows, columns, f"line {header_line} does not name the two node columns")
+    elif _has_clock(columns) and len(columns) > len(headings):
+        line, cells = next(row for row in rows if len(row[1]) > len(headings))
+        raise unclear(rows, filled([], rows), f"line {line} has {len(cells)} cells, but the header has {len(headings)}")
     found = EdgeTable(rows, columns, has_header=first > 0, one_way=_is_one_way(columns))
     found = replace(found, columns=[each._replace(role=_role_in(found, each, how)) for each in columns])
-    _ask(found, how, notes)
+    require_clear(found, notes, is_graph=how.is_graph, needs_times=how.round_length is not None)
     return found
 
 
@@ -158,7 +156,7 @@ def _given(rows: list[Row], columns: list[Column], header: str) -> EdgeTable:
     given = with_roles(columns, header, EDGES)
     roles = {column.role for column in given}
     if not roles >= set(ENDS):
-        raise _unclear(rows, columns, "--header needs the roles source and target")
+        raise unclear(rows, columns, "--header needs the roles source and target")
     if roles.isdisjoint({"time", "date"}) and (span := roles & {"end", "duration"}):
         raise GraphError(f"--header has the role {min(span)}, so it also needs the role start")
     if (
@@ -180,7 +178,7 @@ def _without_header(rows: list[Row], columns: list[Column], separator: str, note
         names = " and ".join(cells)
         notes.append(f"line {line}: if {names} are column headers and not nodes, pass --header source,target")
     if separator != "|" and len(columns) > 3 and len(cells) > 3:
-        raise _unclear(rows, columns, f"line {line}: {len(cells)} columns without a header")
+        raise unclear(rows, columns, f"line {line}: {len(cells)} columns without a header")
     roles = dict(enumerate(ENDS if separator == "|" else (*ENDS, "weight")))
     return [column._replace(role=roles.get(k, IGNORED)) for k, column in enumerate(columns)]
 
@@ -211,38 +209,6 @@ def _role_in(table: EdgeTable, column: Column, how: Reading) -> str:
         case _:
             fits = column.role != "state"
     return column.role if fits else IGNORED
-
-
-def _unclear(rows: list[Row], columns: list[Column], reason: str) -> GraphError:
-    row = " ".join(rows[0][1])[:60]
-    guess = suggestion(columns) if len(columns) > 1 else "--header source,target"
-    times = ", and for rounds of equal length, --round-length 5min or the like" if "time" in guess else ""
-    return GraphError(f"{reason}; name the role of each column: for {row!r}, probably {guess} (- ignores one){times}")
-
-
-def _ask(table: EdgeTable, how: Reading, notes: list[str]) -> None:
-    """Raise `GraphError` if another role for a column could change the answer."""
-    found = sorted(doubts(table), key=lambda doubt: doubt.mild)
-    if how.round_length is not None and not table.has_header and len(table.columns) > 2:
-        found = [Doubt("no column is known to hold the times")]
-    if not found:
-        return
-    roles = [each.role for each in table.columns]
-    has_headings = table.columns[-1].heading != f"column {len(roles)}"
-    kept = [role if has_headings and role != "weight" else IGNORED for role in roles]
-    guess = suggestion(
-        [each._replace(role=role) for each, role in zip(table.columns, kept, strict=True)], table.one_way
-    )
-    is_weight = "weight" in table.used and (not table.has_header or table.used["weight"].heading in found[0].reason)
-    ignoring = as_option([IGNORED if role == "weight" and is_weight else role for role in roles], table.one_way)
-    message = f"{found[0].reason}; pass {guess} to use it, or {ignoring} to take every row as a link"
-    if guess == ignoring:
-        message = f"{found[0].reason}; pass {ignoring} to ignore it, or replace its - by time, connected or state"
-    elif table.clocks and guess.count("connected") > ignoring.count("connected"):
-        message += "; if a link lasts until a later row ends it, write state for connected"
-    if not (found[0].mild and how.is_graph):
-        raise GraphError(message)
-    notes.append(message)
 
 
 def is_long_list(rows: list[Row]) -> bool:

@@ -5,7 +5,6 @@ Every reader produces the same list of edges between named nodes, which is valid
 
 from __future__ import annotations
 
-import ast
 import gc
 import io
 import re
@@ -19,6 +18,7 @@ from itertools import compress
 from math import isfinite
 from pathlib import Path
 from typing import Any
+from unicodedata import normalize
 
 import networkx as nx
 import numpy as np
@@ -28,9 +28,9 @@ from topokit.columns import IGNORED, summary
 from topokit.errors import GraphError, InputError, count, listed, located
 from topokit.files import MISSING, as_text, read_bytes, read_json, read_number
 from topokit.graphs import matrix_files
-from topokit.graphs.edge_columns import EdgeTable
+from topokit.graphs.edge_rows import EdgeTable, attributes_in, is_directed
 from topokit.graphs.edge_tables import MEASURED, Reading, edge_table, is_matrix, table_with_header
-from topokit.graphs.links import ONE_WAY_HEADER, ROWS_SEND, Edges, Links, node_order, relabel, renumbered
+from topokit.graphs.links import ROWS_SEND, Edges, Links, node_order, relabel, renumbered
 from topokit.graphs.matrix_files import NUMBER, Matrices, named_numbers
 from topokit.graphs.pajek import Pajek
 from topokit.graphs.table_extras import beside_matrix, explained, refuse, totals_row, units_row
@@ -275,8 +275,10 @@ class _Draft:
     def _note_spellings(self, names: Iterable[Any]) -> None:
         spelt: dict[str, str] = {}
         for name in names:
-            if isinstance(name, str) and (other := spelt.setdefault(name.casefold(), name)) != name:
-                self.notes.append(f"{other} and {name} differ only in case: treated as two nodes")
+            plain = normalize("NFKC", str(name)).casefold().rstrip(".")
+            if isinstance(name, str) and (other := spelt.setdefault(plain, name)) != name:
+                how = "case" if other.casefold() == name.casefold() else "spelling"
+                self.notes.append(f"{other} and {name} differ only in {how}: treated as two nodes")
 
 
 def _name_of(attributes: dict[str, Any]) -> str | None:
@@ -307,7 +309,7 @@ def _read_table(draft: _Draft, data: bytes) -> None:
 
 def _read_edges(draft: _Draft, table: EdgeTable, separator: str) -> None:
     draft.form = "edge list"
-    draft.directed = _is_directed(table, draft.how.directed, draft.notes)
+    draft.directed = is_directed(table, draft.how.directed, draft.notes)
     has_clock = bool(table.clocks)
     for u, v in dict.fromkeys(table.pairs):
         if u and v:
@@ -327,7 +329,7 @@ def _read_edges(draft: _Draft, table: EdgeTable, separator: str) -> None:
         draft.edges += [(u, v, f"line {rows[u, v][0]}", None) for u, v in links]
     else:
         for row in compress(range(len(table.rows)), table.linked):
-            draft.add_edge(*table.pairs[row], f"line {table.rows[row][0]}", _attributes(table, row, separator))
+            draft.add_edge(*table.pairs[row], f"line {table.rows[row][0]}", attributes_in(table, row, separator))
     if table.zeros:
         draft.notes.append("a weight of 0 was read as no link")
     if len(table.columns) > 2 or table.is_given:
@@ -336,46 +338,6 @@ def _read_edges(draft: _Draft, table: EdgeTable, separator: str) -> None:
         "used": {role: column.heading for role, column in table.used.items()},
         "ignored": [column.heading for column in table.columns if column.role == IGNORED],
     }
-
-
-def _is_directed(table: EdgeTable, asked: bool | None, notes: list[str]) -> bool:
-    """Decide by Gephi's column ``Type``, or as `asked`, or by a one-way header, unless each row has its reverse."""
-    kinds = table.used["type"].cells if "type" in table.used else ()
-    for kind in filter(None, dict.fromkeys(kinds)):
-        place = f"line {table.rows[kinds.index(kind)][0]}"
-        directed = {"directed": True, "undirected": False}.get(kind.lower())
-        if directed is None:
-            raise GraphError(
-                f"{place}: the type of an edge must be 'Directed' or 'Undirected', not {kind!r}; give that column "
-                "another role with --header"
-            )
-        if asked not in (None, directed):
-            raise GraphError(
-                f"{place}: the edge is {kind!r}, which conflicts with an earlier edge or with the requested direction"
-            )
-        asked = directed
-    if asked is None and table.one_way:
-        others = (column.cells for role, column in table.used.items() if role not in ("source", "target"))
-        rows = set(zip(table.pairs, *others, strict=True))
-        if any((pair[::-1], *rest) not in rows for pair, *rest in rows):
-            notes.append(ONE_WAY_HEADER)
-            return True
-    return bool(asked)
-
-
-def _attributes(table: EdgeTable, row: int, separator: str) -> dict[str, Any]:
-    """Return the weight in a row and its ignored cells, or the Python dict that networkx writes in their place."""
-    line, cells = table.rows[row]
-    if not (cells[2:] and cells[2].startswith("{")):
-        ignored = [] if table.is_given else [pair for pair in enumerate(table.columns, 1) if pair[1].role == IGNORED]
-        named = {f"column {k}" if each.heading.lower() == "weight" else each.heading: each for k, each in ignored}
-        named |= {"weight": table.used["weight"]} if "weight" in table.used else {}
-        return {name: each.cells[row] for name, each in named.items() if each.cells[row]}
-    text = separator.join(cells[2:])
-    try:
-        return dict(ast.literal_eval(text))
-    except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
-        raise GraphError(f"line {line}: {text!r} cannot be read as edge attributes such as {{'weight': 0.5}}") from None
 
 
 def _read_by_networkx(draft: _Draft, what: str, read: Callable[[], Graph]) -> None:

@@ -27,6 +27,7 @@ UNITS = {
     "w|weeks?": "604800",
 }
 TIME_OF_DAY = re.compile(r"(?i)([0-9]{1,4}):([0-5][0-9])(?::([0-5][0-9](?:[.,][0-9]+)?))? ?([ap]m)?")
+THOUSANDS = re.compile(r"[1-9][0-9]{0,2}\.[0-9]{3}")
 DATE = re.compile(r"([0-9]{1,4})([-/.])([0-9]{1,2})\2([0-9]{1,4})(?:(?:,? +|T)(.*))?")
 
 
@@ -66,6 +67,8 @@ def read_times(column: Column, lines: Sequence[int], endless: Collection[str] = 
     """Return the seconds in each row, since 1970 for dates. The cells in `endless` stand for infinity."""
     cells = [cell for cell in dict.fromkeys(column.cells) if cell not in endless]
     unit = unit_seconds(column.unit if cells and form_of(cells[0]) == "number" else "")
+    if not column.unit:
+        _refuse_thousands(cells)
     # Only the other dates of the file can tell whether 01/02/2024 is in January.
     unclear = [found for found in map(DATE.fullmatch, cells) if found and len(found[1]) < 4 and found[2] != "."]
     day_first = not any(int(found[3]) > 12 for found in unclear)
@@ -74,11 +77,23 @@ def read_times(column: Column, lines: Sequence[int], endless: Collection[str] = 
     for cell in cells:
         value = _seconds(cell, unit, day_first)
         if value is None or (unclear and not is_clear):
-            fault = "is neither a number nor a date" if value is None else "may begin with the day or the month"
+            fault = "cannot be read" if value is None else "may begin with the day or the month"
             line = lines[column.cells.index(cell)]
-            raise GraphError(f"line {line}: the time {cell[:40]!r} {fault}; use the form 2024-01-31 09:30:00")
+            raise GraphError(
+                f"line {line}: the time {cell[:40]!r} {fault}; expected the form 1250.5 or 2024-01-31 09:30:00"
+            )
         seconds[cell] = value
     return [seconds[cell] for cell in column.cells]
+
+
+def _refuse_thousands(cells: Sequence[str]) -> None:
+    """Refuse times such as 900, 1.050 and 1.200, as spreadsheets write them in many countries."""
+    long = [cell for cell in cells if len(cell) > 3 or "." in cell]
+    if 0 < len(long) < len(cells) and all(map(THOUSANDS.fullmatch, long)):
+        raise GraphError(
+            f"the point in the time {long[0]} may mark thousands; if so, remove it, and otherwise name the unit, as in "
+            "--header time_s,source,target"
+        )
 
 
 def _seconds(cell: str, unit: Decimal, day_first: bool) -> Decimal | None:

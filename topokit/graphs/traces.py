@@ -14,7 +14,7 @@ import networkx as nx
 from topokit.columns import Column
 from topokit.errors import GraphError, InputError, count
 from topokit.files import MISSING, read_number
-from topokit.graphs.edge_columns import EdgeTable
+from topokit.graphs.edge_rows import EdgeTable
 from topokit.graphs.links import Edges, Links, node_order, relabel, renumbered
 from topokit.graphs.times import DAY, RoundLength, form_of, read_times, round_seconds
 from topokit.matrix import Graph
@@ -23,6 +23,7 @@ from topokit.sizes import TRACE, TRACE_CONTACTS, TRACE_NODES
 # The round lengths that messages suggest.
 LENGTHS = ("1ms", "10ms", "100ms", "1s", "10s", "30s", "1min", "5min", "15min", "1h", "6h", "1d", "7d", "30d", "365d")
 NEVER = Decimal("Infinity")
+SPREADSHEET_DAYS = range(36_526, 73_051)  # the years 2000 to 2099
 LASTING = {"end": "intervals", "duration": "intervals", "state": "up and down events"}
 
 
@@ -78,6 +79,10 @@ def rounds_of_table(
         way = "if --header gives the rounds the role time, " if is_numbered else ""
         raise GraphError(f"{error}; {way}{trace.fitting_length()}{_about_unit(trace)}") from None
     first = trace.times[0]
+    if period == 1 < len(trace.times) and int(first) in SPREADSHEET_DAYS:
+        raise GraphError(
+            "all times fall into one round; if they count days, as in spreadsheets, name them date in --header"
+        )
     number = {time: rank if by_rank else int((time - first) // seconds) for rank, time in enumerate(trace.times)}
     weights = _weights(table)
     rounds: list[Edges] = [[] for _ in range(period)]
@@ -97,13 +102,13 @@ def rounds_of_table(
 
 def _about_unit(trace: Trace) -> str:
     is_late = trace.times[0] > 10**11  # as seconds since 1970, this is after the year 5000
-    return "; the times were read as seconds: if they are not, name them time_ms or time_ns in --header" * is_late
+    return "; if the times are not seconds, name them time_ms or time_ns in --header" if is_late else ""
 
 
 def _notes(table: EdgeTable, trace: Trace, length: RoundLength | None, period: int) -> list[str]:
     if length is not None:
-        whole = "; the whole trace is shorter than that" if period == 1 else _about_unit(trace)
-        return [f"a round lasts {float(round_seconds(length)):.12g} s, and has every link that exists during it{whole}"]
+        lasts = f"a round lasts {float(round_seconds(length)):.12g} s, and has every link that exists during it"
+        return [lasts + _about_unit(trace)]
     if "round" not in table.used:
         return ["each distinct time is one round; for rounds of equal length, pass --round-length"]
     notes = [f"round {trace.times[0]:.0f} of the file is round 0 of the schedule"] if trace.times[0] else []
@@ -129,7 +134,7 @@ def _trace(table: EdgeTable, needs_unit: bool, directed: bool, notes: list[str])
     clock = table.used.get("round") or table.used.get("time") or table.used["date"]
     if clock.role == "round":
         _require_whole(clock, lines)
-    own = _times(clock, lines) if needs_unit else read_times(clock._replace(unit=""), lines)
+    own = _times(clock, lines) if needs_unit else read_times(clock._replace(unit=clock.unit and "s"), lines)
     starts = own
     if clock.role == "time" and "date" in table.used:
         starts = [day + time for day, time in zip(_times(table.used["date"], lines), own, strict=True)]
@@ -177,7 +182,7 @@ def _durations(span: Column, clock: Column, starts: Sequence[Decimal], lines: Se
     """Return the duration of each row from a column of ends or durations. -1 or no value means that it never ends."""
     is_positive = span.role == "duration" or min(starts) >= 0
     endless = {cell for cell in set(span.cells) if cell.lower() in ("", "inf", "nat", *MISSING)}
-    endless |= {cell for cell in set(span.cells) if is_positive and cell.startswith("-") and read_number(cell) == -1}
+    endless |= {cell for cell in set(span.cells) if is_positive and read_number(cell) == -1}
     durations = read_times(span, lines, endless)
     if span.role == "end":
         example = next((cell for cell in span.cells if cell not in endless), clock.cells[0])

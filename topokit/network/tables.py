@@ -20,7 +20,7 @@ from topokit.columns import (
 )
 from topokit.errors import InputError, located
 from topokit.files import Row, matrix_rows, read_number, read_table
-from topokit.graphs.edge_columns import is_on
+from topokit.graphs.edge_rows import is_on
 from topokit.graphs.table_extras import explained, is_total, refuse, totals_row, units_row
 from topokit.network.columns import (
     MEASURED,

@@ -62,7 +62,7 @@ def _role(heading: str) -> str:
 def table_counts(table: Table, lines: Sequence[str], roles: str | None = None) -> Counted:
     """Read the label counts in a table. `lines` are the lines of its text, and `roles` is ``--header``."""
     units = [line for line, cells in table.rows[1:] if are_units(cells)][:1]
-    kept = [(line, cells) for line, cells in table.rows if line not in units]
+    kept = [(line, [cell.replace("\n", " ") for cell in cells]) for line, cells in table.rows if line not in units]
     header, rows, notes = _header_and_rows(kept)
     notes = [*table.notes, *(f"line {line} was skipped as a row of units" for line in units), *notes]
     turned = roles is None and bool(header) and _role(header[0]) == "label"

@@ -1,23 +1,18 @@
-"""What the cells of a table of edges show: which rows are links, and whether a column may have another role."""
+"""Ask for ``--header`` if another role for a column could change a graph, and guess its value from the cells."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from functools import cached_property
 from itertools import pairwise
 from typing import NamedTuple
 
 from topokit.columns import EDGES, IGNORED, Column, as_option, column_of, counts_up
 from topokit.errors import GraphError
 from topokit.files import MISSING, Row, read_number
+from topokit.graphs.edge_rows import CLOCKS, EVENTS, SWITCHES, EdgeTable, is_on
 from topokit.graphs.times import form_of
 
-EVENTS = {"up": True, "down": False, "connect": True, "disconnect": False}
-SWITCHES = EVENTS | dict.fromkeys(("true", "t", "yes", "y", "on", "x"), True)
-SWITCHES |= dict.fromkeys(("false", "f", "no", "n", "off", "failed", "", "inf", *MISSING), False)
-CLOCKS = ("round", "time", "date")
 IDENTIFIER = re.compile(r"(?i)((edge|link|row)[ _]?)?(id|index|key|label|name)|unnamed: 0|column 1")
 
 
@@ -28,89 +23,63 @@ class Doubt(NamedTuple):
     mild: bool = False
 
 
-def is_on(cell: str) -> bool | None:
-    """Return whether a cell such as 1, False or "down" says that a link exists, or None if it says neither."""
-    number = read_number(cell)
-    return SWITCHES.get(cell.lower()) if number is None or number < 0 else number != 0
+def unclear(rows: list[Row], columns: list[Column], reason: str) -> GraphError:
+    """Return the error for a table whose columns of nodes are unknown."""
+    row = " ".join(rows[0][1])[:60]
+    guess = suggestion(columns) if len(columns) > 1 else "--header source,target"
+    times = ", and for rounds of equal length, --round-length 5min or the like" if "time" in guess else ""
+    return GraphError(f"{reason}; name the role of each column: for {row!r}, probably {guess} (- ignores one){times}")
 
 
-@dataclass(frozen=True)
-class EdgeTable:
-    """The rows of a table of edges below its header, and the same cells by column."""
-
-    rows: list[Row]
-    columns: list[Column]
-    has_header: bool
-    is_given: bool = False  # whether the user named the roles
-    one_way: bool = False  # whether the headings imply a direction
-
-    @cached_property
-    def used(self) -> dict[str, Column]:
-        """The columns by their roles."""
-        return {column.role: column for column in self.columns if column.role != IGNORED}
-
-    @cached_property
-    def pairs(self) -> list[tuple[str, str]]:
-        """The source and the target in each row."""
-        return list(zip(self.used["source"].cells, self.used["target"].cells, strict=True))
-
-    @property
-    def clocks(self) -> list[Sequence[str]]:
-        """The cells of the columns that say when a link exists."""
-        return [self.used[role].cells for role in CLOCKS if role in self.used]
-
-    @cached_property
-    def lists_all_pairs(self) -> bool:
-        """Whether every pair of more than three nodes has a row, at every time."""
-        pairs = {frozenset(pair) for pair in set(self.pairs) if pair[0] != pair[1]}
-        nodes = len(frozenset().union(*pairs))
-        times = len(set(zip(*self.clocks, strict=True)))
-        return nodes > 3 and len(pairs) == nodes * (nodes - 1) // 2 and len(self.rows) >= times * len(pairs)
-
-    def values(self, column: Column) -> set[str]:
-        """Return the distinct cells of a column, outside the rows of self-loops."""
-        return {cell for cell, (u, v) in zip(column.cells, self.pairs, strict=True) if u != v}
-
-    def switches(self, role: str) -> list[bool]:
-        """Return for each row whether a column says that the link exists. Without that column, all links exist."""
-        if role not in self.used:
-            return [True] * len(self.rows)
-        heading, _, _, cells = self.used[role]
-        meanings = {cell: is_on(cell) for cell in dict.fromkeys(cells)}
-        for cell, meaning in meanings.items():
-            if meaning is None:
-                line = self.rows[cells.index(cell)][0]
-                raise GraphError(f"line {line}: {heading} is {cell[:40]!r}; expected up or down, true or false, 1 or 0")
-        return [bool(meanings[cell]) for cell in cells]
-
-    @cached_property
-    def zeros(self) -> set[str]:
-        """The spellings of the weight 0, if it surely means that there is no link. Elsewhere, it may be a distance."""
-        cells = self.values(self.used["weight"]) if "weight" in self.used else set()
-        zeros = {cell for cell in cells if read_number(cell) == 0}
-        is_sure = zeros and (self.is_given or len(cells) == 2 or self.lists_all_pairs)
-        return zeros if is_sure else set()
-
-    @cached_property
-    def linked(self) -> list[bool]:
-        """Whether each row stands for a link. The other rows only name nodes, or a time."""
-        weights = self.used["weight"].cells if self.zeros else [""] * len(self.rows)
-        rows = zip(self.pairs, self.switches("connected"), weights, strict=True)
-        return [is_up and any(pair) and weight not in self.zeros for pair, is_up, weight in rows]
+def require_clear(table: EdgeTable, notes: list[str], *, is_graph: bool, needs_times: bool) -> None:
+    """Raise `GraphError` if another role for a column could change the answer."""
+    found = sorted(_doubts(table), key=lambda doubt: doubt.mild)
+    if needs_times and not table.has_header and len(table.columns) > 2:
+        found = [Doubt("no column is known to hold the times")]
+    if not found:
+        return
+    roles = [each.role for each in table.columns]
+    has_headings = table.columns[-1].heading != f"column {len(roles)}"
+    weight = table.used.get("weight")
+    is_weight = weight is not None and weight.heading in found[0].reason
+    kept = [role if has_headings and (role != "weight" or not is_weight) else IGNORED for role in roles]
+    guess = suggestion(
+        [each._replace(role=role) for each, role in zip(table.columns, kept, strict=True)], table.one_way
+    )
+    # As a weight, a 0 would remove its link, and a pair could have only one value.
+    if weight and is_weight and not (found[0].mild and all(map(read_number, weight.cells))):
+        roles[roles.index("weight")] = IGNORED
+    ignoring = as_option(roles, table.one_way)
+    message = f"{found[0].reason}; pass {guess} to use it, or {ignoring} to take every row as a link"
+    if guess == ignoring:
+        others = "give that column a role such as time, connected or state"
+        message = f"{found[0].reason}; pass {ignoring} to take every row as a link, or {others}"
+    elif table.clocks and guess.count("connected") > ignoring.count("connected"):
+        message += "; if a link lasts until a later row ends it, write state for connected"
+    if not (found[0].mild and is_graph):
+        raise GraphError(message)
+    notes.append(message)
 
 
-def doubts(table: EdgeTable) -> Iterator[Doubt]:
+def _doubts(table: EdgeTable) -> Iterator[Doubt]:
     """Yield the reasons why the roles that were not given by the user may lead to a wrong answer."""
     for column in table.columns:
-        if column.role == IGNORED and not (IDENTIFIER.fullmatch(column.heading) and _are_distinct(column.cells)):
+        if column.role == IGNORED:
             yield from _of_ignored(table, column)
     if "weight" in table.used:
         yield from _of_weights(table, table.used["weight"])
-    if table.columns[-1].heading == f"column {len(table.columns)}" and len(table.rows) > 3:
-        first, *others = (column.cells for column in table.columns)
-        has_later_nodes = table.columns[0].role == "source" and node_columns(table.columns) == 1
-        if (has_later_nodes and _overlap(first, others[0]) < _overlap(*others[:2])) or _has_times(first):
-            yield Doubt("column 1 may hold times or number the rows", mild=True)
+    first, *others = table.columns
+    is_unnamed = others[-1].heading == f"column {len(table.columns)}" and first.role == "source"
+    if is_unnamed and others[1:] and _precedes_nodes(first.cells, others[0].cells, others[1].cells):
+        yield Doubt("column 1 may hold times or number the rows", mild=True)
+
+
+def _precedes_nodes(first: Sequence[str], second: Sequence[str], third: Sequence[str]) -> bool:
+    # Weights would seldom have the same values as nodes, and yet hardly ever equal the node beside them.
+    are_nodes = 2 * len(set(second) & set(third)) >= len(set(third)) > 2
+    has_loops = sum(map(str.__eq__, second, third)) > 0.01 * len(first)
+    is_apart = len(set(first)) > 3 and 2 * len(set(first) & {*second, *third}) < len(set(first))
+    return _has_times(first) or (are_nodes and (is_apart or (_ascends(first) and not has_loops)))
 
 
 def _of_ignored(table: EdgeTable, column: Column) -> Iterator[Doubt]:
@@ -120,6 +89,9 @@ def _of_ignored(table: EdgeTable, column: Column) -> Iterator[Doubt]:
     if len(values) < 2 and not is_clock and values.isdisjoint(EVENTS):
         return
     keys = list(zip(table.pairs, *table.clocks, strict=True))
+    is_id = IDENTIFIER.fullmatch(name) and _are_distinct(column.cells)
+    if is_id and not is_clock and (_are_distinct(keys) or counts_up(column.cells)):
+        return
     if is_clock:
         if any(values) and not _adds_no_time(table, column):
             yield Doubt(f"{name!r} may say when the links exist", mild=not table.clocks and _are_distinct(keys))
@@ -146,7 +118,7 @@ def _of_weights(table: EdgeTable, column: Column) -> Iterator[Doubt]:
         yield Doubt(f"a 0 in {column.heading!r} may mean that there is no link", mild=True)
     if values and all(cell[:1].isalpha() and cell.lower() not in MISSING for cell in values):
         yield Doubt(f"{column.heading} holds text, such as {column.cells[0][:40]!r}")
-    elif len(values) > 1 and not values.isdisjoint({"", "-1", "inf", *MISSING}) and table.lists_all_pairs:
+    elif len(values) > 1 and {"", "-1", "inf", *MISSING} & set(map(str.lower, values)) and table.lists_all_pairs:
         yield Doubt(f"all pairs of nodes are listed, so {column.heading!r} may say which links exist")
 
 
