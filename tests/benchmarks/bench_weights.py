@@ -3,6 +3,7 @@
     python tests/benchmarks/bench_weights.py
     python tests/benchmarks/bench_weights.py karate random-64 grid-8 --time-limit 30 --methods topokit mixingmatrix
 
+Without graphs, it first times `--weights sdp` on sparse graphs, which `--methods sdp` does alone in a few minutes.
 Every method runs in a process of its own, which is ended after the time limit. The SLEM is computed here from the
 matrix. "width" is (SLEM - bound)/(1 - SLEM) with topokit's bound, "broken" the most by which weights leave the rules.
 The peers are installed from PyPI into an environment of their own, .venv-peers, unless --peers names a Python that has
@@ -12,10 +13,12 @@ them. The program for CLARABEL and SCS is as one finds it in papers: -s I <= I -
 import argparse
 import json
 import os
+import resource
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,13 +30,31 @@ import numpy as np
 ROOT = Path(__file__).parents[2]
 PEERS = ("mixingmatrix", "cvxpy", "clarabel", "scs", "networkx")
 OBJECTIVES = ("fdla", "fmmc")
+ONE_THREAD = {"OMP_NUM_THREADS": "1", "RAYON_NUM_THREADS": "1"}
+OWN = ("topokit", "sdp")
+GRAPHS = ("karate", "random-64", "random-1024", "grid-32")
+SPARSE_GRAPHS = (
+    *("ring-100", "tree-100", "grid-10", "geometric-100", "small-world-100", "scale-free-100", "random-100"),
+    *("erdos-renyi-100", "ring-400", "path-400", "tree-400", "grid-20"),
+)
+FAMILIES = {
+    "ring": nx.cycle_graph,
+    "path": nx.path_graph,
+    "tree": lambda nodes: nx.full_rary_tree(2, nodes),
+    "grid": lambda side: nx.convert_node_labels_to_integers(nx.grid_2d_graph(side, side), ordering="sorted"),
+    "geometric": lambda nodes: nx.random_geometric_graph(nodes, 1.8 / nodes**0.5, seed=1),
+    "small-world": lambda nodes: nx.connected_watts_strogatz_graph(nodes, 4, 0.1, seed=1),
+    "scale-free": lambda nodes: nx.barabasi_albert_graph(nodes, 2, seed=1),
+    "random": lambda nodes: nx.random_regular_graph(4, nodes, seed=1),
+    "erdos-renyi": lambda nodes: nx.gnp_random_graph(nodes, 7 / nodes, seed=2),
+}
 STARTING = 60.0  # seconds to start, import, and hand over the result
 
 
-def _topokit(graph: nx.Graph, objective: str, limit: float) -> tuple[Any, float]:
+def _topokit(graph: nx.Graph, objective: str, limit: float, **options: Any) -> tuple[Any, float]:
     from topokit.weights.optimal import optimal_weights
 
-    found = optimal_weights(graph, objective, width=1e-3, time_limit=limit)
+    found = optimal_weights(graph, objective, time_limit=limit, **options)
     return found.matrix.to_dense(), found.lower
 
 
@@ -60,7 +81,8 @@ def _mixingmatrix(graph: nx.Graph, objective: str, limit: float) -> tuple[Any, N
 
 
 METHODS = {
-    "topokit": _topokit,
+    "topokit": partial(_topokit, width=1e-3),
+    "sdp": partial(_topokit, method="sdp"),
     "cvxpy + CLARABEL": lambda graph, objective, _: _with_cvxpy(graph, objective, "CLARABEL"),
     "cvxpy + SCS": lambda graph, objective, _: _with_cvxpy(graph, objective, "SCS"),
     "mixingmatrix": _mixingmatrix,
@@ -68,14 +90,9 @@ METHODS = {
 
 
 def build(name: str) -> nx.Graph:
-    """Give "random-N" (4-regular, networkx's seed 1), "grid-S" (S x S) or "karate", without weights."""
-    kind, _, size = name.partition("-")
-    if kind == "random":
-        made = nx.random_regular_graph(4, int(size), seed=1)
-    elif kind == "grid":
-        made = nx.convert_node_labels_to_integers(nx.grid_2d_graph(int(size), int(size)), ordering="sorted")
-    else:
-        made = nx.karate_club_graph()
+    """Give "karate", or one of `FAMILIES` with its size, such as "ring-8", without weights."""
+    kind, _, size = name.rpartition("-")
+    made = nx.karate_club_graph() if name == "karate" else FAMILIES[kind](int(size))
     graph = nx.empty_graph(len(made))
     graph.add_edges_from(made.edges)
     return graph
@@ -97,7 +114,8 @@ def _work(name: str, objective: str, method: str, limit: float) -> dict[str, Any
     W, lower = METHODS[method](graph, objective, limit)
     seconds = time.perf_counter() - start
     slem, broken = judge(graph, objective, np.asarray(W))
-    return {"seconds": seconds, "slem": slem, "broken": broken, "lower": lower}
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    return {"seconds": seconds, "GB": peak / 1e9, "slem": slem, "broken": broken, "lower": lower}
 
 
 def bench(
@@ -108,7 +126,7 @@ def bench(
         for objective in OBJECTIVES:
             lower = None
             for method in methods:
-                own = method == "topokit"
+                own = method in OWN
                 job = json.dumps([name, objective, method, limit])
                 row = {"graph": name, "weights": objective, "method": method}
                 try:
@@ -116,7 +134,7 @@ def bench(
                         [sys.executable if own else python, __file__, "--job", job],
                         capture_output=True,
                         text=True,
-                        env=os.environ | {"OMP_NUM_THREADS": "1"} | ({"PYTHONPATH": str(ROOT)} if own else {}),
+                        env=os.environ | ONE_THREAD | ({"PYTHONPATH": str(ROOT)} if own else {}),
                         timeout=limit + STARTING,
                     )
                     row |= json.loads(done.stdout.rpartition("\n")[2] or "null") or {
@@ -161,7 +179,7 @@ def _peers_python(folder: Path = ROOT / ".venv-peers") -> str:
 def main() -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("graphs", nargs="*", default=["karate", "random-64", "random-1024", "grid-32"])
+    parser.add_argument("graphs", nargs="*")
     parser.add_argument("--methods", nargs="+", choices=tuple(METHODS), default=tuple(METHODS))
     parser.add_argument("--time-limit", type=float, default=60.0, metavar="SECONDS")
     parser.add_argument("--peers", help="a Python that has the peers", metavar="PYTHON")
@@ -171,10 +189,17 @@ def main() -> None:
     if options.job:
         print("\n" + json.dumps(_work(*json.loads(options.job))), end="")
         return
-    python = options.peers or (_peers_python() if set(options.methods) != {"topokit"} else sys.executable)
-    for row in bench(options.graphs, options.methods, limit=options.time_limit, python=python):
-        figures = (f"{name} {row[name]:.3g}" for name in ("seconds", "slem", "width", "broken") if name in row)
-        print(f"{row['graph']:12} {row['weights']} {row['method']:18}", *figures, row.get("remark", ""), flush=True)
+    python = options.peers or (_peers_python() if set(options.methods) - set(OWN) else sys.executable)
+    tables = [(options.graphs, options.methods)]
+    if not options.graphs:
+        tables = [
+            (SPARSE_GRAPHS, [method for method in options.methods if method == "sdp"]),
+            (GRAPHS, [method for method in options.methods if method != "sdp"]),
+        ]
+    for graphs, methods in tables:
+        for row in bench(graphs, methods, limit=options.time_limit, python=python):
+            figures = (f"{key} {row[key]:.3g}" for key in ("seconds", "GB", "slem", "width", "broken") if key in row)
+            print(f"{row['graph']:16} {row['weights']} {row['method']:18}", *figures, row.get("remark", ""), flush=True)
     if options.large:
         large()
 

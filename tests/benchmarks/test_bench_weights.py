@@ -24,7 +24,7 @@ def test_matrices_are_judged_by_their_entries():
 def test_methods_agree():
     pytest.importorskip("cvxpy")
     graph = build("grid-2")  # a ring of four
-    for method in ("topokit", "cvxpy + CLARABEL"):
+    for method in ("topokit", "sdp", "cvxpy + CLARABEL"):
         slem, broken = judge(graph, "fmmc", METHODS[method](graph, "fmmc", 10.0)[0])
         assert (slem, broken) == pytest.approx((1 / 3, 0), abs=1e-3)
 
@@ -35,4 +35,4 @@ def test_what_is_missing_is_said(tmp_path, monkeypatch):
     row = next(bench(["karate"], ["mixingmatrix"]))
     assert row["remark"].startswith("ModuleNotFoundError: import of mixingmatrix")
     assert "slem" not in row
-    assert set(METHODS) == {"topokit", "cvxpy + CLARABEL", "cvxpy + SCS", "mixingmatrix"}
+    assert set(METHODS) == {"topokit", "sdp", "cvxpy + CLARABEL", "cvxpy + SCS", "mixingmatrix"}

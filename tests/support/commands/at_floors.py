@@ -27,6 +27,8 @@ COMMANDS = [
     ("analyze ring.npz", "0.08932"),  # the gap, 2 (1 - cos(2 pi / 12)) / 3
     ("design -t random-regular -n 16 --weights fdla -o optimal.json.gz", "wrote optimal.json.gz"),
     ("analyze optimal.json.gz", "proved: no weights"),
+    ("analyze path -n 60 --weights sdp", "0.00137"),  # by Clarabel; the gap is 1 - cos(pi / 60)
+    ("analyze hypercube -n 64 --weights sdp", "0.2857"),  # by SCS; the gap is 2/7
     ("compare random-regular -n 1100 --columns gap", "random-regular-1100"),  # too large for dense matrices
     ("analyze random-matching -n 6", "0.4"),  # the expected contraction, 1/2 - 1/10
     ("analyze de-bruijn -n 8", "exact after 3 rounds"),
@@ -43,8 +45,8 @@ COMMANDS = [
 
 
 def floors():
-    """Return the lowest allowed version of each package that the core and its plots need."""
-    return floors_of(PROJECT["dependencies"]) | floors_of_extra("plot")
+    """Return the lowest allowed version of each package that the core, its plots and its SDP need."""
+    return floors_of(PROJECT["dependencies"]) | floors_of_extra("plot") | floors_of_extra("sdp")
 
 
 def floors_of_extra(name):

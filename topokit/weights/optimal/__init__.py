@@ -1,9 +1,9 @@
 """Optimal mixing weights, with a certificate that bounds their distance from the optimum.
 
 `weights` chooses the method for a `problem`. The solvers are `interior_point` (on `central_path` and `affine`),
-`first_order` for larger graphs, and cvxpy's `sdp`. Symmetry reduces a problem to a linear program (`characters`) or to
-`one_weight`. Each solver returns a `certificate`, which `recheck` verifies from a schedule file. `connectivity`,
-`period` and `on_network` solve other problems by the same interior-point method.
+`first_order` for larger graphs, and cvxpy's `sdp` (on `cliques`). Symmetry reduces a problem to a linear program
+(`characters`) or to `one_weight`. Each solver returns a `certificate`, which `recheck` verifies from a schedule file.
+`connectivity`, `period` and `on_network` solve other problems by the same interior-point method.
 """
 
 from topokit.search import Progress

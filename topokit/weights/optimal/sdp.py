@@ -1,78 +1,246 @@
 """Optimal weights as the semidefinite program of the literature, solved through cvxpy.
 
-cvxpy comes with two solvers. Clarabel is accurate on every graph, but its memory grows as n^4. The memory of SCS grows
-as n^2, but it needs many iterations if the spectral gap is small. The certificate rates the results of both.
+cvxpy comes with two solvers. Clarabel is accurate, and fast if small `cliques` cover the graph. SCS does not depend on
+the cliques, but needs many iterations if the spectral gap is small. Graphs with large cliques, such as expanders,
+usually have a large gap. The certificate rates the results of both.
 """
 
 from __future__ import annotations
 
 import io
+import signal
+import threading
 import warnings
 from collections.abc import Iterator
-from contextlib import redirect_stdout
+from contextlib import contextmanager, redirect_stdout
 from importlib import import_module
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import ConvergenceError, InputError, how_to_install
+from topokit.errors import ConvergenceError, GraphError, InputError, how_to_install
 from topokit.free_memory import free_memory
 from topokit.search import Search
 from topokit.sizes import SDP, SDP_EDGES, WITHOUT_CVXPY
 from topokit.weights.optimal.certificate import Certificate, Iterate, compact
+from topokit.weights.optimal.cliques import Clique, clique_tree, sparse_mean
 from topokit.weights.optimal.problem import WeightProblem
 
-FEW_NODES = 50  # up to this size, Clarabel is about as fast as SCS
-CLARABEL_NODES = 160  # up to this size, Clarabel takes over if SCS does not converge
-CLARABEL_BYTES = 14  # times n^4, which is 9 GB for 160 nodes
-SCS_RUNS, SCS_ITERATIONS = 20, 250  # the certificate is computed after each run of this many iterations
+SCS_ITERATIONS = 250  # the certificate is computed after each run of this many iterations
+SCS_RUNS = 20
 SCS_INTERRUPTED = -5  # SCS catches Ctrl-C, and returns this status
-PATIENCE, HOPELESS = 6, 0.5  # SCS is given up if its certificate is still this wide after this many runs
-GOOD = 1e-4  # with a certificate of this width, the result of SCS is not worth solving again
-ACCEPTED = 1e-2  # the widest certificate with which the last result of SCS is returned
+PATIENCE = 6  # the runs after which SCS may be given up
+HOPELESS = 0.5  # with a wider certificate by then, SCS will not converge
+GOOD = 1e-4  # with a certificate of this width, a result is not worth solving again
+ACCEPTED = 1e-2  # the widest certificate with which a result is returned if Clarabel is too costly
+
+FEW_NODES = 50  # up to this size, Clarabel is fast enough for any graph
+FEW_RUNS = 4  # SCS seldom needs fewer, so it is skipped if Clarabel takes no longer
+WORK_PER_RUN = 80  # times n^2: the `Clique.work` for which Clarabel takes as long as one run of SCS
+BYTES_PER_WORK = 40
+DENSE_NODES = 160  # the largest clique that Clarabel is given, which takes many minutes
+CLARABEL_SETTINGS = {
+    "tol_gap_abs": 1e-9,
+    "tol_gap_rel": 1e-9,
+    "tol_feas": 1e-11,
+    "equilibrate_enable": False,  # the program is scaled by its gap, which Clarabel's own scaling would undo
+    "chordal_decomposition_merge_method": "none",  # the cliques are merged already
+}
 
 
 def sdp_iterates(problem: WeightProblem, search: Search[Iterate]) -> Iterator[Iterate]:
-    """Yield the best weights and bound so far, from the solvers that suit the size of the problem."""
+    """Yield the best weights and bound so far, from the solvers that suit the graph."""
     SDP.check(problem.nodes)
     SDP_EDGES.check(len(problem.edges))
-    program = _Program(problem)
+    cliques = clique_tree(problem)
+    obstacle = _obstacle_to_clarabel(cliques)
+    clarabel_runs = np.inf if obstacle else cliques.work / (WORK_PER_RUN * problem.nodes**2)
     best: Iterate | None = None
-    if problem.nodes > FEW_NODES:
-        for runs, found in enumerate(program.scs(search), 1):
+    if obstacle or (problem.nodes > FEW_NODES and clarabel_runs > FEW_RUNS):
+        widths = []
+        for found in _scs(_dense_program(problem), search):
             best = found.joined(best)
             yield best
-            if runs >= PATIENCE and best.width > HOPELESS:
+            widths.append(best.width)
+            if _is_too_slow(widths, clarabel_runs):
                 break
-    width = np.inf if best is None else best.width
-    obstacle = _obstacle_to_clarabel(problem.nodes)
-    if width > GOOD and obstacle is None:
-        yield program.clarabel(search.time_left).joined(best)
-    elif width > ACCEPTED:
+    is_costly = obstacle or (problem.nodes > DENSE_NODES and clarabel_runs > SCS_RUNS)
+    if best is not None and best.width <= (ACCEPTED if is_costly else GOOD):
+        return
+    if obstacle:
         raise ConvergenceError(
             f"cvxpy's solver SCS did not reach the optimum on this graph, and {obstacle}; {WITHOUT_CVXPY}"
         )
+    program = _sparse_program(problem, cliques)
+    for refine in (False, True):  # iterative refinement doubles the time, and is seldom needed
+        with _held_interrupt() as interrupted:
+            best = _clarabel(program, search, interrupted, refine=refine).joined(best)
+        yield best
+        if interrupted.is_set():
+            raise KeyboardInterrupt
+        if best.width <= GOOD and problem.nodes > FEW_NODES:
+            return
 
 
-def _obstacle_to_clarabel(nodes: int) -> str | None:
-    """Say why Clarabel cannot take over from SCS, or return None if it can."""
-    if nodes > CLARABEL_NODES:
-        return f"Clarabel is limited to {CLARABEL_NODES} nodes"
-    needed = CLARABEL_BYTES * nodes**4
+def _is_too_slow(widths: list[float], clarabel_runs: float) -> bool:
+    """Return whether to give up SCS: if it is far from the optimum, or if Clarabel would overtake it at its pace."""
+    if len(widths) < PATIENCE:
+        return False
+    if widths[-1] > HOPELESS:
+        return True
+    pace = (widths[-1] / widths[-4]) ** (1 / 3)
+    return bool(clarabel_runs < SCS_RUNS and widths[-1] * pace**clarabel_runs > GOOD)
+
+
+def _obstacle_to_clarabel(cliques: Clique) -> str | None:
+    """Say why Clarabel cannot solve the program, or return None if it can."""
+    if cliques.work > DENSE_NODES**4:
+        return "the graph is too densely connected for Clarabel"
+    needed = BYTES_PER_WORK * cliques.work
     free = free_memory()
-    if nodes > FEW_NODES and 0 < free < needed:
+    if 0 < free < needed:
         return f"Clarabel needs {needed / 1e9:.1f} GB of memory, of which {free / 1e9:.1f} GB are free"
     return None
 
 
-def _laplacian_map(problem: WeightProblem) -> sparse.csc_array:
-    """Return the matrix that maps edge weights to the n^2 entries of I - W. It has four nonzeros per edge."""
-    n, m = problem.nodes, len(problem.edges)
+def _cvxpy() -> Any:
+    try:
+        return import_module("cvxpy")
+    except ImportError:
+        raise InputError(f"'sdp' needs cvxpy; {how_to_install('sdp')}, or {WITHOUT_CVXPY}") from None
+
+
+def _dense_program(problem: WeightProblem) -> _Program:
+    """Minimise s subject to -s I <= W - J <= s I."""
+    cp = _cvxpy()
+    n = problem.nodes
+    weights = cp.Variable(len(problem.edges))
+    s = cp.Variable()
+    eye = sparse.eye_array(n)
+    W = eye - _laplacian(problem, weights, n)
+    # The second is equivalent to W - J >> -s I, because the first implies s >= 0.
+    sides = [W - 1 / n << s * eye, W >> -s * eye]
+    # The factor gives the dual matrices the size of the primal ones, without which SCS can diverge.
+    return _Program(problem, weights, cp.Minimize(n * s), sides)
+
+
+def _sparse_program(problem: WeightProblem, cliques: Clique) -> _Program:
+    """State the same program in the gap g = 1 - s and L = I - W: L + t J >= g I for any t > g, and L <= (2 - g) I."""
+    cp = _cvxpy()
+    n = problem.nodes
+    # The tolerances must be relative to the gap, which is 3e-5 on a long path.
+    unit = max(1 - problem.dense_slem(problem.metropolis_weights()), 1e-7)
+    weights = cp.Variable(len(problem.edges))
+    gap = unit * cp.Variable()
+    mean, pattern = sparse_mean(cliques)
+    rows = mean.shape[0]
+    is_node = np.arange(rows) < n
+    scale = sparse.diags_array(np.where(is_node, 1, unit**-0.5))  # gives the flows entries as large as those of L
+    zeros = 1e-30 * pattern  # Clarabel takes its cliques from the stored entries, and cvxpy would drop exact zeros
+    lifted = _laplacian(problem, weights, rows) + (gap + unit) * (scale @ mean @ scale)
+    sides = [
+        lifted + zeros >> gap * sparse.diags_array(is_node.astype(float)),
+        _laplacian(problem, weights, n) + zeros[:n, :n] << (2 - gap) * sparse.eye_array(n),
+    ]
+    return _Program(problem, weights, cp.Maximize(gap / unit), sides)
+
+
+def _laplacian(problem: WeightProblem, weights: Any, rows: int) -> Any:
+    """Return the expression I - W, padded with zeros to `rows`. Its map from the weights has four nonzeros per edge."""
+    m = len(problem.edges)
     u, v = problem.edges.T
-    entries = np.concatenate((u * n + u, v * n + v, u * n + v, v * n + u))
+    entries = np.concatenate((u * rows + u, v * rows + v, u * rows + v, v * rows + u))
     signs = np.repeat((1.0, 1.0, -1.0, -1.0), m)
-    return sparse.csc_array((signs, (entries, np.tile(np.arange(m), 4))), shape=(n * n, m))
+    linear_map = sparse.csc_array((signs, (entries, np.tile(np.arange(m), 4))), shape=(rows * rows, m))
+    return _cvxpy().reshape(linear_map @ weights, (rows, rows), order="F")
+
+
+class _Program:
+    """A cvxpy problem with the limits of the weights, and two `sides`: for the top and the bottom of W's spectrum."""
+
+    def __init__(self, problem: WeightProblem, weights: Any, objective: Any, sides: list[Any]) -> None:
+        self.problem = problem
+        self.weights = weights
+        self.sides = sides
+        sums = problem.sums @ weights
+        self.node_sums = sums <= 1 if problem.self_weights == "nonnegative" else sums == 1
+        limits = [] if problem.self_weights == "free" else [self.node_sums]
+        if problem.nonnegative:
+            limits.append(weights >= 0)
+        if problem.upper is not None:
+            bounded = np.flatnonzero(np.isfinite(problem.upper))
+            limits.append(weights[bounded] <= problem.upper[bounded])
+        self.stated = _cvxpy().Problem(objective, sides + limits)
+
+    def certified(self, result: Any, chain: Any, inverse: Any) -> Iterate:
+        """Make the weights in a solver's result feasible, and turn its dual solution into a certificate."""
+        with warnings.catch_warnings(action="ignore"):
+            self.stated.unpack_results(result, chain, inverse)
+        problem = self.problem
+        n = problem.nodes
+        weights = problem.repaired(self.weights.value)
+        upper = problem.dense_slem(weights)
+        prices = np.zeros(n) if problem.self_weights == "free" else self.node_sums.dual_value
+        duals = [side.dual_value[:n, :n] for side in self.sides]
+        spectra = map(np.linalg.eigh, duals)
+        positive, negative = (vectors * np.sqrt(np.maximum(values, 0)) for values, vectors in spectra)
+        scale = 1 / sum(map(np.trace, duals))
+        certificate = compact(Certificate.symmetric(problem, positive, negative, scale * prices), upper)
+        return Iterate(weights, upper, min(upper, certificate.bound(upper)), lambda: certificate)
+
+
+def _clarabel(program: _Program, search: Search[Iterate], interrupted: threading.Event, *, refine: bool) -> Iterate:
+    """Run Clarabel on cvxpy's problem data. `Problem.solve` would ignore Ctrl-C, and discard a result that stalled."""
+    interface = import_module("cvxpy.reductions.solvers.conic_solvers.clarabel_conif")
+    data, chain, inverse = program.stated.get_problem_data("CLARABEL", solver_opts={})
+    settings = interface.CLARABEL.parse_solver_opts(False, CLARABEL_SETTINGS | {"iterative_refinement_enable": refine})
+    cones = interface.dims_to_solver_cones(data["dims"])
+    quadratic = sparse.csc_array((data["c"].size, data["c"].size))
+    solver = import_module("clarabel").DefaultSolver(quadratic, data["c"], data["A"], data["b"], cones, settings)
+    solver.set_termination_callback(lambda _: interrupted.is_set() or search.timed_out)
+    result = solver.solve()
+    if "PrimalInfeasible" in str(result.status) and program.problem.self_weights == "zero":
+        raise GraphError("without self-loops, no weights within the limits converge; allow self-loops")
+    values = {name: np.array(getattr(result, name)) for name in ("x", "z", "obj_val", "solve_time", "iterations")}
+    if not all(np.isfinite(value).all() for value in values.values()):
+        raise ConvergenceError(f"cvxpy's solver Clarabel failed on this graph ({result.status}); {WITHOUT_CVXPY}")
+    # When Clarabel stalls, it often has six correct digits. So the certificate rates the result, and not the status.
+    return program.certified(SimpleNamespace(status="AlmostSolved", **values), chain, inverse)
+
+
+@contextmanager
+def _held_interrupt() -> Iterator[threading.Event]:
+    """Turn Ctrl-C into an event, because an exception cannot pass through Clarabel."""
+    interrupted = threading.Event()
+    is_main = threading.current_thread() is threading.main_thread()
+    if not is_main or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        yield interrupted
+        return
+    signal.signal(signal.SIGINT, lambda *_: interrupted.set())
+    try:
+        yield interrupted
+    finally:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def _scs(program: _Program, search: Search[Iterate]) -> Iterator[Iterate]:
+    """Run SCS in parts, so that the certificate decides when to stop. Its own tolerance ignores the gap's size."""
+    data, chain, inverse = program.stated.get_problem_data("SCS")
+    solver = None
+    start: dict[str, Any] = {}
+    for _ in range(SCS_RUNS):
+        if solver is None or search.time_left is not None:  # a solver's time limit cannot be changed
+            solver = _scs_solver(data, search.time_left)
+        with redirect_stdout(io.StringIO()):  # SCS prints its failures even if it is not verbose
+            result = solver.solve(warm_start=bool(start), **start)
+        if result["info"]["status_val"] == SCS_INTERRUPTED:
+            raise KeyboardInterrupt
+        if result["info"]["status_val"] < 0:
+            return
+        start = {name: result[name] for name in ("x", "y", "s")}
+        yield program.certified(result, chain, inverse)
 
 
 def _scs_solver(data: dict[str, Any], seconds: float | None) -> Any:
@@ -91,77 +259,3 @@ def _scs_solver(data: dict[str, Any], seconds: float | None) -> Any:
         adaptive_scale=False,
         scale=10.0,
     )
-
-
-class _Program:
-    """Minimise s subject to -s I <= W - J <= s I and the limits of a weight problem."""
-
-    def __init__(self, problem: WeightProblem) -> None:
-        try:
-            cp: Any = import_module("cvxpy")
-        except ImportError:
-            raise InputError(f"'sdp' needs cvxpy; {how_to_install('sdp')}, or {WITHOUT_CVXPY}") from None
-        n = problem.nodes
-        w, s = cp.Variable(len(problem.edges)), cp.Variable()
-        eye = sparse.eye_array(n)
-        W = eye - cp.reshape(_laplacian_map(problem) @ w, (n, n), order="F")
-        # The second is equivalent to W - J >> -s I, because the first implies s >= 0; this form is sparse.
-        self.sides = [W - 1 / n << s * eye, W >> -s * eye]
-        self.node_sums = problem.sums @ w <= 1 if problem.self_weights == "nonnegative" else problem.sums @ w == 1
-        limits = [] if problem.self_weights == "free" else [self.node_sums]
-        if problem.nonnegative:
-            limits.append(w >= 0)
-        if problem.upper is not None:
-            bounded = np.flatnonzero(np.isfinite(problem.upper))
-            limits.append(w[bounded] <= problem.upper[bounded])
-        self.problem = problem
-        self.weights = w
-        # The factor gives the dual matrices the size of the primal ones, without which SCS can diverge.
-        self.program = cp.Problem(cp.Minimize(n * s), self.sides + limits)
-
-    def clarabel(self, seconds: float | None) -> Iterate:
-        """Solve the program with Clarabel."""
-        options = {"tol_gap_abs": 1e-10, "tol_gap_rel": 1e-10, "tol_feas": 1e-10}
-        interface = import_module("cvxpy.reductions.solvers.conic_solvers.clarabel_conif")
-        # When Clarabel stalls, it often has six or more correct digits. Accept the result; the certificate rates it.
-        if hasattr(interface.CLARABEL, "ACCEPT_UNKNOWN"):  # cvxpy 1.6 lacks it
-            options["accept_unknown"] = True
-        try:
-            with warnings.catch_warnings(action="ignore"):
-                self.program.solve(solver="CLARABEL", time_limit=seconds or np.inf, **options)
-        except import_module("cvxpy").SolverError as error:
-            raise ConvergenceError(f"cvxpy's solver Clarabel failed on this graph; {WITHOUT_CVXPY}") from error
-        if self.weights.value is None or not np.isfinite(self.weights.value).all():
-            raise ConvergenceError(f"the solver CLARABEL found no weights: the program is {self.program.status}")
-        return self._certified()
-
-    def scs(self, search: Search[Iterate]) -> Iterator[Iterate]:
-        """Run SCS in parts, so that the certificate decides when to stop. Its own tolerance ignores the gap's size."""
-        data, chain, inverse = self.program.get_problem_data("SCS")
-        solver = None
-        start: dict[str, Any] = {}
-        for _ in range(SCS_RUNS):
-            if solver is None or search.time_left is not None:  # a solver's time limit cannot be changed
-                solver = _scs_solver(data, search.time_left)
-            with redirect_stdout(io.StringIO()):  # SCS prints its failures even if it is not verbose
-                result = solver.solve(warm_start=bool(start), **start)
-            if result["info"]["status_val"] == SCS_INTERRUPTED:
-                raise KeyboardInterrupt
-            if result["info"]["status_val"] < 0:
-                return
-            start = {name: result[name] for name in ("x", "y", "s")}
-            with warnings.catch_warnings(action="ignore"):
-                self.program.unpack_results(result, chain, inverse)
-            yield self._certified()
-
-    def _certified(self) -> Iterate:
-        """Make the solver's weights feasible, and turn its dual solution into a certificate."""
-        problem = self.problem
-        weights = problem.repaired(self.weights.value)
-        upper = problem.dense_slem(weights)
-        prices = np.zeros(problem.nodes) if problem.self_weights == "free" else self.node_sums.dual_value
-        spectra = (np.linalg.eigh(side.dual_value) for side in self.sides)
-        positive, negative = (vectors * np.sqrt(np.maximum(values, 0)) for values, vectors in spectra)
-        scale = 1 / sum(np.trace(side.dual_value) for side in self.sides)
-        certificate = compact(Certificate.symmetric(problem, positive, negative, scale * prices), upper)
-        return Iterate(weights, upper, min(upper, certificate.bound(upper)), lambda: certificate)
