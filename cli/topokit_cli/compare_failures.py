@@ -25,9 +25,11 @@ def show_failures(table: Comparison) -> None:
     reports = [row.report for row in table.compared if row.report is not None]
     on_network = reports[0].prediction is not None
     out.answer(_answer(grid, _seconds, "seconds") if on_network else _answer(grid, _rounds, "rounds"))
-    _show("Rounds to reduce the expected consensus error 1000-fold:", grid, _rounds_shown, peers=True)
+    _show(
+        "Rounds to reduce the expected consensus error 1000-fold, from random values:", grid, _rounds_shown, peers=True
+    )
     if any(report.failures and report.failures.margin for report in reports):
-        out.text("Values with ± are simulated, with about 95% confidence.")
+        out.text("Values with ± are extrapolated, or simulated with about 95% confidence.")
     if on_network:
         _show("Seconds of these rounds:", grid, _seconds)
     drifting = {name: row for name, row in grid.items() if any(_drift(cell[0]) for cell in row.values())}

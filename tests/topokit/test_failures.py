@@ -8,6 +8,7 @@ import pytest
 
 import topokit
 from topokit import InputError, Schedule, ScheduleError, analyze, design, with_failures
+from topokit.analysis.report import answer
 from topokit.convergence import failures
 from topokit.convergence.failing_round import FailingRound
 from topokit.convergence.failures import expected_errors, under_failures
@@ -103,7 +104,46 @@ def test_negative_weights_can_diverge():
     assert (report.failures.diverges, report.failures.rounds, report.gap_per_round) == (True, None, None)
 
 
-def test_a_slow_schedule_gets_a_lower_bound(monkeypatch):
+@pytest.mark.parametrize("name", ["ring", "base-2", "one-peer-exponential"])
+def test_the_worst_case_equals_that_of_all_outcomes(name):
+    base = design(name, 5)
+    moments = []  # E[W (x) W] of each round
+    for W in map(np.asarray, base.rounds):
+        u, v = np.nonzero(np.triu(W + W.T, 1))
+        moments.append(0)
+        for outcome in product([0, 1], repeat=len(u)):
+            works = np.zeros((5, 5))
+            works[u, v] = works[v, u] = outcome
+            moments[-1] += np.abs(np.array(outcome) - 0.2).prod() * np.kron(thinned(W, works), thinned(W, works))
+    whole = np.eye(25)
+    rounds = 0
+    while np.linalg.norm(((np.eye(5) - 0.2).ravel() @ whole).reshape(5, 5), 2) > 1e-6:
+        whole = moments[rounds % base.period] @ whole
+        rounds += 1
+    report = analyze(with_failures(base, link_failures=0.2))
+    assert f"needs {rounds} rounds instead of {analyze(base).worst_case_rounds} " in answer(report)
+
+
+@pytest.mark.parametrize(("name", "nodes"), [("ring", 40), ("directed-ring", 24)])
+def test_an_extrapolation_agrees_with_the_exact_result(name, nodes, monkeypatch):
+    exact = analyze(with_failures(name, nodes, link_failures=0.2, node_failures=0.05))
+    monkeypatch.setattr(failures, "exact_limit", lambda _: 150)
+    found = analyze(with_failures(name, nodes, link_failures=0.2, node_failures=0.05))
+    assert (exact.failures.method, found.failures.method) == ("exact", "extrapolated")
+    assert abs(found.failures.rounds - exact.failures.rounds) <= 2 * found.failures.margin
+    assert found.failures.worst_case == pytest.approx(exact.failures.worst_case, rel=0.005)
+    assert found.gap_per_round == pytest.approx(exact.gap_per_round, rel=0.005)
+
+
+@pytest.mark.integration
+def test_a_long_ring_has_the_gap_of_its_expected_round():
+    report = analyze(with_failures("ring", 256, link_failures=0.1))
+    assert report.gap_per_round == pytest.approx(0.9 * (2 - 2 * np.cos(2 * np.pi / 256)) / 3, rel=0.01)
+    assert report.failures.worst_case == pytest.approx(report.failures.worst_case_without_failures / 0.9, rel=0.01)
+
+
+def test_a_slow_schedule_without_a_steady_rate_gets_a_lower_bound(monkeypatch):
+    monkeypatch.setattr("topokit.convergence.failing_products.UNSETTLED", 0)
     monkeypatch.setattr(failures, "MAX_WORK", 1e7)
     table = topokit.compare("ring", 25, link_failures=0.1)
     assert table.rows[0]["expected_rounds"] is None
@@ -178,7 +218,7 @@ def test_the_base_in_a_file_is_checked(change, words):
 def test_a_rough_simulation_agrees_with_the_exact_result_within_its_margin(monkeypatch):
     rule = with_failures("one-peer-exponential", 12, link_failures=0.2).rule
     exact = under_failures(rule)
-    monkeypatch.setattr("topokit.convergence.failures._exact_limit", lambda _: 0)
+    monkeypatch.setattr("topokit.convergence.failures.exact_limit", lambda _: 0)
     rough = under_failures(rule, rough=True)
     assert (exact.method, rough.method) == ("exact", "simulated")
     assert abs(rough.rounds - exact.rounds) <= rough.margin <= exact.rounds / 5

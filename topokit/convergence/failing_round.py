@@ -10,11 +10,15 @@ where only links that share a node are correlated.
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 from scipy import sparse
 
 from topokit.kinds.failing import Failing, links_of
 from topokit.matrix import FloatArray, IntArray
+from topokit.matrix.mixing_matrix import DENSE_ROWS
+from topokit.matrix.trace import blocks_of
 
 DIFFERENCES = np.array([[1.0], [-1.0], [-1.0], [1.0]])  # the four entries of d_l d_m^T
 
@@ -26,7 +30,13 @@ class FailingRound:
         W = rule.base.round(t)
         entries, link, ends = links_of(W)
         works = (1 - rule.link_failures) * (1 - rule.node_failures) ** 2
-        self._mean = works * W.to_csr() + (1 - works) * sparse.eye_array(W.nodes, format="csr")
+        self._members = np.unique(ends)
+        if len(self._members) <= DENSE_ROWS:  # E[W] is then kept only among the nodes that have links
+            among = np.zeros((len(self._members),) * 2)
+            among[tuple(self._members.searchsorted((W.target[entries], W.source[entries])))] = works * W.weight[entries]
+            self._mean: Any = among + np.diag(1 - among.sum(axis=1))
+        else:
+            self._mean = works * W.to_csr() + (1 - works) * sparse.eye_array(W.nodes, format="csr")
         applied = np.zeros(ends.shape)
         side = (W.target[entries] > W.source[entries]).astype(np.int64)
         applied[link, side] = (2 * side - 1) * W.weight[entries]
@@ -40,12 +50,19 @@ class FailingRound:
 
     def forward(self, X: FloatArray) -> FloatArray:
         """Return E[W X W^T]."""
-        return self._with_variance(self._mean @ (self._mean @ X).T, X, DIFFERENCES, self._applied)
+        return self._with_variance(self._on_both_sides(self._mean, X), X, DIFFERENCES, self._applied)
 
     def backward(self, X: FloatArray) -> FloatArray:
         """Return E[W^T X W]."""
-        transposed = self._mean.T
-        return self._with_variance(transposed @ (transposed @ X).T, X, self._applied, DIFFERENCES)
+        return self._with_variance(self._on_both_sides(self._mean.T, X), X, self._applied, DIFFERENCES)
+
+    def _on_both_sides(self, mean: Any, X: FloatArray) -> FloatArray:
+        if not isinstance(mean, np.ndarray):
+            return np.asarray(mean @ (mean @ X).T)
+        result = X.copy()
+        result[self._members] = mean.dot(X.take(self._members, 0))
+        result[:, self._members] = result.take(self._members, 1).dot(mean.T)
+        return result
 
     def _with_variance(self, mean: FloatArray, X: FloatArray, read: FloatArray, write: FloatArray) -> FloatArray:
         changes = write * (read * X.take(self._places)).sum(axis=0)
@@ -64,8 +81,11 @@ def _correlated(rule: Failing, ends: IntArray) -> tuple[IntArray, IntArray]:
     return one.astype(np.int64), other.astype(np.int64)
 
 
-def work_of(rule: Failing, t: int) -> float:
-    """Estimate the operations of one map of round t, including a constant for Python's overhead."""
-    W = rule.base.round(t)
-    pairs = float(((W.in_degree + W.out_degree) ** 2).sum()) / 2 if rule.node_failures else W.nonzeros
-    return 5e4 + W.nodes * (W.nonzeros + 8 * W.nodes) + 40 * pairs
+def work_of(rule: Failing) -> float:
+    """Estimate the mean operations of one map over the period, including a constant for Python's overhead."""
+    rounds = rule.base.connections() or ()
+    work = 0.0
+    for W in blocks_of(rounds):
+        pairs = float(((W.in_degree + W.out_degree) ** 2).sum()) / 2 if rule.node_failures else W.nonzeros
+        work += rule.nodes * (W.nonzeros + 6 * W.nodes) + 40 * pairs
+    return 5e4 + 2 * rule.nodes**2 + work / len(rounds)

@@ -1,26 +1,29 @@
 """How fast nodes agree if links and nodes fail: the expected squared consensus error, round by round.
 
 The nodes start with independent values of equal variance. For a period, the covariance of their values follows a linear
-recursion, which gives the expectation exactly. Random bases, push-sum and large schedules are simulated.
+recursion, which gives the expectation exactly. Slow schedules are extrapolated. Random bases, push-sum and large
+schedules are simulated.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from itertools import count, cycle, islice
 from math import ceil, exp, log, sqrt
 from typing import Literal
 
 import numpy as np
 
+from topokit.convergence.consensus import worst_case_rounds
+from topokit.convergence.failing_products import FACTOR, GOAL, Products, Trend
 from topokit.convergence.failing_round import FailingRound, work_of
 from topokit.errors import ConvergenceError
+from topokit.errors import count as counted
 from topokit.kinds.failing import Failing, failure_words
 from topokit.matrix import FloatArray, MixingMatrix
 
-FACTOR = 1000  # the reduction of the error for which rounds are counted
-GOAL = (1 + 1e-9) / FACTOR**2
 DIVERGED = 1e30
 MAX_WORK = 3e9  # operations that each method may use, which take a few seconds
 LEAST_ROUNDS = 100  # the exact method is skipped if it cannot afford these rounds, and a simulation always may
@@ -28,6 +31,7 @@ GROUPS = 8  # independent groups of simulated runs; their spread gives the error
 ROUGH_RUNS = 4  # in each group of a rough simulation
 STUDENT = 2.365  # the half-width of a 95% interval from that many groups, in standard errors
 COORDINATES = 8  # of each node's value in a simulated run
+HOW = {"exact": "computed exactly", "extrapolated": "extrapolated", "simulated": "simulated, about 95% confidence"}
 APART = 1 << 24  # periods between the first rounds of two simulated runs, so that they share no draws
 
 
@@ -40,27 +44,33 @@ class UnderFailures:
     link_failures, node_failures
         The probabilities per round.
     method
-        Whether the expected squared error was computed exactly, or simulated.
+        Whether the expected squared error was computed exactly, extrapolated from its first rounds, or simulated.
     rounds
         Rounds until the root of the expected squared error is 1000 times smaller, from random initial values. None if
         the error `diverges`, or if that takes more rounds than were followed (`more_than`).
     margin
-        For a simulation, the half-width of an approximate 95% confidence interval of `rounds`.
+        For a simulation, the half-width of an approximate 95% confidence interval of `rounds`. For an extrapolation,
+        its difference from one with half the rounds.
     drift
         Root mean square change of the nodes' mean in those rounds, relative to the initial consensus error.
     without_failures
         The rounds by the same measure if nothing fails, where that is cheap. The worst case needs more.
+    worst_case, worst_case_without_failures
+        The rounds for the worst initial values, which is the measure of schedules without failures. `topokit.analyze`
+        computes them if that takes only seconds.
     """
 
     link_failures: float
     node_failures: float
-    method: Literal["exact", "simulated"]
+    method: Literal["exact", "extrapolated", "simulated"]
     rounds: int | None = None
     margin: int | None = None
     drift: float | None = None
     more_than: int | None = None
     diverges: bool = False
     without_failures: int | None = None
+    worst_case: int | None = None
+    worst_case_without_failures: int | None = None
 
     @property
     def rounds_text(self) -> str:
@@ -73,14 +83,20 @@ class UnderFailures:
         """Return the end of a sentence that begins with the schedule's name."""
         if self.diverges:
             return "diverges: its negative weights make the expected error grow"
-        rounds = "1 round" if self.rounds == 1 else f"{self.rounds_text} rounds"
-        if self.without_failures not in (None, self.rounds):
-            rounds += f" instead of {self.without_failures}"
-        return f"needs {rounds} to reduce the consensus error {FACTOR}-fold"
+        if self.worst_case is None:
+            rounds = "1 round" if self.rounds == 1 else f"{self.rounds_text} rounds"
+            usual = self.without_failures
+        else:
+            rounds = f"{'' if self.method == 'exact' else 'about '}{counted(self.worst_case, 'round')}"
+            usual = self.worst_case_without_failures
+        if usual not in (None, self.worst_case or self.rounds):
+            rounds += f" instead of {usual}"
+        start = "from random values" if self.worst_case is None else "in the worst case"
+        return f"needs {rounds} to reduce the expected consensus error {FACTOR}-fold, {start}"
 
     def sentence(self) -> str:
         """Describe the result and how it was computed."""
-        how = "computed exactly" if self.method == "exact" else "simulated, about 95% confidence"
+        how = HOW[self.method]
         what = failure_words(self.link_failures, self.node_failures)
         return f"{self.rounds_text} from random values, if {what} fail in each round ({how})"
 
@@ -104,19 +120,43 @@ def under_failures(rule: Failing, *, rough: bool = False) -> UnderFailures:
     >>> found.rounds, found.method, found.drift
     (6, 'exact', 0.0)
     """
-    exact, simulated = _exact_limit(rule), _simulated_limit(rule)
+    exact, simulated = exact_limit(rule), _simulated_limit(rule)
     if exact:
         found = _computed(rule, exact)
         if found.rounds is not None:
             return replace(found, without_failures=_computed(Failing(rule.base, 0, 0, 0), exact).rounds)
+        if not found.diverges and (trend := _trend(rule)) and (rounds := trend.rounds()):
+            drift = None if rule.mixing == "row-stochastic" else 0.0
+            margin = max(ceil(trend.change * rounds), rule.base.period or 1)
+            return replace(found, method="extrapolated", rounds=rounds, margin=margin, drift=drift, more_than=None)
         if found.diverges or simulated < 2 * exact:
             return found
     size = _runs_per_group(rule)
     return _simulated(rule, simulated, min(size, ROUGH_RUNS) if rough else size)
 
 
+def with_worst_case(rule: Failing, found: UnderFailures) -> UnderFailures:
+    """Add the rounds for the worst initial values to the result of `under_failures`, where that is possible."""
+    if found.rounds is None or found.method == "simulated" or rule.nodes == 1:
+        return found
+    if found.method == "extrapolated" and (trend := _trend(rule)):
+        worst = trend.rounds(worst=True)
+    else:
+        worst = Products(rule).worst_case(found.rounds, 2 * exact_limit(rule))
+    if worst is None or rule.base.mixing != "doubly-stochastic":
+        return replace(found, worst_case=worst)
+    return replace(
+        found, worst_case=worst, worst_case_without_failures=worst_case_rounds(rule.base.connections() or ())
+    )
+
+
+@lru_cache(maxsize=1)  # the rounds, the worst case and the gap of a report share it
+def _trend(rule: Failing) -> Trend | None:
+    return Products(rule).trend(exact_limit(rule))
+
+
 def gap_under_failures(rule: Failing, found: UnderFailures) -> float:
-    """Return the spectral gap per round, or raise `ConvergenceError` if it cannot be computed exactly.
+    """Return the spectral gap per round, or raise `ConvergenceError` if it cannot be computed.
 
     It is 1 - ||E[P^T (I - J) P]||^(1 / 2T), for the product P of the T rounds of the whole periods that cover
     ``found.rounds``. As without failures, it holds for the worst initial values.
@@ -125,28 +165,18 @@ def gap_under_failures(rule: Failing, found: UnderFailures) -> float:
         raise ConvergenceError(f"the schedule {found.pace()}")
     period = rule.base.period or 1
     rounds = period * ceil(found.rounds / period)
-    if rounds > _exact_limit(rule):
+    if found.method == "extrapolated" and (trend := _trend(rule)):
+        return 1 - float(trend.errors(rounds)[-1] ** (0.5 / rounds))
+    if rounds > 2 * exact_limit(rule):
         raise ConvergenceError("with failures, it is not computed for random topologies, push-sum or large periods")
-    square = np.eye(rule.nodes) - 1 / rule.nodes
-    logarithm = 0.0
-    for step in reversed(list(islice(_steps(rule), rounds))):
-        square = step.backward(square)
-        # Rounding errors along the constant vector never shrink, and a long period would underflow.
-        square -= square.mean(axis=0)
-        square -= square.mean(axis=1, keepdims=True)
-        size = float(np.trace(square))
-        if size <= 0:
-            return 1.0
-        square /= size
-        logarithm += log(size)
-    return 1 - exp((logarithm + log(np.linalg.eigvalsh(square)[-1])) / (2 * rounds))
+    return 1 - exp(next(Products(rule).squares(rounds)).logarithms().max(initial=-np.inf) / (2 * rounds))
 
 
-def _exact_limit(rule: Failing) -> int:
+def exact_limit(rule: Failing) -> int:
     """Return how many rounds can be followed exactly; 0 if the method does not apply."""
     if rule.base.period is None or rule.mixing == "column-stochastic":  # push-sum divides, which is not linear
         return 0
-    limit = int(MAX_WORK / np.mean([work_of(rule, t) for t in range(rule.base.period)]))
+    limit = int(MAX_WORK / work_of(rule))
     return limit if limit >= LEAST_ROUNDS else 0
 
 
@@ -181,7 +211,8 @@ def _runs_per_group(rule: Failing) -> int:
 
 def _simulated_limit(rule: Failing) -> int:
     """Return how many rounds can be simulated."""
-    work = 1.5e5 + 100 * np.mean([rule.base.round(t).nonzeros for t in range(rule.base.period or 4)])
+    sample = range(min(rule.base.period or 4, LEAST_ROUNDS))
+    work = 1.5e5 + 100 * np.mean([rule.base.round(t).nonzeros for t in sample])
     return max(LEAST_ROUNDS, int(MAX_WORK / (work * GROUPS * _runs_per_group(rule))))
 
 

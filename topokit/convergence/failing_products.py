@@ -1,0 +1,132 @@
+"""The errors of all initial values under failures: the eigenvalues of E[P^T (I - J) P] for the product P of rounds.
+
+The largest eigenvalue is the expected squared error in the worst case, and their mean is that of random values.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from functools import cache, partial
+from itertools import count
+from typing import NamedTuple
+
+import numpy as np
+
+from topokit.convergence.consensus import MAX_PERIODS, first_true
+from topokit.convergence.failing_round import FailingRound
+from topokit.kinds.failing import Failing
+from topokit.kinds.faults import first_fault
+from topokit.matrix import EPS, FloatArray
+from topokit.spectral.products import bounded_exp, log_of
+
+FACTOR = 1000  # the reduction of the error for which rounds are counted
+GOAL = (1 + 1e-9) / FACTOR**2
+SETTLED = 2e-4  # an extrapolation ends when twice the rounds change its result by less than this fraction
+UNSETTLED = 0.05  # and it is discarded if the last change was larger than this
+
+
+class Square(NamedTuple):
+    """E[P^T (I - J) P] of the first rounds, as ``exp(log_scale) * values``."""
+
+    rounds: int
+    values: FloatArray
+    log_scale: float
+
+    def logarithms(self) -> FloatArray:
+        """Return the logarithms of the eigenvalues in ascending order, without that of the constant vector."""
+        return np.asarray(self.log_scale + np.log(np.maximum(np.linalg.eigvalsh(self.values)[1:], EPS)))
+
+
+class Products:
+    """The products of the rounds of a period with failures."""
+
+    def __init__(self, rule: Failing) -> None:
+        self._rule = rule
+        self._period = rule.base.period or 1
+        self._step = cache(partial(FailingRound, rule))
+
+    def squares(self, first: int) -> Iterator[Square]:
+        """Yield the square of the `first` rounds, and then of one period more each time."""
+        values = np.eye(self._rule.nodes) - 1 / self._rule.nodes
+        log_scale = 0.0
+        for rounds in count(1):
+            t = first - rounds
+            values = self._step(t % self._period).backward(values)
+            is_wanted = t <= 0 and t % self._period == 0
+            # Rounding errors along the constant vector never shrink, and a long period would underflow.
+            if is_wanted or not 0.5 < values.trace() < 2:
+                values -= values.mean(axis=0)
+                values -= values.mean(axis=1, keepdims=True)
+                size = max(float(values.trace()), 0.0)
+                values /= size or 1.0
+                log_scale += log_of(size)
+            if is_wanted:
+                yield Square(rounds, values, log_scale)
+
+    def worst_case(self, least: int, limit: int) -> int | None:
+        """Count the rounds for the worst values, which need at `least` some. None if that takes over `limit` steps."""
+        period = self._period
+        rounds = self._rule.base.connections() or ()
+        never_grows = not any(first_fault(rounds, what) for what in ("symmetric", "nonnegative"))
+        most = limit // (period.bit_length() if never_grows else period)
+        if least > most:
+            return None
+        if not never_grows:
+            return min(filter(None, (self._crossing(least + k, most) for k in range(period))), default=None)
+        if least < period:
+            return first_true(lambda t: t >= least and self._is_enough(t), most)
+        if (enough := self._crossing(least, most)) is None:
+            return None
+        return bisect_left(range(enough), True, lo=max(least, enough - period + 1), key=self._is_enough)
+
+    def _is_enough(self, rounds: int) -> bool:
+        return bounded_exp(next(self.squares(rounds)).logarithms()[-1]) <= GOAL
+
+    def _crossing(self, first: int, most: int) -> int | None:
+        """Add periods to the `first` rounds until the worst error reaches the goal, and return the rounds."""
+        worst = np.zeros(self._rule.nodes)
+        for rounds, values, log_scale in self.squares(first):
+            if bounded_exp(log_scale) * (worst @ values @ worst) <= GOAL:  # otherwise, these values show too much error
+                sizes, vectors = np.linalg.eigh(values)
+                if bounded_exp(log_scale) * sizes[-1] <= GOAL:
+                    return rounds
+                worst = vectors[:, -1]
+            if rounds + self._period > most:
+                break
+        return None
+
+    def trend(self, limit: int) -> Trend | None:
+        """Follow at most `limit` rounds, until the eigenvalues fall at steady rates. Return None if they do not."""
+        doublings = (limit // self._period).bit_length() - 1
+        if doublings < 3:
+            return None
+        squares = self.squares(self._period)
+        trend = Trend(0, np.zeros(self._rule.nodes - 1), np.zeros(self._rule.nodes - 1))
+        for halvings in reversed(range(min(doublings, 6))):
+            rounds = (limit // self._period >> halvings) * self._period
+            logarithms = next(square for square in squares if square.rounds == rounds).logarithms()
+            later = Trend(rounds, logarithms, (logarithms - trend.logarithms) / (rounds - trend.followed))
+            before = trend.rounds()
+            trend = later._replace(change=abs(before / after - 1) if before and (after := later.rounds()) else 1.0)
+            if trend.change < SETTLED:
+                break
+        return trend if trend.change < UNSETTLED else None
+
+
+class Trend(NamedTuple):
+    """The logarithms of the eigenvalues after the rounds that were followed, and their slopes per round."""
+
+    followed: int
+    logarithms: FloatArray
+    slopes: FloatArray
+    change: float = 1.0  # the relative difference of `rounds` from that of half the followed rounds
+
+    def errors(self, rounds: int) -> FloatArray:
+        """Extrapolate the eigenvalues. None may overtake the largest, as rounding errors would."""
+        slopes = np.minimum(self.slopes, min(self.slopes[-1], 0))
+        return np.asarray(np.exp(self.logarithms + slopes * max(rounds - self.followed, 0)))
+
+    def rounds(self, *, worst: bool = False) -> int | None:
+        """Return the rounds that random values need, or the `worst`."""
+        return first_true(lambda t: (self.errors(t)[-1] if worst else self.errors(t).mean()) <= GOAL, MAX_PERIODS)
