@@ -21,6 +21,7 @@ from topokit.graphs.edge_weights import is_weighted, warn
 from topokit.graphs.files import relabel
 from topokit.graphs.links import Links
 from topokit.graphs.messages import require_connected
+from topokit.graphs.strays import advice_on_strays
 from topokit.kinds import Cyclic, Kind, Mixing, Trees
 from topokit.kinds.faults import first_fault
 from topokit.matrix import MatrixLike, MixingMatrix
@@ -170,7 +171,8 @@ def design_links(links: Links, weights: str | None = None, weight_options: Mappi
         else:
             schedule = design_graph(links.graph, weights, weight_options=weight_options, name=links.name)
     except GraphError as error:  # how the input was read may be the cause
-        raise GraphError("; ".join([str(error), *links.notes])) from None
+        advice = advice_on_strays(links) if links.form else []
+        raise GraphError("; ".join([str(error), *advice, *links.notes])) from None
     if not links.form:
         return schedule
     form = f"a directed {links.form}" if links.directed else f"an undirected {links.form}"

@@ -2,6 +2,7 @@
 
 import bench_proofs
 import bench_spectral
+import bench_traces
 import pytest
 
 pytestmark = pytest.mark.integration
@@ -26,3 +27,10 @@ def test_methods_agree(nodes):
 def test_a_long_sequence_has_about_the_gap_of_a_shorter_one():
     short, long = (bench_spectral.measure_sequence(rounds, 10)[1] for rounds in (50, 200))
     assert long == pytest.approx(short, rel=0.1)
+
+
+def test_the_trace_of_the_benchmark_has_its_nodes_and_rounds(tmp_path):
+    bench_traces.write_trace(tmp_path / "trace.csv", 2000)
+    text, *_ = bench_traces.measure([str(tmp_path / "trace.csv")])
+    assert "trace-75 needs" in text
+    assert "2000 rounds" in text

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
 
 from topokit.analysis.rates import LOWER_BOUND
-from topokit.analysis.report import Report
+from topokit.analysis.report import Report, rounds_of_answer
 from topokit.analysis.shortcuts import NOT_MATRICES
+from topokit.analysis.timeline import Timeline
 from topokit.convergence.averaging import AveragingProof
+from topokit.convergence.failures import with_worst_case
 from topokit.errors import InputError, ScheduleError, located
 from topokit.graphs.edge_weights import warn
 from topokit.graphs.times import RoundLength
 from topokit.kinds import Cyclic
+from topokit.kinds.failing import Failing
 from topokit.kinds.faults import mixing_fault
 from topokit.kinds.kind import is_matrix, rounds_of
 from topokit.kinds.rounding import notes_on_rounding, unrounded
@@ -93,24 +96,37 @@ def analyze(
         name, nodes = None, name
     one_matrix = _is_one_matrix(what)
     what = _schedule_of(what, nodes, weights=weights, header=header, round_length=round_length)
-    digest = None if one_matrix else what.content_hash
-    name = name or ("matrix" if one_matrix else what.name)
-    with located(name, ScheduleError):
-        optimality = check_optimality(what)
-        trees = prove_trees(what)
-    counts = None if label_counts is None else as_label_counts(label_counts)
-    disagreement = None if counts is None else data_disagreement(what, counts)
-    lazy = Report.of(what.rule, name=name, seed=seed, hash=digest, optimality=optimality, trees=trees)
-    with few_threads(what.nodes) if (what.period or 0) > MANY_ROUNDS else nullcontext():
-        figures = lazy.figures()
-    if isinstance(rule := what.provenance.get("weights"), str) and rule != "given":
-        figures["weighting"] = rule
-    figures["disagreement"] = disagreement
-    figures["notes"] = (*what.notes, *figures["notes"], *_advice_on_proof(what, figures["exact_averaging"]))
-    if counts is not None and counts is not label_counts:  # the caller has not seen how they were read
-        figures["notes"] += tuple(f"label counts: {note}" for note in counts.notes)
-    figures["notes"] += _unverified_claims(what, is_certified=optimality is not None)
+    with threads_for(what):
+        lazy = lazy_report(what, name or ("matrix" if one_matrix else what.name), seed, label_counts)
+        figures = lazy.figures() | {"hash": None if one_matrix else what.content_hash}
     return Report(**figures)  # a new report, because the lazy one keeps all mixing matrices in memory
+
+
+def threads_for(schedule: Schedule) -> AbstractContextManager[object]:
+    """Return the context in which to compute the metrics of a schedule."""
+    return few_threads(schedule.nodes) if (schedule.period or 0) > MANY_ROUNDS else nullcontext()
+
+
+def lazy_report(schedule: Schedule, name: str, seed: int, label_counts: LabelCountsLike | None) -> Report:
+    """Return the report of `analyze` without its hash. It computes most metrics only when they are read."""
+    with located(name, ScheduleError):
+        optimality = check_optimality(schedule)
+        trees = prove_trees(schedule)
+    counts = None if label_counts is None else as_label_counts(label_counts)
+    report = Report.of(schedule.rule, name=name, seed=seed, optimality=optimality, trees=trees, notes=schedule.notes)
+    if counts is not None:
+        report = report.having(disagreement=data_disagreement(schedule, counts))
+    if isinstance(rule := schedule.provenance.get("weights"), str) and rule != "given":
+        report = report.having(weighting=rule)
+    if isinstance(schedule.rule, Failing) and report.failures is not None:
+        report = report.having(failures=with_worst_case(schedule.rule, report.failures))
+    if (timeline := Timeline.of(schedule)) is not None:
+        report = report.having(trace=timeline.needing(rounds_of_answer(report)))
+    notes = _advice_on_proof(schedule, report.exact_averaging)
+    if counts is not None and counts is not label_counts:  # the caller has not seen how they were read
+        notes += [f"label counts: {note}" for note in counts.notes]
+    notes += _unverified_claims(schedule, is_certified=optimality is not None)
+    return report.having(notes=(*report.notes, *notes))
 
 
 def _schedule_of(what: ScheduleLike, nodes: int | None, weights: str | None, **reading: Any) -> Schedule:

@@ -149,6 +149,22 @@ class Costs(Rates):
         counts = [] if self.period is None else [f"{'unknown' if worst is None else worst} in the worst case"]
         return ", ".join(counts + ([] if simulated is None else [f"{simulated} simulated"]))
 
+    @property
+    @figure("worst case")
+    def _worst_text(self) -> str | None:
+        """Rounds that the worst initial values need with failures. Schedules without failures use this measure."""
+        return self.failures.pace() if self.failures and self.failures.worst_case else None
+
+    @property
+    @figure("time to agree")
+    def _passes_text(self) -> str | None:
+        """The rounds that reduce the consensus error 1000-fold, as time and as passes through the trace."""
+        return None if self.trace is None else self.trace.verdict()
+
+    @property
+    def _goal(self) -> str:
+        return f"to reduce the error {FACTOR}-fold{'' if self.failures is None else ' from random values'}"
+
     @cached_property
     def messages_per_period(self) -> int | None:
         """Number of point-to-point messages that all nodes send in one period."""
@@ -191,7 +207,7 @@ class Costs(Rates):
         text = f"{self.messages_per_round:.6g} per round, {self.messages_per_node_and_round:.4g} per node per round"
         if self.messages_to_shrink is None:
             return text
-        return f"{text}; the busiest node sends {self.messages_to_shrink:.6g} to reduce the error {FACTOR}-fold"
+        return f"{text}; the busiest node sends {self.messages_to_shrink:.6g} {self._goal}"
 
     @property
     @figure(
@@ -210,7 +226,7 @@ class Costs(Rates):
         if self.prediction is None:
             return None
         until = self.prediction.consensus.seconds
-        more = "" if until is None else f", {until:.4g} to reduce the error {FACTOR}-fold"
+        more = "" if until is None else f", {until:.4g} {self._goal}"
         return f"{self.prediction.round.seconds:.4g} per round{more}"
 
     @property

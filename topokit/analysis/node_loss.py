@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
+import networkx as nx
 import numpy as np
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
+from topokit.designer import design_links
 from topokit.errors import count, listed
+from topokit.graphs.links import Links
+from topokit.graphs.strays import without_nodes
+from topokit.matrix.trace import union_of
 from topokit.matrix.traffic import messages_of_matrix
 from topokit.schedule import Schedule
+from topokit.schedule.survivors import DRAWS
 
 MAX_LINKS, MAX_NODES = 100, 8  # text shortens longer lists
+
+# These rules are fast, and apply to any two-way links.
+KEPT_RULES = ("metropolis-boyd", "max-degree", "max-degree-plus-one", "laplacian")
 
 Name = int | str
 
@@ -31,12 +40,16 @@ class NodeLoss:
         Whether every survivor reaches every other over the remaining links, and the groups within which they do.
     added_links
         The pairs (sender, receiver) that the new weights use, and that no round had before.
+    remaining_gap, remaining_weights
+        The spectral gap per round of the remaining links alone, and the rule that gave them new weights.
     """
 
     lost: tuple[Name, ...]
     connected: bool
     parts: tuple[tuple[Name, ...], ...]
     added_links: tuple[tuple[Name, Name], ...]
+    remaining_gap: float | None = field(default=None, repr=False)
+    remaining_weights: str | None = field(default=None, repr=False)
 
     @classmethod
     def between(cls, before: Schedule, after: Schedule | None, lost: Sequence[int]) -> NodeLoss:
@@ -66,8 +79,20 @@ class NodeLoss:
 
     def headline(self) -> str:
         """Say whether the survivors are connected, and whether the rest of the report depends on added links."""
-        needs = f" The results below need {count(len(self._link_names()), 'added link')}." if self.added_links else ""
-        return f"Without {self._verdict()}.{needs}"
+        if not self.added_links:
+            return f"Without {self._verdict()}."
+        gap = f", with a spectral gap of {self.remaining_gap:.4g}" if self.remaining_gap else ""
+        return (
+            f"Without {self._verdict()}{gap}. The trainer always passes a lost node's weights on to its neighbours, "
+            f"so the results below need {count(len(self._link_names()), 'added link')}."
+        )
+
+    def gap_text(self) -> str | None:
+        """State the gap of the remaining links, if it is known."""
+        if self.remaining_gap is None:
+            return None
+        how = f"with {self.remaining_weights} weights" if self.connected else "because they are not connected"
+        return f"alone, they have the gap {self.remaining_gap:.4g}, {how}"
 
     def sentence(self) -> str:
         """Say whether the survivors are connected, and otherwise into which parts they fall."""
@@ -97,11 +122,32 @@ class NodeLoss:
         return [f"{sender}{arrow}{receiver}" for (sender, receiver), arrow in arrows.items()]
 
 
+def remaining_schedule(before: Schedule, lost: Sequence[int]) -> Schedule:
+    """Give new weights to the links of a period that remain, by the schedule's own rule or else by the default.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> remaining_schedule(design("ring", 5), [0]) == design("path", 4)
+    True
+    """
+    rule = before.provenance.get("weights")
+    union = _links(before)
+    if before.period == 1:
+        living = np.delete(np.arange(before.nodes), lost)
+        links = Links(union[living][:, living])
+    else:
+        graph = nx.from_scipy_sparse_array(union, create_using=nx.Graph if before.claims.symmetric else nx.DiGraph)
+        messages = map(messages_of_matrix, before.rounds)
+        rounds = [[(u, v, None) for u, v in zip(each.source, each.target, strict=True)] for each in messages]
+        links = without_nodes(Links(graph, rounds), lost)
+    return design_links(links, rule if rule in KEPT_RULES else None)
+
+
 def _links(schedule: Schedule) -> Any:
     """Return a sparse boolean matrix of who sends (row) to whom (column) in any round."""
     if schedule.trees is None:
-        messages = [messages_of_matrix(W) for W in schedule.rule.connections() or ()]
-    else:
-        messages = schedule.rule.phases(0)  # the mixing matrix of trees does not show their links
-    ends = np.hstack([np.empty((2, 0), dtype=np.int64), *((each.source, each.target) for each in messages)])
-    return sparse.csr_array((np.ones(ends.shape[1]), (ends[0], ends[1])), shape=(schedule.nodes,) * 2) > 0
+        rounds = schedule.rule.connections() or [schedule.round(t) for t in range(DRAWS)]
+        return union_of(rounds, schedule.nodes) > 0
+    source, target, shares = schedule.rule.phases(0)[0]  # the mixing matrix of trees does not show their links
+    return sparse.csr_array((shares, (source, target)), shape=(schedule.nodes,) * 2) > 0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from copy import copy
 from dataclasses import asdict, dataclass, field, fields, is_dataclass
 from fractions import Fraction
@@ -11,10 +11,11 @@ from math import inf
 from typing import Any, Self
 
 from topokit.analysis.costs import Costs
-from topokit.analysis.figures import FACTOR, FIGURES, columns
+from topokit.analysis.figures import FACTOR, FIGURES, Figure, columns
 from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
+from topokit.analysis.timeline import Timeline
 from topokit.answers import gap_sentence, gap_words, pace
 from topokit.convergence.acid import AcidConstants, Resistances
 from topokit.convergence.averaging import AveragingProof
@@ -33,12 +34,15 @@ from topokit.weights.optimal.recheck import Optimality
 
 __all__ = ["Degree", "Report", "RoundReport", "answer", "main_lines"]
 
-FIRST_LINES = ("lost nodes", "added links", "expected rounds", "drift")  # these come before the spectral gap
+# These lines come before the spectral gap.
+FIRST_LINES = ("lost nodes", "added links", "remaining links", "trace", "expected rounds", "drift")
 MAIN_LINES = (
     "smallest eigenvalue",
     *("exact averaging", "push-pull", "trees", "peers per node", "messages", "weights", "optimal weights"),
     *("seconds", "disagreement", "note"),
 )
+
+MAIN_FIGURES = [each for each in FIGURES if each.label in ("spectral gap", *FIRST_LINES, *MAIN_LINES)]
 
 
 def _computed() -> Any:
@@ -76,6 +80,8 @@ class Report(Costs):
         The predicted disagreement of D-SGD, if label counts were passed.
     without : NodeLoss or None
         With ``analyze --without``: the lost nodes, and the added links on which the metrics depend.
+    trace : Timeline or None
+        For a trace of contacts: its length, and the time and the passes through it that the nodes need to agree.
     """
 
     name: str = "matrix"
@@ -129,6 +135,7 @@ class Report(Costs):
     acid: AcidConstants | None = _computed()
     disagreement: DataDisagreement | None = None
     without: NodeLoss | None = None
+    trace: Timeline | None = None
 
     def figures(self) -> dict[str, Any]:
         """Compute all metrics, and return them by name. Afterwards, `notes` is complete."""
@@ -187,7 +194,7 @@ class Report(Costs):
         values |= {f"expectation_{key}": expectation.get(key) for key in ("method", "interval", "confidence")}
         if (prediction := values.pop("prediction")) is not None:
             values["prediction"] = prediction.to_dict()
-        for key in ("disagreement", "without", "failures"):
+        for key in ("disagreement", "without", "failures", "trace"):
             if values[key] is None:
                 del values[key]
         for key in ("faults", "notes", "rounds", "eigenvalues"):  # put the long lists last, for readability
@@ -211,8 +218,12 @@ class Report(Costs):
         >>> dict(analyze(design("hypercube", 16)).lines())["spectral gap"]
         '0.4 (SLEM 0.6, beta 0.6)'
         """
-        said = ((each.label, each.text(self)) for each in FIGURES)
-        return [(label, text) for label, text in said if text] + [("note", note) for note in self.notes]
+        return _lines(self, FIGURES)
+
+
+def _lines(report: Report, figures: Iterable[Figure]) -> list[tuple[str, str]]:
+    said = ((each.label, each.text(report)) for each in figures)
+    return [(label, text) for label, text in said if text] + [("note", note) for note in report.notes]
 
 
 def answer(report: Report) -> str:
@@ -225,7 +236,16 @@ def answer(report: Report) -> str:
     'ring-12 needs 74 rounds to reduce the consensus error 1000-fold.'
     """
     sentence = _speed_sentence(report)
+    if report.trace is not None and (verdict := report.trace.verdict()):
+        sentence += f" That is {verdict}."
     return sentence if report.without is None else f"{report.without.headline()} {sentence}"
+
+
+def rounds_of_answer(report: Report) -> int | None:
+    """Return the number of rounds that `answer` states."""
+    if report.failures is not None:
+        return report.failures.worst_case or report.failures.rounds
+    return report.exact_after or (report.period if report.exact_averaging else report.worst_case_rounds)
 
 
 def _speed_sentence(report: Report) -> str:
@@ -258,7 +278,7 @@ def _without_gap(report: Report) -> str:
 
 def main_lines(report: Report) -> list[tuple[str, str]]:
     """Return the spectral gap and the few other lines of a report that explain its `answer`, as (label, text)."""
-    every = report.lines()
+    every = _lines(report, MAIN_FIGURES)
     lines = [line for label in MAIN_LINES for line in every if line[0] == label]
     if report.gap_per_round is not None:
         is_exact = report.gap_per_round == 1 and report.period

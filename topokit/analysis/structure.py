@@ -11,6 +11,7 @@ import numpy as np
 
 from topokit.analysis.figures import Column, figure
 from topokit.analysis.node_loss import NodeLoss
+from topokit.analysis.timeline import Timeline
 from topokit.convergence.messages import DRAWN, Counts, counts_by_round
 from topokit.errors import ConvergenceError, ScheduleError, count
 from topokit.kinds import Cyclic, Kind
@@ -57,6 +58,7 @@ class Structure:
     weighting: str | None
     optimality: Optimality | None
     without: NodeLoss | None
+    trace: Timeline | None
     seed: int
     notes: tuple[str, ...]
 
@@ -123,6 +125,12 @@ class Structure:
         return None if self.without is None else self.without.links_text()
 
     @property
+    @figure("remaining links")
+    def _remaining_text(self) -> str | None:
+        """The spectral gap of the survivors without any added link."""
+        return None if self.without is None else self.without.gap_text()
+
+    @property
     @figure("nodes")
     def _nodes_text(self) -> str:
         """Number n of workers that mix their parameters."""
@@ -165,6 +173,9 @@ class Structure:
 
     @cached_property
     def _counts(self) -> Counts:
+        if isinstance(self._rule, Failing) and (self._rule.base.period or 0) > DRAWN:
+            self._note("peers and messages include those of failed links")
+            return counts_by_round(self._rule.base)  # the first rounds of a trace are not typical
         if self._random:
             lost = ", including those of failed links" if isinstance(self._rule, Failing) else ""
             self._note(f"peers and messages are counted in rounds 0 to {DRAWN - 1}{lost}")
@@ -197,3 +208,9 @@ class Structure:
     def _kind_text(self) -> str | None:
         """Rounds are sampled from a seed that all nodes share."""
         return f"random ({self.kind})" if self.period is None else None
+
+    @property
+    @figure("trace")
+    def _timeline(self) -> Timeline | None:
+        """The length of the trace of contacts from which the schedule was made."""
+        return self.trace

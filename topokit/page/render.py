@@ -24,7 +24,7 @@ from topokit.files import write_text
 from topokit.page.command import design_command
 from topokit.pictures import caption, plot_consensus, plot_graph, plot_spectra, plot_weights
 from topokit.pictures.figures import Analysed
-from topokit.pictures.round_panels import first_rounds
+from topokit.pictures.round_panels import first_rounds, is_long_trace
 from topokit.pictures.style import figure_bytes
 from topokit.schedule import Schedule
 from topokit.tables import distinct, show
@@ -149,10 +149,11 @@ def _section(name: str, entry: PageEntry, anchor: str, *, headed: bool) -> str:
     consensus = partial(plot_consensus, named, seed=report.seed, width=WIDTH)
     kind = "wide" if schedule.period == 1 and schedule.trees is None else "rounds"
     rounds = first_rounds(schedule, ROUNDS_DRAWN)
+    graphs = None if is_long_trace(schedule) else rounds
     parts = [
         fact_table(_linked(main_lines(report)), f"Main metrics of {name}"),
         f'<div class="together"><{level}>Who sends to whom</{level}><div class="pictures">'
-        + _picture(partial(plot_graph, named, rounds=rounds), f"Rounds of {name}: who sends to whom", kind)
+        + _picture(partial(plot_graph, named, rounds=graphs), f"Rounds of {name}: who sends to whom", kind)
         + _picture(partial(plot_weights, named, rounds=rounds), f"Mixing weights of {name} as a heat map", kind)
         + "</div></div>",
         f'<div class="together"><{level}>How fast it averages</{level}><div class="pictures">'

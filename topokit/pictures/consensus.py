@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from itertools import accumulate, cycle, islice, takewhile
 from math import ceil
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -11,12 +11,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from topokit.analysis.report import Report
-from topokit.convergence.averaging import simulate_consensus
-from topokit.convergence.failures import expected_errors
+from topokit.analysis.timeline import Timeline
+from topokit.convergence.averaging import consensus_distance, simulate_consensus
+from topokit.convergence.failures import exact_limit, expected_errors
 from topokit.convergence.proofs.numerical import product_norm
 from topokit.errors import InputError
+from topokit.kinds import Cyclic
 from topokit.kinds.failing import Failing
-from topokit.matrix import FloatArray
+from topokit.matrix import FloatArray, IntArray
+from topokit.pictures.activity import time_axis
 from topokit.pictures.figures import (
     CAPTIONS,
     Schedules,
@@ -30,7 +33,7 @@ from topokit.pictures.figures import (
 )
 from topokit.pictures.style import MUTED
 from topokit.schedule import Schedule
-from topokit.spectral.periods import squared_symbols
+from topokit.spectral.periods import mixed, squared_symbols
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -38,6 +41,8 @@ if TYPE_CHECKING:
 ROUNDING = 1e-13  # a relative consensus distance below this counts as exact averaging
 MAX_WORK = 4e9  # limit on the multiplications for the worst case of every round
 MAX_ROUNDS = 100_000
+POINTS = 400  # on the curve of a trace
+MAX_RATIO = 20  # of the length of an axis to a part that must be visible
 RING: dict[str, Any] = {"marker": "o", "fillstyle": "none", "linestyle": "none"}
 
 
@@ -86,7 +91,8 @@ def plot_consensus(
         Rules for the weights of topologies and graphs. Each rule gives one schedule.
     rounds : int or range, optional
         The rounds to show, or their number; at most 100,000. Default: enough for the fastest schedules to converge,
-        and to show the trend of slower ones.
+        and to show the trend of slower ones. Traces are shown in their whole length, with time on the axis if
+        their rounds have a length.
     seed : int, default 0
         Seed of the random initial values (standard normal, 64 coordinates per node).
     width : float, default 7.2
@@ -117,40 +123,46 @@ def draw_consensus(
 
     _require_consensus(named)
     measured = reports_of(named)
-    first, horizon = _span(_horizon(named, measured) if rounds is None else rounds)
-    curves = [_distances(schedule, horizon, seed) for schedule in named.values()]
+    first, horizons = _spans(named, measured, rounds)
+    steps, unit = time_axis(named.values(), horizons)
+    end = max(step * horizon for step, horizon in zip(steps, horizons, strict=True))
+    samples = [_sampled_rounds(each, first, last) for each, last in zip(named.values(), horizons, strict=True)]
+    curves = [_distances(schedule, times, seed) for schedule, times in zip(named.values(), samples, strict=True)]
     curves = [curve / curve[0] for curve in curves]
     # Place the bottom of the y-axis below the curves that do not reach exact averaging.
     lowest = min((float(curve[-1]) for curve in curves if curve[-1] > ROUNDING), default=1e-6)
     floor = float(10 ** np.clip(np.floor(np.log10(lowest)) - 1, -8, -4))
-    lines, every = {}, max(1, ceil((horizon - first) / 16))
+    lines = {}
     scale = 1 if font_size(axes) > 9 else 0.55
     rings = Counter[int]()
     bounds: dict[PredictedCurve, None] = {}
     thin = max(0.5, scale * (1.2 if len(named) <= 3 else 0.7))  # among many curves, bounds stay in the background
     for k, (label, curve, style) in enumerate(zip(named, curves, topology_styles(list(named.values())), strict=True)):
+        x = steps[k] * samples[k]
+        every = max(1, ceil(np.count_nonzero(samples[k] > first) / 16))
         gone = np.flatnonzero(curve < ROUNDING)
         shown = np.append(curve[: gone[0]], min(floor, curve[gone[0] - 1])) if gone.size else curve
         # Curves may coincide. Later curves are thinner and have markers at other rounds, so earlier ones stay visible.
         width = max(2.8 - 0.35 * k, 1.2) * scale
-        style = style | {"markersize": 4 * scale**0.5}
-        (lines[label],) = axes.plot(shown, label=label, linewidth=width, markevery=(k % every, every), **style)
+        style = style | {"markersize": 4 * scale**0.5, "markevery": (k % every, every)}
+        (lines[label],) = axes.plot(x[: len(shown)], shown, label=label, linewidth=width, **style)
         proof = measured[label].exact_averaging
         exact_after = proof.period if proof else measured[label].exact_after
-        if exact_after is not None and first <= exact_after <= horizon:
+        if exact_after is not None and first <= exact_after <= horizons[k]:
             size = 8 + 4 * rings[exact_after]  # rings at the same round are drawn concentrically
-            axes.plot([exact_after], [floor], markersize=size, clip_on=False, color=style["color"], **RING)
+            axes.plot([steps[k] * exact_after], [floor], markersize=size, clip_on=False, color=style["color"], **RING)
             rings[exact_after] += 1
-        elif exact_after is None and (predicted := _predicted_curve(named[label], measured[label], horizon)):
+        elif exact_after is None and (predicted := _predicted_curve(named[label], measured[label], samples[k])):
             bound, heights = predicted
-            axes.plot(np.maximum(heights, 1e-300), color=style["color"], dashes=bound.dashes, linewidth=thin)
+            heights = np.maximum(heights, 1e-300)
+            axes.plot(x[: len(heights)], heights, color=style["color"], dashes=bound.dashes, linewidth=thin)
             bounds[bound] = None
     axes.set_yscale("log")
     axes.yaxis.set_minor_locator(NullLocator())  # ticks at powers of ten are enough
     axes.set_ylim(floor, 2 * max(1.0, *(min(float(curve.max()), 1e6) for curve in curves)))
-    axes.set_xlim(first, horizon + 0.01 * (horizon - first))
-    axes.xaxis.set_major_locator(MaxNLocator(nbins="auto", steps=[1, 2, 5, 10], integer=True))
-    axes.set(xlabel="round", ylabel="consensus distance")
+    axes.set_xlim(first * min(steps), end + 0.01 * (end - first * min(steps)))
+    axes.xaxis.set_major_locator(MaxNLocator(nbins="auto", steps=[1, 2, 5, 10], integer=unit == "round"))
+    axes.set(xlabel=unit, ylabel="consensus distance")
     CAPTIONS[axes] = "Simulated consensus distance, relative to its initial value."
     for bound in bounds:
         lines.setdefault(bound.label, Line2D([], [], color=MUTED, dashes=bound.dashes, linewidth=1.2 * scale))
@@ -158,7 +170,17 @@ def draw_consensus(
     if rings:
         lines.setdefault("exact", Line2D([], [], color=MUTED, markersize=8, **RING))
         CAPTIONS[axes] += " A ring on the axis marks exact averaging."
-    add_legend(axes, lines, own)
+    add_legend(axes, lines | _mark_ends(axes, named, steps, end), own)
+
+
+def _mark_ends(axes: Axes, named: Mapping[str, Schedule], steps: list[float], shown: float) -> dict[str, Any]:
+    """Draw a line where a trace begins to repeat, and return its entry in the legend."""
+    ends = {step * line.rounds for step, line in zip(steps, map(Timeline.of, named.values()), strict=True) if line}
+    marks = [axes.axvline(end, color=MUTED, linewidth=0.8) for end in sorted(ends) if end < shown]
+    if not marks:
+        return {}
+    CAPTIONS[axes] += " After the vertical line, the trace repeats."
+    return {"end of the trace": marks[0]}
 
 
 def _require_consensus(named: Mapping[str, Schedule]) -> None:
@@ -171,65 +193,97 @@ def _require_consensus(named: Mapping[str, Schedule]) -> None:
             )
 
 
-def _span(rounds: int | range) -> tuple[int, int]:
+def _spans(
+    named: Mapping[str, Schedule], measured: Mapping[str, Report], rounds: int | range | None
+) -> tuple[int, list[int]]:
+    """Return the first round to draw, and the last of each schedule."""
+    if rounds is None:
+        traces = {label: line for label, schedule in named.items() if (line := Timeline.of(schedule))}
+        own = {label: _trace_horizon(line, measured[label]) for label, line in traces.items()}
+        others = min(max(own.values()), MAX_ROUNDS) if own else _horizon(named, measured)
+        return 0, [own.get(label, others) for label in named]
     first, last = (rounds.start, rounds.stop) if isinstance(rounds, range) else (0, rounds)
     if not 0 <= first < last <= MAX_ROUNDS:
         raise InputError(f"cannot draw the rounds from {first} to {last}; expected 0 <= start < stop <= {MAX_ROUNDS}")
-    return first, last
+    return first, [last] * len(named)
 
 
-def _distances(schedule: Schedule, horizon: int, seed: int) -> FloatArray:
-    """Simulate the consensus distance per round. For push-sum, measure the debiased values against the initial mean."""
-    if schedule.mixing != "column-stochastic":
-        return simulate_consensus(schedule.rule, horizon, seed=seed)
+def _trace_horizon(timeline: Timeline, report: Report) -> int:
+    """Cover both the trace and the rounds to consensus, unless the shorter of them would be hard to see."""
+    needed = report.worst_case_rounds or report.simulated_rounds or timeline.rounds
+    shorter, longer = sorted((timeline.rounds, ceil(1.1 * needed)))
+    return min(longer, MAX_RATIO * shorter, max(MAX_ROUNDS, 2 * timeline.rounds))
+
+
+def _sampled_rounds(schedule: Schedule, first: int, last: int) -> IntArray:
+    """Return the numbers of rounds after which a curve has a point."""
+    if schedule.period is None or Timeline.of(schedule) is None:
+        return np.arange(last + 1)
+    return np.union1d(0, np.linspace(first, last, POINTS).round()).astype(np.int64)
+
+
+def _states(schedule: Schedule, state: FloatArray, times: IntArray) -> Iterator[FloatArray]:
+    """Mix a state, and yield it after each of these numbers of rounds."""
+    rule = schedule.rule
+    t = 0
+    for time in times.tolist():
+        while t < time:
+            rounds = rule.rounds if isinstance(rule, Cyclic) else [rule.round(t)]
+            start = t % len(rounds)
+            stop = min(start + time - t, len(rounds))
+            state = mixed(rounds, state, start, stop)
+            t += stop - start
+        yield state
+
+
+def _distances(schedule: Schedule, times: IntArray, seed: int) -> FloatArray:
+    """Simulate the consensus distance. For push-sum, measure the debiased values against the initial mean."""
+    if schedule.mixing != "column-stochastic" and Timeline.of(schedule) is None:
+        return simulate_consensus(schedule.rule, int(times[-1]), seed=seed)
     X = np.random.default_rng(seed).standard_normal((schedule.nodes, 64))
+    if schedule.mixing != "column-stochastic":
+        return np.array([consensus_distance(state) for state in _states(schedule, X, times)])
     mean = X.mean(axis=0)
-    state = np.column_stack((X, np.ones(schedule.nodes)))
     distance = []
-    for t in range(horizon + 1):
+    for state in _states(schedule, np.column_stack((X, np.ones(schedule.nodes))), times):
         weight = state[:, -1:]
         # A node with push-sum weight 0 has no value, so it adds nothing to the distance.
         ratio = np.divide(state[:, :-1], weight, out=np.tile(mean, (schedule.nodes, 1)), where=weight > 0)
         distance.append(np.linalg.norm(ratio - mean))
-        state = np.asarray(schedule.round(t).to_csr() @ state)
     return np.array(distance)
 
 
-def _worst_case(schedule: Schedule, rate: float, horizon: int) -> tuple[PredictedCurve, FloatArray]:
-    """Return the kind of bound and its value after 0 to `horizon` rounds; `rate` is the contraction per round."""
-    powers = rate ** np.arange(horizon + 1.0)
-    if schedule.period is None:
+def _worst_case(schedule: Schedule, rate: float, times: IntArray) -> tuple[PredictedCurve, FloatArray]:
+    """Return the kind of bound and its value after these numbers of rounds; `rate` is the contraction per round."""
+    powers = rate**times
+    if not isinstance(schedule.rule, Cyclic):
         return EXPECTED, powers
     if schedule.copies == 1 and schedule.period == 1 and schedule.claims.symmetric:
         return EVERY_ROUND, powers
-    if schedule.copies == 1 and (squares := squared_symbols(schedule.rounds)) is not None:
-        products = accumulate(islice(cycle(np.sqrt(squares)), horizon), np.multiply)
-        return EVERY_ROUND, np.array([1, *(moduli.max() for moduli in products)])
-    if horizon * schedule.nodes**3 > MAX_WORK:
+    if schedule.copies == 1 and (squares := squared_symbols(schedule.rule.rounds)) is not None:
+        products = accumulate(islice(cycle(np.sqrt(squares)), times[-1]), np.multiply)
+        return EVERY_ROUND, np.array([1, *(moduli.max() for moduli in products)])[times]
+    if (len(times) - 1) * schedule.nodes**3 > MAX_WORK:
         return EVERY_ROUND if schedule.period == 1 else PERIODS, powers
     n = schedule.nodes
-    product = np.tile(np.eye(n), (schedule.copies, 1))  # all copies start with the node's value
-    norms = [1.0]
-    for matrix in islice(cycle(schedule.rounds), horizon):
-        product = matrix.to_csr() @ product
-        norms.append(product_norm(product[:n] - product[:n].mean(axis=0)))  # the mean moves unless columns sum to 1
+    products = _states(schedule, np.tile(np.eye(n), (schedule.copies, 1)), times)  # all copies start with the value
+    norms = [product_norm(P[:n] - P[:n].mean(axis=0)) for P in products]  # the mean moves unless columns sum to 1
     return EVERY_ROUND, np.array(norms)
 
 
-def _predicted_curve(schedule: Schedule, measured: Report, horizon: int) -> tuple[PredictedCurve, FloatArray] | None:
+def _predicted_curve(schedule: Schedule, measured: Report, times: IntArray) -> tuple[PredictedCurve, FloatArray] | None:
     """Return the expected error under failures, or else the worst case. Return None if that is not known."""
     if isinstance(schedule.rule, Failing):
         found = measured.failures
-        if found is None or found.method != "exact":
+        if found is None or found.method == "simulated":
             return None
-        squares = (
-            square for square, _ in islice(expected_errors(schedule.rule), min(horizon, found.more_than or horizon))
-        )
+        horizon = min(int(times[-1]), 2 * exact_limit(schedule.rule))
+        squares = (square for square, _ in islice(expected_errors(schedule.rule), horizon))
         # Beyond these limits, the squares are rounding errors or have diverged.
         return FAILING, np.sqrt([1, *takewhile(lambda square: ROUNDING < square < 1 / ROUNDING, squares)])
     if schedule.mixing == "column-stochastic" or measured.contraction_per_round is None:
         return None
-    return _worst_case(schedule, measured.contraction_per_round, horizon)
+    return _worst_case(schedule, measured.contraction_per_round, times)
 
 
 def _horizon(named: Mapping[str, Schedule], measured: Mapping[str, Report]) -> int:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import islice
 from math import ceil
 from typing import Any, NamedTuple
 
+import numpy as np
+
+from topokit.analysis.timeline import Timeline
+from topokit.convergence.messages import counts_by_round
 from topokit.errors import InputError
 from topokit.kinds.failing import Failing
 from topokit.pictures.figures import canvas, fitted, font_size
@@ -28,16 +31,28 @@ class RoundPanel(NamedTuple):
     side: float  # in inches
 
 
+def is_long_trace(schedule: Schedule) -> bool:
+    """Return whether a schedule is a trace of contacts with more rounds than a figure shows."""
+    timeline = Timeline.of(schedule)
+    return timeline is not None and timeline.rounds > MAX_ROUNDS_DRAWN
+
+
 def first_rounds(schedule: Schedule, most: int) -> Sequence[int]:
-    """Return a whole period if it has at most `most` rounds, and otherwise the first ones in which anything is sent."""
+    """Return a whole period if it has at most `most` rounds, and otherwise the first ones in which anything is sent.
+
+    Of a trace, return the busiest round in each of `most` equal parts.
+    """
     if schedule.period is not None and schedule.period <= most:
         return range(schedule.period)
     rule = schedule.rule.base if isinstance(schedule.rule, Failing) else schedule.rule
     most = most if schedule.period else MAX_RANDOM_DRAWN
     if rule.period is None or rule.period <= most:
         return range(most)
-    busy = (t for t, W in enumerate(map(rule.round, range(rule.period))) if W.weight[W.source != W.target].any())
-    return list(islice(busy, most)) or range(1)
+    messages = counts_by_round(rule).messages
+    busy = np.flatnonzero(messages)
+    if is_long_trace(schedule) and len(busy) > most:
+        return [int(part[messages[part].argmax()]) for part in np.array_split(busy, most)]
+    return busy[:most].tolist() or range(1)
 
 
 def rounds_to_draw(schedule: Schedule, rounds: Sequence[int] | None, together: int) -> Sequence[int]:

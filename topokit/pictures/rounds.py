@@ -12,6 +12,7 @@ from topokit.errors import InputError, count
 from topokit.kinds import Matchings, Pairwise, Teleport, Trees
 from topokit.kinds.failing import Failing
 from topokit.matrix import IntArray
+from topokit.pictures.activity import plot_activity
 from topokit.pictures.edges import Edges, edges_of
 from topokit.pictures.figures import (
     CAPTIONS,
@@ -23,7 +24,7 @@ from topokit.pictures.figures import (
     require_nodes,
 )
 from topokit.pictures.layouts import GraphLayout, lay_out, union_edges
-from topokit.pictures.round_panels import round_panels, rounds_to_draw
+from topokit.pictures.round_panels import is_long_trace, round_panels, rounds_to_draw
 from topokit.pictures.trees import CAPTION, TreePanel, draw_trees, network_layout, tree_panels
 from topokit.schedule import Schedule
 
@@ -67,7 +68,8 @@ def plot_graph(
         As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes. `ax` has one Axes for each panel.
     rounds : range or list of int, optional
         Which rounds to draw, at most 60. Default: the whole period up to 24 rounds (fewer if there are many schedules),
-        or four rounds of a random schedule. Of a longer period, the empty rounds are skipped.
+        or four rounds of a random schedule. Of a longer period, the empty rounds are skipped. Longer traces of contacts
+        show their activity over time instead, unless `rounds`, `layout` or `ax` is passed.
     layout : {"auto", "circle", "spring", "spectral"}
         How to position the nodes. ``auto`` shows the structure of the topology (`topokit.pictures.layouts.lay_out`).
     width : float, optional
@@ -83,6 +85,8 @@ def plot_graph(
     """
     named = labelled(schedules, nodes, weights)
     require_few(len(named), "schedules")
+    if rounds is None and ax is None and layout == "auto" and all(map(is_long_trace, named.values())):
+        return plot_activity(named, width or 7.2)
     drawings = {label: _prepare(label, each, rounds, layout, len(named)) for label, each in named.items()}
     shown = {label: drawing.rounds for label, drawing in drawings.items()}
     with round_panels(named, shown, width, ax) as cells:

@@ -124,12 +124,13 @@ def spectra_of(schedules: Mapping[str, Schedule]) -> Spectra:
 def _spectrum(schedule: Schedule) -> SpectrumOfPeriod | str:
     if schedule.nodes > MAX_NODES:
         return f"has more than {MAX_NODES} nodes"
+    rounds = schedule.rule.connections() or ()  # unlike `schedule.rounds`, a trace stays compact
     if schedule.claims.exact_averaging:
-        return SpectrumOfPeriod(True, np.zeros(schedule.nodes - 1), len(schedule.rounds))
-    normal, values = spectrum_per_round(schedule.rounds)
+        return SpectrumOfPeriod(True, np.zeros(schedule.nodes - 1), len(rounds))
+    normal, values = spectrum_per_round(rounds)
     is_real = np.abs(values.imag).max(initial=0.0) < SAME
     is_complete = len(values) == schedule.nodes - 1
-    return SpectrumOfPeriod(normal, values.real if is_real else values, len(schedule.rounds), is_complete)
+    return SpectrumOfPeriod(normal, values.real if is_real else values, len(rounds), is_complete)
 
 
 def _is_disc(row: Row) -> bool:

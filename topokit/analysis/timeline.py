@@ -1,0 +1,93 @@
+"""The rounds of a trace of contacts as time, and as passes through the trace."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from topokit.errors import count
+from topokit.kinds.failing import Failing
+from topokit.schedule import Schedule
+from topokit.weights.by_round import RULES
+
+SHORT = 24  # so few rounds without a length are a pattern that is meant to repeat
+UNITS = {"years": 365.25 * 86400, "days": 86400.0, "hours": 3600.0, "minutes": 60.0, "seconds": 1.0}
+
+
+@dataclass(frozen=True)
+class Timeline:
+    """The length of a trace, and how much of it the nodes need to agree.
+
+    Attributes
+    ----------
+    rounds, round_seconds
+        The number of rounds of the trace, and their length if it is known.
+    passes, seconds
+        The rounds that reduce the consensus error 1000-fold, as a multiple of the trace and as time.
+    """
+
+    rounds: int
+    round_seconds: float | None = None
+    passes: float | None = None
+    seconds: float | None = None
+
+    @classmethod
+    def of(cls, schedule: Schedule) -> Timeline | None:
+        """Return the timeline of a schedule that was made from a trace, and None for any other."""
+        period = (schedule.rule.base if isinstance(schedule.rule, Failing) else schedule.rule).period or 0
+        times = schedule.provenance.get("trace")
+        length = times.get("round_seconds") if isinstance(times, Mapping) else None
+        if period and isinstance(length, int | float) and length > 0:
+            return cls(period, length)
+        rule = schedule.provenance.get("weights")
+        return cls(period) if period > SHORT and rule in RULES and rule != "given" else None
+
+    def needing(self, rounds: int | None) -> Timeline:
+        """Add the passes and the seconds of the rounds to consensus, if these are known."""
+        if rounds is None:
+            return self
+        return replace(self, passes=rounds / self.rounds, seconds=self.round_seconds and rounds * self.round_seconds)
+
+    def sentence(self) -> str:
+        """Say how long the trace is."""
+        if self.round_seconds is None:
+            return count(self.rounds, "round")
+        whole = duration(self.rounds * self.round_seconds)
+        return f"{whole}, in {count(self.rounds, 'round')} of {duration(self.round_seconds)}"
+
+    def verdict(self) -> str | None:
+        """Say how long the nodes need, and whether the trace is long enough.
+
+        Examples
+        --------
+        >>> Timeline(100, 300).needing(30).verdict()
+        '2.5 hours, within one pass through the trace'
+        """
+        if self.passes is None:
+            return None
+        words = "within one pass through the trace"
+        if self.passes > 1:
+            passes = "a little over one pass" if self.passes < 1.005 else f"{_rounded(self.passes)} passes"
+            words = f"{'or ' if self.seconds else ''}{passes} through the trace, so its contacts would have to repeat"
+        return f"{duration(self.seconds)}, {words}" if self.seconds else words
+
+
+def unit_of(seconds: float) -> str:
+    """Return the largest of the `UNITS` that fits at least twice into a time."""
+    return next((unit for unit, size in UNITS.items() if seconds >= 2 * size), "seconds")
+
+
+def duration(seconds: float) -> str:
+    """Format a time with three digits.
+
+    Examples
+    --------
+    >>> duration(3600), duration(5400), duration(1e6)
+    ('1 hour', '90 minutes', '11.6 days')
+    """
+    whole = (f"1 {unit[:-1]}" for unit, size in UNITS.items() if seconds == size)
+    return next(whole, f"{_rounded(seconds / UNITS[unit_of(seconds)])} {unit_of(seconds)}")
+
+
+def _rounded(value: float) -> str:
+    return f"{value:.3g}" if value < 100 else f"{value:.0f}"
