@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from enum import StrEnum
+from functools import partial
 from typing import TYPE_CHECKING
 
 import topokit
-from topokit.errors import CheckError, InputError, listed
+from topokit.errors import CheckError
 from topokit_cli.answers import LARGE, has_small_matrix, show_matrix, show_report
 from topokit_cli.for_data import read_label_counts
 from topokit_cli.network_options import NetworkOptions
@@ -27,11 +27,13 @@ from topokit_cli.options import (
 )
 from topokit_cli.output import out
 from topokit_cli.sources import check_figure, check_folder, is_name, labelled, resolve_all, write_figure
+from topokit_cli.without import removing_or_keeping, survivors_of, with_loss
 
 if TYPE_CHECKING:
-    from topokit.analysis.node_loss import NodeLoss
     from topokit.network import Network
     from topokit.skew import LabelCounts
+
+LONG = 2_000_000  # rounds times nodes above which an analysis takes several seconds
 
 
 class Property(StrEnum):
@@ -62,7 +64,8 @@ def analyze(
     without: str | None = option(
         None,
         "--without",
-        "Lose these nodes (names or numbers, such as '3,5'), and reweight as the trainer does, which may add links.",
+        "Lose these nodes (names or numbers, such as '3,5'), and reweight as the trainer does, which may add links. "
+        "From a trace or a disconnected graph, they are simply removed; 'strays' means all outside the largest part.",
         "NODES",
     ),
     label_counts: str | None = LABEL_COUNTS,
@@ -98,8 +101,8 @@ def analyze(
     _check_options(plot, html, without, label_counts, links)
     counts = read_label_counts(label_counts, links.header)
     nodes, linked = _nodes_from_files(nodes, sources, counts, network, without)
-    schedules, origins = resolve_all(sources, graph, nodes, weights, seed, links)
-    outcomes = [_survivors(schedule, without, require) for schedule in schedules]
+    schedules, origins = resolve_all(sources, graph, nodes, weights, seed, links, partial(removing_or_keeping, without))
+    outcomes = [survivors_of(schedule, without, Property.connected in require) for schedule in schedules]
     schedules = [schedule for schedule, _ in outcomes]
     if (most := max(schedule.nodes for schedule in schedules)) > LARGE:
         out.note(f"analysing {most} nodes, which may take minutes")
@@ -107,13 +110,16 @@ def analyze(
     networks = {size: linked or network.read(size) for size in {schedule.nodes for schedule in schedules}}
     if network.model_size is not None and network.given is None:
         refuse("--model-size", "it requires a network: pass --bandwidth or --links")
+    is_short = out.terminal and not (json or everything or html)
     reports = []
     for (label, schedule), (_, loss) in zip(named.items(), outcomes, strict=True):
-        out.status(f"analysing {label}")
-        report = topokit.analyze(schedule, label, seed=seed, label_counts=counts)
+        report = _report(schedule, label, seed, counts, is_short=is_short)
+        if json or html:
+            out.status(f"hashing {label}")
+            report = report.having(hash=schedule.content_hash)
         if (hosts := networks[schedule.nodes]) is not None:
             report = report.having(prediction=predict(schedule, hosts, network.model_size or "", report=report))
-        reports.append(_with_loss(report, loss))
+        reports.append(with_loss(report, loss))
     _print(reports, schedules, json, everything)
     if plot is not None:
         write_figure(topokit.plot_spectra(named), plot)
@@ -125,6 +131,26 @@ def analyze(
     _check(reports, require, min_gap, max_contraction)
     if not any((json, plot, html, "-" in sources)):
         _advise_plot(reports)
+
+
+def _report(
+    schedule: topokit.Schedule, label: str, seed: int, counts: LabelCounts | None, *, is_short: bool
+) -> topokit.Report:
+    """Compute the metrics that will be printed, and show the progress."""
+    from topokit.analysis.analyzer import lazy_report, threads_for
+    from topokit.analysis.figures import FIGURES
+    from topokit.analysis.report import MAIN_FIGURES
+
+    if (schedule.period or 0) * schedule.nodes > LONG and schedule.nodes <= LARGE:
+        out.note(f"analysing {schedule.period} rounds of {schedule.nodes} nodes")
+    figures = MAIN_FIGURES if is_short else FIGURES
+    with threads_for(schedule):
+        out.status(f"analysing {label}")
+        report = lazy_report(schedule, label, seed, counts)
+        for k, figure in enumerate(figures, 1):
+            out.status(f"analysing {label}: {figure.label} ({k} of {len(figures)})")
+            figure.text(report)
+    return report
 
 
 def _check_options(
@@ -157,7 +183,9 @@ def _nodes_from_files(
 
 
 def _advise_plot(reports: list[topokit.Report]) -> None:
-    if out.terminal and all(each.mixing == "doubly-stochastic" and each.eigenvalues for each in reports):
+    if not out.terminal or any(each.trace for each in reports):
+        return
+    if all(each.mixing == "doubly-stochastic" and each.eigenvalues for each in reports):
         out.advise("Plot the spectrum", f"{out.command} --plot spectrum.png")
 
 
@@ -186,56 +214,6 @@ def _check(
     unmet = [f"{each.name}: {why}" for each in reports for why in _unmet(each, required, min_gap, max_contraction)]
     if unmet:
         raise CheckError("\n".join(unmet))
-
-
-def _survivors(
-    schedule: topokit.Schedule, without: str | None, required: list[Property]
-) -> tuple[topokit.Schedule, NodeLoss | None]:
-    """Return the schedule with which the trainer continues after losing nodes, and how its links differ."""
-    from topokit.analysis.node_loss import NodeLoss
-    from topokit.schedule.survivors import Survivors, survivors
-    from topokit.trees import trees_among
-
-    if without is None:
-        return schedule, None
-    lost = [_node_number(schedule, word.strip()) for word in without.split(",")]
-    if schedule.mixing != "doubly-stochastic" and schedule.copies == 1 and set(lost) < set(range(schedule.nodes)):
-        loss = NodeLoss.between(schedule, None, lost)
-        error = CheckError if Property.connected in required and not loss.connected else InputError
-        raise error(
-            f"{loss.sentence()}; new weights need doubly stochastic rounds, but {schedule.name} is {schedule.mixing}"
-        )
-    left = Survivors(schedule, lost)
-    if schedule.trees is not None:  # trees are redesigned for the remaining nodes
-        after = trees_among(schedule, list(left.living))
-    elif Property.connected in required and len(left.parts()) > 1:
-        raise CheckError(f"{schedule.name}: {left.sentence()}")
-    else:
-        after = survivors(schedule, left.lost)
-    # The survivors keep their numbers as names, or the report would seem to speak of a lost node.
-    after = replace(after, provenance={"labels": list(left.living), **after.provenance})
-    return after, NodeLoss.between(schedule, after, left.lost)
-
-
-def _node_number(schedule: topokit.Schedule, word: str) -> int:
-    """Find a node by its name, or else by its number."""
-    names = [str(label) for label in schedule.labels or ()]
-    if word in names:
-        if word.isdecimal() and word != str(names.index(word)):
-            out.note(f"--without {word} was read as a node's name; its rank is {names.index(word)}")
-        return names.index(word)
-    try:
-        return int(word)
-    except ValueError:
-        known = f" or names ({listed(names, most=8)})" if names else ""
-        raise InputError(f"--without expects comma-separated node numbers{known}, got {word!r}") from None
-
-
-def _with_loss(report: topokit.Report, loss: NodeLoss | None) -> topokit.Report:
-    """Add the lost nodes to a report. Survivors that only added links connect do not count as connected."""
-    if loss is None or loss.connected:
-        return report.having(without=loss)
-    return report.having(without=loss, connected=False, faults={**report.faults, "connected": loss.sentence()})
 
 
 def _unmet(

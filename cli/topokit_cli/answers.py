@@ -90,9 +90,11 @@ def _note_negative_weights(named: Iterable[tuple[str, Schedule | None]]) -> None
 
 
 def _got_negative_weights(schedule: Schedule) -> bool:
+    from topokit.matrix.trace import blocks_of
+
     if schedule.kind != "cyclic" or schedule.provenance.get("weights", "") not in weightings():
         return False
-    return any(W.weight.min() < -ROUNDING for W in schedule.rounds)
+    return any(W.weight.min() < -ROUNDING for W in blocks_of(schedule.rule.connections() or ()))
 
 
 def has_small_matrix(schedule: Schedule) -> bool:

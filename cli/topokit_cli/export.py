@@ -9,6 +9,7 @@ from topokit.errors import InputError
 from topokit_cli.options import NODES, SEED, WEIGHTS, TableOptions, argument, option, parse_rounds, refuse
 from topokit_cli.output import out
 from topokit_cli.sources import Source, check_reading, noted
+from topokit_cli.without import WITHOUT, removing
 
 MAX_ROUNDS = 100_000
 
@@ -18,6 +19,7 @@ def export(
     nodes: int | None = NODES,
     weights: str | None = WEIGHTS,
     table: TableOptions = ...,  # type: ignore[assignment]
+    without: str | None = WITHOUT,
     to: Literal["csv", "graphml", "node-link", "npz", "sendrecv", "schedule"] | None = option(
         None, "--to", "Format to write; default: by the suffix .csv, .graphml or .npz."
     ),
@@ -70,7 +72,7 @@ def export(
         raise InputError(f"--rounds {rounds} selects {len(chosen)} rounds; at most {MAX_ROUNDS} can be written at once")
     read = Source.read(source, table, weights)
     check_reading([read], table)
-    schedule = noted(read.schedule(nodes, weights, seed), source)
+    schedule = noted(removing(without, read).schedule(nodes, weights, seed), source)
     if schedule.trees is not None:
         out.note(
             f"note: this exports the mixing matrix of {source}, in which all pairs of nodes exchange whole vectors, "

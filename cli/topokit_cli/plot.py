@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
@@ -21,6 +22,7 @@ from topokit_cli.options import (
 )
 from topokit_cli.output import out
 from topokit_cli.sources import check_figure, labelled, resolve_all, write_figure
+from topokit_cli.without import WITHOUT, removing
 
 
 def plot(
@@ -29,6 +31,7 @@ def plot(
     graph: str | None = GRAPH,
     weights: list[str] = SEVERAL_WEIGHTS,
     links: LinkOptions = ...,  # type: ignore[assignment]
+    without: str | None = WITHOUT,
     what: Literal["graph", "weights", "spectrum", "spectra", "consensus"] = option(
         "graph", "--what -w", "What to draw: 'graph', 'weights', 'spectrum' or 'consensus'.", "WHAT"
     ),
@@ -54,7 +57,8 @@ def plot(
 
     --what graph draws the graph of each round, and --what weights its mixing matrix as a heat map. --what spectrum
     draws the eigenvalues of all schedules on one axis. --what consensus draws the simulated and the predicted consensus
-    error, for a range of rounds or a number such as --rounds 200.
+    error, for a range of rounds or a number such as --rounds 200. A long trace shows its activity over time in place
+    of its graphs, unless you pass --rounds.
 
     \b
     More examples:
@@ -68,13 +72,14 @@ def plot(
     chosen = _chosen_rounds(what, rounds)
     if what != "graph" and layout != "auto":
         refuse("--layout", f"it only applies to --what graph, not to --what {what}")
-    found, origins = resolve_all(sources, graph, nodes, weights, seed, links)
+    found, origins = resolve_all(sources, graph, nodes, weights, seed, links, partial(removing, without))
     notes = [f"{origin}: {note}" for schedule, origin in zip(found, origins, strict=True) for note in schedule.notes]
     for note in dict.fromkeys(notes):
         out.note(note)
     if what != "graph" and not labels:
         labels = list(map(_label, found, origins))
     schedules = labelled(found, origins, labels)
+    out.status(f"drawing {output}")
     if what == "graph":
         figure = topokit.plot_graph(schedules, rounds=chosen, layout=layout, width=figure_width)
     elif what == "weights":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
@@ -96,6 +96,7 @@ class Source:
 
         if is_name(text):
             return cls(text, Name.read(text))
+        out.status(f"reading {text}")
         given = read_schedule(text) if text == "-" else Path(text)
         return cls(text, read_input(given, weights=weights, **table.reading))
 
@@ -124,6 +125,7 @@ class Source:
             return self.content.schedule(nodes, seed, weights, weight_options(weights) or None)
         _check_nodes(self.text, self.content.nodes, nodes)
         if not isinstance(self.content, topokit.Schedule):
+            out.status(f"computing and checking the weights of {self.text}")
             return finished(design_links(self.content, weights, weight_options(weights)))
         if weights not in (None, "given"):
             refuse("--weights", f"it only applies to graphs; {self.text} already has weights")
@@ -156,11 +158,18 @@ def weight_rules(weights: Sequence[str]) -> list[str]:
 
 
 def resolve_all(
-    sources: Sequence[str], graph: str | None, nodes: int | None, weights: Sequence[str], seed: int, links: LinkOptions
+    sources: Sequence[str],
+    graph: str | None,
+    nodes: int | None,
+    weights: Sequence[str],
+    seed: int,
+    links: LinkOptions,
+    edit: Callable[[Source], Source],
 ) -> tuple[list[topokit.Schedule], list[str]]:
     """Return the schedules of the sources and of ``--graph``, and for each the word that tells it from its namesakes.
 
-    A graph gives one schedule for each of the `weights`. Passing weights without any graph is a usage error.
+    A graph gives one schedule for each of the `weights`. Passing weights without any graph is a usage error. `edit`
+    changes each source before it gets weights.
     """
     if not sources and graph is None:
         refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
@@ -171,6 +180,7 @@ def resolve_all(
     if graph is not None:
         read.append(Source(graph, read_links(graph, links, nodes)))
     check_reading(read, links)
+    read = list(map(edit, read))
     size = next(filter(None, (source.nodes for source in read)), None)  # the default for topology names
     has_graph = any(source.takes_weights for source in read)
     schedules, origins = [], []

@@ -73,3 +73,47 @@ def test_a_links_file_gives_the_number_of_nodes(run, tmp_path):
 def test_connectivity_is_reported_for_weights_that_cannot_be_repaired(run, node, status, verdict):
     done = run("analyze", "star", "-n", 4, "--weights", "push-sum", "--without", node, "--require", "connected")
     assert (done.status, verdict in done.stderr) == (status, True)
+
+
+def test_the_links_that_remain_of_a_ring_have_the_gap_of_a_path(run, screen):
+    gap = (2 - 2 * np.cos(np.pi / 7)) / 3
+    command = ("analyze", "ring", "-n", 8, "--without")
+    assert json.loads(run(*command, 3, "--json").stdout)["without"]["remaining_gap"] == pytest.approx(gap)
+    assert json.loads(run(*command, "3,5", "--json").stdout)["without"]["remaining_gap"] == 0
+    assert f"gap of {gap:.4g}. The trainer always passes" in " ".join(screen(*command, 3).stdout.split())
+
+
+def test_the_remaining_links_of_a_period_keep_their_rounds(run):
+    rounds = [nx.Graph([(2, 3)]), nx.Graph([(1, 3)])]
+    report = json.loads(run("analyze", "one-peer-hypercube", "-n", 4, "--without", 0, "--json").stdout)
+    assert report["without"]["remaining_gap"] == pytest.approx(topokit.spectral_gap(rounds))
+
+
+MET = [f"{600 * t},n{t % 5},n{(t + 1) % 5}" for t in range(30)]
+
+
+@pytest.mark.parametrize("header", ["time,source,target", "time,sender,receiver"])
+@pytest.mark.parametrize(
+    ("more", "words"), [(["0,x,y"], "x,y"), (["0,x,y"], "strays"), (["0,n2,x", "0,x,n3"], "x"), ([], "strays")]
+)
+def test_a_trace_without_nodes_is_the_trace_without_their_rows(run, tmp_path, header, more, words):
+    (tmp_path / "clean.csv").write_text("\n".join([header, *MET]))
+    (tmp_path / "met.csv").write_text("\n".join([header, *MET, *more]))
+    clean = topokit.as_schedule(tmp_path / "clean.csv", round_length=600)
+    given = ("met.csv", "--round-length", "10min")
+    if words == "x,y":
+        assert "--without x,y " in run("analyze", *given).stderr
+    assert json.loads(run("analyze", *given, "--without", words, "--json").stdout)["hash"] == clean.content_hash
+    assert run("export", *given, "--without", words, "--to", "schedule", "-o", "left.json").status == 0
+    saved = topokit.analyze(tmp_path / "left.json")
+    assert (saved.hash, saved.trace.seconds) == (clean.content_hash, 600 * saved.worst_case_rounds)
+
+
+def test_the_short_answer_is_in_hours_and_computes_no_other_metrics(screen, tmp_path, monkeypatch):
+    for metric in ("effective_neighbours", "windows", "rounds", "simulated_rounds", "eigenvalues"):
+        monkeypatch.setattr(topokit.Report, metric, property(lambda _: 1 / 0))
+    (tmp_path / "met.csv").write_text("time,source,target\n0,a,b\n3600,b,c\n0,x,y\n")
+    text = " ".join(screen("analyze", "met.csv", "--round-length", "1h", "--without", "strays").stdout.split())
+    # After the first round, each one halves the error.
+    assert text.startswith("Without nodes x and y, met-3 needs 11 rounds")
+    assert "That is 11 hours, or 5.5 passes through the trace" in text

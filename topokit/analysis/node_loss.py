@@ -42,6 +42,8 @@ class NodeLoss:
         The pairs (sender, receiver) that the new weights use, and that no round had before.
     remaining_gap, remaining_weights
         The spectral gap per round of the remaining links alone, and the rule that gave them new weights.
+    is_repaired
+        Whether the weights are those of the trainer. Otherwise, the nodes were removed before weights were computed.
     """
 
     lost: tuple[Name, ...]
@@ -50,6 +52,7 @@ class NodeLoss:
     added_links: tuple[tuple[Name, Name], ...]
     remaining_gap: float | None = field(default=None, repr=False)
     remaining_weights: str | None = field(default=None, repr=False)
+    is_repaired: bool = field(default=True, repr=False)
 
     @classmethod
     def between(cls, before: Schedule, after: Schedule | None, lost: Sequence[int]) -> NodeLoss:
@@ -79,6 +82,8 @@ class NodeLoss:
 
     def headline(self) -> str:
         """Say whether the survivors are connected, and whether the rest of the report depends on added links."""
+        if not self.is_repaired:
+            return f"Without {self._who()},"
         if not self.added_links:
             return f"Without {self._verdict()}."
         gap = f", with a spectral gap of {self.remaining_gap:.4g}" if self.remaining_gap else ""
@@ -107,9 +112,11 @@ class NodeLoss:
         links = self._link_names()
         return (listed(links, MAX_LINKS) or "none") + (" (--json lists all)" if len(links) > MAX_LINKS else "")
 
+    def _who(self) -> str:
+        return f"{'nodes' if len(self.lost) > 1 else 'node'} {listed(self.lost, MAX_NODES)}"
+
     def _verdict(self) -> str:
-        who = f"{'nodes' if len(self.lost) > 1 else 'node'} {listed(self.lost, MAX_NODES)}"
-        return f"{who}, the remaining links {'still' if self.connected else 'do not'} connect the survivors"
+        return f"{self._who()}, the remaining links {'still' if self.connected else 'do not'} connect the survivors"
 
     def _link_names(self) -> list[str]:
         """Name each added link once, also if it is used in both directions."""

@@ -15,7 +15,7 @@ from topokit.convergence.averaging import AveragingProof, prove_exact_averaging,
 from topokit.convergence.expectation import Expectation, expectation_or_reason
 from topokit.convergence.failures import UnderFailures, gap_under_failures, under_failures
 from topokit.convergence.perron import perron_vector
-from topokit.convergence.proofs.numerical import Contraction, contraction_of
+from topokit.convergence.proofs.numerical import Contraction, contraction_of, product_norm
 from topokit.convergence.proofs.push_pull import PushPullProof, prove_push_pull
 from topokit.convergence.proofs.windows import Windows, exact_after, worst_window
 from topokit.convergence.push_sum import asymptotic_rate, dense_product, rounds_to_agree
@@ -289,7 +289,7 @@ class Rates(Structure):
         if is_normal(product := period_product(rounds)) or self.worst_case_rounds is None:
             return rate
         periods = ceil(self.worst_case_rounds / len(rounds))
-        norm = float(np.linalg.norm(np.linalg.matrix_power(product - 1 / self.nodes, periods), 2))
+        norm = product_norm(np.linalg.matrix_power(product - 1 / self.nodes, periods))
         return self._attempt("the contraction of several periods", rate_over, rounds, periods, norm)
 
     @property

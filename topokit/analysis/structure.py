@@ -113,22 +113,26 @@ class Structure:
             return None
 
     @property
+    def _repair(self) -> NodeLoss | None:
+        return self.without if self.without and self.without.is_repaired else None
+
+    @property
     @figure("lost nodes")
     def _lost_text(self) -> str | None:
         """Whether every surviving node still reaches every other over the links that the schedule had."""
-        return None if self.without is None else self.without.sentence()
+        return None if self._repair is None else self._repair.sentence()
 
     @property
     @figure("added links")
     def _added_text(self) -> str | None:
         """Links that the trainer's new weights use to bypass the lost nodes. All metrics assume that they exist."""
-        return None if self.without is None else self.without.links_text()
+        return None if self._repair is None else self._repair.links_text()
 
     @property
     @figure("remaining links")
     def _remaining_text(self) -> str | None:
         """The spectral gap of the survivors without any added link."""
-        return None if self.without is None else self.without.gap_text()
+        return None if self._repair is None else self._repair.gap_text()
 
     @property
     @figure("nodes")
@@ -161,7 +165,7 @@ class Structure:
         facts = {self.mixing.replace("-stochastic", " stochastic"): sums, "nonnegative": self.nonnegative}
         facts |= {"symmetric": self.symmetric, "connected": None if self.connected or self.without else False}
         words = (what if holds else f"not {what}" for what, holds in facts.items() if holds is not None)
-        repaired = " before the loss, then repaired" if self.without else ""
+        repaired = " before the loss, then repaired" if self._repair else ""
         rule = f"{self.weighting}{repaired}: " if self.weighting else ""
         return rule + ", ".join(words).replace("not nonnegative", "some negative")
 

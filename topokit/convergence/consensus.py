@@ -8,7 +8,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from itertools import count, cycle, islice
-from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -87,7 +86,16 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
         return _by_steps(rounds, limit)
     if not is_small(rounds):
         return _by_applying(rounds, limit)
-    return _by_squaring(rounds, np.eye(nodes), product_norm, limit)
+    return _by_squaring(rounds, np.eye(nodes), lambda error: _norm_exceeds(error, limit))
+
+
+def _norm_exceeds(error: FloatArray, limit: float) -> bool:
+    """Compare the spectral norm with a limit. It lies between two cheaper numbers, which usually decide."""
+    squares = np.einsum("ij,ij->i", error, error)
+    if squares.sum() <= limit**2:
+        return False
+    at_least = np.linalg.norm(error @ error[squares.argmax()]) / np.sqrt(squares.max())
+    return bool(at_least > limit or product_norm(error) > limit)
 
 
 def _is_nonnegative(rounds: Rounds) -> bool:
@@ -193,7 +201,7 @@ def simulated_rounds(
             squares, shares = modes
             return _by_modes(squares, lambda left: (shares * left).sum(), limit)
         if isinstance(kind.rounds, Trace) and is_small(kind.rounds) and _is_nonnegative(kind.rounds):
-            return _by_squaring(kind.rounds, X, np.linalg.norm, limit)
+            return _by_squaring(kind.rounds, X, lambda error: bool(np.linalg.norm(error) > limit))
     for t, distance in enumerate(islice(_errors(kind, X), max(MAX_SIMULATED, 2 * (kind.period or 0)) + 1)):
         if distance <= limit:
             return t
@@ -266,10 +274,10 @@ def first_true(holds: Callable[[int], bool], most: int) -> int | None:
     return bisect_left(range(high), True, lo=high // 2 + 1, key=holds)
 
 
-def _by_squaring(rounds: Rounds, start: FloatArray, size: Callable[[FloatArray], Any], limit: float) -> int | None:
-    """Count the rounds until the error of `start` has a `size` of at most `limit`. No round may increase it."""
+def _by_squaring(rounds: Rounds, start: FloatArray, is_large: Callable[[FloatArray], bool]) -> int | None:
+    """Count the rounds until the error of `start` is no longer large. No round may increase it."""
     product = period_product(rounds) - 1 / len(start)
-    found = skip_while(lambda state: size(state) > limit, rounds, product, start - start.mean(axis=0))
+    found = skip_while(is_large, rounds, product, start - start.mean(axis=0))
     return None if found is None else found[0] + 1
 
 

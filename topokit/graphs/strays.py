@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import networkx as nx
 
-from topokit.errors import InputError, count, listed
+from topokit.errors import GraphError, count, listed
 from topokit.graphs.links import Links
 
 STRAYS = "strays"  # the word for all of them in --without
@@ -62,12 +62,10 @@ def without_nodes(links: Links, gone: Collection[int]) -> Links:
     ([[], [(0, 1, None)]], [1, 2])
     """
     assert isinstance(links.graph, nx.Graph)
-    if not gone:
-        return links
     names = names_of(links)
     number = {node: k for k, node in enumerate(sorted(set(links.graph).difference(gone)))}
     if len(number) < 2:
-        raise InputError(f"--without leaves {count(len(number), 'node')} of {links.name}; at least 2 must remain")
+        raise GraphError(f"--without leaves {count(len(number), 'node')} of {links.name}; at least 2 must remain")
     graph = type(links.graph)()
     graph.add_nodes_from((k, {"label": names[node]}) for node, k in number.items())
     graph.add_edges_from((number[u], number[v], data) for u, v, data in links.graph.subgraph(number).edges(data=True))
@@ -75,4 +73,5 @@ def without_nodes(links: Links, gone: Collection[int]) -> Links:
     removed = [names[node] for node in sorted(gone)]
     note = f"removed {count(len(removed), 'node')} before computing the weights: {listed(removed, MAX_NAMED)}"
     provenance = {**links.provenance, "removed": [*links.provenance.get("removed", ()), *removed]}
-    return replace(links, graph=graph, rounds=rounds, notes=[*links.notes, note], provenance=provenance)
+    notes = [*links.notes, note] if gone else links.notes
+    return replace(links, graph=graph, rounds=rounds, form=links.form or "graph", notes=notes, provenance=provenance)

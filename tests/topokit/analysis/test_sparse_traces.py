@@ -1,5 +1,6 @@
 """Traces with few contacts per round, against separate matrices and against a loop in NumPy."""
 
+from dataclasses import replace
 from itertools import cycle
 
 import networkx as nx
@@ -79,3 +80,22 @@ def test_the_rounds_equal_those_of_a_loop_and_need_no_matrices():
     schedule = designed(30, rounds)
     assert topokit.worst_case_rounds(schedule) == needed > 2500
     assert sum(W is not None for W in schedule.rule.rounds._built) < 100
+
+
+@pytest.mark.integration
+def test_plots_cover_the_trace_in_hours():
+    rounds = contacts(30, 1200, 0.2)
+    schedule = designed(30, rounds)
+    schedule = replace(schedule, provenance={**schedule.provenance, "trace": {"round_seconds": 30}})
+    (axes,) = topokit.plot_consensus(schedule).axes
+    hours, distances = axes.lines[0].get_data()
+    shown = np.rint(120 * hours).astype(int)
+    simulated = topokit.simulate_consensus(schedule, shown[-1])
+    assert distances == pytest.approx(simulated[shown] / simulated[0])
+    assert shown[-1] > topokit.worst_case_rounds(schedule) > 1200
+
+    top, bottom, _ = topokit.plot_graph(schedule).axes
+    messages, edges, _ = top.patches[0].get_data()
+    links = sum(len({frozenset(pair) for pair in pairs if pair[0] != pair[1]}) for pairs in rounds)
+    assert messages @ np.diff(edges) * 120 == pytest.approx(2 * links)
+    assert (axes.get_xlabel(), bottom.get_xlabel(), bottom.get_xlim()) == ("time (hours)", "time (hours)", (0, 10))
