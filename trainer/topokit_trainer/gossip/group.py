@@ -32,6 +32,7 @@ from topokit_trainer.gossip.counting import FixedGroup
 from topokit_trainer.gossip.followed import FollowedState
 from topokit_trainer.gossip.memory import Memory
 from topokit_trainer.gossip.ranks import TIMEOUTS, require_links, require_whole, sum_over_shards
+from topokit_trainer.gossip.scaling import ScaledRounds
 from topokit_trainer.gossip.sites import SiteExchange
 from topokit_trainer.mixer.checks.equal_steps import EqualSteps
 from topokit_trainer.mixer.explosions import Update, explosion
@@ -52,6 +53,7 @@ class GossipGroup(FixedGroup):
         outer = self._settings.outer
         require_whole(world, tensors.parameters)
         common = {"broadcast": broadcast, "choice of the way to split the batch": self._settings.adapts}
+        common["scale_weights"] = self._settings.scale_weights
         initial_sync.verify_across_ranks(world, schedule, replica, self._settings.values() | common)
         uses_links = outer is None or not outer.all_reduces or schedule.trees is not None
         if uses_links:
@@ -65,6 +67,7 @@ class GossipGroup(FixedGroup):
         self._followed = FollowedState(self.exchange, schedule if uses_links else None, replica.untrained)
         self._is_shadowing = False
         self._engine = RoundEngine(schedule, self.exchange)
+        self._scaled = ScaledRounds(schedule, self._engine, self._settings)
         self._memory = Memory(schedule, self._engine, replica, consensus_step, in_sync=broadcast)
         self._guard = Guard(replica, partial(sum_over_shards, tensors.parameters, world.device))
         if outer is not None:
@@ -129,7 +132,7 @@ class GossipGroup(FixedGroup):
         return compressed.mix(stacks, self._rounds)
 
     def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
-        plan = self._engine.plans(self._rounds)
+        plan = self._scaled.plan(self._rounds, overlaps=keep)
         roundings = self._replica.roundings
         with self.coordinator.waiting(self._rounds + 1):
             if keep and self._saved_messages:
@@ -138,6 +141,8 @@ class GossipGroup(FixedGroup):
             else:
                 under_way = self._engine.start_rounded(plan, stacks, roundings, keep=keep, mark=True)
         self._finite.begin(under_way.fine, self._rounds + 1)
+        if self._finite.is_failing:
+            self._scaled.explain_divergence()
         return under_way
 
     def _finish_gossip(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
@@ -470,6 +475,7 @@ class GossipGroup(FixedGroup):
     def _continue_with(self, schedule: Schedule) -> None:
         super()._continue_with(schedule)
         self._engine.take_over(schedule, self.exchange, schedule.copies)
+        self._scaled = ScaledRounds(schedule, self._engine, self._settings)
         self._memory.change_schedule(schedule)
 
     def _load_tensors(self, state: dict[str, Any]) -> None:

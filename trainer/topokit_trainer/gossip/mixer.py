@@ -102,6 +102,9 @@ class GossipMixer(Mixer[FixedGroup]):
         How plain gossip shares the momentum of `optimizer`, which must then be ``torch.optim.SGD``. ``"mixed"``
         averages it with the parameters, which doubles the bytes; `start` sends that of the previous step.
         ``"quasi-global"`` computes it from the change of this rank's model, and keeps two more float32 copies.
+    scale_weights : bool
+        Whether `start` scales the mixing weights towards the identity if their smallest eigenvalue is below -0.75, or
+        below -0.6 with mixed momentum. Such weights can make overlapped steps diverge. `mix` never scales them.
     master_weights : iterable of Tensor, dict or callable, optional
         The optimizer's own copies of the parameters, if it keeps any, such as float32 master weights. The mixer
         averages these copies, and writes the result to the model too. Pass a list in the order of the parameters, a
@@ -172,6 +175,7 @@ class GossipMixer(Mixer[FixedGroup]):
         acid: bool = False,
         optimizer: Optimizer | Sequence[Optimizer] | None = None,
         momentum_mixing: str = "local",
+        scale_weights: bool = True,
         master_weights: MasterWeights | None = None,
         split_batch: bool = False,
     ) -> None:
@@ -184,6 +188,7 @@ class GossipMixer(Mixer[FixedGroup]):
             acid=acid,
             message_dtype=message_dtype,
             momentum_mixing=momentum_mixing,
+            scale_weights=scale_weights,
         )
         optimizers = optimizers_of(optimizer)
         tensors = ModelTensors(model)

@@ -49,6 +49,7 @@ class Settings:
     acid: bool = False
     message_dtype: str | None = None
     momentum_mixing: str = "local"
+    scale_weights: bool = True
     momentum_floor: float = field(default=0.0, compare=False)  # of short rounds; only a split batch's plan sets it
 
     def __post_init__(self) -> None:
@@ -66,6 +67,8 @@ class Settings:
             raise InputError(
                 f"momentum_mixing is {self.momentum_mixing!r}; it must be 'local', 'mixed' or 'quasi-global'"
             )
+        if self.scale_weights not in (True, False):  # the command line's "no" would count as true
+            raise InputError(f"scale_weights is {self.scale_weights!r}; it must be True or False")
         if self.outer is not None:
             self.outer.check_pace(self.every)
             self.outer.check_compressor(self.compressor)
@@ -90,6 +93,7 @@ class Settings:
         acid: bool = False,
         message_dtype: object = None,
         momentum_mixing: str = "local",
+        scale_weights: bool = True,
     ) -> Settings:
         """Return the settings for a user's arguments, or raise `InputError`."""
         adapts = bool(split_batch) and every is None and outer is None
@@ -104,7 +108,8 @@ class Settings:
         spelling = str(message_dtype).lower().removeprefix("torch.")
         dtype = OTHER_SPELLINGS.get(spelling, spelling)
         every = positive("every", every, "steps")
-        return cls(every, step, compressor, bool(split_batch), adapts, parsed, bool(acid), dtype, momentum_mixing)
+        of_gossip = (parsed, bool(acid), dtype, momentum_mixing, scale_weights)
+        return cls(every, step, compressor, bool(split_batch), adapts, *of_gossip)
 
     @property
     def needs_state(self) -> bool:

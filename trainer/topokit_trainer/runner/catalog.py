@@ -126,6 +126,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
             "outer_lr",
             "on_failure",
             "message_dtype",
+            "scale_weights",
         ),
         memory="none; one model with quasi-global momentum or during a round of awc, two with outer steps",
         sent=1,
@@ -138,6 +139,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         summary="D2: uses the previous step to correct the bias of non-i.i.d. data, with the traffic of dsgd",
         needs="one symmetric doubly stochastic matrix, the same in every round; (I + W)/2 is used if W has an "
         "eigenvalue of -1/3 or less",
+        options=("scale_weights",),
         kept=1,
         memory="one model more: the correction",
         sent=1,

@@ -179,6 +179,11 @@ class AlgorithmSettings:
         "'local' keeps each node's own momentum; 'mixed' averages it like the parameters; 'quasi-global' (dsgd only) "
         "builds it from the parameter change after mixing",
     )
+    scale_weights: Literal["auto", "no"] = option(
+        "auto",
+        "'auto' scales the mixing weights towards the identity if their smallest eigenvalue is too low for --order awc "
+        "or for the algorithm; 'no' uses them as they are",
+    )
     outer_step: str = option(
         "auto",
         "sets --outer-lr and --outer-momentum together, such as '0.7,0.9', for diloco and related algorithms; 'auto' "

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from torch import nn
 
+from topokit.convergence.stability import towards_identity
 from topokit.errors import InputError, TopokitError, located
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
@@ -23,6 +24,7 @@ from topokit_trainer.common.parameters.state_dicts import full_state_dict, write
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import seconds_when_done
+from topokit_trainer.runner.advice import notes_on_divergence, notes_on_rounds
 from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
 from topokit_trainer.runner.algorithms.algorithm import notes_on_baseline
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb
@@ -198,11 +200,7 @@ class Trainer:
         """Create the algorithm's state, load the checkpoint, and report all notes."""
         config, schedule = self.config, self.schedule
         self.algorithm.prepare(self.nodes, self.progress.step)
-        # Asynchronous algorithms need an all-gather to count rounds.
-        in_rounds = schedule.nodes > 1 and config.algorithm not in ASYNCHRONOUS
-        if in_rounds and self.algorithm.local_steps > config.steps and not self.algorithm.rounds(config.steps):
-            local_steps = self.algorithm.local_steps
-            notes.append(f"the nodes never average, because --local-steps {local_steps} is more than --steps")
+        notes += notes_on_rounds(schedule, config, self.algorithm)
         if schedule.trees is not None and not self.algorithm.uses_trees:
             notes.append(
                 f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"
@@ -353,9 +351,8 @@ class Trainer:
         self.nodes.losses, self.nodes.contraction = Losses(), None
         if self.world.rank == 0:
             self.report(telemetry.describe(row))
-            said = len(self.folder.rows) > 1 and self.folder.rows[-2]["loss"] is None
-            if not isfinite(row["loss"]) and not said:
-                self.report("note: the loss is not finite, the run has diverged; a lower --lr or --clip may help")
+            for note in notes_on_divergence(self.folder.rows, self.nodes, self.config, self.algorithm):
+                self.report(f"note: {note}")
             for observe in self.observers:
                 observe(dict(self.folder.rows[-1]))
 
@@ -414,7 +411,7 @@ class Trainer:
         """Return the predicted contraction of a round: in the worst case, and for errors in random directions."""
         if round_number is None or self.world.rank or self.algorithm.packs or self.nodes.roundings:
             return {"contraction_bound": None, "contraction_expected": None}
-        matrix = self.nodes.rounds.round(round_number)
+        matrix = towards_identity(self.nodes.rounds.round(round_number), self.nodes.scale)
         n = matrix.nodes
         squares = float((matrix.weight**2).sum()) - 2 * float(matrix.weight.sum()) / n + 1  # ||W - J||_F^2
         expected = sqrt(max(squares, 0.0) / (n - 1)) if n > 1 else 0.0

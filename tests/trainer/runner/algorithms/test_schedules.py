@@ -12,7 +12,6 @@ from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit_trainer import Trainer
 from topokit_trainer.runner.algorithms.ceca import sent_copy
-from topokit_trainer.runner.algorithms.exact_diffusion import least_eigenvalue
 from topokit_trainer.runner.algorithms.push_pull import PushPull
 from topokit_trainer.runner.algorithms.relay import rooted_tree
 
@@ -55,22 +54,13 @@ def test_the_matrix_tells_which_copy_is_sent():
 # Exact diffusion
 
 
-@pytest.mark.parametrize("name", ["ring", "path", "star", "hypercube"])
-def test_the_least_eigenvalue_is_bounded_from_below_and_closely(name):
-    W = design(name, 8).round(0)
-    assert -1e-10 < least_eigenvalue(W) - np.linalg.eigvalsh(W.to_dense())[0] < 1e-14
-
-
-@pytest.mark.parametrize("nodes", [4, 24, 250])
+@pytest.mark.parametrize("nodes", [4, 24])
 def test_even_rings_stand_at_the_limit_and_are_damped(nodes):
-    ring = design("ring", nodes).round(0)
-    assert least_eigenvalue(ring) <= -1 / 3 < least_eigenvalue(design("ring", nodes + 1).round(0))
-    if nodes == 4:
-        (note,) = trainer_for(design("ring", 4), algorithm="exact-diffusion").algorithm.notes()
-        assert note == (
-            "the smallest eigenvalue of ring-4 is -0.3333, but exact diffusion (D2) needs it above -1/3, so it "
-            "mixes with (I + W)/2"
-        )
+    (note,) = trainer_for(design("ring", nodes), algorithm="exact-diffusion").algorithm.notes()
+    assert note.startswith(f"ring-{nodes} has the smallest eigenvalue -0.3333, which can make exact diffusion (D2)")
+    assert "mixes with 0.5 I + 0.5 W" in note
+    assert trainer_for(design("ring", nodes + 1), algorithm="exact-diffusion").nodes.scale == 1
+    assert trainer_for(design("ring", nodes), algorithm="exact-diffusion", scale_weights="no").nodes.scale == 1
 
 
 # Push-pull

@@ -11,6 +11,7 @@ from typing import Self
 
 from torch import Tensor
 
+from topokit.convergence.stability import towards_identity
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
 from topokit_trainer.common.mixing.finite import FiniteOnly, mark_
@@ -92,17 +93,27 @@ class RoundEngine:
     bytes_per_node : float
         The mean number of bytes sent per node so far, including messages within a rank. Traffic that depends on the
         data is recorded in `counts` instead.
+    scale : float
+        The `plans` mix with I + scale (W - I).
     """
 
     def __init__(self, schedule: Schedule, exchange: Exchange) -> None:
         self.bytes_per_node, self.counts = 0.0, Counts()
+        self.scale = 1.0
         self.take_over(schedule, exchange, schedule.copies)
 
     def take_over(self, rounds: Schedule | Survivors, exchange: Exchange, copies: int = 1) -> None:
         """Continue with a new schedule and a new set of ranks."""
         self.rounds, self.living = rounds, rounds.nodes
         self.exchange, self.world = exchange, exchange.world
-        self.plans = RoundPlans(rounds.round, rounds.period, exchange.world, copies)
+        scale = self.scale  # the plans must not refer to the engine, or its buffers would be freed late
+        self.plans = RoundPlans(lambda t: towards_identity(rounds.round(t), scale), rounds.period, self.world, copies)
+
+    def scale_weights(self, scale: float) -> None:
+        """Mix with I + scale (W - I) from the next round on. Each node must have one copy of the model."""
+        if scale != self.scale:
+            self.scale = scale
+            self.take_over(self.rounds, self.exchange)
 
     def start(
         self, *parts: tuple[RoundPlan, Sequence[Tensor]], keep: bool = False, mark: bool = False

@@ -99,6 +99,11 @@ class FiniteOnly:
         self._needs_peers = False
         self._in_a_row = 0  # the number of consecutive rounds in which this rank's parameters were not finite
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether this rank's parameters were not finite in the last round whose check has ended."""
+        return self._in_a_row > 0
+
     def begin(self, fine: Tensor | None, round_number: int) -> None:
         """Start a round, counted from 1. `fine` is `Messages.fine`: whether this rank's parameters are finite."""
         assert fine is not None, "the rows were not marked"

@@ -57,7 +57,18 @@ def algorithm_for(schedule: Schedule) -> str:
 
 def with_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConfig:
     """Return the configuration with the algorithm ``auto`` replaced by the default for the schedule."""
-    return replace(config, algorithm=algorithm_for(schedule)) if config.algorithm == "auto" else config
+    if config.algorithm != "auto":
+        return config
+    algorithm = algorithm_for(schedule)
+    try:
+        return replace(config, algorithm=algorithm)
+    except InputError as error:
+        if algorithm != "push-sum":
+            raise
+        raise InputError(
+            f"{error}. The column-stochastic weights of {schedule.name} need push-sum; omit the option, or use "
+            "--weights neighbour-mean"
+        ) from None
 
 
 def make_algorithm(config: TrainConfig) -> Algorithm:

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import ClassVar
 
+from topokit.convergence.stability import Scaling
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.runner.catalog import ALGORITHMS, ANY_SCHEDULE
@@ -128,6 +129,17 @@ class Configured(Algorithm):
         """Build the algorithm from the configuration."""
         return cls(config)
 
+    def _scale_weights(self, nodes: Nodes, scaling: Scaling, method: str) -> None:
+        """Apply the scaling that `method` needs, unless the user has turned scaling off. Both cases get a note."""
+        if not scaling.fault:
+            return
+        name = nodes.schedule.name
+        if self.config.scale_weights == "no":
+            self._notes = [f"{name} {scaling.fault}, which can make {method} diverge with --scale-weights no"]
+            return
+        nodes.scale_weights(scaling.scale)
+        self._notes = [f"{scaling.sentence(name, method)}; --scale-weights no turns this off"]
+
 
 class LocalUpdates(Configured):
     """An algorithm whose nodes take local steps, and communicate after every `local_steps` steps."""
@@ -175,7 +187,10 @@ def require_mean_preserving(schedule: Schedule, algorithm: str) -> None:
     """Raise `InputError` unless the schedule has doubly stochastic rounds of all nodes, with one copy per node."""
     require_one_state(schedule, algorithm)
     if schedule.mixing != "doubly-stochastic":
-        raise InputError(f"{algorithm} needs doubly stochastic mixing, but {schedule.name} is {schedule.mixing}")
+        raise InputError(
+            f"{algorithm} needs doubly stochastic mixing, but {schedule.name} is {schedule.mixing}; use --algorithm "
+            "auto, or weights such as metropolis-hastings (balanced on a directed graph)"
+        )
 
 
 def require_one_matrix(schedule: Schedule, algorithm: str) -> None:

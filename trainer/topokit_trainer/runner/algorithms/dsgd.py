@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from typing import cast
 
+from topokit.convergence.stability import overlap_scaling
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.mixing.rounding import roundings_of
@@ -66,7 +67,10 @@ class Dsgd(Configured):
             require_momentum(optimizer, "mixed")
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Set how the messages are rounded."""
+        """Set how the messages are rounded, and scale weights that are unstable in overlapped steps."""
+        if self.order == "awc":
+            scaling = overlap_scaling(nodes.schedule.rule, mixed_momentum=self.mixed)
+            self._scale_weights(nodes, scaling, "overlapped steps")
         if self.config.message_dtype != "auto":
             places = [(slot.stack, slot.columns) for slot in nodes.stacks.slots]
             nodes.roundings = roundings_of(self.config.message_dtype, nodes.parameters, places)

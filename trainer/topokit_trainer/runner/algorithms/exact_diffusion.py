@@ -19,21 +19,20 @@ K. Yuan, B. Ying, X. Zhao, A. Sayed, Exact diffusion for distributed optimizatio
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from dataclasses import replace
 
-from scipy import sparse
-
+from topokit.convergence.stability import scaling_for
 from topokit.errors import InputError
-from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
-from topokit.spectral import is_symmetric, spectrum
-from topokit_trainer.common.mixing.rounds import RoundPlans
-from topokit_trainer.runner.algorithms.algorithm import Algorithm, require_one_matrix
+from topokit.spectral import is_symmetric
+from topokit_trainer.runner.algorithms.algorithm import Configured, require_one_matrix
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
 
+LIMIT = -1 / 3 + 1e-11  # even rings have exactly -1/3, which is not stable
 
-class ExactDiffusion(Algorithm):
+
+class ExactDiffusion(Configured):
     """Exact diffusion (D2) with one symmetric matrix.
 
     The stored state is the correction d_t = x_t - psi_{t-1}, with phi_t = psi_t + d_t and
@@ -55,17 +54,9 @@ class ExactDiffusion(Algorithm):
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize the correction term to zero, and decide whether the mixing matrix must be damped."""
         self.correction = nodes.keep_zeros("correction", wide=True)
-        W = nodes.schedule.round(0)
-        least = least_eigenvalue(W)
-        self.damped = least <= -1 / 3
-        self.plans = nodes.plans
-        if self.damped:
-            V = MixingMatrix.from_matrix(sparse.csr_array(sparse.eye_array(W.nodes) + W.to_csr()) / 2)
-            self.plans = RoundPlans(lambda t: V, 1, nodes.world)
-            self._notes = [
-                f"the smallest eigenvalue of {nodes.schedule.name} is {least:.4f}, but {self.name} needs it above "
-                "-1/3, so it mixes with (I + W)/2"
-            ]
+        scaling = scaling_for(nodes.schedule.rule, threshold=LIMIT, target=0)
+        # As in the paper, halve the weights whatever the eigenvalue is. That raises it to at least 0.
+        self._scale_weights(nodes, replace(scaling, scale=0.5), self.name)
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Take a local step, add the correction, and mix."""
@@ -74,18 +65,8 @@ class ExactDiffusion(Algorithm):
         for x, d in zip(parameters, self.correction, strict=True):
             x.add_(d)
 
-        # The contraction of (I + W)/2 is not measured, since the prediction is for W.
-        with nullcontext() if self.damped else nodes.measured():
-            changes = nodes.changes(self.plans(step), parameters)
+        with nodes.measured():
+            changes = nodes.changes(nodes.plans(step), parameters)
             for x, d, change in zip(parameters, self.correction, changes, strict=True):
                 x.add_(change)
                 d.add_(change)
-
-
-def least_eigenvalue(matrix: MixingMatrix) -> float:
-    """Return a lower bound on the smallest eigenvalue of a symmetric mixing matrix W.
-
-    The bound comes from the norm of 2 W - I, which is 1 - 2 l if the smallest eigenvalue l is negative.
-    """
-    doubled = 2 * matrix.to_csr() - sparse.eye_array(matrix.nodes)
-    return float(1 - spectrum(sparse.csr_array(doubled)).bounds.upper) / 2

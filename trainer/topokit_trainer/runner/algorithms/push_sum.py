@@ -36,8 +36,9 @@ from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.record.evaluation import Averages
 
 # The number of rounds whose push-sum weights are checked before training; on graphs that mix, the weights converge
-# sooner.
+# sooner. A longer period, as of a trace, is checked as far as the run uses it.
 AHEAD = 300
+OTHER_WEIGHTS = "--weights neighbour-mean, which needs no push-sum, but does not preserve the mean of the models"
 
 
 class PushSum(LocalUpdates):
@@ -55,18 +56,19 @@ class PushSum(LocalUpdates):
         if schedule.mixing not in ("column-stochastic", "doubly-stochastic"):
             raise InputError(
                 f"{self.name} needs rounds whose columns sum to one (column-stochastic or doubly stochastic), but "
-                f"{schedule.name} is {schedule.mixing}"
+                f"{schedule.name} is {schedule.mixing}; use --algorithm auto, or --weights push-sum"
             )
         w = lowest = np.ones(schedule.nodes)
-        for t in range(AHEAD if schedule.mixing == "column-stochastic" else 0):
+        ahead = max(AHEAD, min(schedule.period or 0, self.rounds(self.config.steps)))
+        for t in range(ahead if schedule.mixing == "column-stochastic" else 0):
             w = _pushed(schedule.round(t), w, t)
             lowest = np.minimum(lowest, w)
         node = int(lowest.argmin())
         if lowest[node] < 0.1:
             self._notes = [
                 f"the weight of node {node} falls to {lowest[node]:.2g}, which makes its steps up to "
-                f"{np.rint(1 / lowest[node]):g} times as long; if training diverges, lower --lr or use doubly "
-                "stochastic weights"
+                f"{np.rint(1 / lowest[node]):g} times as long; if training diverges, lower --lr, or use "
+                f"{OTHER_WEIGHTS}"
             ]
 
     def prepare(self, nodes: Nodes, step: int) -> None:
@@ -124,6 +126,6 @@ def _pushed(matrix: MixingMatrix, weights: FloatArray, round_number: int) -> Flo
     if bad := np.flatnonzero(~(after > 0)).tolist():
         raise InputError(
             f"push-sum: the weight of node {bad[0]} is {after[bad[0]]:.3g} after round {round_number}, but models are "
-            "divided by this weight; give every node a positive self weight"
+            f"divided by this weight; give every node a positive self weight, or use {OTHER_WEIGHTS}"
         )
     return after

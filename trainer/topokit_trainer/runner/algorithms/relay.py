@@ -44,15 +44,21 @@ from topokit_trainer.runner.algorithms.algorithm import LocalUpdates, require_on
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
 
+USE_A_TREE = "use the topology tree, path or star"
+
 
 def rooted_tree(matrix: MixingMatrix, name: str) -> tuple[IntArray, IntArray]:
     """Return each node's parent and subtree size, for the matrix's graph as a tree rooted at node 0."""
     n, adjacency = matrix.nodes, abs(matrix.to_csr()).sign()
     if not is_symmetric(adjacency) or not is_symmetric(matrix, tolerance=1e-9):
-        raise InputError(f"RelaySGD needs symmetric weights, because messages go both ways; {name} is not symmetric")
+        raise InputError(
+            f"RelaySGD needs symmetric weights, because messages go both ways; {name} is not symmetric; {USE_A_TREE}"
+        )
     edges = sparse.triu(adjacency, 1).count_nonzero()
     if edges != n - 1:
-        raise InputError(f"RelaySGD needs a tree: {name} has {edges} edges, a tree on {n} nodes has {n - 1}")
+        raise InputError(
+            f"RelaySGD needs a tree: {name} has {edges} edges, a tree on {n} nodes has {n - 1}; {USE_A_TREE}"
+        )
     adjacency.eliminate_zeros()
     order, parent = csgraph.breadth_first_order(adjacency, 0, directed=False)
     if order.size != n:

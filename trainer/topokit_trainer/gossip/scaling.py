@@ -1,0 +1,44 @@
+"""Scale the weights of a mixer's overlapped rounds; `topokit.convergence.stability` explains why."""
+
+from __future__ import annotations
+
+from topokit.convergence.stability import cause_of_divergence, overlap_scaling
+from topokit.schedule import Schedule
+from topokit_trainer.common.averaging.engine import RoundEngine
+from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.mixing.rounds import RoundPlan
+from topokit_trainer.mixer.settings import Settings
+
+
+class ScaledRounds:
+    """Plans the rounds of plain gossip. Their scale follows from the schedule and the settings, and is not saved."""
+
+    def __init__(self, schedule: Schedule, engine: RoundEngine, settings: Settings) -> None:
+        self._schedule = schedule
+        self._engine = engine
+        self._settings = settings
+        self._scale = None if settings.scale_weights else 1.0  # blocking loops never compute it
+        self._has_explained = False
+
+    def plan(self, round_number: int, *, overlaps: bool) -> RoundPlan:
+        """Return this rank's plan for a round."""
+        self._engine.scale_weights(self._overlapped_scale() if overlaps else 1.0)
+        return self._engine.plans(round_number)
+
+    def _overlapped_scale(self) -> float:
+        if self._scale is None:
+            scaling = overlap_scaling(self._schedule.rule, mixed_momentum=self._settings.momentum_mixing == "mixed")
+            self._scale = scaling.scale
+            world = self._engine.world
+            if scaling.fault and world.global_rank(world.rank) == 0:
+                sentence = scaling.sentence(self._schedule.name, "overlapped steps")
+                logger.info(f"{sentence}; scale_weights=False turns this off")
+        return self._scale
+
+    def explain_divergence(self) -> None:
+        """Warn, once, if the weights are a likely reason why the parameters are not finite."""
+        if self._has_explained or self._engine.scale != 1:
+            return
+        self._has_explained = True
+        if cause := cause_of_divergence(self._schedule.rule, self._schedule.name):
+            warn(f"if the run has diverged, {cause}")

@@ -1,0 +1,62 @@
+"""What a run says about its schedule: that it uses only a part of it, or that the weights have made it diverge."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from topokit.convergence.stability import cause_of_divergence
+from topokit.schedule import Schedule
+from topokit_trainer.runner.algorithms.algorithm import Algorithm
+from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.nodes import Nodes
+from topokit_trainer.runner.record.telemetry import Metrics
+
+GROWTH = 2  # a loss of this many times the initial one counts as diverging
+
+
+def notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:
+    """Return a note if the run ends before its first round, or before the end of the schedule's period."""
+    if schedule.nodes == 1 or config.algorithm in ASYNCHRONOUS:  # those need an all-gather to count their rounds
+        return []
+    rounds = algorithm.rounds(config.steps)
+    if algorithm.local_steps > config.steps and not rounds:
+        return [f"the nodes never average, because --local-steps {algorithm.local_steps} is more than --steps"]
+    if schedule.period is None or not 0 < rounds < schedule.period or not _gossips(config):
+        return []
+    return [
+        f"this run uses only the first {rounds} of the {schedule.period} rounds of {schedule.name}; "
+        f"--steps {schedule.period * algorithm.local_steps} uses all of them"
+    ]
+
+
+def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> list[str]:
+    """Return notes if the last of the evaluations `rows` is the first to show that the run diverges."""
+    *earlier, last = rows
+    notes = []
+    if last["loss"] is None and not (earlier and earlier[-1]["loss"] is None):
+        notes.append("the loss is not finite, the run has diverged; a lower --lr or --clip may help")
+    initial = rows[0]["loss"]
+    if initial is None or not _has_grown(last, initial) or any(_has_grown(row, initial) for row in earlier):
+        return notes
+    if cause := _likely_cause(nodes, config, algorithm):
+        notes.append(cause if notes else f"the loss has more than doubled since the start; {cause}")
+    return notes
+
+
+def _has_grown(row: Metrics, initial: float) -> bool:
+    return row["loss"] is None or bool(max(row["loss"], row["train_loss"] or 0) > GROWTH * abs(initial))
+
+
+def _likely_cause(nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> str:
+    schedule = nodes.schedule
+    if schedule.mixing == "column-stochastic":  # push-sum has noted small weights, but that has scrolled away
+        return "; ".join(algorithm.notes())
+    has_plain_rounds = schedule.copies == 1 and schedule.kind not in ("teleport", "pairwise")
+    uses_weights = _gossips(config) and config.algorithm != "relay-sgd" and nodes.scale == 1
+    return cause_of_divergence(schedule.rule, schedule.name) if has_plain_rounds and uses_weights else ""
+
+
+def _gossips(config: TrainConfig) -> bool:
+    """Return whether each exchange is one round of the schedule. A user's algorithm may do anything."""
+    return config.algorithm in ALGORITHMS and ALGORITHMS[config.algorithm].averaging == "round"
