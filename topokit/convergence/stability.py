@@ -28,7 +28,8 @@ from topokit.spectral import DENSE_LIMIT, Interval, is_symmetric
 from topokit.spectral.groups import group_shape, group_symbol
 from topokit.spectral.lanczos import Goal, lanczos
 
-# Overlapped steps scale weights whose smallest eigenvalue is below a threshold. docs/weights.md has the measurements.
+# Overlapped steps scale weights whose smallest eigenvalue is below a threshold. Below these values, small
+# classifiers train clearly worse. Metropolis-Hastings weights stay above them up to the degrees 7 and 4.
 THRESHOLD = -0.75
 MIXED_THRESHOLD = -0.6  # with mixed momentum
 TARGET = -1 / 3  # the smallest eigenvalue after scaling
