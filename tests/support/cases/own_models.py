@@ -54,6 +54,11 @@ def changed(change):
     return create
 
 
+def scripted():
+    with warnings.catch_warnings(action="ignore"):  # TorchScript is deprecated
+        return torch.jit.script(Net())
+
+
 def behind_lambda(model):
     model.features = lambda x: model.first(x) * 2
 
@@ -152,6 +157,7 @@ MODELS = {
     "frozen": Case(changed(lambda m: m.first.requires_grad_(False))),
     "BatchNorm": Case(changed(with_statistics)),
     "complex": Case(changed(with_complex)),
+    "TorchScript": Case(scripted),
     "kept output": Case(calling(keeps_output)),
     "max norm": Case(calling(max_norm)),
     "in place": Case(calling(lambda self, x: self.logits(x.mul_(2)))),
@@ -202,6 +208,16 @@ LOSSES = {
     ),
     "one-hot": Case(data=TensorDataset(X, functional.one_hot(Y).float())),
     "column of classes": Case(data=TensorDataset(X, Y[:, None]), plain=lambda m, b: cross_entropy(m(b[0]), b[1][:, 0])),
+    "flattened sequences": Case(
+        calling(lambda self, x: self.logits(x).view(-1, 3), 6),
+        TensorDataset(X, torch.stack([Y, 2 - Y], 1)),
+        lambda m, b: cross_entropy(m(b[0]), b[1].view(-1)),
+    ),
+    "masks": Case(
+        partial(nn.Conv1d, 1, 2, 1),
+        TensorDataset(X[:, None], X[:, None] > 0),
+        lambda m, b: cross_entropy(m(b[0]), b[1][:, 0].long()),
+    ),
     "log_softmax": Case(
         calling(lambda self, x: self.logits(x).log_softmax(1)), plain=lambda m, b: functional.nll_loss(m(b[0]), b[1])
     ),

@@ -11,10 +11,13 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.random.mtrand import get_bit_generator, set_bit_generator
 
 from topokit.own_code import import_object
 
 CPU = torch.device("cpu")
+# Swapping NumPy's global generator for a spare one is much faster than copying its state, or creating a generator.
+_SPARE_GENERATORS: list[np.random.MT19937] = []
 
 
 def keyed_generator(seed: int, purpose: str, *key: int) -> np.random.Generator:
@@ -32,18 +35,21 @@ def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
     """Seed the global generators of `random`, NumPy and PyTorch (CPU and `device`), and restore them afterwards."""
     cuda = device.type == "cuda"
     python_state = random.getstate()
-    numpy_state = np.random.get_state(legacy=False)  # noqa: NPY002 (users' code draws from the global generator)
+    numpy_generator = get_bit_generator()
+    spare = _SPARE_GENERATORS.pop() if _SPARE_GENERATORS else np.random.MT19937()
     try:
         with torch.random.fork_rng(devices=[device] if cuda else []):
             # `torch.manual_seed` is slow: it formats a traceback for each kind of accelerator that is not initialized.
             (torch.manual_seed if cuda else torch.default_generator.manual_seed)(seed)
             # All three are Mersenne Twisters, which equal seeds could correlate.
             random.seed(seed + 1)
+            set_bit_generator(spare)
             np.random.seed((seed + 2) % 2**32)  # noqa: NPY002
             yield
     finally:
         random.setstate(python_state)
-        np.random.set_state(numpy_state)  # noqa: NPY002
+        set_bit_generator(numpy_generator)
+        _SPARE_GENERATORS.append(spare)
 
 
 def generator_states(device: torch.device = CPU) -> list[object]:

@@ -244,7 +244,7 @@ def test_what_evaluate_must_not_return(evaluate, message):
     ("data", "model", "message"),
     [
         (tokens(), lambda: nn.LSTM(5, 3), "the model cannot process a batch of shape"),
-        (named(), nn.ParameterList, "the model has no parameters to train"),
+        (named(), lambda: nn.DataParallel(small_gpt()), "the model cannot process a batch with input_ids, labels: "),
         (blobs(), lambda: nn.GRU(5, 3), "the model returns tuple; it should return logits, a pair"),
     ],
 )

@@ -77,6 +77,7 @@ def test_one_node_trains_as_a_plain_loop(name):
     check(CASES[name], trainer_of(CASES[name]))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", [name for name in CASES if name != "BatchNorm"])
 def test_a_complete_graph_trains_as_a_plain_loop_on_the_whole_batch(name):
     check(CASES[name], trainer_of(CASES[name], 3, batch_size=2, eval_every=2))  # with vmap wherever it is allowed
@@ -99,6 +100,7 @@ def test_autocast_trains_as_a_plain_loop_with_autocast():
     check(Case(plain=plain), trainer_of(Case(), autocast=True))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("model", ["mlp", "cnn"])
 def test_autocast_under_vmap_only_rounds(model):
     config = partial(settings, steps=2, dtype="float32", gradients="vmap", model=model, lr=0.01, average_only=True)

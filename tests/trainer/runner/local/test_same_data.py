@@ -15,6 +15,7 @@ from topokit.designer import design
 from topokit.errors import InputError
 from topokit.names import as_schedule
 from topokit_trainer import Data, Trainer
+from topokit_trainer.common.seeding import seeded
 from topokit_trainer.runner.local.data import labels_of
 from topokit_trainer.runner.local.fingerprint import UNKNOWN_SPLIT, fingerprint, require_same_data
 from topokit_trainer.runner.local.samples import Prefetcher, Request, Samples
@@ -45,6 +46,19 @@ def at_import():
 def trainer_of(data, model=Net, schedule=None, report=None, **changes):
     config = settings(**{"steps": 2, "checkpoint_every": 2, "batch_size": 2} | changes)
     return Trainer(schedule or design("ring", 4), config, data=data, model=model, report=report)
+
+
+def test_seeding_can_be_nested_and_leaves_the_generators_alone():
+    def draw():
+        return Noisy(X, Y)[0][0].tolist()
+
+    with seeded(1):
+        expected = [draw(), draw()]
+    with seeded(1):
+        first = draw()
+        with seeded(2):
+            assert draw() not in expected
+        assert [first, draw()] == expected
 
 
 @pytest.mark.parametrize("function", ["inside", "at_import"])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+from collections import UserDict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -37,7 +39,10 @@ def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
     if isinstance(value, Arguments):
         return Arguments(map_leaves(function, value.values))
     if isinstance(value, Mapping):
-        return {key: map_leaves(function, entry) for key, entry in value.items()}
+        mapped = copy.copy(value) if isinstance(value, dict | UserDict) else {}  # a subclass may have attributes
+        for key, entry in value.items():
+            mapped[key] = map_leaves(function, entry)
+        return mapped
     if isinstance(value, list | tuple) and not hasattr(value, "to"):  # a PackedSequence moves itself
         return getattr(value, "_make", type(value))([map_leaves(function, entry) for entry in value])
     return function(value)

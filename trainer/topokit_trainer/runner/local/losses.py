@@ -31,19 +31,13 @@ class Loss:
     name: str
     of_logits: LossFunction | None = None  # None selects the model's own loss
     threshold: float | None = None  # in binary classification, larger outputs predict the class 1
-    classes: tuple[int, ...] | None = None  # the axes of length 1 to drop from targets that are class numbers
+    prepared: Callable[[Any], Any] = lambda targets: targets  # gives class numbers the shape and dtype of the loss
 
     def __call__(self, outputs: Any, targets: Any) -> Tensor:
         """Return the loss of a batch."""
         if self.of_logits is None:
             return outputs if isinstance(outputs, Tensor) and not outputs.ndim else cross_entropy(outputs, targets)
         return self.of_logits(logits_of(outputs), self.prepared(targets))
-
-    def prepared(self, targets: Any) -> Any:
-        """Return class numbers as PyTorch's losses need them, and other targets unchanged."""
-        if self.classes is None:
-            return targets
-        return (targets.squeeze(self.classes) if self.classes else targets).long()
 
     def accuracy(self, logits: Any, targets: Any) -> float:
         """Return the share of right predictions, or NaN if the targets are not classes."""
@@ -144,8 +138,11 @@ def _with_classes(logits: Tensor, targets: Tensor, samples: Samples, is_paired: 
             f"no built-in loss fits: {_shapes(logits, targets)}, and are not class numbers; give the model one output "
             "for each target, or pass --loss module:function"
         )
-    is_column = targets.ndim == logits.ndim > 1 and targets.shape[1] == 1
-    return Loss("cross-entropy", cross_entropy, classes=(1,) if is_column else ())
+    if logits.ndim == 2:  # the targets may be a column, or the model may have flattened its sequences
+        return Loss("cross-entropy", cross_entropy, prepared=lambda targets: targets.flatten().long())
+    if logits.ndim == targets.ndim:  # masks with one channel
+        return Loss("cross-entropy", cross_entropy, prepared=lambda targets: targets.squeeze(1).long())
+    return Loss("cross-entropy", cross_entropy, prepared=lambda targets: targets.long())
 
 
 def _shapes(logits: Tensor, targets: Tensor) -> str:
@@ -231,7 +228,7 @@ def find_reading(outputs: Any, targets: Tensor, loss: Loss) -> Reading | None:
     if slopes is None:
         return None
     last, second = _fits(logits, classes)
-    for reading, fits in ((_last, last), (_second, second), (_next, last)):
+    for reading, fits in ((_last, last), (_second, second), (_next, last and classes.ndim > 1)):
         if fits:
             every, right = reading(slopes, classes.long())
             of_right = every.gather(1, right.unsqueeze(1))

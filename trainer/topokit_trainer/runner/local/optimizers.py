@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -198,7 +199,7 @@ def _require_in_place(stacks: NodeStacks, name: str) -> None:
     """Reject an optimizer whose steps detach the parameters from the stacks."""
     for parameter, rows in stacks.views(stacks.stacks).items():
         for row, module in zip(rows, stacks.modules, strict=True):
-            if module.get_parameter(parameter).data_ptr() != row.data_ptr():
+            if attrgetter(parameter)(module).data_ptr() != row.data_ptr():
                 raise InputError(
                     f"{name} replaces the parameters' storage (p.data = ...); use an optimizer that changes them in "
                     "place"

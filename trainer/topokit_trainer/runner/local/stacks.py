@@ -156,7 +156,7 @@ class NodeStacks:
     def _add_buffers(self, names: Sequence[str]) -> None:
         model = self.template
         own = _untrained_tensors(model)
-        kinds = kinds_of(model, {model.get_parameter(slot.name) for slot in self.slots})
+        kinds = kinds_of(model, {attrgetter(slot.name)(model) for slot in self.slots})
         saved = _saved_untrained_tensors(model)
         self.buffers = {name: torch.stack([own[name].detach()] * self.rows) for name in names}
         self.kinds = {name: kinds[own[name]] for name in names}
@@ -193,7 +193,7 @@ class NodeStacks:
         roles = Roles(self.template)
         entries = []
         for slot in self.slots:
-            parameter = self.template.get_parameter(slot.name)
+            parameter = attrgetter(slot.name)(self.template)  # scripted modules lack `get_parameter`
             entries.append(roles.entry(parameter, slot.stack, slot.columns, torch.empty(slot.shape, device="meta")))
         return Layout(entries)
 

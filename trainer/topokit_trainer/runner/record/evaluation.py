@@ -197,7 +197,7 @@ class Evaluator:
         samples = Samples.of(self.dataset)
         first = Request(range(min(8, samples.batch_size or self.chunk, len(samples))))
         inputs, targets = placed(samples.read(first), self.world.device, self.dtype)
-        if not isinstance(targets, Tensor) or self.loss.prepared(targets).ndim < 2:
+        if not isinstance(targets, Tensor) or self.loss.prepared(targets).shape == targets.shape[:1]:
             return None
         self.average.eval()
         with torch.enable_grad():
