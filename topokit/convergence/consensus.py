@@ -305,6 +305,8 @@ def skip_while(
     high = len(rounds)
     while high - low > 1:
         middle = (low + high) // 2
+        if periods == 0:  # a long trace may need only its first rounds
+            middle = min(middle, 4 * low + 1)
         if holds(later := mixed(rounds, state, low, middle)):
             state = later
             low = middle

@@ -63,7 +63,8 @@ def mixed(rounds: Rounds, state: FloatArray, start: int = 0, stop: int | None = 
     """Multiply `state` from the left by the mixing matrix of each round in ``rounds[start:stop]`` in turn."""
     with np.errstate(over="ignore", invalid="ignore"):  # callers check the size of the result
         if isinstance(rounds, Trace):
-            return rounds.operator(start, stop) @ state
+            is_kept = (start, stop) == (0, None) and is_small(rounds)
+            return (rounds.product if is_kept else rounds.operator(start, stop)) @ state
         for W in rounds[start:stop]:
             state = W.operator @ state
     return state
