@@ -36,7 +36,7 @@ def mixing(matrix: Tensor) -> Prepared:
     x = matrix.view(1, -1)
     plan = plan_round(design("complete", 2).round(0), 0, 2)
     received = x.flip(1)
-    return lambda: plan.mix_(x, received), gpu_kernel(x.device) is not None
+    return lambda: plan.mix_(x, received), gpu_kernel(x.device, x.dtype) is not None
 
 
 def in_8_bits(matrix: Tensor) -> Prepared:

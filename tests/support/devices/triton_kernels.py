@@ -6,12 +6,16 @@ with larger models, the CPU's kernel stands in above `MOST_INTERPRETED` values.
 
 import os
 import re
+import subprocess
 from collections import defaultdict
 from functools import cache, partial
 from importlib import import_module
 from importlib.metadata import version
 from importlib.util import find_spec
+from pathlib import Path
+from tempfile import NamedTemporaryFile
 from threading import Lock
+from traceback import walk_tb
 from types import SimpleNamespace
 from unittest import mock
 
@@ -28,9 +32,9 @@ from support.devices import build
 from support.devices.runtime import extent, host_view, library, use
 
 HAS_TRITON = find_spec("triton") is not None
-IS_OLD = HAS_TRITON and Version(version("triton")) < Version("3.9")
+IS_OLD = HAS_TRITON and Version(version("triton")) < Version("3.7")
 MOST_INTERPRETED = 1 << 13
-ARCHITECTURES = (80, 90)
+ARCHITECTURES = (80, 90) if IS_OLD else (75, 80, 90)  # Triton 3.2 has no bfloat16 for sm_75
 # PTX instructions that round differently from PyTorch's separate operations on a CPU.
 INEXACT = re.compile(r"\b(?:fma\.\w+\.f\d+|div\.full|\w+\.approx|\w+(?:\.\w+)?\.ftz)\b")
 # Older versions of Triton, such as PyTorch 2.6's 3.2, flush subnormal numbers in these two. Only encoders use them, so
@@ -110,6 +114,7 @@ def interpret() -> None:
     if IS_OLD:
         interpreter._patch_lang_tensor = partial(_patch_index, interpreter._patch_lang_tensor)
     JITFunction.run = run
+    fused._give_up = partial(_unless_raised_in, run, fused._give_up)
     JITFunction.__call__ = lambda kernel, *arguments, **options: interpreted(kernel.fn).rewrite()(*arguments, **options)
     interpreter._patch_lang(import_module("triton.language.standard").zeros.fn)  # once, instead of in each inner call
     interpreter.GridExecutor._init_args_hst = lambda _, arguments, options: (arguments, options)
@@ -120,20 +125,27 @@ def interpret() -> None:
     mixing.mix_columns = partial(_mix_columns, mixing.mix_columns)
 
 
+def _unless_raised_in(function, give_up, module, device, dtype, error) -> None:
+    """Let the faults that the emulated device finds in a kernel fail the test. The fallback would hide them."""
+    if any(frame.f_code is function.__code__ for frame, _ in walk_tb(error.__traceback__)):
+        raise error
+    give_up(module, device, dtype, error)
+
+
 def _patch_index(patch, tensor, *rest) -> None:
     patch(tensor, *rest)
     tensor.__index__ = lambda self: self.handle.data.item()  # Triton 3.2 calls int() on an array, which NumPy refuses
 
 
-def _mix_columns(interpreted, x: Tensor, received: Tensor, out: Tensor, edges) -> None:
+def _mix_columns(interpreted, x: Tensor, received: Tensor, out: Tensor, edges) -> bool:
     if x.numel() <= MOST_INTERPRETED:
-        interpreted(x, received, out, edges)
-        return
+        return interpreted(x, received, out, edges)
     assert {tensor.device for tensor in (x, received, *edges)} == {out.device}
     use("_change_of_rows", [x, received, *edges], [out])
     operator = MixingOperator(len(x), *(host_view(part).numpy() for part in edges))
     host_view(out).copy_(operator.correction(host_view(x), host_view(received)))
     library().count_launch(b"_change_of_rows", x.nbytes + len(edges[1]) * x[0].nbytes + out.nbytes)
+    return True
 
 
 def _convert_bfloat16(values, source, target, rounding):
@@ -153,8 +165,26 @@ def _reduce_without_warnings(min_max):
     return reduce
 
 
-def compiled(module: str, trial) -> dict[tuple[str, int], list[str]]:
-    """Compile what ``trial(kernels, cpu)`` launches, and return the PTX by kernel and architecture. Nothing is run.
+def _raise(module, device, dtype, error):
+    raise error
+
+
+def resources_of(binary) -> dict[str, int]:
+    """Return a compiled kernel's registers and bytes of stack (spills) per thread, and its barriers."""
+    tool = Path(find_spec("triton").origin).parent / "backends" / "nvidia" / "bin" / "cuobjdump"
+    with NamedTemporaryFile(buffering=0) as file:
+        file.write(binary.asm["cubin"])
+        usage = subprocess.check_output([tool, "--dump-resource-usage", file.name], text=True)
+    found = re.search(r"REG:(\d+) STACK:(\d+)", usage)
+    return {"registers": int(found[1]), "stack": int(found[2]), "barriers": binary.asm["ptx"].count("bar.sync")}
+
+
+def most(resource: str, codes) -> int:
+    return max(variant[resource] for variants in codes.values() for variant in variants)
+
+
+def compiled(module: str, trial) -> dict[tuple[str, int], list[dict[str, int]]]:
+    """Compile what ``trial(kernels, cpu)`` launches, and return the resources by kernel and GPU. Nothing is run.
 
     Call this in a process of its own, without the emulated device. It fails if a kernel would not round as a CPU does.
     """
@@ -174,11 +204,11 @@ def compiled(module: str, trial) -> dict[tuple[str, int], list[str]]:
                 get_current_target=partial(GPUTarget, "cuda", architecture, 32),
             )
             driver.set_active(gpu)
-            code = compile_and_run(kernel, *arguments, warmup=True, **options).asm["ptx"]
-            inexact = set(INEXACT.findall(code)) - allowed
+            binary = compile_and_run(kernel, *arguments, warmup=True, **options)
+            inexact = set(INEXACT.findall(binary.asm["ptx"])) - allowed
             assert not inexact, f"{kernel.__name__} uses {sorted(inexact)}"
-            codes[kernel.__name__, architecture].append(code)
+            codes[kernel.__name__, architecture].append(resources_of(binary))
 
-    with mock.patch.object(JITFunction, "run", compile_only):
+    with mock.patch.object(JITFunction, "run", compile_only), mock.patch.object(fused, "_give_up", _raise):
         trial(import_module(module), torch.device("cpu"))
     return dict(codes)

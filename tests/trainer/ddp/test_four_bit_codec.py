@@ -1,5 +1,6 @@
 """The hook's 4-bit codec in PyTorch's operations, numba and Triton."""
 
+from functools import partial
 from unittest import mock
 
 import numpy as np
@@ -10,7 +11,7 @@ from topokit_trainer.common.compression import four_bits
 from topokit_trainer.common.compression.four_bits import cpu_kernels, layout, operations
 from topokit_trainer.common.compression.four_bits.layout import Batch, Run, message_bytes, tiles_of
 
-from support.devices.triton_kernels import compiled, needs_triton
+from support.devices.triton_kernels import ARCHITECTURES, compiled, most, needs_triton
 from support.oracles.four_bits import rounded
 from support.processes.ranks import run_ranks
 
@@ -137,6 +138,9 @@ def test_a_wrong_kernel_is_replaced_with_a_warning():
 @pytest.mark.parametrize(
     "dtype", [*DTYPES[:2], *(pytest.param(d, marks=pytest.mark.slow) for d in DTYPES[2:])], ids=str
 )
-def test_the_kernels_compile_for_sm_80_and_sm_90(dtype):
-    (codes,) = run_ranks(compiled, 1, f"{four_bits.__name__}.gpu_kernels", four_bits.TRIALS[dtype], timeout=110)
-    assert set(codes) == {(kernel, gpu) for kernel in ("_encode_tiles", "_decode_tiles") for gpu in (80, 90)}
+def test_the_kernels_compile_with_few_registers(dtype):
+    trial = partial(four_bits._trial, dtype=dtype)
+    (codes,) = run_ranks(compiled, 1, f"{four_bits.__name__}.gpu_kernels", trial)
+    assert set(codes) == {(kernel, gpu) for kernel in ("_encode_tiles", "_decode_tiles") for gpu in ARCHITECTURES}
+    assert most("registers", codes) <= 128
+    assert most("stack", codes) == 0

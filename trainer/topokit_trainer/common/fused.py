@@ -1,7 +1,8 @@
 """Load and launch Triton kernels, which do the work of many of PyTorch's operations in one pass over a GPU's memory.
 
 Triton comes with PyTorch's CUDA builds, but needs a C compiler and a recent GPU. Kernels are therefore checked at their
-first use. They must give the same bits as PyTorch's operations, because some ranks may have them and others not.
+first use with each dtype. They must give the same bits as PyTorch's operations, because some ranks may have them and
+others not. Triton compiles again for other alignments and sizes, so any later launch may fail too, and fall back.
 """
 
 from __future__ import annotations
@@ -17,46 +18,73 @@ from torch import Tensor
 
 from topokit_trainer.common.messages import warn
 
-Trial = Callable[[ModuleType | None, torch.device], Sequence[Tensor]]
+Trial = Callable[[ModuleType | None, torch.device, torch.dtype], Sequence[Tensor]]
 OPTIONS = {"enable_fp_fusion": False}  # a fused multiply-add would round differently from separate operations
 ROUNDER = 1.5 * 2**23  # float32 has only integers near it, so adding and subtracting it rounds, with ties to even
 
+_tasks: dict[str, str] = {}  # what each module of kernels does
+_unusable: set[tuple[str, torch.device, torch.dtype]] = set()
 
-def checked_kernels(module: str, trial: Trial, device: torch.device, task: str) -> ModuleType | None:
-    """Return a module of Triton kernels if they work on a device. Otherwise return None, on a GPU with one warning.
+
+def checked_kernels(
+    module: str, trial: Trial, device: torch.device, dtype: torch.dtype, task: str
+) -> ModuleType | None:
+    """Return a module of Triton kernels if they work for a dtype. Otherwise return None, on a GPU with one warning.
 
     Parameters
     ----------
     module : str
         The module's full name. It is imported only here, because it imports Triton.
     trial : callable
-        ``trial(kernels, device)`` returns the results for a small fixed input: with the module's kernels, or with
-        PyTorch's operations if `kernels` is None.
+        ``trial(kernels, device, dtype)`` returns the results for a small fixed input: with the module's kernels, or
+        with PyTorch's operations if `kernels` is None.
     task : str
         What the kernels do, for the warning, such as ``"mixing"``.
     """
-    return _load(module, trial, device, task) if device.type == "cuda" else None
+    if device.type != "cuda":
+        return None
+    _tasks[module] = task
+    kernels = _load(module, trial, device, dtype)
+    return None if (module, device, dtype) in _unusable else kernels
 
 
 @cache
-def _load(module: str, trial: Trial, device: torch.device, task: str) -> ModuleType | None:
+def _load(module: str, trial: Trial, device: torch.device, dtype: torch.dtype) -> ModuleType | None:
     try:
         kernels = import_module(module)
-        results = zip(trial(kernels, device), trial(None, device), strict=True)
-        if all(_are_equal(found, expected) for found, expected in results):
-            return kernels
-        obstacle = "its results differ from PyTorch's"
-    except Exception as error:  # compilation can raise any exception
-        obstacle = (str(error).strip() or type(error).__name__).splitlines()[0]
-    warn(f"{task} on {device} will take several times longer, because Triton cannot be used ({obstacle})")
-    return None
+        results = zip(trial(kernels, device, dtype), trial(None, device, dtype), strict=True)
+        if not all(_are_equal(found, expected) for found, expected in results):
+            raise ArithmeticError("its results differ from PyTorch's")
+    except Exception as error:
+        _give_up(module, device, dtype, error)
+        return None
+    return kernels
 
 
 def _are_equal(found: Tensor, expected: Tensor) -> bool:
     return bool(((found == expected) | (found.isnan() & expected.isnan())).all())
 
 
-def launch(kernel: Any, programs: int, *arguments: Any, **constants: Any) -> None:
-    """Run `programs` programs of a Triton kernel on the device of its first argument, in the current stream."""
-    with torch.cuda.device_of(arguments[0]):  # Triton launches on the current device, wherever the tensors are
-        kernel[(programs,)](*arguments, **constants, **OPTIONS)  # one axis, because CUDA limits the others to 65,535
+def _give_up(module: str, device: torch.device, dtype: torch.dtype, error: Exception) -> None:
+    _unusable.add((module, device, dtype))
+    reason = (str(error).strip() or type(error).__name__).splitlines()[0]
+    task = _tasks.get(module, module)
+    warn(f"{task} on {device} will take several times longer, because Triton cannot be used for {dtype} ({reason})")
+
+
+def launch(kernel: Any, programs: int, values: Tensor, *arguments: Any, **constants: Any) -> bool:
+    """Run `programs` programs of a Triton kernel on the device of `values`, its first argument, in the current stream.
+
+    Return False if the kernel cannot be compiled or started. Nothing has been written then, and the caller must use
+    PyTorch's operations.
+    """
+    key = (kernel.fn.__module__, values.device, values.dtype)
+    if key in _unusable:
+        return False
+    try:
+        with torch.cuda.device_of(values):  # Triton launches on the current device, wherever the tensors are
+            kernel[(programs,)](values, *arguments, **constants, **OPTIONS)  # CUDA limits other axes to 65,535
+    except Exception as error:  # compilation can raise any exception
+        _give_up(*key, error)
+        return False
+    return True

@@ -8,7 +8,7 @@ from topokit_trainer.common.mixing.consensus import sum_type
 from topokit_trainer.common.mixing.operators import gpu_kernel
 
 from support.devices.kernel_cases import DTYPES, assert_same, mix_all_dtypes, random_operator
-from support.devices.triton_kernels import compiled, needs_triton
+from support.devices.triton_kernels import ARCHITECTURES, compiled, most, needs_triton
 from support.processes.ranks import run_ranks
 
 pytestmark = [pytest.mark.integration, needs_triton]
@@ -16,9 +16,9 @@ pytestmark = [pytest.mark.integration, needs_triton]
 
 @pytest.mark.gpu
 def test_the_kernel_gives_the_bits_of_the_cpu():
-    assert gpu_kernel(torch.device("cuda", 0)) is not None
     rng = np.random.default_rng(0)
     for dtype in DTYPES:
+        assert gpu_kernel(torch.device("cuda", 0), dtype) is not None
         for rows, others, columns in ((4, 0, 10), (3, 2, 2501), (1, 3, 1024), (9, 0, 5)):
             operator = random_operator(rng, rows, others)
             values = torch.from_numpy(rng.standard_normal((rows + others, columns))).to(dtype)
@@ -32,6 +32,7 @@ def test_the_kernel_gives_the_bits_of_the_cpu():
 
 
 @pytest.mark.dist
-def test_the_kernel_compiles_for_sm_80_and_sm_90():
+def test_the_kernel_compiles_with_few_registers():
     (codes,) = run_ranks(compiled, 1, "topokit_trainer.common.mixing.gpu_kernel", mix_all_dtypes)
-    assert set(codes) == {("_change_of_rows", 80), ("_change_of_rows", 90)}
+    assert set(codes) == {("_change_of_rows", gpu) for gpu in ARCHITECTURES}
+    assert most("registers", codes) <= 128

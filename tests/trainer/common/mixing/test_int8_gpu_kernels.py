@@ -6,7 +6,7 @@ import torch
 from topokit_trainer.common.mixing.rounding import Int8
 
 from support.devices.kernel_cases import DTYPES, assert_same, difficult_rows, random_plan, round_all_dtypes
-from support.devices.triton_kernels import compiled, needs_triton, without_triton
+from support.devices.triton_kernels import ARCHITECTURES, compiled, most, needs_triton, without_triton
 from support.processes.ranks import run_ranks
 
 pytestmark = [pytest.mark.integration, needs_triton]
@@ -38,6 +38,8 @@ def test_the_kernels_and_pytorchs_operations_give_the_bits_of_the_cpu():
 
 
 @pytest.mark.dist
-def test_the_kernels_compile_for_sm_80_and_sm_90():
+def test_the_kernels_compile_with_few_registers():
     (codes,) = run_ranks(compiled, 1, "topokit_trainer.common.mixing.int8_gpu_kernels", round_all_dtypes)
-    assert set(codes) == {(name, gpu) for name in ("_encode_int8", "_mix_int8") for gpu in (80, 90)}
+    assert set(codes) == {(name, gpu) for name in ("_encode_int8", "_mix_int8") for gpu in ARCHITECTURES}
+    assert most("registers", codes) <= 80
+    assert most("barriers", codes) == most("stack", codes) == 0

@@ -34,8 +34,10 @@ def _change_of_rows(x, x_stride, received, received_stride, out, out_stride, ind
     tl.store(out + row * out_stride + column, total, mask=inside)
 
 
-def mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, Tensor, Tensor]) -> None:
+def mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, Tensor, Tensor]) -> bool:
     """Compute ``out_i = sum_j w_ij (x_j - x_i)`` in the dtype of `out`, which must not overlap any input.
+
+    Return whether the kernel was launched.
 
     Parameters
     ----------
@@ -46,4 +48,4 @@ def mix_columns(x: Tensor, received: Tensor, out: Tensor, edges: tuple[Tensor, T
     rows, columns = x.shape
     received = received if len(received) else x
     tensors = x, x.stride(0), received, received.stride(0), out, out.stride(0)
-    launch(_change_of_rows, rows * triton.cdiv(columns, BLOCK.value), *tensors, *edges, rows, columns)
+    return launch(_change_of_rows, rows * triton.cdiv(columns, BLOCK.value), *tensors, *edges, rows, columns)

@@ -1,4 +1,7 @@
-"""Triton kernels for 8-bit messages. Each makes one pass over the parameters, and matches `int8_grids` bit for bit."""
+"""Triton kernels for 8-bit messages. Each makes one pass over the parameters, and matches `int8_grids` bit for bit.
+
+`encode` and `mix` return whether their kernel was launched.
+"""
 
 # mypy: disable-error-code="no-untyped-def, untyped-decorator"
 
@@ -11,7 +14,9 @@ from torch import Tensor
 from topokit_trainer.common import fused
 from topokit_trainer.common.mixing import int8_grids
 
-TILE = tl.constexpr(8)  # the groups of one row that each program handles
+# One warp for one group reduces without barriers, and needs few registers.
+TILE = tl.constexpr(1)  # the groups of one row that each program handles
+WARPS = 1
 # Kernels can only read globals of this type.
 ROUNDER = tl.constexpr(fused.ROUNDER)
 GROUP = tl.constexpr(int8_grids.GROUP)
@@ -110,19 +115,20 @@ def _mix_int8(stack, row_stride, column_stride, own, received, rows, length, bou
     tl.store(target, tl.load(target, mask=inside, other=0.0).to(mine.dtype) + total, mask=inside)
 
 
-def _programs(stack: Tensor, groups: int) -> int:
-    return len(stack) * int(triton.cdiv(groups, TILE.value))
+def _launch(kernel, groups: int, stack: Tensor, *arguments: Tensor | int) -> bool:
+    programs = len(stack) * int(triton.cdiv(groups, TILE.value))
+    return fused.launch(kernel, programs, stack, *stack.stride(), *arguments, num_warps=WARPS)
 
 
-def encode(stack: Tensor, messages: Tensor, bounds: Tensor) -> None:
+def encode(stack: Tensor, messages: Tensor, bounds: Tensor) -> bool:
     """Write each row's message into a contiguous tensor. The groups lie between the columns `bounds`."""
     groups = len(bounds) - 1
     length = messages.shape[1]
-    fused.launch(_encode_int8, _programs(stack, groups), stack, *stack.stride(), messages, length, bounds, groups)
+    return _launch(_encode_int8, groups, stack, messages, length, bounds, groups)
 
 
-def mix(stack: Tensor, own: Tensor, received: Tensor, bounds: Tensor, edges: tuple[Tensor, ...]) -> None:
+def mix(stack: Tensor, own: Tensor, received: Tensor, bounds: Tensor, edges: tuple[Tensor, ...]) -> bool:
     """Add a round's change to `stack`, given contiguous messages and the result of `MixingOperator.edges_on`."""
     groups = len(bounds) - 1
     messages = own, received, *own.shape
-    fused.launch(_mix_int8, _programs(stack, groups), stack, *stack.stride(), *messages, bounds, groups, *edges)
+    return _launch(_mix_int8, groups, stack, *messages, bounds, groups, *edges)

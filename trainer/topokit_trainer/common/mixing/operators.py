@@ -83,7 +83,7 @@ class MixingOperator:
             )
             if not out.is_inference():
                 torch.autograd.graph.increment_version(out)  # the kernel wrote to `out` without autograd noticing
-        elif x.stride(1) == received.stride(1) == 1 and (kernels := gpu_kernel(x.device)):
+        elif x.stride(1) == received.stride(1) == 1 and (kernels := gpu_kernel(x.device, x.dtype)):
             self._on_gpu(kernels, x, received, out, add=add)
         else:
             self._in_blocks(x, received, out, add=add)
@@ -100,8 +100,7 @@ class MixingOperator:
         """Mix with the Triton kernel, one block of columns at a time."""
         kind = sum_type(x.dtype)
         edges = self.edges_on(x.device, kind)
-        if not add and out.stride(1) == 1:
-            kernels.mix_columns(x, received, out, edges)
+        if not add and out.stride(1) == 1 and kernels.mix_columns(x, received, out, edges):
             return
         block = max(GPU_SCRATCH // self.rows, 1 << 12)
         scratch = torch.empty((self.rows, min(block, x.shape[1])), dtype=kind, device=x.device)
@@ -109,7 +108,8 @@ class MixingOperator:
         for first in range(0, x.shape[1], block):
             columns = slice(first, min(first + block, x.shape[1]))
             change = scratch[:, : columns.stop - first]
-            kernels.mix_columns(x[:, columns], received[:, columns], change, edges)
+            if not kernels.mix_columns(x[:, columns], received[:, columns], change, edges):
+                self._in_blocks(x[:, columns], received[:, columns], change, add=False)
             store(out[:, columns], change)
 
     def _in_blocks(self, x: Tensor, received: Tensor, out: Tensor, *, add: bool) -> None:
@@ -202,13 +202,13 @@ def cpu_kernels() -> ModuleType | None:
     return kernels
 
 
-def gpu_kernel(device: torch.device) -> ModuleType | None:
-    """Return the module of the Triton kernel, or None if the device cannot use it."""
-    return checked_kernels("topokit_trainer.common.mixing.gpu_kernel", _trial, device, "mixing")
+def gpu_kernel(device: torch.device, dtype: torch.dtype) -> ModuleType | None:
+    """Return the module of the Triton kernel, or None if the device cannot use it for this dtype."""
+    return checked_kernels("topokit_trainer.common.mixing.gpu_kernel", _trial, device, dtype, "mixing")
 
 
-def _trial(kernels: ModuleType | None, device: torch.device) -> list[Tensor]:
-    values = torch.from_numpy(np.random.default_rng(0).standard_normal((5, 1500), np.float32)).to(device)
+def _trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:
+    values = torch.from_numpy(np.random.default_rng(0).standard_normal((5, 1500), np.float32)).to(device, dtype)
     operator = MixingOperator(3, [0, 2, 2, 4], [1, 3, 0, 4], [0.3, 0.5, 0.1, 0.7])
     if kernels is None:
         operator._in_blocks(values[:3], values[3:], values[:3], add=True)

@@ -105,6 +105,7 @@ class Int8(Rounding):
 
     def __init__(self, stack: Tensor, parameters: Iterable[slice]) -> None:
         self._columns = stack.shape[1]
+        self._dtype = stack.dtype
         cuts = sorted({0, self._columns, *(end for each in parameters for end in (each.start, each.stop))})
         bounds = np.concatenate([*(np.arange(start, stop, GROUP) for start, stop in pairwise(cuts)), cuts[-1:]])
         self._bounds = to_device(torch.from_numpy(bounds), stack.device)
@@ -115,8 +116,10 @@ class Int8(Rounding):
 
     @cached_property
     def _gpu_kernels(self) -> ModuleType | None:
+        if not self._columns:
+            return None
         module = "topokit_trainer.common.mixing.int8_gpu_kernels"
-        return checked_kernels(module, _trial, self._bounds.device, "8-bit gossip") if self._columns else None
+        return checked_kernels(module, _trial, self._bounds.device, self._dtype, "8-bit gossip")
 
     def _block_columns(self, stack: Tensor) -> int:
         if self._kernels is not None:  # they take one row at a time, and need a copy only of other dtypes
@@ -137,8 +140,7 @@ class Int8(Rounding):
         messages = x.new_empty((len(x), self._head + -(-self._columns // 4)), dtype=torch.float32)
         if self._columns % 4:
             messages[:, -1:].zero_()  # some bytes are unused, but equal rows must give equal messages
-        if self._gpu_kernels is not None:
-            self._gpu_kernels.encode(x, messages, self._bounds)
+        if self._gpu_kernels is not None and self._gpu_kernels.encode(x, messages, self._bounds):
             return messages
         for block in self._blocks:
             grids, codes = self._parts(messages, block)
@@ -186,9 +188,10 @@ class Int8(Rounding):
         others = own if received is None else received.contiguous()
         if self._gpu_kernels is not None and plan.gain is None:
             edges = plan.operator.edges_on(target.device, sum_type(target.dtype))
-            self._gpu_kernels.mix(target, own, others, self._bounds, edges)
-            torch.autograd.graph.increment_version(target)  # the kernel wrote to it without autograd noticing
-        elif self._kernels is not None and plan.gain is None:
+            if self._gpu_kernels.mix(target, own, others, self._bounds, edges):
+                torch.autograd.graph.increment_version(target)  # the kernel wrote to it without autograd noticing
+                return
+        if self._kernels is not None and plan.gain is None:
             self._mix_compiled(self._kernels, plan, target, others, own)
         else:
             self._mix_decoded(plan, target, received, own)
@@ -220,12 +223,12 @@ def _blocks_of(bounds: NDArray[np.int64], groups: int) -> list[Block]:
     return blocks
 
 
-def _trial(kernels: ModuleType | None, device: torch.device) -> list[Tensor]:
+def _trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:
     values = np.random.default_rng(0).standard_normal((3, 999), np.float32)
     values[:, 0] = -10000
     values[0, 300:] = 0
     values[2, -1] = np.nan
-    x = torch.from_numpy(values).to(device)
+    x = torch.from_numpy(values).to(device, dtype)
     rounding = Int8(x, [slice(0, 300)])
     rounding._gpu_kernels = kernels
     messages = rounding.encode(x)

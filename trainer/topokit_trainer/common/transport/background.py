@@ -5,7 +5,8 @@ All ranks must submit the same exchanges in the same order. How they then overla
 - With gloo, a wait blocks its thread. Worker threads take the exchanges in turns, and each has a message tag of its
   own, so that one exchange can keep the link busy while another waits. Collectives have no tags, and must not be used.
 - With NCCL, a wait blocks only a CUDA stream, and all ranks must launch their operations in one order. The caller's
-  thread therefore launches each exchange at once, on a separate stream.
+  thread therefore launches each exchange at once, on a separate stream. Exchanges then run one after another. To
+  overlap them would take several communicators, which can deadlock if GPUs start their kernels in different orders.
 """
 
 from __future__ import annotations

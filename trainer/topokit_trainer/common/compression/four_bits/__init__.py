@@ -16,7 +16,6 @@ same bits: they use only maxima, and elementwise float32 operations that round o
 
 from __future__ import annotations
 
-from functools import partial
 from importlib import import_module
 from types import ModuleType
 
@@ -33,7 +32,7 @@ def kernels_for(device: torch.device, dtype: torch.dtype) -> ModuleType:
     """Return the fastest implementation that works for gradients of a dtype on a device."""
     if device.type == "cpu" and operators.cpu_kernels():
         return import_module(f"{__name__}.cpu_kernels")
-    return checked_kernels(f"{__name__}.gpu_kernels", TRIALS[dtype], device, "the 4-bit hook") or operations
+    return checked_kernels(f"{__name__}.gpu_kernels", _trial, device, dtype, "the 4-bit hook") or operations
 
 
 def _trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:
@@ -48,8 +47,3 @@ def _trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype)
     kernels.encode(values, errors, messages, Batch([Run(tiles, size, [0])], device))
     kernels.decode(values, messages, Batch([Run(tiles, size)], device), 1 / 3)
     return [values, errors, messages]
-
-
-TRIALS = {
-    dtype: partial(_trial, dtype=dtype) for dtype in (torch.float16, torch.bfloat16, torch.float32, torch.float64)
-}

@@ -4,12 +4,13 @@
 
 from __future__ import annotations
 
+import torch
 import triton
 import triton.language as tl
 from torch import Tensor
 
 from topokit_trainer.common import fused
-from topokit_trainer.common.compression.four_bits import layout
+from topokit_trainer.common.compression.four_bits import layout, operations
 
 # A kernel can read only those global names that are marked as constants.
 SIDE = tl.constexpr(layout.SIDE)
@@ -24,6 +25,8 @@ SCALE_SHIFT = tl.constexpr(layout.SCALE_SHIFT)
 SCALE_BASE = tl.constexpr(layout.SCALE_BASE)
 ROUNDER = tl.constexpr(fused.ROUNDER)
 WARPS = 8  # 16 values for each thread
+# With 128 registers per thread, two blocks fit on a multiprocessor. Triton has this option only for NVIDIA's GPUs.
+REGISTERS = {} if torch.version.hip else {"maxnreg": 128}
 
 
 @triton.jit
@@ -136,10 +139,13 @@ def _decode_tiles(values, messages, table, entries, factor):
 def encode(values: Tensor, errors: Tensor, messages: Tensor, batch: layout.Batch) -> None:
     """Do what `operations.encode` does, in one launch."""
     tiles, entries = batch.table.shape
-    fused.launch(_encode_tiles, tiles, values, errors, messages, batch.table, entries, num_warps=WARPS)
+    arguments = (values, errors, messages, batch.table, entries)
+    if not fused.launch(_encode_tiles, tiles, *arguments, num_warps=WARPS, **REGISTERS):
+        operations.encode(values, errors, messages, batch)
 
 
 def decode(values: Tensor, messages: Tensor, batch: layout.Batch, factor: float) -> None:
     """Do what `operations.decode` does, in one launch."""
     tiles, entries = batch.table.shape
-    fused.launch(_decode_tiles, tiles, values, messages, batch.table, entries, factor, num_warps=WARPS)
+    if not fused.launch(_decode_tiles, tiles, values, messages, batch.table, entries, factor, num_warps=WARPS):
+        operations.decode(values, messages, batch, factor)
