@@ -152,7 +152,7 @@ def assemble(
 
     chosen, reason = engine_for(engine or config.gradients)
     # Lost ranks are detected by their broken connections, so runs that survive a lost rank cannot use shared memory.
-    sharing = None if config.on_failure == "reweight" else config.timeout
+    sharing = None if config.on_failure == "reweight" else config.timeout_on(world.device.type)
     nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, sharing)
     evaluator = Evaluator(stacks, loss, readable.test, world, dtype)
     evaluator.own, evaluator.average_only = given.evaluate, config.average_only

@@ -313,9 +313,16 @@ class FailureSettings:
     lost_after: float = option(
         3.0, "seconds without a heartbeat after which a rank is considered lost", above=0, changeable=True
     )
-    timeout: float = option(
-        60.0, "seconds that a rank waits for another rank before the run fails", above=0, changeable=True
+    timeout: float | None = option(
+        None,
+        "seconds that a rank waits for another rank before the run fails; default: 60, and 600 on GPUs",
+        above=0,
+        changeable=True,
     )
+
+    def timeout_on(self, device_type: str) -> float:
+        """Return the time-out in seconds. GPUs get NCCL's default, because ranks may compile kernels for minutes."""
+        return self.timeout or (600.0 if device_type == "cuda" else 60.0)
 
 
 @dataclass(frozen=True, kw_only=True)

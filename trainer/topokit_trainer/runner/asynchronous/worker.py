@@ -112,7 +112,8 @@ class Worker:
         if saved is not None:
             self.learner.restore(saved)
             self.step, self.seconds, self.averagings = saved["mark"], saved["seconds"], saved["averagings"]
-        self.peers = Peers(self.rank, self.world.size, store, lost_after=config.lost_after, timeout=config.timeout)
+        timeout = config.timeout_on(self.world.device.type)
+        self.peers = Peers(self.rank, self.world.size, store, lost_after=config.lost_after, timeout=timeout)
         with closing(self.peers), stop_request(signal.SIGINT, signal.SIGTERM) as self.stop:
             self._join(resumed)
             try:

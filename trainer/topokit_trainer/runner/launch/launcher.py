@@ -123,6 +123,7 @@ class Launcher:
         self, words: Sequence[str], processes: int, config: TrainConfig, survival: Survival | None, report: Reporter
     ) -> None:
         self.config, self.survival, self.report = config, survival, report
+        self._timeout = config.timeout_on(kind_of_device(config).type)
         self.events: list[dict[str, Any]] = []
         self._starts: Counter[int] = Counter()
         self._due = dict.fromkeys(range(processes), 0.0)  # the time at which each pending rank will be started
@@ -152,7 +153,7 @@ class Launcher:
                     self._stopped = {rank: self._stopped.get(rank, now) for rank in self.ranks.stopped()}
                     if self.survival is not None:
                         self._kill_hung(now, self.survival.kill_stopped_after)
-                    elif any(now > since + self.config.timeout for since in self._stopped.values()):
+                    elif any(now > since + self._timeout for since in self._stopped.values()):
                         # Asynchronous ranks never time out, so the launcher enforces --timeout.
                         return self._fail(Exit(min(self._stopped), FAILED, ""))
                     if not self.ranks.running and not self._due:
@@ -206,7 +207,7 @@ class Launcher:
             # Suspended ranks would never notice that the run has ended, so kill them. The other ranks get time to
             # finish.
             self.ranks.kill(self._stopped)
-            if now > self._finished + self.config.timeout:
+            if now > self._finished + self._timeout:
                 self.ranks.end(signal.SIGTERM)
             return
         for rank, since in self._stopped.items():

@@ -80,7 +80,7 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
             yield World(device=device)
         elif not grouped:
             check_interface()
-            store = (_store_of_program if guest else open_store)(config.timeout)
+            store = (_store_of_program if guest else open_store)(config.timeout_on(device.type))
             rank = dist.get_rank() if guest else int(os.environ["RANK"])
             yield World(rank, size, device, store=store)
         else:
@@ -95,7 +95,8 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
 def _group_of_launcher(config: TrainConfig, device: torch.device) -> Iterator[World]:
     before = tcp_connections()
     needs_all = "--on-failure reweight" if config.on_failure == "reweight" else ""
-    world, failed = make_group(device, config.backend, config.timeout, needs_all), True
+    world = make_group(device, config.backend, config.timeout_on(device.type), needs_all)
+    failed = True
     try:
         yield replace(world, connections=tcp_connections([int(os.environ["MASTER_PORT"])]) - before)
         failed = False
@@ -121,7 +122,11 @@ def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[Wor
             f"--backend {config.backend} cannot be set in a program whose process group has {backend}; omit it, or "
             "pass it to init_process_group"
         )
-    if config.timeout not in (TrainConfig.timeout, torch_private.timeout_of(dist.group.WORLD, device)):
+    default = TrainConfig().timeout_on("cpu")  # the settings of a stored run may spell it out
+    if config.timeout is not None and config.timeout not in (
+        default,
+        torch_private.timeout_of(dist.group.WORLD, device),
+    ):
         raise InputError(
             f"--timeout {config.timeout:g} cannot be set in a program whose process group has its own time-out; omit "
             "it, or pass it to init_process_group"
@@ -131,7 +136,7 @@ def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[Wor
             "--on-failure reweight creates new process groups when ranks are lost, but this program has created its "
             "own process group; omit either init_process_group or --on-failure"
         )
-    store = _store_of_program(config.timeout)
+    store = _store_of_program(config.timeout_on(device.type))
     yield World(dist.get_rank(), dist.get_world_size(), device, backend, store, firewalled=reachability_of(None))
 
 

@@ -72,7 +72,8 @@ class Recovery:
     ) -> None:
         assert world.store is not None
         self.schedule, self.config, self.world, self.adopt = schedule, config, world, adopt
-        self.peers = Peers(world.rank, world.size, world.store, lost_after=config.lost_after, timeout=config.timeout)
+        self._timeout = config.timeout_on(world.device.type)
+        self.peers = Peers(world.rank, world.size, world.store, lost_after=config.lost_after, timeout=self._timeout)
         self.agreement = Agreement(self.peers)
         # The store for the next group, in case this rank is the lowest survivor.
         self._store = TCPStore(self.peers.host, 0, is_master=True, wait_for_workers=False)
@@ -180,8 +181,8 @@ class Recovery:
     def _regroup(self, outcome: Outcome) -> World | None:
         """Create the process group that the survivors agreed on. Return None if another rank was lost meanwhile."""
         members, before = outcome.members, tcp_connections()
-        timeout = timedelta(seconds=min(self.config.timeout, self.config.lost_after + RENDEZVOUS))
-        for_training = timedelta(seconds=self.config.timeout)
+        timeout = timedelta(seconds=min(self._timeout, self.config.lost_after + RENDEZVOUS))
+        for_training = timedelta(seconds=self._timeout)
         can_extend = hasattr(dist.ProcessGroup, "set_timeout")  # in older versions, gloo keeps its first time-out
         try:
             host, port = self.peers.status_of(members[0])["store"]
