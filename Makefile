@@ -3,7 +3,7 @@
 #   make demo                 design, analyze and train; results and plots go to demo/
 #   make test                 lint, types, and the fast tests of the core, the command line and the trainer
 #   make test-integrations    the other fast tests, such as callbacks, sites and the emulated GPU; installs their libraries
-#   make test-all             also a second rounding, the oldest dependencies, the newest PyTorch and the slow tests; network namespaces need root on Linux
+#   make test-all             also a second rounding, the oldest dependencies, the oldest and the newest PyTorch, and the slow tests; network namespaces need root on Linux
 #   make lint                 ruff and the contracts on imports
 #   make docs                 the generated pages, and the site build/site/index.html
 #   make bench NAME=x         tests/benchmarks/bench_x.py; NAME=list shows the names
@@ -29,7 +29,7 @@ test-integrations: .venv/ready
 
 # Every part runs even if another fails. The last lines give each part's result and time.
 test-all: .venv/ready
-	@for part in test test-integrations rounding floors oldest newest slow timed; do \
+	@for part in test test-integrations rounding floors oldest oldest-torch newest slow timed; do \
 		start=$$(date +%s); \
 		if $(MAKE) $$part; then result=passed; else result=FAILED; status=1; fi; \
 		summary="$$summary$$part: $$result in $$(($$(date +%s) - start)) s\n"; \
@@ -47,7 +47,7 @@ docs: .venv/ready
 	$(BIN)/zensical build --clean --strict
 
 clean:
-	rm -rf .venv .venv-floors .venv-oldest .venv-newest .venv-peers .cache build dist demo demo-text *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-floors .venv-oldest .venv-oldest-torch .venv-newest .venv-peers .cache build dist demo demo-text *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 
 # Benchmarks and reproductions
 
@@ -81,7 +81,7 @@ reproduce: .venv/ready
 
 # The parts of the test commands
 
-.PHONY: types all-types unit integrations rounding floors oldest newest slow timed
+.PHONY: types all-types unit integrations rounding floors oldest oldest-torch newest slow timed
 
 # mypy has a low priority, so that it uses the time in which tests wait. The callbacks need their libraries' types.
 types: .venv/test
@@ -95,8 +95,8 @@ all-types: .venv/ready
 WORKERS ?= 3
 PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 IN_PARALLEL = $(BIN)/pytest $(PARALLEL)
-unit integrations rounding floors oldest newest slow timed: export OMP_NUM_THREADS = 1
-unit integrations rounding floors oldest newest slow timed: export PYTHONDONTWRITEBYTECODE =
+unit integrations rounding floors oldest oldest-torch newest slow timed: export OMP_NUM_THREADS = 1
+unit integrations rounding floors oldest oldest-torch newest slow timed: export PYTHONDONTWRITEBYTECODE =
 # These tests rarely wait, so a third worker would only repeat the imports.
 unit: WORKERS = 2
 unit: .venv/test
@@ -143,6 +143,11 @@ newest: .venv-newest/ready
 		&& .venv-newest/bin/python -m pytest $(PARALLEL) -m "not slow and not gpu" $(NEAR_TORCH); \
 	else echo "newest: pip finds no newer PyTorch than the one that the other tests use"; fi
 
+# Runs the same tests with the oldest PyTorch that pyproject.toml allows, and compiles the kernels with its Triton.
+KERNELS := $(addprefix tests/trainer/common/mixing/,test_gpu_kernel.py test_int8_gpu_kernels.py)
+oldest-torch: .venv-oldest-torch/ready
+	.venv-oldest-torch/bin/python -m pytest $(PARALLEL) -m "not slow and not gpu" $(NEAR_TORCH) $(KERNELS)
+
 # Environments
 
 # Once torch is installed, its pin no longer applies, because the platform may have had only another version.
@@ -156,7 +161,7 @@ INSTALL_EXTRAS = $(INSTALL) --constraint .venv/constraints.txt --editable
 	@echo "Installing PyTorch. On Linux, this can download several gigabytes; docs/install.md shows how to get a CPU build."
 	@$(INSTALL) --constraint constraints.txt torch \
 		|| echo "The PyTorch of constraints.txt could not be installed, so pip will choose another version."
-	grep -v '^torch==' constraints.txt > .venv/constraints.txt
+	grep -Ev '^(torch|triton)==' constraints.txt > .venv/constraints.txt
 	$(INSTALL_EXTRAS) ".[train,plot,sdp]"
 	touch $@
 
@@ -164,8 +169,9 @@ INSTALL_EXTRAS = $(INSTALL) --constraint .venv/constraints.txt --editable
 	$(INSTALL_EXTRAS) ".[test]"
 	touch $@
 
-# The additional packages for the other tests, benchmarks and documentation.
+# The additional packages for the other tests, benchmarks and documentation. A CUDA build of PyTorch pins Triton itself.
 .venv/ready: .venv/test
+	$(BIN)/python -m pip show torch | grep -q '^Requires:.*triton' || grep '^triton==' constraints.txt >> .venv/constraints.txt
 	$(INSTALL_EXTRAS) ".[dev]"
 	touch $@
 
@@ -185,6 +191,12 @@ overlay = $(BIN)/python -m venv --clear --without-pip $(1) \
 	$(@D)/bin/python -m pip install --quiet --no-compile --no-warn-conflicts \
 		$$($(BIN)/python tests/support/commands/at_floors.py --pins accelerate lightning peft transformers)
 	echo 'import sys; sys.modules.update(trl=None, datasets=None, kernels=None)' > $(call packages,$(@D))/hidden.pth
+	touch $@
+
+.venv-oldest-torch/ready: .venv/ready
+	$(call overlay,$(@D))
+	$(@D)/bin/python -m pip install --quiet --no-compile --no-warn-conflicts \
+		"torch==$$(sed -n 's/.*"torch>=\([0-9.]*\)".*/\1/p' pyproject.toml)"
 	touch $@
 
 .venv-newest/ready: .venv/ready

@@ -100,6 +100,7 @@ def test_all_parts_run_and_are_reported_even_if_one_fails(tmp_path):
         "rounding: passed",
         "floors: FAILED",
         "oldest: passed",
+        "oldest-torch: passed",
         "newest: passed",
         "slow: passed",
         "timed: passed",
