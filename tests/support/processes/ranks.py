@@ -157,7 +157,7 @@ def mortal_ranks(
     function: Callable[..., Any],
     size: int,
     *arguments: Any,
-    timeout: float = 110.0,
+    timeout: float = 280.0,
     loaded: Sequence[str] = (),
     gpus: int = 0,
 ) -> Iterator[Ranks]:

@@ -129,7 +129,7 @@ def search_here(schedule: Schedule, config: TrainConfig) -> list[Any]:
 
 def failing_setup(folder: Path, options: dict | None = None) -> str:
     """Train with data that only rank 1 cannot find; give the message of the error."""
-    config = TrainConfig(steps=1, device="cpu", timeout=20, **(options or {}))
+    config = TrainConfig(steps=1, device="cpu", **(options or {}))
     with open_world(config) as world:
         mine = replace(config, data="mnist", data_path=folder) if world.rank == 1 else config
         with pytest.raises(InputError) as raised:

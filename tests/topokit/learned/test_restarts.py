@@ -105,10 +105,8 @@ def test_errors_of_processes_arrive(forked, workers):
 @pytest.mark.parametrize(("workers", "seconds"), [(1, 0.3), pytest.param(2, 1.0, marks=pytest.mark.slow)])
 @pytest.mark.timed
 def test_searches_end_on_time(workers, seconds):
-    search = Listed(((1.0,), *[(2.0,) * 100] * 5), (0.0, *[0.1] * 5))
-    begin = time.monotonic()
-    best, stopped = run_searches(search, 6, deadline=begin + seconds, workers=workers)
-    assert time.monotonic() - begin < 6
+    search = Listed(((1.0,), *[(2.0,) * 100 + (0.5,)] * 5), (0.0, *[0.1] * 5))  # they would find 0.5 after 10 s
+    best, stopped = run_searches(search, 6, deadline=time.monotonic() + seconds, workers=workers)
     assert stopped == "time"
     assert best is None or best.cost == 1.0
 

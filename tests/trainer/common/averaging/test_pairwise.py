@@ -23,6 +23,13 @@ ACID = Dynamics(0.3, 0.5, 1.0)
 RING = nx.cycle_graph(4)
 
 
+@pytest.fixture(autouse=True)
+def patient_nodes(monkeypatch):
+    """Do not let a busy machine look like a broken connection."""
+    monkeypatch.setattr(module, "ANSWER", 60.0)
+    monkeypatch.setattr(module, "SILENCE", 60.0)
+
+
 def rates_of(graph, rate=1.0):
     """Give each edge its rate: the mean of what its ends would spend on it."""
     return {(i, j): rate * (1 / graph.degree(i) + 1 / graph.degree(j)) / 2 for i, j in graph.edges}
@@ -32,7 +39,7 @@ class Node:
     """One node with everything that it needs to gossip."""
 
     def __init__(self, rank, graph, store, rate, dynamics, late, columns):
-        self.peers = Peers(rank, len(graph), store, timeout=20.0)
+        self.peers = Peers(rank, len(graph), store, lost_after=60.0)
         self.start = torch.from_numpy(np.random.default_rng([3, rank]).normal(size=columns))
         near = {i + j - rank: each for (i, j), each in rates_of(graph, rate).items() if rank in (i, j)}
         self.rate = sum(near.values())

@@ -69,7 +69,7 @@ def test_idle_ranks_sleep_beyond_the_time_out_and_cost_nothing():
 @pytest.mark.dist
 def test_a_rank_that_fails_is_the_end_of_those_that_sleep():
     schedule = design("teleportation", 4, active=[1], seed=4)
-    messages = run_ranks(fail_in_round, 4, schedule, settings(steps=40, lr=0.1, timeout=4.0), 6, timeout=60)
+    messages = run_ranks(fail_in_round, 4, schedule, settings(steps=40, lr=0.1), 6)
     failing = int(schedule.rule.holders(6)[0][0])
     assert messages.pop(failing) == "ValueError: out of order"
     assert set(messages) == {

@@ -1,6 +1,5 @@
 """Stragglers on purpose: how much time is lost, how, and where that means something."""
 
-import time
 from types import SimpleNamespace
 
 import pytest
@@ -20,27 +19,45 @@ from support.runner.workers import train_all
 RUN = {"steps": 8, "eval_every": 8, "batch_size": 8, "checkpoint_every": 0, "device": "cpu"}
 
 
+class Clock:
+    """A clock that advances only by sleeping and by matrix products, which take a millisecond."""
+
+    def __init__(self):
+        self.spent = {"work": 0.0, "sleep": 0.0, "burn": 0.0}
+
+    def perf_counter(self):
+        return sum(self.spent.values())
+
+    def advance(self, by, seconds):
+        self.spent[by] += seconds
+
+    def sleep(self, seconds):
+        self.advance("sleep", seconds)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr(paces, "time", clock)
+    monkeypatch.setattr("topokit_trainer.common.timing.time", clock)
+    monkeypatch.setattr(torch, "mm", lambda *_: clock.advance("burn", 0.001))
+    return clock
+
+
 @pytest.mark.parametrize("by", ["sleep", "burn"])
-def test_a_gradient_takes_as_much_longer_as_asked_for(by):
-    for _ in range(5):  # a busy machine adds to it
-        wall, busy = time.perf_counter(), time.process_time()
-        with Pace(0.25, by):
-            time.sleep(0.05)
-        wall, busy = time.perf_counter() - wall, time.process_time() - busy
-        assert wall >= 0.2
-        if wall < 0.4 and (busy > 0.01 if by == "burn" else busy < 0.01):
-            return
-    raise AssertionError(f"{wall:.3f} s, of which {busy:.3f} s computing")
+def test_a_gradient_takes_as_much_longer_as_asked_for(clock, by):
+    with Pace(0.25, by):
+        clock.advance("work", 0.05)
+    assert clock.spent == pytest.approx({"work": 0.05, "sleep": 0, "burn": 0} | {by: 0.15}, rel=0.01)
 
 
-def test_work_that_a_gpu_still_does_counts(monkeypatch):
+def test_work_that_a_gpu_still_does_counts(clock, monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
-    stream = SimpleNamespace(synchronize=lambda: time.sleep(0.05))
+    stream = SimpleNamespace(synchronize=lambda: clock.advance("work", 0.05))
     monkeypatch.setattr(torch.cuda, "current_stream", lambda: stream)
-    before = time.perf_counter()
     with Pace(0.25, "sleep"):
         pass  # a kernel is started, and runs for 50 ms
-    assert time.perf_counter() - before >= 0.05 + 0.2  # what ran before it does not count
+    assert clock.spent["sleep"] == pytest.approx(0.15)  # what ran before it does not count
 
 
 def test_a_stop_within_a_gradient_is_not_stretched(monkeypatch):
@@ -54,15 +71,14 @@ def test_a_stop_within_a_gradient_is_not_stretched(monkeypatch):
     assert waits == pytest.approx([0.1, 4 + 9 * 0.1])
 
 
-def test_an_error_is_not_paced():
+def test_an_error_is_not_paced(clock):
     def fail():
-        time.sleep(0.01)
+        clock.advance("work", 0.01)
         raise ValueError("out of order")
 
-    before = time.perf_counter()
     with pytest.raises(ValueError, match="out of order"), Pace(0.001, "sleep"):
         fail()
-    assert time.perf_counter() - before < 1
+    assert clock.spent["sleep"] == 0
 
 
 def test_nodes_that_share_a_rank_take_what_they_would_one_after_the_other():

@@ -104,3 +104,16 @@ def test_estimates_do_not_depend_on_the_number_of_ranks():
     for run, (_, rows) in zip(runs, run_ranks(train_all, 2, runs, parts)[0], strict=True):
         assert rows[1]["estimated"] == "all"
         assert values(rows) == pytest.approx(values(train(*run, **parts).metrics), rel=1e-10)
+
+
+@pytest.mark.integration
+@pytest.mark.dist
+def test_asynchronous_ranks_estimate_too(tmp_path):
+    config = settings(algorithm="async-gossip", steps=20, eval_every=10, lost_after=60, out=tmp_path)
+    rows = run_ranks(train_in_pairs, 2, config)[0]
+    assert [row["estimated"] for row in rows] == ["all", "all", None]
+    assert rows[0]["node_loss_mean"] == pytest.approx(rows[0]["loss"])
+
+
+def train_in_pairs(config):
+    return train(design("pairwise", 2), config, **PARTS).metrics
