@@ -356,6 +356,7 @@ class GossipMixer(Mixer[FixedGroup]):
             self._format.require_messages(self._group.steps)
             self._group.start()
             self._undone.after_start()
+            self._clamped.stop()
 
     @torch.no_grad()
     def finish(self, *, measure: bool = False) -> Round:

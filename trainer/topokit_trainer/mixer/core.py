@@ -16,6 +16,7 @@ from topokit.errors import InputError
 from topokit.network import strategies
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
+from topokit_trainer.mixer.checks.clamped_weights import ClampedWeights
 from topokit_trainer.mixer.checks.undone_rounds import UndoneRounds
 from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.replica import Replica
@@ -59,6 +60,7 @@ class Mixer(Generic[G]):
         self._group = group
         every_step = replica.settings.steps_per_round == 1
         self._undone = UndoneRounds(replica.mixed_parameters(), replica.training, every_step=every_step)
+        self._clamped = ClampedWeights(replica)
         self._holds_average = False
         self._reported_wait = group.waited
         self._reported_bytes = group.exchanged
@@ -136,6 +138,7 @@ class Mixer(Generic[G]):
         self._replica.untrained.after_step()
         is_due = count_step()
         self._undone.after_step()
+        self._clamped.after_step()
         if is_due:
             self._watch_round(run_round)
         self._group.end_step()
@@ -148,9 +151,11 @@ class Mixer(Generic[G]):
     def _watch_round(self, run_round: Callable[[], None]) -> None:
         rounds = self.rounds
         self._undone.before_round()
+        self._clamped.before_round()
         run_round()
         if self.rounds != rounds:
             self._undone.after_round()
+            self._clamped.after_round()
             self._replica.training.count_round()
 
     def _require_ready(self) -> None:

@@ -5,6 +5,8 @@
 `training`                  `Training`: which optimizers step, and what they train
 `missed_rounds`, `unmixed`  training without rounds; trained tensors that are not mixed
 `undone_rounds`             an optimizer that overwrites the weights
+`clamped_weights`           weights that a round moves out of the range in which the loop keeps them
+`rare_rows`                 sparse embeddings that learn more slowly than with DDP
 `equal_steps`               ranks that stay identical without gossip
 `long_waits`                ranks that make different calls
 `reductions`, `schedulers`  losses and schedulers with which a split batch differs from one machine

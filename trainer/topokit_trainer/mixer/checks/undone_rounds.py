@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.rows import local_part, sample_of
 from topokit_trainer.mixer.checks.switch import checks_are_on
-from topokit_trainer.mixer.checks.training import Training
+from topokit_trainer.mixer.checks.training import Training, held_by
 
 # An optimizer step has undone a gossip round if less than this fraction of the round's change remains after the step.
 LEFT = 0.25
@@ -18,6 +18,20 @@ LEFT_OF_ONE_STEP = 0.1  # replaces LEFT if a round follows every step
 LARGER = 3  # a round's change must be this many times an ordinary step, or a step could undo it by chance
 FIRST_DISTANT_ROUND = 16  # models need about 1 / LEFT_OF_ONE_STEP steps to drift far enough apart
 UNRELATED = 0.3  # a step is unrelated to the gradient if the correlation of their signs is below this
+# A step has begun at the values from before the round if that correlation is above the first number when it is
+# measured from those values, and below the second when it is measured from the round's result.
+DOWNHILL = 0.98
+PARTLY_DOWNHILL = 0.7
+FEWEST_SIGNS = 32  # fewer signs can agree by chance
+# The state from which MADGRAD and D-Adaptation's SGD and Adagrad compute the weights. With momentum, they erase
+# a round over many steps, which samples cannot tell from the effect of different data.
+OWN_WEIGHTS = frozenset({"x0", "z"})
+UNDONE = (
+    "an optimizer step has undone a round of gossip: the parameters are back at their values from before the round. If "
+    "the optimizer keeps its own copies of the parameters, such as float32 master weights, pass the copies to the "
+    "mixer as master_weights=... If it restores the weights, as SAM does, call mix() after the step, instead of "
+    "start() and finish(). If it computes them from the sum of its gradients (dual averaging), use another optimizer"
+)
 
 
 class UndoneRounds:
@@ -30,8 +44,8 @@ class UndoneRounds:
     every_step : bool
         Whether a round follows every step. On very heterogeneous data, a normal step can then reverse a round's whole
         change. Half-precision parameters, the usual reason for master copies, are checked all the same. Other models
-        need more evidence: a script that may overwrite the weights, and a step that is unrelated to the gradient.
-        Under a nearly constant gradient, an overwritten round therefore goes unnoticed.
+        need more evidence: a script that may overwrite the weights, and a step that the gradient does not explain.
+        Under a nearly constant gradient, an overwritten round therefore goes unnoticed, except for `OWN_WEIGHTS`.
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], training: Training, *, every_step: bool) -> None:
@@ -98,31 +112,50 @@ class UndoneRounds:
             return
         change = float(torch.dist(self._after, self._before))
         left = float(torch.dist(values, self._before))
-        if self._every_step and left < LEFT_OF_ONE_STEP * change:
-            if not self._needs_evidence or self._ignores_gradient(self._after, values):
+        if change and (name := self._optimizer_with_own_weights()):
+            self._warn(
+                f"{name} computes the weights from its own state, as in dual averaging, so its steps undo the rounds "
+                "of gossip. Use an optimizer that adds to the weights, such as AdamW, or DDP with register_hook()"
+            )
+        elif self._every_step:
+            if change and self._has_overwritten(self._before, self._after, values, left / change):
                 self._warn()
-        elif not self._every_step and left < LEFT * change:
+        elif left < LEFT * change:
             # Decide after the next step, which follows no round and so shows the size of an ordinary step.
             self._suspect = values, change
         self._after = None
 
-    def _ignores_gradient(self, old: Tensor, new: Tensor) -> bool:
-        """Return whether a step went uphill nearly as far as downhill."""
-        if self._gradient is None or self._gradient.shape != old.shape:
-            return False
-        step = new - old
-        uphill = (step * self._gradient.sign())[step * old > 0]  # weight decay may explain any move towards zero
-        return bool(uphill.sum().abs() < UNRELATED * uphill.abs().sum())
+    def _optimizer_with_own_weights(self) -> str | None:
+        for optimizer in self._training.optimizers():
+            states = (optimizer.state.get(x, ()) for x in held_by(optimizer))
+            if any(isinstance(state, dict) and OWN_WEIGHTS & state.keys() for state in states):
+                return type(optimizer).__name__
+        return None
 
-    def _warn(self) -> None:
+    def _has_overwritten(self, before: Tensor, after: Tensor, new: Tensor, left: float) -> bool:
+        """Judge a step from `after` to `new`, which has `left` a fraction of the round's change."""
+        if not self._needs_evidence:
+            return left < LEFT_OF_ONE_STEP
+        if self._gradient is None or self._gradient.shape != new.shape:
+            return False
+        outwards = (new - after) * after > 0  # weight decay may explain any move towards zero
+        from_after = abs(_downhill((new - after)[outwards], self._gradient[outwards]))
+        if left < LEFT_OF_ONE_STEP and from_after < UNRELATED:
+            return True
+        is_suspect = left < LEFT and from_after < PARTLY_DOWNHILL
+        has_signs = int(self._gradient.count_nonzero()) >= FEWEST_SIGNS
+        return is_suspect and has_signs and _downhill(new - before, self._gradient) > DOWNHILL
+
+    def _warn(self, message: str = UNDONE) -> None:
         self._parameters = []
         self._before = None
-        warn(
-            "an optimizer step has undone a round of gossip: the parameters are back at their values from before "
-            "the round. If the optimizer keeps its own copies of the parameters, such as float32 master weights, pass "
-            "the copies to the mixer as master_weights=... If it restores the weights, as SAM does, call mix() after "
-            "the step, instead of start() and finish()"
-        )
+        warn(message)
+
+
+def _downhill(step: Tensor, gradient: Tensor) -> float:
+    """Return 1 if all values have moved downhill, -1 if all have moved uphill, and NaN if none has moved."""
+    moves = -step * gradient.sign()
+    return float(moves.sum() / moves.abs().sum())
 
 
 def _dense_gradient(parameter: nn.Parameter) -> Tensor:

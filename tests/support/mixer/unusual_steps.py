@@ -1,0 +1,82 @@
+"""Loops whose steps do not simply add to all weights: dual averaging, clamped weights, and sparse embeddings."""
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from topokit_trainer.gossip import GossipMixer
+
+from support.gossip.workers import rank
+
+AUTO = {"schedule": "tree-packing", "outer": "auto", "compressor": "int:4"}
+
+
+class DualAdagrad(torch.optim.Optimizer):
+    """Moves the weights towards a point that only the gradients decide. The first weights are stored under `key`."""
+
+    def __init__(self, parameters, lr, key="first", momentum=0.0):
+        super().__init__(parameters, {"lr": lr})
+        self.key = key
+        self.momentum = momentum
+
+    @torch.no_grad()
+    def step(self):
+        for x in self.param_groups[0]["params"]:
+            state = self.state.setdefault(x, {self.key: x.clone(), "total": 0, "squares": 1e-16})
+            state["total"] += x.grad
+            state["squares"] += x.grad.square()
+            x.lerp_(state[self.key] - self.defaults["lr"] * state["total"] / state["squares"].sqrt(), 1 - self.momentum)
+
+
+class OwnAdam(torch.optim.AdamW):
+    """An optimizer that only adds to the weights, but is not PyTorch's."""
+
+
+def regression(kind, options, steps, dtype=torch.float32):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 64), nn.GELU(), nn.Linear(64, 4)).to(dtype)
+    optimizer = kind(model.parameters(), 0.05)
+    mixer = GossipMixer(model, **{"schedule": "complete"} | options)
+    torch.manual_seed(100 + rank())
+    for _ in range(steps):
+        x = torch.randn(32, 8).to(dtype) + rank() % 2
+        optimizer.zero_grad()
+        (model(x) - x[:, :4].sin()).square().mean().backward()
+        optimizer.step()
+        mixer.mix()
+
+
+def clamped(sign, again, dtype=torch.float32):
+    """Fit weights of one `sign` to targets of which many have the other. Return the distance from the optimum."""
+    torch.manual_seed(0)
+    targets = sign * torch.linspace(-1, 1, 200)[torch.randperm(200)].view(10, 20)
+    model = nn.Linear(20, 10, bias=False, dtype=dtype)
+    nn.init.constant_(model.weight, sign)
+    bounds = {"min": 0.001} if sign > 0 else {"max": -0.001}
+    optimizer = torch.optim.SGD(model.parameters(), 0.03)
+    mixer = GossipMixer(model, every=5, **AUTO)
+    torch.manual_seed(100 + rank())
+    for _ in range(165):
+        model.weight.grad = (model.weight.detach() - targets + 0.1 * torch.randn(10, 20)).to(dtype)
+        optimizer.step()
+        model.weight.data.clamp_(**bounds)
+        mixer.mix()
+        if again:
+            model.weight.data.clamp_(**bounds)
+    return (model.weight - targets.clamp(**bounds)).abs().max().item()
+
+
+def embedding(kind, rows, factor=1, options=None):
+    """Pull the rows of each batch upwards, with DDP unless there are `options`. Return their mean."""
+    table = nn.Embedding.from_pretrained(torch.zeros(rows, 2), freeze=False, sparse=True)
+    optimizer = kind(table.parameters(), 0.01 * factor)
+    mixer = GossipMixer(table, **options) if options else None
+    forward = table if mixer else DistributedDataParallel(table)
+    torch.manual_seed(100 + rank())
+    for _ in range(10):
+        optimizer.zero_grad()
+        (-forward(torch.randint(rows, (8,)))).sum().backward()
+        optimizer.step()
+        if mixer:
+            mixer.mix()
+    return table.weight.mean().item()

@@ -1,0 +1,58 @@
+"""A loop that rounds would spoil gets one warning, and the advice in it works."""
+
+from functools import partial
+
+import pytest
+import torch
+from torch.optim import SGD, SparseAdam
+
+from support.gossip.untrained_state import noting_warnings
+from support.gossip.workers import run_all
+from support.mixer.unusual_steps import AUTO, DualAdagrad, OwnAdam, clamped, embedding, regression
+
+pytestmark = [pytest.mark.dist, pytest.mark.integration]
+
+LIKE_MADGRAD = partial(DualAdagrad, key="x0", momentum=0.9)
+AVERAGE = {"schedule": "tree-packing", "outer": "average", "every": 5}
+# name: a part of the only warning, and the call
+CASES = {
+    "dual averaging": ("has undone a round", regression, DualAdagrad, {}, 130),
+    "with momentum": ("DualAdagrad computes", regression, LIKE_MADGRAD, {}, 20),
+    "with outer steps": ("DualAdagrad computes", regression, LIKE_MADGRAD, AVERAGE, 20),
+    "sound": (None, regression, OwnAdam, {}, 130),
+    "sound in bfloat16": (None, regression, OwnAdam, AUTO | {"every": 2}, 70, torch.bfloat16),
+    "lower bound": ("weight at 0.001", clamped, 1, False),
+    "upper bound": ("weight at -0.001", clamped, -1, False),
+    "bound in bfloat16": ("clamp again after mix()", clamped, 1, False, torch.bfloat16),
+    "clamped again": (None, clamped, 1, True),
+    "rare rows": ("8 of the 5,000 rows", embedding, SparseAdam, 5000, 1, AVERAGE),
+    "larger rate": ("rare rows", embedding, SparseAdam, 5000, 2, AVERAGE),
+    "rare rows with DDP": (None, embedding, SparseAdam, 5000),
+    "frequent rows": (None, embedding, SparseAdam, 4, 1, AVERAGE),
+    "SGD": (None, embedding, SGD, 5000, 1, AVERAGE),
+    "SGD with DDP": (None, embedding, SGD, 5000),
+}
+
+
+@pytest.fixture(scope="module")
+def found():
+    return run_all(2, {name: (noting_warnings, *call) for name, (_, *call) in CASES.items()})
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_warning(found, name):
+    expected = CASES[name][0]
+    for _, told in found[name]:
+        assert len(told) == bool(expected), told
+        assert all(expected in warning for warning in told)
+
+
+def test_weights_that_are_clamped_again_reach_the_optimum(found):
+    assert all(distance < 0.05 for distance, _ in found["clamped again"])
+
+
+def test_a_larger_rate_moves_rare_rows_as_far_as_ddp(found):
+    moved = {name: ranks[0][0] for name, ranks in found.items()}
+    assert moved["rare rows"] == pytest.approx(moved["rare rows with DDP"] / 2, rel=0.02)
+    assert moved["larger rate"] == pytest.approx(moved["rare rows with DDP"], rel=0.02)
+    assert moved["SGD"] == pytest.approx(moved["SGD with DDP"], rel=1e-5)
