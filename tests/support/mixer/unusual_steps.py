@@ -66,10 +66,10 @@ def clamped(sign, again, dtype=torch.float32):
     return (model.weight - targets.clamp(**bounds)).abs().max().item()
 
 
-def embedding(kind, rows, factor=1, options=None):
+def embedding(kind, rows, options=None):
     """Pull the rows of each batch upwards, with DDP unless there are `options`. Return their mean."""
-    table = nn.Embedding.from_pretrained(torch.zeros(rows, 2), freeze=False, sparse=True)
-    optimizer = kind(table.parameters(), 0.01 * factor)
+    table = nn.Embedding.from_pretrained(torch.zeros(rows, 2), freeze=False, sparse=kind is not torch.optim.Adam)
+    optimizer = kind(table.parameters(), 0.01)
     mixer = GossipMixer(table, **options) if options else None
     forward = table if mixer else DistributedDataParallel(table)
     torch.manual_seed(100 + rank())

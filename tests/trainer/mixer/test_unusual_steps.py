@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 import torch
-from torch.optim import SGD, SparseAdam
+from torch.optim import SGD, Adam, SparseAdam
 
 from support.gossip.untrained_state import noting_warnings
 from support.gossip.workers import run_all
@@ -25,11 +25,11 @@ CASES = {
     "upper bound": ("weight at -0.001", clamped, -1, False),
     "bound in bfloat16": ("clamp again after mix()", clamped, 1, False, torch.bfloat16),
     "clamped again": (None, clamped, 1, True),
-    "rare rows": ("8 of the 5,000 rows", embedding, SparseAdam, 5000, 1, AVERAGE),
-    "larger rate": ("rare rows", embedding, SparseAdam, 5000, 2, AVERAGE),
+    "rare rows": ("8 of the 5,000 rows", embedding, SparseAdam, 5000, AVERAGE),
+    "dense Adam": (None, embedding, Adam, 5000, AVERAGE),
     "rare rows with DDP": (None, embedding, SparseAdam, 5000),
-    "frequent rows": (None, embedding, SparseAdam, 4, 1, AVERAGE),
-    "SGD": (None, embedding, SGD, 5000, 1, AVERAGE),
+    "frequent rows": (None, embedding, SparseAdam, 4, AVERAGE),
+    "SGD": (None, embedding, SGD, 5000, AVERAGE),
     "SGD with DDP": (None, embedding, SGD, 5000),
 }
 
@@ -51,8 +51,8 @@ def test_weights_that_are_clamped_again_reach_the_optimum(found):
     assert all(distance < 0.05 for distance, _ in found["clamped again"])
 
 
-def test_a_larger_rate_moves_rare_rows_as_far_as_ddp(found):
+def test_rare_rows_fall_behind_ddp_only_with_a_sparse_adaptive_optimizer(found):
     moved = {name: ranks[0][0] for name, ranks in found.items()}
     assert moved["rare rows"] == pytest.approx(moved["rare rows with DDP"] / 2, rel=0.02)
-    assert moved["larger rate"] == pytest.approx(moved["rare rows with DDP"], rel=0.02)
+    assert moved["dense Adam"] > moved["rare rows with DDP"]
     assert moved["SGD"] == pytest.approx(moved["SGD with DDP"], rel=1e-5)

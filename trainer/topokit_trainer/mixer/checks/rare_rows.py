@@ -1,7 +1,8 @@
 """Warn of a sparse embedding whose rows learn more slowly than with DistributedDataParallel.
 
 With DDP, an adaptive optimizer moves a row by a full step if any rank has used it. A mean of the ranks' models divides
-that step by their number. SGD is not affected, because DDP divides its step too.
+that step by their number. SGD is not affected, because DDP divides its step too. A larger learning rate, or a mean
+over only the ranks that have used a row, restores the length of the steps, but hardly lowers the loss.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ def report_rare_rows(optimizer: Optimizer, parameters: Iterable[Tensor]) -> bool
             warn(
                 f"a step of {type(optimizer).__name__} uses only {used:,} of the {len(table):,} rows of a sparse "
                 "embedding. Rounds average each row with ranks that have not used it, so rare rows learn more slowly "
-                "than with DDP. Give the table 2 to n times DDP's learning rate on n ranks, or use DDP with "
-                "register_hook()"
+                "than with DDP. Create the embedding with sparse=False and train it with Adam, which sends no more "
+                "bytes, or use DDP with register_hook()"
             )
             return True
     return False
