@@ -38,7 +38,7 @@ ACCEPTED = 1e-2  # the widest certificate with which a result is returned if Cla
 
 FEW_NODES = 50  # up to this size, Clarabel is fast enough for any graph
 FEW_RUNS = 4  # SCS seldom needs fewer, so it is skipped if Clarabel takes no longer
-WORK_PER_RUN = 80  # times n^2: the `Clique.work` for which Clarabel takes as long as one run of SCS
+WORK_PER_RUN = 100  # times n^2: the `Clique.work` for which Clarabel takes as long as one run of SCS
 BYTES_PER_WORK = 40
 DENSE_NODES = 160  # the largest clique that Clarabel is given, which takes many minutes
 CLARABEL_SETTINGS = {
