@@ -5,13 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
-from topokit.errors import InputError
+from topokit.errors import InputError, listed
 from topokit_cli.options import NODES, SEED, WEIGHTS, TableOptions, argument, option, parse_rounds, refuse
 from topokit_cli.output import out
 from topokit_cli.sources import Source, check_reading, noted
 from topokit_cli.without import WITHOUT, removing
 
 MAX_ROUNDS = 100_000
+ARRAYS = ("npy", "npz")
 
 
 def export(
@@ -20,8 +21,8 @@ def export(
     weights: str | None = WEIGHTS,
     table: TableOptions = ...,  # type: ignore[assignment]
     without: str | None = WITHOUT,
-    to: Literal["csv", "graphml", "node-link", "npz", "sendrecv", "schedule"] | None = option(
-        None, "--to", "Format to write; default: by the suffix .csv, .graphml or .npz."
+    to: Literal["csv", "graphml", "node-link", "npy", "npz", "sendrecv", "schedule"] | None = option(
+        None, "--to", "Format to write; default: by the suffix .csv, .graphml, .npy or .npz."
     ),
     output: str = option("-", "--out -o", "File to write; '-' for stdout.", "FILE"),
     rounds: str | None = option(
@@ -47,8 +48,10 @@ def export(
       graphml, node-link  the weighted graph of a round, with node names. Edges
                           point from sender to receiver, or are undirected if the
                           matrix is symmetric. node-link is networkx's JSON.
+      npy                 a NumPy array of shape (n, n), or (rounds, n, n)
       npz                 the mixing matrix of a round, for SciPy
-      sendrecv            what each node keeps, receives and sends in each round
+      sendrecv            what each node keeps, receives and sends in each round,
+                          with node names under "labels"
       schedule            a schedule file that repeats the selected rounds; this
                           also freezes random rounds
 
@@ -63,10 +66,10 @@ def export(
     from topokit.schedule.export import export as export_schedule
 
     form = to or Path(output).suffix.lower().removeprefix(".")
-    if to is None and form not in ("csv", "graphml", "npz"):
+    if to is None and form not in ("csv", "graphml", *ARRAYS):
         refuse("--to", f"pass one of {', '.join(FORMATS)}")
-    if form == "npz" and output == "-" and out.terminal:
-        refuse("--out", "npz is a binary format: pass a file")
+    if form in ARRAYS and output == "-" and out.terminal:
+        refuse("--out", f"{form} is a binary format: pass a file")
     chosen = parse_rounds(rounds)
     if chosen is not None and len(chosen) > MAX_ROUNDS:
         raise InputError(f"--rounds {rounds} selects {len(chosen)} rounds; at most {MAX_ROUNDS} can be written at once")
@@ -78,6 +81,9 @@ def export(
             f"note: this exports the mixing matrix of {source}, in which all pairs of nodes exchange whole vectors, "
             "not its trees; for gossip on your links, run `topokit design` with --topology or --learn"
         )
+    if form in ARRAYS and schedule.labels is not None:
+        names = listed(list(map(str, schedule.labels)), most=8)
+        out.note(f"note: {form} holds no node names, unlike csv; its rows are {names}")
     if output != "-":
         for path in export_schedule(schedule, form, output, chosen):
             out.note(f"wrote {path}")

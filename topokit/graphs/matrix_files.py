@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import gzip
 import io
 import re
@@ -23,6 +24,7 @@ from topokit.errors import InputError, count, listed
 from topokit.files import Row, Table, as_text, matrix_rows, read_number, read_table
 from topokit.graphs.table_extras import beside_matrix, explained, margins, refuse, totals_row, units_row
 from topokit.sizes import DENSE, PERIOD, SCHEDULE, UNPACKED
+from topokit.tables import csv_text
 
 NUMBER = re.compile(r"[-+0-9.,/eE]+")
 TITLES = 3  # the most lines that are skipped above a matrix
@@ -84,7 +86,9 @@ def read_matrices(data: bytes, suffix: str) -> Matrices:
         DENSE.check(len(lines) * len(re.findall(r"[^\s,;|]+", lines[-1])))  # before millions of cells are split
         table = table_of(text)
         with explained(table.rows, units_row, totals_row, beside_matrix):
-            return table_matrices(table)
+            found = table_matrices(table)
+        names = [_unescaped(name) for name in found.names or ()]
+        return found._replace(names=names) if names and lines[0].rstrip() == csv_header(names) else found
     what, read = BINARY[suffix]
     try:
         return _chosen(read(io.BytesIO(data)), is_matlab=suffix == ".mat")
@@ -93,6 +97,31 @@ def read_matrices(data: bytes, suffix: str) -> Matrices:
     except Exception as error:  # these readers raise many different exceptions on damaged files
         reason = " ".join(str(error).split())[:200] or type(error).__name__
         raise InputError(f"the file is not {what}: {reason}") from None
+
+
+def csv_header(names: Sequence[str]) -> str:
+    """Return a row of node names, of which none looks like a weight or a formula. `read_matrices` restores them.
+
+    Examples
+    --------
+    >>> print(csv_header(["a", "17"]), csv_header(["a", "node 17"]))
+    "a","node 17" a,node 17
+    """
+    cells = [_escaped(name) for name in names]
+    # Only a fully quoted row is restored, so names that merely look escaped stay as they are.
+    is_reversible = list(map(_unescaped, cells)) == list(names)
+    text = io.StringIO()
+    csv.writer(text, quoting=csv.QUOTE_ALL if is_reversible else csv.QUOTE_MINIMAL).writerow(cells)
+    return text.getvalue().removesuffix("\r\n")
+
+
+def _escaped(name: str) -> str:
+    return str(csv_text(name)) if read_number(name) is None else f"node {name}"
+
+
+def _unescaped(cell: str) -> str:
+    name = re.sub("^(node |')", "", cell)
+    return name if _escaped(name) == cell else cell
 
 
 def table_of(text: str) -> Table:

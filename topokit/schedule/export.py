@@ -1,4 +1,4 @@
-"""Export schedules for other programs: CSV, node-link JSON, GraphML, SciPy matrices, and send/receive lists.
+"""Export schedules for other programs: CSV, node-link JSON, GraphML, NumPy, SciPy, and send/receive lists.
 
 These formats do not preserve exact fractions or the claims. Rounds of any kind can also be exported as a cyclic
 schedule, which preserves the fractions. If `rounds` is not given, one period is exported.
@@ -14,15 +14,16 @@ from pathlib import Path
 from typing import Any, Literal
 
 import networkx as nx
+import numpy as np
 from scipy import sparse
 
 from topokit.errors import InputError
-from topokit.files import read_number, write_bytes
+from topokit.files import write_bytes
+from topokit.graphs.matrix_files import csv_header
 from topokit.kinds import Kind, Teleport
-from topokit.matrix import MixingMatrix
+from topokit.matrix import FloatArray, MixingMatrix
 from topokit.schedule.model import Schedule
 from topokit.sizes import DENSE
-from topokit.tables import csv_text
 
 __all__ = [
     "FORMATS",
@@ -75,7 +76,7 @@ def to_csv(schedule: Schedule, rounds: Iterable[int] | None = None) -> str:
     """Return the mixing matrices one below the other, at full precision. `topokit.as_schedule` reads them back.
 
     If the nodes have names, the first row lists them. A name such as 17, which would look like a weight, is written as
-    ``node 17``.
+    ``node 17``, and read back as 17.
 
     Examples
     --------
@@ -84,22 +85,31 @@ def to_csv(schedule: Schedule, rounds: Iterable[int] | None = None) -> str:
     0.5,0.5
     0.5,0.5
     """
-    chosen = _chosen(schedule, rounds)
-    if schedule.copies > 1:
-        raise InputError(f"{schedule.name} keeps two copies, which csv cannot represent: export it as 'sendrecv'")
-    if (cells := len(chosen) * schedule.nodes**2) > DENSE.most:
-        raise InputError(
-            f"{schedule.name} needs {cells:,} cells, but csv holds at most {DENSE.most:,}: export it as 'npz' or "
-            "'sendrecv', which omit the zeros"
-        )
     text = io.StringIO()
     if schedule.labels is not None:
-        names = [csv_text(name) if read_number(name) is None else f"node {name}" for name in map(str, schedule.labels)]
-        csv.writer(text, lineterminator="\n", quoting=csv.QUOTE_ALL).writerow(names)
-    writer = csv.writer(text, lineterminator="\n")
-    for t in chosen:
-        writer.writerows(row.tolist() for row in schedule.round(t).to_dense())
+        text.write(csv_header(list(map(str, schedule.labels))) + "\n")
+    rows = _dense(schedule, _chosen(schedule, rounds), "csv").reshape(-1, schedule.nodes)
+    csv.writer(text, lineterminator="\n").writerows(row.tolist() for row in rows)
     return text.getvalue()
+
+
+def _to_npy(schedule: Schedule, chosen: list[int]) -> bytes:
+    matrices = _dense(schedule, chosen, "npy")
+    buffer = io.BytesIO()
+    np.save(buffer, matrices[0] if len(matrices) == 1 else matrices)
+    return buffer.getvalue()
+
+
+def _dense(schedule: Schedule, chosen: list[int], to: str) -> FloatArray:
+    """Return the mixing matrices with the shape (rounds, n, n), if the dense format `to` can hold them."""
+    if schedule.copies > 1:
+        raise InputError(f"{schedule.name} keeps two copies, which {to} cannot represent: export it as 'sendrecv'")
+    if (cells := len(chosen) * schedule.nodes**2) > DENSE.most:
+        raise InputError(
+            f"{schedule.name} needs {cells:,} cells, but {to} holds at most {DENSE.most:,}: export it as 'npz' or "
+            "'sendrecv', which omit the zeros"
+        )
+    return np.array([schedule.round(t).to_dense() for t in chosen])
 
 
 def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> dict[str, Any]:
@@ -114,7 +124,8 @@ def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> 
         ``{"copies": [copy 0, copy 1], "sends": [{"to": i, "copy": c}]}``, and the next value of a copy, ``{"self": [w0,
         w1], "receives": [{"from": j, "copy": c, "weight": w}]}``, is made of the node's own two copies and of received
         ones. Rounds of a teleport schedule also have ``holders``, for each team the nodes that hold its tokens, and
-        ``handovers``, the models that move before the mixing: ``{"from": i, "to": j}``.
+        ``handovers``, the models that move before the mixing: ``{"from": i, "to": j}``. If the nodes have names,
+        ``labels`` lists them by number.
 
     Examples
     --------
@@ -122,7 +133,9 @@ def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> 
     >>> to_send_receive(design("one-peer-exponential", 4))["rounds"][1]["nodes"][0]
     {'self': 0.5, 'receives': [{'from': 2, 'weight': 0.5}], 'sends': [2]}
     """
+    names = {} if schedule.labels is None else {"labels": list(schedule.labels)}
     return {
+        **names,
         "nodes": schedule.nodes,
         "period": schedule.period,
         "rounds": [
@@ -175,7 +188,7 @@ _ONE_ROUND: dict[str, Callable[[MixingMatrix], bytes]] = {
     "graphml": lambda W: to_graphml(W, directed=None),
     "npz": to_npz,
 }
-FORMATS = (*_ONE_ROUND, "csv", "sendrecv", "schedule")
+FORMATS = (*_ONE_ROUND, "npy", "csv", "sendrecv", "schedule")
 
 
 def materialise(schedule: Schedule, rounds: Iterable[int]) -> Schedule:
@@ -214,6 +227,8 @@ def render(schedule: Schedule, to: str, rounds: Iterable[int] | None = None) -> 
         )
     if to == "csv":
         return {None: to_csv(schedule, chosen).encode("utf-8", "replace")}
+    if to == "npy":
+        return {None: _to_npy(schedule, chosen)}
     if to == "sendrecv":
         return {None: _json(to_send_receive(schedule, chosen))}
     if to == "schedule":

@@ -53,7 +53,7 @@ def check_suffix(path: Path) -> None:
     """Raise `InputError` unless the path has the suffix of a schedule format."""
     if not path.name.endswith(SUFFIXES):
         is_matrix = path.suffix.lower() in (".csv", ".tsv", ".npy")
-        advice = "; `topokit export` writes its weights with --to csv" if is_matrix else ""
+        advice = "; `topokit export` writes its weights with --to csv or --to npy" if is_matrix else ""
         raise InputError(f"cannot write a schedule to {path}: its name must end in .json, .json.gz or .npz{advice}")
 
 

@@ -36,6 +36,7 @@ OTHER_FILES = (
     "columns of an edge list as in --header source,target,-"
 )
 ONES_ARE_LINKS = "if the ones are mixing weights, pass --weights given (in Python, weights='given')"
+PICKLES = (".pt", ".pth", ".pkl", ".pickle", ".gpickle")
 NODE_LINK = re.compile(rb'"nodes"\s*:\s*\[\s*\{')  # in a schedule file, "nodes" is a number
 
 
@@ -117,6 +118,11 @@ def _read_file(path: str, how: Reading, weights: str | None, as_graph: bool) -> 
     if Path(path).suffix == ".py":
         raise InputError(f"{path} is a module: name its function, as in {Path(path).stem}:NAME")
     data = read_bytes(path)
+    if suffix_of(path) in PICKLES:
+        raise InputError(
+            f"{path} is a pickle, which is not loaded because it could run code; save the matrices with "
+            "numpy.save('weights.npy', W), which also accepts a tensor on the CPU"
+        )
     is_edges = holds_edges(path, data, has_roles=how.header is not None)
     if is_edges or (as_graph and not holds_matrices(path, data)):
         return links_of_file(path, data, how, is_edges=is_edges)

@@ -81,7 +81,7 @@ def test_zero_self_weights_and_negative_weights_survive():
 def test_files_are_named_by_round_where_there_are_several(to, tmp_path):
     schedule = design("one-peer-exponential", 4)
     many = [file.name for file in export(schedule, to, tmp_path / "s.out")]
-    assert many == (["s.out"] if to in ("csv", "sendrecv", "schedule") else ["s.0.out", "s.1.out"])
+    assert many == (["s.out"] if to in ("npy", "csv", "sendrecv", "schedule") else ["s.0.out", "s.1.out"])
     chosen = [2, 3] if to == "schedule" else [3]  # of a schedule, enough to connect the nodes
     (one,) = export(schedule, to, tmp_path / "one.out", rounds=chosen)
     assert one.read_bytes() == next(iter(render(schedule, to, chosen).values()))
@@ -91,7 +91,7 @@ def test_refusals(tmp_path):
     ring, drawn = design("ring", 5), design("random-matching", 7)
     teleport = Schedule.of(Teleport(6, [design("ring", 3).rounds], seed=1))
     for arguments, message in (
-        ((ring, "gexf"), "cannot export to 'gexf'; known: node-link, graphml, npz, csv, sendrecv, schedule"),
+        ((ring, "gexf"), "cannot export to 'gexf'; known: node-link, graphml, npz, npy, csv, sendrecv, schedule"),
         ((ring, "npz", []), "numbered from 0"),
         ((ring, "npz", [-1]), "numbered from 0"),
         ((drawn, "npz"), "no period; specify the rounds"),
@@ -153,11 +153,34 @@ def test_numpy_and_topokit_read_csv_back(tmp_path, name, nodes):
 
 
 @pytest.mark.parametrize("period", [1, 2])
-def test_names_in_csv_stay_text(tmp_path, period):
-    names = {"#a": "#a", 'b, "c"; d': 'b, "c"; d', "Zürich": "Zürich", "=1+1": "'=1+1", 17: "node 17"}
-    schedule = Schedule.cyclic(design("star", 5).rounds * period, provenance={"labels": list(names)})
-    again = as_schedule(*export(schedule, "csv", tmp_path / "weights.csv"))
-    assert (again.labels, again.period) == (tuple(names.values()), period)
+@pytest.mark.parametrize("names", [["#a", 'b, "c"; d', "Zürich", "=1+1", 17], [3, 1, 2], ["node 2", "node 1", "c"]])
+def test_names_in_csv_stay_text_and_are_read_back(tmp_path, names, period):
+    schedule = Schedule.cyclic(design("star", len(names)).rounds * period, provenance={"labels": names})
+    (file,) = export(schedule, "csv", tmp_path / "weights.csv")
+    assert b'"=' not in file.read_bytes()
+    again = as_schedule(file)
+    assert (again.labels, again.period) == (tuple(map(str, names)), period)
+
+
+@pytest.mark.parametrize("form", ["csv", "graphml", "node-link", "schedule"])
+@pytest.mark.parametrize("names", [["gpu1", "gpu3", "gpu0"], [1, 2, 3]])
+def test_a_name_means_the_same_node_after_an_export(tmp_path, names, form):
+    schedule = design(nx.star_graph(names))
+    again = as_schedule(
+        *export(schedule, form, tmp_path / f"w.{form if form in ('csv', 'graphml') else 'json'}"), weights="given"
+    )
+    assert list(map(str, again.labels)) == list(map(str, names))
+    assert to_send_receive(schedule)["labels"] == names
+
+
+@pytest.mark.parametrize(("name", "shape"), [("ring", (8, 8)), ("one-peer-exponential", (3, 8, 8))])
+def test_npy_holds_all_rounds(tmp_path, name, shape):
+    schedule = design(name, 8)
+    (file,) = export(schedule, "npy", tmp_path / "weights.npy")
+    np.testing.assert_array_equal(np.load(file), np.reshape([W.to_dense() for W in schedule.rounds], shape))
+    assert as_schedule(file).claims == schedule.claims
+    with pytest.raises(InputError, match=r"is a pickle.*numpy\.save"):
+        as_schedule(file.rename(tmp_path / "weights.pt"))
 
 
 @pytest.mark.parametrize(("name", "nodes", "why"), [("ceca-2p", 6, "two copies"), ("ring", 20_000, "omit the zeros")])
