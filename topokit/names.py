@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from topokit.designer import design, design_links, was_interrupted
-from topokit.errors import InputError
+from topokit.errors import GraphError, InputError
 from topokit.graphs.links import Links
 from topokit.graphs.times import RoundLength
 from topokit.matrix import Graph, MatrixLike
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from topokit.learned import LearnedGraph
 
 __all__ = ["LEARNED", "Name", "ScheduleLike", "as_schedule", "is_name"]
+
+DRAWS = 4  # a function counts as deterministic if this many calls agree
 
 ScheduleLike: TypeAlias = "Schedule | str | Path | Graph | MatrixLike | Sequence[Any]"
 
@@ -136,6 +138,23 @@ class Name:
             _learned_graph.cache_clear()
             raise KeyboardInterrupt
         return schedule
+
+    def require_repeatable(self, nodes: int) -> None:
+        """Refuse a user's function that is random but takes no seed. One draw of it would stand for all seeds."""
+        if own_path(self.topology) is None or "seed" in self.entry.parameters:
+            return
+        outcomes = set()
+        for _ in range(DRAWS):
+            try:
+                outcomes.add(self.schedule(nodes).content_hash)
+            except GraphError as error:  # such as a draw that is not connected
+                outcomes.add(str(error))
+        if len(outcomes) > 1:
+            function = self.topology.partition(":")[2]
+            raise InputError(
+                f"{self.topology} returns another topology on each call, but has no parameter for the seeds; define it "
+                f"as `def {function}(nodes, seed=0)`, and draw its random numbers from that seed"
+            )
 
     def _search(self, nodes: int, seed: int) -> LearnedGraph:
         if "edges" in self.parameters:

@@ -45,7 +45,7 @@ class DesignOptions:
     nodes: int | None = option(
         None, "--nodes -n", "Number of nodes; default: all in the input file.", "N", "Topology", min=2
     )
-    topology: str | None = option(None, "--topology -t", "A named topology; see `topokit list topologies`.", "NAME")
+    topology: str | None = option(None, "--topology -t", "A name from `topokit list`, or module:function.", "NAME")
     param: list[str] = option(
         [], "--param -p", "A parameter of the topology, such as degree=4; may be repeated.", "NAME=VALUE"
     )

@@ -38,8 +38,9 @@ def option(
 
 
 SOURCES = argument(
-    "Topology names (such as 'ring', 'random-regular:degree=6' or 'learned'), or files: schedules, matrices, graphs, "
-    "or edge lists, which may have rounds or times. '-' reads standard input.",
+    "Topology names (such as 'ring', 'random-regular:degree=6' or 'learned'), 'mine:ladder' for your function "
+    "ladder(nodes) in mine.py, or files: schedules, matrices, graphs, or edge lists, which may have rounds or times. "
+    "'-' reads standard input.",
     "NAME|FILE...",
     [],
 )

@@ -201,7 +201,7 @@ def _read_settings(context: typer.Context, file: str | None) -> None:
 def train(
     context: typer.Context,
     schedules: list[str] = argument(
-        "Topology names, schedule or graph files, or a settings file (.toml).",
+        "Topology names, module:function, schedule or graph files, or a settings file (.toml).",
         "NAME|FILE...",
         callback=_read_run,
         is_eager=True,

@@ -199,6 +199,8 @@ MODULE = """
 import networkx as nx, numpy as np
 def ladder(n): return nx.ladder_graph(n // 2)
 def lazy(n, own=0.5): return [own * np.eye(n) + (1 - own) * np.roll(np.eye(n), 1, 1)]
+def drawn(n, seed=0): return nx.random_labeled_tree(n, seed=seed)
+def unseeded(n): return drawn(n, None)
 def arrows(n): return nx.DiGraph((f"v{k}", f"v{(k + 1) % n}") for k in range(n))
 """
 
@@ -211,6 +213,10 @@ def test_a_function_names_a_topology(folder, monkeypatch):
     assert as_schedule("own_shapes:arrows", 4).round(0).to_dense()[1].tolist() == [0.5, 0.5, 0, 0]
     assert as_schedule("topokit.topologies:ring_graph", 5) == topokit.design("ring", 5)
     assert len(topokit.compare(["own_shapes:ladder", "own_shapes:lazy"], [6, 8]).rows) == 4
+    assert topokit.design("own_shapes:ladder", 8).name == "own_shapes:ladder-8"
+    assert len(topokit.compare(["own_shapes:ladder", "own_shapes:drawn"], 12, seeds=5).rows) == 1 + 5
+    with pytest.raises(InputError, match=r"def unseeded\(nodes, seed=0\)"):
+        topokit.compare("own_shapes:unseeded", 12, seeds=5)
     for name, message in {
         "own_shapes:ladder": "returned 6 nodes, but 7 were asked for",
         "own_shapes:absent": "cannot be imported",

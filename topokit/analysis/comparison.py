@@ -451,6 +451,8 @@ def _family(
         raise InputError(f"{item.name} is a topology: specify the number of nodes")
     if named.topology == TREE_PACKING:
         named = replace(named, parameters={**on_network, **named.parameters})
+    if len(seeds) > 1:
+        named.require_repeatable(max(sizes))
     drawn = "seed" in named.entry.parameters and not named.learned
     points = product(sizes, rules if named.entry.leaves_weights else [None], seeds if drawn else seeds[:1])
     return _Family(item.label, item.name, named.schedule, list(points))
