@@ -92,10 +92,11 @@ def csv_text(cell: object) -> object:
     return f"'{cell}" if isinstance(cell, str) and re.match(r"\s*[-+=@].", cell) else cell
 
 
-def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
+def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]], title: str = "") -> str:
     r"""Return a LaTeX table in booktabs style. The numbers of a column have equal decimals.
 
-    Text in cells is escaped, except for ``$...$``. Headings are not escaped: they must be LaTeX.
+    Text in cells is escaped, except for ``$...$``. Headings are not escaped: they must be LaTeX. So must the
+    `title`, which spans all columns but the first.
 
     Examples
     --------
@@ -110,9 +111,12 @@ def to_latex(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     \end{tabular}
     """
     columns = [_latex_column([row[i] for row in rows]) for i in range(len(headings))]
+    last = len(headings)
+    spanning = [rf"& \multicolumn{{{last - 1}}}{{c}}{{{title}}} \\", rf"\cmidrule(l){{2-{last}}}"] if title else []
     lines = [
         rf"\begin{{tabular}}{{{''.join(alignment for alignment, _ in columns)}}}",
         r"\toprule",
+        *spanning,
         " & ".join(headings) + r" \\",
         r"\midrule",
         *(" & ".join(row) + r" \\" for row in zip(*(cells for _, cells in columns), strict=True)),

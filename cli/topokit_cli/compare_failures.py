@@ -58,6 +58,8 @@ def _answer(grid: Grid, read: Read, unit: str) -> str:
     nodes = max(row[worst][0].nodes for row in grid.values())
     costs = {name: _cell(row[worst], read) for name, row in grid.items() if row[worst][0].nodes == nodes}
     when = f"If {failure_words(*worst)} fail"
+    if len(costs) < len(grid):
+        when = f"With {nodes} nodes, if {failure_words(*worst)} fail"
     least = min(filter(is_number, costs.values()), default=None)
     if least is None:
         return f"{when}, no schedule agrees within the rounds that were followed."

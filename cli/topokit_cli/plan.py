@@ -24,6 +24,13 @@ if TYPE_CHECKING:
 
 HOST_NAME = re.compile(r"[A-Za-z0-9][\w.-]*", re.ASCII)  # also matches an IPv4 address
 CODE_PIECE = re.compile(r'#.*|(?:"(?:\\.|[^"\\])*"|[^,#"])+(?:, )?')  # a comment, or code up to a comma outside strings
+TERMS = {
+    "allreduce": "is plain DDP",
+    "dsgd": "is gossip with neighbours",
+    "--order awc": "overlaps messages with the step",
+    "outer-auto": "takes local steps, and then an outer step with momentum",
+    "average": "takes local steps, and then averages the models",
+}
 
 
 def plan(options: PlanOptions) -> None:
@@ -83,7 +90,9 @@ def _print_on_terminal(plans: Plans, remarks: Sequence[str], instructions: Itera
     if comparison := plans.comparison():
         out.text(comparison)
     out.text()
-    out.table(plans.columns, plans.rows(len(plans.plans) if everything else 2))
+    rows = plans.rows(len(plans.plans) if everything else 2)
+    out.table(plans.columns, rows)
+    out.text(f"\n{_legend(str(label) for label, *_ in rows)}")
     if remarks:
         out.text("\n".join(["", *map(str.strip, remarks)]))  # indented lines would not wrap
     for line in instructions:
@@ -91,6 +100,13 @@ def _print_on_terminal(plans: Plans, remarks: Sequence[str], instructions: Itera
             out.text(f"\n{line}")
         else:
             out.text(line if COMMAND.match(line) else _wrapped_code(line, width()))
+
+
+def _legend(labels: Iterable[str]) -> str:
+    """Explain the table's columns, and the terms that occur in the labels of its plans."""
+    shown = f" {' '.join(labels)} "
+    meanings = [f"`{term}` {meaning}." for term, meaning in TERMS.items() if f" {term} " in shown]
+    return " ".join(["Steps and speed-up are relative to one machine.", *meanings, "See `topokit list algorithms`."])
 
 
 def _wrapped_code(line: str, columns: int) -> str:

@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 from collections.abc import Iterator, Sequence
+from itertools import repeat
 from typing import Any, TextIO
 
 from topokit.tables import is_number, show
@@ -67,7 +68,7 @@ def fitted_table(headings: Sequence[str], rows: Sequence[Sequence[object]], stre
     """Format a table for the terminal, without cutting anything off.
 
     Headings and long cells wrap. Columns that still do not fit continue in another table, which repeats the first
-    `keys` columns. A table whose headings are all empty has no header.
+    `keys` columns, as far as they fit. A table whose headings are all empty has no header.
     """
     from rich.cells import cell_len
     from rich.table import Table
@@ -75,7 +76,11 @@ def fitted_table(headings: Sequence[str], rows: Sequence[Sequence[object]], stre
 
     cells = [[show(row[i]) for row in rows] for i in range(len(headings))]
     most = [max(map(cell_len, [heading, *texts])) for heading, texts in zip(headings, cells, strict=True)]
-    least = list(map(_least_width, headings, cells))
+    least = list(map(_least_width, headings, cells, repeat(SHORT)))
+    if not _keys_leave_room(least, keys):
+        least = list(map(_least_width, headings, cells, repeat(0)))
+    while keys > 1 and not _keys_leave_room(least, keys):
+        keys -= 1
     tables = []
     for block in _blocks(least, keys):
         table = Table(box=None, padding=0, show_header=any(headings))
@@ -91,12 +96,17 @@ def fitted_table(headings: Sequence[str], rows: Sequence[Sequence[object]], stre
     return "\n\n".join(tables)
 
 
-def _least_width(heading: str, cells: Sequence[str]) -> int:
-    """Return the width at which a column breaks no word and no short cell, but at most half of the terminal's."""
+def _least_width(heading: str, cells: Sequence[str], short: int) -> int:
+    """Return the width at which a column breaks no word and no `short` cell, but at most half of the terminal's."""
     from rich.cells import cell_len
 
     words = [cell_len(word) for text in (heading, *cells) for word in text.split()]
-    return min(max([1, *words, *(min(cell_len(cell), SHORT) for cell in cells)]), width() // 2 - 1)
+    return min(max([1, *words, *(min(cell_len(cell), short) for cell in cells)]), width() // 2 - 1)
+
+
+def _keys_leave_room(least: Sequence[int], keys: int) -> bool:
+    """Return whether each column fits beside the first `keys` columns."""
+    return all(_spare([*range(min(keys, i)), i], least) >= 0 for i in range(len(least)))
 
 
 def _spare(block: Sequence[int], least: Sequence[int]) -> int:

@@ -72,3 +72,8 @@ def test_four_processes_equal_the_simulated_nodes(run, tmp_path, name):
     simulated = pytest.approx(curves("simulated", *failures), rel=1e-4, abs=1e-7)
     assert curves("processes", *failures, "--processes", 4) == simulated
     assert curves("reliable") != simulated
+
+
+def test_the_answer_names_the_size_that_it_judges(screen):
+    said = screen("compare", "ring", "complete", "-n", "4,6", "--link-failures", 0.1).stdout
+    assert said.startswith("With 6 nodes, if 10% of the links fail, complete-6 needs the fewest rounds")

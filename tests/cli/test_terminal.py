@@ -200,3 +200,17 @@ def test_an_unknown_terminal_gets_the_tables_of_a_dumb_one(run, monkeypatch):
     dumb = run(*words).stdout
     monkeypatch.setenv("TERM", "unknown")
     assert run(*words).stdout == dumb
+
+
+@pytest.mark.parametrize("columns", [50, 60, 80])
+def test_wide_keys_break_no_words(monkeypatch, columns):
+    monkeypatch.setenv("COLUMNS", str(columns))
+    headings = ["schedule", "nodes", "weights", "gap/round"]
+    row = ["random-regular:degree=12", "16", "metropolis-hastings", "0.02693 (0.01984 to 0.03344)"]
+    monkeypatch.setenv("TERM", "dumb")
+    table = fitted_table(headings, [row], io.StringIO(), keys=3)
+    assert set(table.split()) == set(" ".join(headings + row).split())
+
+
+def test_the_plans_have_a_legend(screen):
+    assert "`allreduce` is plain DDP." in " ".join(screen("plan", "-n", 2, "--step-time", "1s").stdout.split())

@@ -12,7 +12,7 @@ from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit.tables import Mean, find_column, format_table, is_number, show, to_csv, to_html, to_latex
+from topokit.tables import Mean, distinct, find_column, format_table, is_number, show, to_csv, to_html, to_latex
 
 NAME = Column("name", "schedule", "topology", of_row=True)
 VARIED = (  # the columns that can differ between schedules of the same topology
@@ -27,6 +27,7 @@ FAILURES = (
 EIGENVALUES = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
 # The columns of a LaTeX table if the user selects none. Together, they fit the width of a page.
 MAIN = ("name", "max_degree", "period", "gap_per_round", "exact_averaging", "worst_case_rounds", "seconds_to_shrink")
+PAGE_WIDTH = 90  # characters
 
 
 @dataclass(frozen=True)
@@ -91,9 +92,12 @@ class Comparison:
         return to_csv([column.key for column in self.columns], self.rows)
 
     def to_latex(self) -> str:
-        """Return the table in LaTeX, for the package booktabs."""
+        """Return the table in LaTeX, for the package booktabs. One metric gets a column per size, if they fit."""
         columns = [column for column in self.columns if self.selected or column.key in MAIN]
-        return to_latex(*self._over_seeds(columns, latex=True))
+        headings, rows = self._over_seeds(columns, latex=True)
+        if columns[:-1] == [NAME, *VARIED] and (by_size := _sizes_as_columns(rows)) is not None:
+            return to_latex(*by_size, title=headings[-1])
+        return to_latex(headings, rows)
 
     def to_pandas(self) -> Any:
         """Return the rows as a pandas DataFrame. Raise `InputError` if pandas is not installed."""
@@ -139,6 +143,21 @@ class Comparison:
             groups.setdefault(same if drawn else place, []).append(row)
         table = [[_summary([row[column.key] for row in rows]) for column in columns] for rows in groups.values()]
         return [column.latex if latex else column.heading for column in columns], table
+
+
+def _sizes_as_columns(rows: Sequence[Sequence[Any]]) -> tuple[list[str], list[list[Any]]] | None:
+    """Rearrange rows of name, nodes, weights and value. Return None for one size, or for too many to fit a page."""
+    sizes = sorted({nodes for _, nodes, _, _ in rows} - {None})
+    values: dict[tuple[str, str], dict[int, Any]] = {}
+    for name, nodes, weights, value in rows:
+        values.setdefault((name, weights), {})[nodes] = value
+    if len(sizes) < 2 or sum(map(len, values.values())) < len(rows):  # namesakes would share a cell
+        return None
+    labels = distinct([name for name, _ in values], [weights for _, weights in values])
+    table = [[label, *map(own.get, sizes)] for label, own in zip(labels, values.values(), strict=True)]
+    if max(map(len, format_table(["", *(f"n={size}" for size in sizes)], table))) > PAGE_WIDTH:
+        return None
+    return [NAME.latex, *(f"$n={size}$" for size in sizes)], table
 
 
 def _summary(cells: Sequence[Cell]) -> Cell | Mean:

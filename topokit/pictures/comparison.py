@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from math import log
+from math import ceil, log
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from topokit.analysis.figures import Column
@@ -31,6 +31,8 @@ from topokit.tables import is_number
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+PANEL = 2.35  # the least width in inches of panels that stand side by side, and their height
 
 Line: TypeAlias = tuple[Any, Any, str]  # the name and the weights of a schedule, and any failures that tell it apart
 Values: TypeAlias = dict[Line, dict[Any, list[float]]]  # for each line and each number of nodes, one value per seed
@@ -119,7 +121,10 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
     seeds = [len(some) for lines in found.values() for line in lines.values() for some in line.values()]
     title = band_title(band, seeds)
     curves: dict[str, Any] = {}
-    with canvas(ax, width, min(3.2, 0.62 * width) * len(found), len(found)) as panels:
+    rows = ceil(len(found) / max(1, width // PANEL))
+    columns = ceil(len(found) / rows)
+    height = min(3.2, 0.62 * width) if columns == 1 else PANEL
+    with canvas(ax, width, height * rows, len(found), columns) as panels:
         for axes, (column, lines) in zip(panels, found.items(), strict=True):
             for line, values in lines.items():
                 sizes = sorted(values)
@@ -173,7 +178,7 @@ def _scale_sweep(axes: Any, lines: Values, across: Column) -> None:
     if min(every) > 0:
         scale_to(axes.yaxis, every)
     if across in FAILURES:
-        axes.set_xlabel(f"probability of {across.heading}")
+        axes.set_xlabel(f"{across.heading.removesuffix('s')} probability")
         return
     axes.set_xlabel("nodes $n$")
     sizes = sorted({n for values in lines.values() for n in values})

@@ -228,3 +228,21 @@ def test_a_file_of_edges_gets_each_weighting(tmp_path):
 
 def test_the_number_of_nodes_may_be_a_numpy_integer():
     assert topokit.compare("ring", np.int64(4), columns=["nodes"]).rows == [{"name": "ring-4", "nodes": 4}]
+
+
+def test_latex_has_a_column_for_each_size():
+    lines = topokit.compare(["hypercube", "complete"], [8, 12, 16]).to_latex().splitlines()
+    assert lines[4:8] == [
+        r"topology & $n=8$ & $n=12$ & $n=16$ \\",
+        r"\midrule",
+        r"hypercube & 0.5 & -- & 0.4 \\",
+        r"complete & 1.0 & 1 & 1.0 \\",
+    ]
+    assert "ring (laplacian) &" in topokit.compare("ring", [4, 5], weights=["uniform", "laplacian"]).to_latex()
+    assert "ring & 19 & uniform &" in topokit.compare("ring", range(4, 20)).to_latex()
+
+
+def test_the_panels_of_failures_stand_side_by_side():
+    figure = plot_sweep(topokit.compare("ring", 4, link_failures=[0.1, 0.2]))
+    assert len(figure.axes) > 1
+    assert figure.get_figheight() < figure.get_figwidth() / 2
