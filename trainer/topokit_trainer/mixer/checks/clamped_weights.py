@@ -5,6 +5,8 @@ The mixer does not clamp them itself. It can only guess the bounds, and ranks wo
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 
@@ -12,7 +14,8 @@ from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.mixer.checks.switch import checks_are_on
-from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.checks.training import Training
+from topokit_trainer.mixer.model_tensors import ModelTensors
 
 FIRST_ROUND = 8  # weights need some steps to reach a bound
 FAR = 8  # units in the last place; a shorter move may be reversed exactly by chance
@@ -21,14 +24,13 @@ FAR = 8  # units in the last place; a shorter move may be reversed exactly by ch
 class ClampedWeights:
     """Warns once if a step begins beyond a parameter's smallest or largest value, and ends exactly on it again.
 
-    It looks at the steps after rounds 8, 16, 32 and so on. Plain gossip is not watched, as a mean stays in the range.
+    It looks at the steps after rounds 8, 16, 32 and so on.
     """
 
-    def __init__(self, replica: Replica) -> None:
-        self._training = replica.training
-        self._tensors = replica.tensors
-        is_needed = checks_are_on() and replica.settings.needs_state
-        self._parameters = [p for p in replica.mixed_parameters() if real_values(p).numel()] if is_needed else []
+    def __init__(self, parameters: Sequence[Tensor], training: Training, tensors: ModelTensors) -> None:
+        self._training = training
+        self._tensors = tensors
+        self._parameters = [p for p in parameters if real_values(p).numel()] if checks_are_on() else []
         self._rounds = 0
         self._before: Tensor | None = None
         self._used: Tensor | None = None  # the extremes with which the next gradient was computed
