@@ -221,6 +221,7 @@ def show_runs(runs: Runs, everything: bool, columns: list[str] | None = None) ->
     if everything or columns:
         out.table(headings, rows)
         return
-    main = [heading for heading in headings[1:] if heading not in ("nodes' mean", "loss", "consensus", "seconds")]
+    hidden = {"nodes' mean", "loss", "consensus", "seconds"} - {quality}
+    main = [heading for heading in headings[1:] if heading not in hidden]
     out.table(*runs.table(main))
     out.text(f"\nSee {len(headings) - 1 - len(main)} more columns with --all.")

@@ -1,6 +1,7 @@
 """All nodes on one CUDA device: the same run as on the CPU, up to rounding."""
 
 import json
+import multiprocessing
 import signal
 
 import numpy as np
@@ -66,6 +67,7 @@ def agree(runs, tolerance):
 
 @pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*is multi-threaded")
 def test_loader_workers_feed_the_gpu_from_pinned_memory():
+    multiprocessing.current_process().daemon = False  # tests of the GPU run in a daemon, which may not have children
     data = Noisy(X, Y), Noisy(X, Y)
     runs = [
         run(device, design("ring", 4), Net, lambda: data, steps=4, loader_workers=workers)

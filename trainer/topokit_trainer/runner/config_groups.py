@@ -97,7 +97,6 @@ class DataSettings:
         "targets; 'auto' uses the model's own loss, or the one that fits the targets",
         known=("auto", "cross-entropy", "bce", "mse", "l1"),
         own="package.module:function",
-        everyday=True,
     )
     batch_size: int = option(32, "number of samples per node and step", at_least=1, everyday=True)
     perturb: float = option(0.0, "standard deviation of the noise added to each node's initial model", at_least=0)

@@ -110,15 +110,15 @@ def test_what_several_saw_happened_once(tmp_path):
     assert found == [("lost", 100.0, [0, 1]), ("back", 103.0, [0]), ("lost", 120.0, [2])]
 
 
-def test_a_rank_with_another_schedule_or_partition_file_is_refused(tmp_path):
+def test_a_rank_with_other_data_or_files_is_refused(tmp_path):
     store = HashStore()
 
-    def open_as(rank, topology, indices):
+    def open_as(rank, topology, indices, samples=10):
         file = tmp_path / f"split-{rank}.json"
         file.write_text(json.dumps(indices))
         config = TrainConfig(algorithm="async-gossip", partition=str(file))
         recorder = Recorder(as_schedule(topology, 4), config, tmp_path / "run", None, epoch=10)
-        return recorder.open(store, rank, "loop", {})
+        return recorder.open(store, rank, "loop", {}, {"training": {"size": samples}})
 
     split = [[0], [1], [2], [3]]
     assert [open_as(rank, "pairwise", split) for rank in (0, 1)] == [False, False]
@@ -126,6 +126,11 @@ def test_a_rank_with_another_schedule_or_partition_file_is_refused(tmp_path):
         open_as(2, "pairwise", split[::-1])
     with pytest.raises(InputError, match=r"rank 3 has schedule .* pass the same files"):
         open_as(3, "pairwise:graph=complete", split)
+    with pytest.raises(InputError, match=r"training data differs from that of rank 0 \(9 samples instead of 10"):
+        open_as(3, "pairwise", split, samples=9)
+    store.delete_key("folder")  # as in a resumed run
+    with pytest.raises(InputError, match="training data differs from that of the run in"):
+        open_as(0, "pairwise", split, samples=9)
 
 
 @pytest.fixture
