@@ -156,11 +156,11 @@ def _report(
 def _check_options(
     plot: str | None, html: str | None, without: str | None, label_counts: str | None, links: LinkOptions
 ) -> None:
-    from topokit.pictures.style import require_matplotlib
-
     check_figure(plot)
     check_folder(html)
     if html is not None:
+        from topokit.pictures.style import require_matplotlib
+
         require_matplotlib()
     if without is not None and (label_counts is not None or links.failures):
         flag = next(iter(links.failures), "label_counts").replace("_", "-")

@@ -261,9 +261,9 @@ def check_folder(target: str | None) -> None:
 
 def check_figure(target: str | None) -> None:
     """Check that the figure can be drawn and saved, before any time is spent on computing it."""
-    from topokit.pictures.style import check_suffix
-
     if target is not None:
+        from topokit.pictures.style import check_suffix
+
         check_folder(target)
         check_suffix(target)
 

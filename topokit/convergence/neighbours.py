@@ -19,8 +19,8 @@ from math import ceil, log
 from typing import Any, Literal, TypeAlias
 
 import numpy as np
+import scipy  # loads its subpackages on first use, which shortens the start of a command
 from scipy.sparse.linalg import LinearOperator, cg, lgmres
-from scipy.special import stdtrit
 
 from topokit.convergence.expectation import expected_contraction, expected_squares, second_moment
 from topokit.errors import ConvergenceError, InputError
@@ -31,7 +31,7 @@ from topokit.kinds.kind import HasRule
 from topokit.matrix import FloatArray, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace
 from topokit.spectral import is_symmetric, spectrum
-from topokit.spectral.periods import is_small, squared_symbols
+from topokit.spectral.periods import squared_symbols
 
 __all__ = ["DECAY", "EffectiveNeighbours", "effective_neighbours", "neighbours_by_decay"]
 
@@ -251,7 +251,7 @@ def _by_trace(W: MixingMatrix, decay: float, probes: int, confidence: float, see
                 "slowly: use a smaller decay"
             )
         samples[probe] = signs @ solved
-    reach = stdtrit(probes - 1, (1 + confidence) / 2) * samples.std(ddof=1) / np.sqrt(probes)
+    reach = scipy.special.stdtrit(probes - 1, (1 + confidence) / 2) * samples.std(ddof=1) / np.sqrt(probes)
     excess = np.maximum(samples.mean() + np.array([0, reach, -reach]), 0)
     value, low, high = (W.nodes / (1 + (1 - decay) * excess)).tolist()
     return EffectiveNeighbours(value, float(decay), "stochastic trace", (low, high), confidence, probes)
@@ -315,7 +315,7 @@ def _by_covariance(rounds: Sequence[Round], nodes: int, decay: float) -> float:
 def _forgets_soon(trace: Trace, decay: float) -> bool:
     """Return whether `_by_contacts` applies: the noise of a few periods determines the covariance."""
     is_short = decay > ROUNDING > decay ** (20 * len(trace))
-    return is_short and is_small(trace) and first_fault(trace, "nonnegative") is None
+    return is_short and trace.nodes <= MAX_EXACT and first_fault(trace, "nonnegative") is None
 
 
 def _by_contacts(trace: Trace, decay: float) -> float:

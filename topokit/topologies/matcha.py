@@ -12,7 +12,8 @@ from contextlib import suppress
 from typing import Any
 
 import numpy as np
-from scipy import optimize, sparse
+import scipy  # loads its subpackages on first use, which shortens the start of a command
+from scipy import sparse
 
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges, weighted_laplacian
@@ -97,7 +98,7 @@ def mixing_weight(matchings: Sequence[Any], nodes: int, probabilities: Sequence[
     # Bracket the minimum, with mu_n the largest eigenvalue of Lbar. Below alpha = 1/(mu_n + 2), a larger alpha improves
     # the contraction in every direction. At alpha = 2/mu_n, even the expected matrix E[W] does not contract.
     largest = float(np.linalg.eigvalsh(mean)[-1])
-    weight = float(optimize.brentq(slope, 0.5 / (largest + 2), 2 / largest, xtol=1e-15))
+    weight = float(scipy.optimize.brentq(slope, 0.5 / (largest + 2), 2 / largest, xtol=1e-15))
     return weight, max(slowest(weight)[0], 0.0)
 
 

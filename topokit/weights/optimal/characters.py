@@ -22,8 +22,8 @@ from itertools import product
 from typing import Any
 
 import numpy as np
+import scipy  # loads its subpackages on first use, which shortens the start of a command
 from numpy.typing import NDArray
-from scipy import optimize
 
 from topokit.errors import ConvergenceError
 from topokit.matrix import EPS, FloatArray, IntArray
@@ -145,7 +145,7 @@ class _Program:
             matrix, limits = np.vstack((matrix, sums)), np.r_[limits, 1.0]
         elif self.problem.self_weights == "zero":
             options = {"A_eq": sums, "b_eq": np.ones(1)}
-        found: Any = optimize.linprog(
+        found: Any = scipy.optimize.linprog(
             np.r_[np.zeros(self.peers.size), -1.0],
             matrix,
             limits,

@@ -25,8 +25,8 @@ from functools import partial
 from math import acosh, ceil, log
 
 import numpy as np
+import scipy  # loads its subpackages on first use, which shortens the start of a command
 from scipy import sparse
-from scipy.optimize import LbfgsInvHessProduct
 
 from topokit.errors import ConvergenceError
 from topokit.matrix import FloatArray
@@ -163,7 +163,7 @@ class _Solver:
             return -0.25 * gradient
         steps, changes = map(np.array, zip(*self.history, strict=True))
         scale = steps[-1] @ changes[-1] / (changes[-1] @ changes[-1])
-        return np.asarray(-scale * LbfgsInvHessProduct(steps / scale, changes).matvec(gradient))
+        return np.asarray(-scale * scipy.optimize.LbfgsInvHessProduct(steps / scale, changes).matvec(gradient))
 
     def update(self) -> None:
         """Run the outer step of the augmented Lagrangian method: update the multipliers and the penalty parameters.

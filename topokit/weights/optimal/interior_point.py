@@ -12,7 +12,8 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-from scipy import linalg, optimize, sparse
+import scipy  # loads its subpackages on first use, which shortens the start of a command
+from scipy import linalg, sparse
 
 from topokit.errors import GraphError
 from topokit.matrix import BoolArray, FloatArray
@@ -108,7 +109,7 @@ def _without_self_weights(
     """Solve a linear program over weights that sum to 1 at every node. `cost` may have further variables at its end."""
     more["A_eq"] = sparse.hstack((problem.sums, sparse.csr_array((problem.nodes, cost.size - len(problem.edges)))))
     more["options"] = {"primal_feasibility_tolerance": TOLERANCE, "dual_feasibility_tolerance": TOLERANCE}
-    solve: Any = optimize.linprog
+    solve: Any = scipy.optimize.linprog
     return solve(cost, b_eq=np.ones(problem.nodes), bounds=np.column_stack((low, high)), **more)
 
 
