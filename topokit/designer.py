@@ -186,7 +186,7 @@ def design_links(links: Links, weights: str | None = None, weight_options: Mappi
 
 def _design_rounds(links: Links, weights: str | None, options: Mapping[str, Any] | None) -> Schedule:
     """Create the schedule that repeats the rounds of links that change."""
-    provenance = {"topology": links.name, **_labels(links.graph)}
+    provenance = {"topology": links.name, **_labels(links.graph), **links.provenance}
     chosen = None if weights is None else WEIGHTS[weights]
     # Optimal weights start from the default ones.
     optimal = chosen if chosen is not None and chosen.name in ("fmmc", "fdla", "auto") else None

@@ -22,6 +22,7 @@ from topokit.matrix.mixing_matrix import FloatArray, IntArray, MixingMatrix
 ARRAYS = ("target", "source", "weight", "numerator", "denominator")
 DENSE_MEMBERS = 12  # the weights of a larger round take less memory as a sparse matrix
 ROUND_OVERHEAD = 100  # fixed cost of a `MixingMatrix`, in rows
+FEW_NODES = 1000  # above this, separate matrices are analysed by iterations, which fail if mixing is slow
 FEW_ROWS = 30_000  # up to this many rows in all rounds, separate matrices are fast enough
 
 
@@ -65,10 +66,9 @@ class Trace(Sequence[MixingMatrix]):
     labels: tuple[int | str, ...] | None = None
 
     @staticmethod
-    def pays(nodes: int, rounds: int, messages: int) -> bool:
-        """Return whether there are so many rounds, with so few messages, that a trace saves time."""
-        rows = rounds * (nodes + ROUND_OVERHEAD)
-        return rounds > 1 and rows > FEW_ROWS and 2 * messages < rows
+    def pays(nodes: int, rounds: int) -> bool:
+        """Return whether there are so many rounds or nodes that a trace saves time."""
+        return rounds > 1 and (nodes > FEW_NODES or rounds * (nodes + ROUND_OVERHEAD) > FEW_ROWS)
 
     @classmethod
     def of(cls, rounds: Sequence[MixingMatrix]) -> Trace:

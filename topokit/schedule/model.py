@@ -18,6 +18,7 @@ import numpy as np
 
 from topokit.convergence.averaging import contraction_words
 from topokit.convergence.messages import most_messages
+from topokit.convergence.proofs.exact import LONG
 from topokit.errors import InputError, ScheduleError, count, located
 from topokit.files import read_bytes
 from topokit.kinds import Cyclic, Kind, Mixing, Sampled, Teleport, Tree, Trees
@@ -129,7 +130,7 @@ class Schedule:
         """
         places = None if placement is None else tuple(placement)
         _check_sums(rule)
-        schedule = cls(_in_fastest_form(rule), _plain(provenance or {}), placement=places)
+        schedule = cls(_in_fastest_form(rule, provenance or {}), _plain(provenance or {}), placement=places)
         rule = schedule.rule  # labelled rounds are copies, and an analysis reuses what the checks compute for them
         # Nodes that never communicate are a usual baseline. Any other disconnected schedule is a mistake.
         if _communicates(rule) and (connections := rule.connections()) is not None:
@@ -375,13 +376,14 @@ class Schedule:
         return any(stored == hash_of(each.content) for each in (self, by_first))
 
 
-def _in_fastest_form(rule: Kind) -> Kind:
+def _in_fastest_form(rule: Kind, provenance: Mapping[str, Any]) -> Kind:
     """Store a period as a `Trace` if that pays, and otherwise as separate matrices."""
     if type(rule) is not Cyclic or rule.copies > 1 or rule.period == 1:
         return rule
-    blocks = blocks_of(rule.rounds)
-    messages = sum(int(np.count_nonzero(W.target != W.source)) for W in blocks)
-    pays = Trace.pays(rule.nodes, rule.period, messages) and all(W.filter is None for W in blocks)
+    is_trace = isinstance(rule.rounds, Trace) or "trace" in provenance
+    if not is_trace and rule.period > LONG:  # then most nodes must be idle
+        is_trace = sum(W.nonzeros for W in rule.rounds) < 1.5 * rule.nodes * rule.period
+    pays = is_trace and Trace.pays(rule.nodes, rule.period) and all(W.filter is None for W in blocks_of(rule.rounds))
     if pays == isinstance(rule.rounds, Trace):
         return rule
     return Cyclic(Trace.of(rule.rounds) if pays else tuple(rule.rounds), mixing=rule.mixing)

@@ -1,6 +1,5 @@
 """Traces with few contacts per round, against separate matrices and against a loop in NumPy."""
 
-from dataclasses import replace
 from itertools import cycle
 
 import networkx as nx
@@ -21,7 +20,9 @@ def contacts(nodes, rounds, mean, seed=0):
 
 def designed(nodes, rounds, rule=None, graph=nx.Graph):
     edges = [[(u, v, None) for u, v in pairs] for pairs in rounds]
-    return design_links(Links(nx.complete_graph(nodes, graph), edges), rule)
+    return design_links(
+        Links(nx.complete_graph(nodes, graph), edges, provenance={"trace": {"round_seconds": 30}}), rule
+    )
 
 
 def leaves(value, path=""):
@@ -86,7 +87,6 @@ def test_the_rounds_equal_those_of_a_loop_and_need_no_matrices():
 def test_plots_cover_the_trace_in_hours():
     rounds = contacts(30, 1200, 0.2)
     schedule = designed(30, rounds)
-    schedule = replace(schedule, provenance={**schedule.provenance, "trace": {"round_seconds": 30}})
     (axes,) = topokit.plot_consensus(schedule).axes
     hours, distances = axes.lines[0].get_data()
     shown = np.rint(120 * hours).astype(int)
