@@ -4,6 +4,7 @@
     messages  int8 messages against float32 messages, on non-i.i.d. data and in a full fine-tuning
     hook      the 4-bit hook against DDP, on real ranks
     tasks     the same on eight small tasks of other kinds, which need no TEXT
+    outer     auto with int:4 against uncompressed averaging, on these tasks and three badly scaled ones
     tuning    the learning rates of the timed runs; the loss does not depend on the link, so these runs have none
     time      the timed runs on two hosts; they need root and an idle machine
 
@@ -72,6 +73,8 @@ DISTILGPT2 = Setup("distilgpt2", "distilgpt2", 60, 4, 1e-4)
 SKEWED_CNN = replace(CNN, label="CNN, Dirichlet split", split={"partition": "dirichlet", "alpha": 0.1})
 ENCODER = Setup("MiniLM with LoRA", "encoder-lora", 120, 8, 0.008)
 MLP_MIXER = Setup("MLP-Mixer", "mlp-mixer", 600, 64, 0.016)
+VARIED = [Setup(name, name, 400, 128, task.lr) for name, task in varied_tasks.TASKS.items()]
+BADLY_SCALED = [Setup(name, name, steps=0, batch=0, lr=0) for name in varied_tasks.BADLY_SCALED]
 
 
 def accum_adamw(model: nn.Module, lr: float) -> optim.Optimizer:
@@ -92,7 +95,7 @@ def optimizer_of(run: Run, model: nn.Module, lr: float) -> optim.Optimizer:
 
 def perform(run: Run, text: str) -> Result:
     folder = partial(folder_of, text, "reproduce NAME=ways", "TEXT")
-    if run.data in varied_tasks.TASKS:
+    if run.data in varied_tasks.TASKS | varied_tasks.BADLY_SCALED:
         result = varied_tasks.perform(run)
     elif run.experiment == "ranks":
         result = rank_runs.perform(run, folder())
@@ -193,12 +196,21 @@ def hook_table(runs: Runs) -> Table:
 
 def tasks_table(runs: Runs, nodes: int = 4) -> Table:
     rows = []
-    for name, task in varied_tasks.TASKS.items():
-        ddp = Setup(name, name, 400, 128, task.lr).on_ranks("ddp", nodes)
+    for setup in VARIED:
+        ddp = setup.on_ranks("ddp", nodes)
         plain, hooked = runs.loss(ddp, 3), runs.loss(replace(ddp, method="hook-int4"), 3)
         decimals = 2 - floor(log10(plain.mean))
-        rows.append([name, plain.text(decimals), hooked.text(decimals), above(hooked, plain)])
+        rows.append([setup.label, plain.text(decimals), hooked.text(decimals), above(hooked, plain)])
     return Table(["task", "DDP", "4-bit hook", "difference"], rows)
+
+
+def outer_table(runs: Runs, nodes: int = 4) -> Table:
+    rows = []
+    for setup in VARIED + BADLY_SCALED:
+        ddp, average, auto = (runs.loss(setup.on_ranks(way, nodes), 3) for way in ("ddp", "average-15", "outer-15"))
+        decimals = 2 - floor(log10(ddp.mean))
+        rows.append([setup.label, *(loss.text(decimals) for loss in (ddp, average, auto)), above(auto, average)])
+    return Table(["task", "DDP", "averaging", "`auto`, `int:4`", "vs. averaging"], rows)
 
 
 def tuning_table(runs: Runs) -> Table:
@@ -242,6 +254,7 @@ PARTS = {
     "messages": messages_table,
     "hook": hook_table,
     "tasks": tasks_table,
+    "outer": outer_table,
     "tuning": tuning_table,
     "time": time_table,
 }

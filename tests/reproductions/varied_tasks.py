@@ -1,4 +1,4 @@
-"""Eight small tasks whose gradients differ in kind, for comparing the 4-bit hook with DDP on real ranks.
+"""Eight small tasks whose gradients differ in kind, for comparing the hook and outer steps with DDP on real ranks.
 
 A task is a module whose `forward` draws a batch and returns its loss. Data is generated, or ships with scikit-learn.
 """
@@ -7,7 +7,7 @@ import json
 import math
 import time
 from datetime import date
-from functools import cache
+from functools import cache, partial
 
 import torch
 import torch.distributed as dist
@@ -16,6 +16,7 @@ from torch import nn, optim
 from torch.nn import functional
 from training_runs import Result, Run, rounded
 
+from support.ddp import tasks
 from support.gossip.ways import set_up
 from support.processes.ranks import run_ranks
 
@@ -213,6 +214,11 @@ TASKS = {
     "LoRA": Adapters,
     "LSTM with SGD": Recurrent,
 }
+BADLY_SCALED = {  # these have their own loops, with their own steps, batches and learning rates
+    "actor beside critic": tasks.actor_beside_critic,
+    "unscaled columns": tasks.unscaled_columns,
+    "discarded backward pass": tasks.discarded_backward_pass,
+}
 
 
 def perform(run: Run) -> Result:
@@ -225,15 +231,19 @@ def perform(run: Run) -> Result:
 
 def _train(run: Run) -> float:
     dist.init_process_group("gloo")
+    if run.data in BADLY_SCALED:
+        return tasks.loss_with(BADLY_SCALED[run.data], partial(set_up, run.method), run.seed)
     torch.manual_seed(run.seed)
     task = TASKS[run.data]()
-    model = set_up(run.method, task, None).module
+    way = set_up(run.method, task)
     optimizers = task.optimizers(run.lr)
     schedulers = [optim.lr_scheduler.LinearLR(optimizer, 1, 0.01, run.steps) for optimizer in optimizers]
     torch.manual_seed(1000 * (run.seed + 1) + dist.get_rank())
     for _ in range(run.steps):
         task.zero_grad()
-        model(run.batch_size).backward()
+        way.module(run.batch_size).backward()
         for each in optimizers + schedulers:
             each.step()
-    return task.eval().held_out_loss().item()
+        way.after()
+    with way.averaged():
+        return task.eval().held_out_loss().item()

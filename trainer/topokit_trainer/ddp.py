@@ -25,7 +25,7 @@ from topokit_trainer.common.compression.four_bits import kernels_for
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World
-from topokit_trainer.common.specs import parse_dense_compressor
+from topokit_trainer.common.specs import is_four_bits
 from topokit_trainer.common.transport.background import background_of
 from topokit_trainer.common.transport.broadcast import pairs_of
 from topokit_trainer.common.transport.distributed import ring_bytes
@@ -52,7 +52,7 @@ class HookState:
         # NCCL sends the same bytes as these trees, with one kernel.
         self._uses_all_reduce = world.backend == "nccl" and compressor is None and trees == even_trees(world.size)
         background = background_of(world, self._exchange.count)
-        if _is_four_bits(compressor):
+        if is_four_bits(compressor):
             self._mean: BucketMean = FourBitBuckets(background, world, trees)
         else:
             engine = RoundEngine(schedule, self._exchange)
@@ -246,13 +246,9 @@ def _require_one_device(ddp: DistributedDataParallel) -> None:
         raise InputError(f"the hook needs each rank's model on the CPU or on one CUDA device, and it is on {devices}")
 
 
-def _is_four_bits(text: str | None) -> bool:
-    return text is not None and parse_dense_compressor(text, "compressor") == parse_dense_compressor("int:4")
-
-
 def _try_compressor(text: str, ddp: DistributedDataParallel) -> None:
     """Use a compressor once, so that worker threads and their streams find its kernels and constants ready."""
-    if _is_four_bits(text):
+    if is_four_bits(text):
         for dtype in {real_values(parameter).dtype for parameter in ddp.parameters() if parameter.requires_grad}:
             kernels_for(ddp.device, dtype)
         return

@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from topokit.kinds.trees import Tree, Trees
 from topokit.schedule import Schedule
-from topokit_trainer.common.averaging import four_bit_mean
+from topokit_trainer.common.averaging import buckets
 from topokit_trainer.common.parameters import layout
 from topokit_trainer.ddp import register_hook
 
@@ -40,7 +40,7 @@ def follows_the_equations(trees, pieces):
         sums = [sent_by(tree.root, tree, x[:, k], errors[:, k]) for k, tree in enumerate(trees * pieces)]
         with (
             mock.patch.object(layout, "BLOCK", x.size),
-            mock.patch.object(four_bit_mean, "piece_count", return_value=pieces),
+            mock.patch.object(buckets, "piece_count", return_value=pieces),
         ):
             found = step_of(model, torch.from_numpy(x).view(n, -1))
         # float32 rounds a few values near a tie to the other side.

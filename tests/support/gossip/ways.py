@@ -37,6 +37,7 @@ LABELS = {
     "outer-15": "outer steps every 15, 4 bits",
     "outer-overlap": "overlapped outer steps, 4 bits",
     "average-4": "averaging every 4 steps, 4 bits",
+    "average-15": "uncompressed averaging every 15 steps",
 }
 # The local steps and the outer step of each way that takes outer steps.
 OUTER = {
@@ -82,6 +83,8 @@ def set_up(
             return Way(model)
         case "mix":
             return _blocking(model, mixer_on(TOPOLOGY))
+        case "average-15":
+            return _blocking(model, mixer_on(trees, every=15, outer="average"))
         case _ if name in OUTER:
             every, outer = OUTER[name]
             return _blocking(model, mixer_on(trees, every=every, outer=outer, compressor="int:4"))

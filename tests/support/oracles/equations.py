@@ -281,11 +281,28 @@ def iso(G: np.ndarray, halfway: bool = False) -> np.ndarray:
     return (ones * S).mean(axis=1)[:, None, None] * polar
 
 
+def auto_direction(G: np.ndarray, V: np.ndarray) -> np.ndarray:
+    """The halfway form with equal columns and rows, in so far as these are orthogonal to those of the momentum V."""
+    if G.shape[1] > G.shape[2]:
+        return auto_direction(G.swapaxes(1, 2), V.swapaxes(1, 2)).swapaxes(1, 2)
+
+    def norm(X, axis):
+        return np.linalg.norm(X, axis=axis, keepdims=True).clip(1e-100)
+
+    def weight(axis):
+        cosines = (G / norm(G, axis) * V / norm(V, axis)).sum(axis, keepdims=True)
+        return 1 - cosines ** np.where(cosines < 0, 2, 4)
+
+    scales = norm(G, 1) * norm(G / norm(G, 1), 2)
+    turned = norm(G, (1, 2)) * unit(scales * iso(G / scales, halfway=True))
+    return G + weight(1) * weight(2) * (turned - G)
+
+
 def unit(G: np.ndarray) -> np.ndarray:
     return G / np.linalg.norm(G, axis=(1, 2), keepdims=True)
 
 
-def isotropic_gradients(run: ByHand, g: np.ndarray, error: np.ndarray, slots: Sequence) -> np.ndarray:
+def isotropic_gradients(run: ByHand, g: np.ndarray, error: np.ndarray, v: np.ndarray, slots: Sequence) -> np.ndarray:
     """Of some tensors: each node's own, or of the mean, which compressed rounds give with error feedback."""
     for slot in slots:
         x, e, compressor = g[:, slot.columns], error[:, slot.columns], run.config.outer_compressor
@@ -297,7 +314,8 @@ def isotropic_gradients(run: ByHand, g: np.ndarray, error: np.ndarray, slots: Se
         elif run.config.algorithm != "isotropic":
             x[:] = x.mean(axis=0)
         if len(slot.shape) == 2:
-            x[:] = iso(x.reshape(-1, *slot.shape), run.config.algorithm == "outer-auto").reshape(x.shape)
+            G, V = (each[:, slot.columns].reshape(-1, *slot.shape) for each in (g, v))
+            x[:] = (auto_direction(G, V) if run.config.algorithm == "outer-auto" else iso(G)).reshape(x.shape)
     return g
 
 
@@ -341,7 +359,7 @@ def outer_steps(run: ByHand) -> np.ndarray:
             if packed:
                 all_reduce_(config.outer_compressor, g[:, part], error[:, part])
             if "iso" in method:
-                g = isotropic_gradients(run, g, error, slots)
+                g = isotropic_gradients(run, g, error, outer.v, slots)
             if config.algorithm == "outer-auto":
                 outer.momentum = (1 - len(X) ** -0.5) * turn / (turn + 2) * min(config.local_steps / 15, 1)
             under_way = step, part, X[:, part].copy()

@@ -122,7 +122,7 @@ def test_a_gpu_gives_the_bits_of_the_cpu(dtype):
 
 
 def replaces_a_wrong_kernel():
-    with mock.patch(f"{four_bits.__name__}.gpu_kernels.decode"), pytest.warns(RuntimeWarning, match="the 4-bit hook"):
+    with mock.patch(f"{four_bits.__name__}.gpu_kernels.decode"), pytest.warns(RuntimeWarning, match="4-bit"):
         assert four_bits.kernels_for(torch.device("cuda", 0), torch.float32) is operations
 
 

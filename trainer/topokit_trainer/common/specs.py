@@ -160,6 +160,11 @@ def parse_dense_compressor(text: str, option: str = "--compressor") -> tuple[Sta
     return stages
 
 
+def is_four_bits(text: str | None) -> bool:
+    """Return whether a compressor is plain ``int:4``, which exact means send in the tiles of `four_bits`."""
+    return text is not None and parse_compressor(text, "compressor") == parse_compressor("int:4")
+
+
 @dataclass(frozen=True)
 class Sparsity:
     """The settings of sparse outer steps, written as the compressor ``sparse:DENSITY,BITS,DECAY``.

@@ -28,7 +28,7 @@ from topokit_trainer.elastic.protocol.sync import SiteSync
 from topokit_trainer.elastic.quorum.lighthouse import PATIENCE, Lighthouse
 from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.replay import Replay
-from topokit_trainer.elastic.quorum.reports import LOCKSTEP, OBSERVING, PROTOCOL, VOTING, SiteReport
+from topokit_trainer.elastic.quorum.reports import LOCKSTEP, OBSERVING, PROTOCOL, SCALED, VOTING, SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.access import Access
 from topokit_trainer.elastic.site.description import (
@@ -106,6 +106,7 @@ class SiteGroup(Group):
         if self._replay and self._replay.protocol < OBSERVING:
             self._replica.use_old_rules()
             self._replica.has_momentum_floor = False
+        self._replica.outer.unscaled = self._replay is not None and self._replay.protocol < SCALED
         self.state = RunState(self._replica, objects)
         self._plateau = PlateauWatch(objects)
         self.queue = BatchQueue(self.state, self.site, self.ranks)

@@ -182,7 +182,7 @@ def _average_differences(replica: Replica, engine: RoundEngine, schedule: Schedu
         return
     in_rounds = engine.exchange.bytes_sent
     averaging = _averaging(engine, schedule, compressor_for_mean(outer.step, replica.settings.compressor))
-    average_differences_(averaging, transport, stacks, outer.slow, float(share) * world.size)
+    average_differences_(averaging, transport, stacks, outer, float(share) * world.size)
     engine.exchange.bytes_sent = in_rounds  # these bytes belong to no round
 
 

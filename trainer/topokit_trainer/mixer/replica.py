@@ -163,9 +163,12 @@ class Replica:
         """Change `settings`, and begin the outer steps anew from the present weights. The rounds count on."""
         assert self.outer is not None
         rounds = self.outer.rounds
+        unscaled = self.outer.unscaled
         self.settings = settings
         self.outer = None
-        self.start_outer_steps(averaging, self.rows.gather()).rounds = rounds
+        outer = self.start_outer_steps(averaging, self.rows.gather())
+        outer.rounds = rounds
+        outer.unscaled = unscaled
 
     def watch_loads(self) -> LoadedWeights:
         """Create `loaded`, so that loaded weights are not mistaken for an outer gradient."""

@@ -274,7 +274,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         source="IsoLoCo, arXiv:2607.03011",
     ),
     "outer-auto": _outer_mean(
-        summary='needs no tuning: halfway between diloco and isoloco, with its own momentum; outer="auto" in Python',
+        summary='halfway between diloco and isoloco, with its own momentum; outer="auto" in Python',
         source="topokit, after IsoLoCo, arXiv:2607.03011",
     ),
     "average": _outer_mean(

@@ -199,6 +199,7 @@ class Trainer:
     def _prepare(self, notes: list[str]) -> None:
         """Create the algorithm's state, load the checkpoint, and report all notes."""
         config, schedule = self.config, self.schedule
+        self.nodes.unscaled = self.progress.unscaled
         self.algorithm.prepare(self.nodes, self.progress.step)
         notes += notes_on_rounds(schedule, config, self.algorithm)
         if schedule.trees is not None and not self.algorithm.uses_trees:

@@ -80,6 +80,7 @@ class Nodes(RoundEngine):
         self.draw: Callable[[int], tuple[Any, Tensor]] = batches  # returns a step's batches, one per parameter row
         self.states: dict[str, AlgorithmState] = {}
         self.pace = Pace()
+        self.unscaled = False  # see `OuterSteps`
         self.roundings: list[Rounding] | None = None  # of each stack, in `mix` and `start_mixing`
         self.recovery: Recovery | None = None  # if ranks are lost during a round, repeats it without them
         self.lost: tuple[int, ...] = ()

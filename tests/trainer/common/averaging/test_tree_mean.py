@@ -36,7 +36,7 @@ def exact_total(nodes):
     return sum(gradients(turn, nodes, WIDTH).mean(axis=0) for turn in range(TURNS))
 
 
-@pytest.mark.parametrize(("seed", "compressor"), list(enumerate(["int:4", "top-k:0.2", "sign", "bf16"])))
+@pytest.mark.parametrize(("seed", "compressor"), list(enumerate(["int:4,64", "top-k:0.2", "sign", "bf16"])))
 def test_compressed_means_follow_their_equations(seed, compressor):
     schedule = random_trees(7, 3, seed)
     weights, _, _ = average_rows(schedule, compressor, TURNS, WIDTH)

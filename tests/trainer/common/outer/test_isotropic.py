@@ -28,7 +28,7 @@ from support.cases.grids import grid
 from support.gossip.workers import run_all
 from support.mixer.isotropic import EVERY, MATRICES, SPECTRA, STEPS, model_of, noise, take_steps, with_spectrum
 from support.oracles.compressors import normal
-from support.oracles.equations import iso
+from support.oracles.equations import auto_direction, iso
 
 pytestmark = pytest.mark.integration
 
@@ -159,6 +159,33 @@ def test_halfway_keeps_the_norm_and_the_rank(rank):
     assert np.linalg.matrix_rank(found, tol=1e-8) == rank
     if rank:
         np.testing.assert_allclose(found, iso(G[None].numpy(), halfway=True)[0], atol=1e-8)
+
+
+@pytest.mark.parametrize("alignment", [0, -0.5, 2])
+def test_the_direction_of_auto_follows_its_equations(alignment):
+    G, other = normal(2, 3, 7, 20) * torch.logspace(-4, 0, 20) * torch.logspace(0, 2, 7)[:, None]
+    G[0, 2] = G[1, :, 5] = G[2, 3, 4] = 0
+    V = alignment * (G + other)
+    found = isotropy.scaled_halfway_(G.clone(), V)
+    np.testing.assert_allclose(found, auto_direction(G.numpy(), V.numpy()), rtol=1e-7)
+
+
+@pytest.mark.parametrize("scale", [0, 1e-40, 1e-25, 1e-20, 1e-10, 1e10])
+def test_auto_keeps_the_size_of_a_column_and_of_a_matrix(scale):
+    G = normal(2, 6, 12).float()
+    G[0, :, 3] *= scale
+    G[1] *= scale
+    found = isotropy.scaled_halfway_(G.clone(), 0 * G)
+    torch.testing.assert_close(found.double().norm(dim=1), G.double().norm(dim=1), rtol=0.4, atol=1e-18 * bool(scale))
+
+
+def test_a_rounding_error_in_the_momentum_of_auto_dies_out():
+    """Ranks on different hardware get the same mean, but never average their momentum."""
+    first, *gradients = normal(100, 8, 16)
+    V = torch.stack([first, first + 1e-6])
+    for G in gradients:
+        V = 0.8 * V + isotropy.scaled_halfway_((G - 0.7 * V[0]).repeat(2, 1, 1), V)
+    assert (V[0] - V[1]).abs().max() < 1e-9
 
 
 def test_halfway_does_not_move_masked_weights():

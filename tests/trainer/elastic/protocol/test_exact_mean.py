@@ -243,8 +243,8 @@ def distances_with_other_rounding(monkeypatch, rounds):
     make_isotropic_ = outer_steps.make_isotropic_
     generator = torch.Generator().manual_seed(0)
 
-    def differently(gradients, layout, **options):
-        make_isotropic_(gradients, layout, **options)
+    def differently(gradients, *arguments, **options):
+        make_isotropic_(gradients, *arguments, **options)
         if threading.current_thread().name == "b":
             for x in gradients:
                 x.mul_(1 + 1e-6 * torch.randn(x.shape, generator=generator))

@@ -18,15 +18,16 @@ import torch
 from torch import Tensor, nn
 
 from topokit.kinds.trees import Tree
-from topokit_trainer.common.averaging.four_bit_mean import FourBitMean
+from topokit.matrix import IntArray
+from topokit.network.tree_cost import piece_count
+from topokit_trainer.common.averaging.four_bit_mean import FourBitMean, FourBitPlan, TileShare, divide_tiles
 from topokit_trainer.common.averaging.header import WithHeader, header_block
 from topokit_trainer.common.averaging.interface import ExchangeBlock, Membership
 from topokit_trainer.common.averaging.pipeline import Pipeline
-from topokit_trainer.common.averaging.tree_routes import route_of
+from topokit_trainer.common.averaging.tree_routes import is_all_to_all, resumed, route_of
 from topokit_trainer.common.averaging.trees import TreeMean, connect_along
 from topokit_trainer.common.batches import joined
-from topokit_trainer.common.compression.four_bits import kernels_for
-from topokit_trainer.common.compression.four_bits.layout import blocks_of, matrices_of, tiles_of
+from topokit_trainer.common.compression.four_bits.layout import blocks_of, matrices_of, message_bytes, tiles_of
 from topokit_trainer.common.mixing.consensus import sum_type
 from topokit_trainer.common.parameters import layout
 from topokit_trainer.common.parameters.layout import Fragment, Layout, Roles
@@ -41,6 +42,7 @@ Part: TypeAlias = tuple[slice, Callable[[Tensor, int, RankTransport], None]]
 
 SPIKE = 100  # times the last step's norm; from here on, even the error of 4 bits is ten times a usual gradient
 NCCL_BLOCK = 1 << 25  # values; this bounds the memory in DDP's first step, whose bucket is the whole model
+PIECES = 8  # the most pieces of a block; each one adds a stage, and lets more levels of a tree work at the same time
 CASTS = {torch.bfloat16: "bf16", torch.float16: "fp16"}
 
 
@@ -121,7 +123,6 @@ class FourBitBuckets(BucketMean):
         connect_along(trees, world)
 
     def _split(self, bucket: Tensor, parameters: Sequence[Tensor]) -> Iterator[Part]:
-        kernels = kernels_for(bucket.device, bucket.dtype)
         matrices = [matrix for parameter in parameters for matrix in matrices_of(real_values(parameter))]
         # With gloo, one block is encoded while others travel. With NCCL, more blocks would only add launches.
         blocks = list(blocks_of(matrices, NCCL_BLOCK if self._world.backend == "nccl" else layout.BLOCK))
@@ -129,7 +130,31 @@ class FourBitBuckets(BucketMean):
         spans = [slice(*bound) for bound in pairwise(accumulate(sizes, initial=0))]
         moved = self._move_errors(parameters, spans, torch.float32)
         for block, span, (errors, _) in zip(blocks, spans, moved, strict=True):
-            yield span, FourBitMean(tiles_of(block), errors, self._trees, self._routes, self._world, kernels).average_
+            yield span, partial(self._average_, self._plan(tiles_of(block)), errors)
+
+    def _plan(self, tiles: IntArray) -> FourBitPlan:
+        """Return one plan for all pieces of a block, so that they share their launches and transfers."""
+        trees = self._trees
+        count = piece_count(int(message_bytes(tiles).sum()), len(trees), max(tree.depth for tree in trees))
+        pieces = divide_tiles(tiles, trees, 1 if is_all_to_all(trees) else min(PIECES, count))
+        shares = [
+            TileShare(route, part, first=piece)
+            for piece, parts in enumerate(pieces)
+            for route, part in zip(self._routes, parts, strict=True)
+        ]
+        return FourBitPlan(shares, self._world.device)
+
+    def _average_(
+        self, plan: FourBitPlan, errors: Tensor, gradients: Tensor, turn: int, transport: RankTransport
+    ) -> None:
+        transport.announce(plan.receives)
+        values = gradients.float() if gradients.is_cpu else gradients  # or each stage would convert them
+        stages = FourBitMean(plan, values[None], errors[None], self._world.size).stages()
+        post = next(stages, None)
+        while post is not None:
+            post = resumed(stages, transport.start(*post)())
+        if values is not gradients:
+            gradients.copy_(values)
 
 
 class TreeBuckets(BucketMean):

@@ -1,40 +1,60 @@
-"""The mean of a block of gradients along trees, in 4 bits, with one call of the codec for each level of all trees.
+"""The mean of a block along trees in ``int:4``, with one call of the codec for each level of all trees.
 
-As in `trees`, each tree sums a share of the values. A rank adds its children's messages to its own values, and encodes
+As in `trees`, each tree sums a share of the values. A node adds its children's messages to its own values, and encodes
 the sum. The root's message is passed down unchanged, so all ranks decode the same bytes. Every value is thus encoded
-once and decoded once on each rank. All messages of a block lie in one buffer, at positions that are planned once.
+once on each node, and decoded once on each rank. All messages lie in one buffer, at positions that are planned once.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from itertools import accumulate, product
-from types import ModuleType
-from typing import NamedTuple
+from itertools import accumulate
+from typing import NamedTuple, TypeAlias
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from topokit.kinds.trees import Tree
 from topokit.matrix import IntArray
-from topokit.network.tree_cost import piece_count
-from topokit_trainer.common.averaging.tree_routes import TreeRoute, is_all_to_all
-from topokit_trainer.common.compression.four_bits.layout import Batch, Run, message_bytes, split_tiles
-from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.transport.distributed import RankTransport
-from topokit_trainer.common.transport.interface import Receive
+from topokit_trainer.common.averaging.tree_routes import Stages, TreeRoute, listed_rows
+from topokit_trainer.common.compression.four_bits import kernels_for
+from topokit_trainer.common.compression.four_bits.layout import Batch, Run, message_bytes, moved, split_tiles
+from topokit_trainer.common.transport.interface import Receive, Send
 
-PIECES = 8  # the most pieces of a block; each one adds a stage, and lets more levels of a tree work at the same time
+Link: TypeAlias = tuple[int, int]  # a peer and a bundle
 
 
-@dataclass
+class TileShare(NamedTuple):
+    """The tiles that are summed along one tree, from the stage `first` on.
+
+    The messages for one peer travel together if their shares have the same `bundle`. They are also lost together.
+    """
+
+    route: TreeRoute
+    tiles: IntArray
+    first: int = 0
+    bundle: int = 0
+
+
+def divide_tiles(tiles: IntArray, trees: Sequence[Tree], pieces: int) -> list[list[IntArray]]:
+    """Return the tiles of each piece and tree, whose bytes are in proportion to the trees' shares."""
+    size = int(message_bytes(tiles).sum())
+    ends = [int(end * size / pieces) for end in accumulate([tree.share for tree in trees] * pieces)]
+    parts = split_tiles(tiles, ends[:-1])
+    return [parts[first : first + len(trees)] for first in range(0, len(parts), len(trees))]
+
+
+@dataclass(eq=False)
 class _Message:
-    """The encoded tiles of one share. `children` are the messages that this rank adds before it encodes them."""
+    """The encoded tiles of one share. The local node `row` adds the messages `children` before it encodes them."""
 
     tiles: IntArray
     size: int
+    row: int = 0
     children: Sequence[_Message] = ()
     position: int = 0
 
@@ -44,114 +64,166 @@ class _Message:
 
 
 @dataclass
-class _Level:
-    """The messages that a rank encodes, sends to each peer and receives from each peer in one stage."""
+class _Stage:
+    """The messages that a rank encodes, sends and receives in one stage."""
 
     encoded: list[_Message] = field(default_factory=list)
-    sent: dict[int, list[_Message]] = field(default_factory=lambda: defaultdict(list))
-    received: dict[int, list[_Message]] = field(default_factory=lambda: defaultdict(list))
+    sent: dict[Link, list[_Message]] = field(default_factory=lambda: defaultdict(list))
+    received: dict[Link, list[_Message]] = field(default_factory=lambda: defaultdict(list))
+    batch: Batch | None = None  # of `encoded`
+    incoming: slice = field(default_factory=lambda: slice(0))  # the place of `received` in the buffer
 
 
-class _Stage(NamedTuple):
-    """A `_Level` with its places in the buffer, and with one transfer for each peer and direction."""
+class FourBitPlan:
+    """What one rank encodes, sends and receives for some shares, of which at least one has tiles.
 
-    batch: Batch | None
-    outgoing: list[slice]
-    sends: dict[int, int]  # the bytes for each peer
-    receives: list[Receive]
-    incoming: slice
+    Attributes
+    ----------
+    columns : slice
+        The range of values in which the tiles lie.
+    sums : list
+        For each share, the message with the sum over all nodes.
+    receives : list
+        For each stage, the sender's rank and the size of each transfer.
+    """
+
+    def __init__(self, shares: Sequence[TileShare], device: torch.device) -> None:
+        shares = [share for share in shares if len(share.tiles)]
+        starts, strides, heights, widths = np.vstack([share.tiles for share in shares]).T
+        self.columns = slice(int(starts.min()), int((starts + (heights - 1) * strides + widths).max()))
+        # A root encodes in the first stage of the broadcast. A single node needs that stage too.
+        count = max(share.first + max(2 * len(share.route.ascents), 1) for share in shares)
+        self.stages = [_Stage() for _ in range(count)]
+        self.sums = [self._plan_broadcast(share, self._plan_reduction(share)) for share in shares]
+        self.buffer_bytes = 0
+        for stage in self.stages:
+            self._reserve(stage.encoded)
+            stage.incoming = self._reserve([message for bundle in stage.received.values() for message in bundle])
+            if stage.encoded:
+                stage.batch = Batch([self._run_of(message) for message in stage.encoded], device)
+        self.receives = [_transfers(stage.received) for stage in self.stages]
+        self.decoded = Batch([Run(moved(sent.tiles, -self.columns.start), sent.position) for sent in self.sums], device)
+
+    def _plan_reduction(self, share: TileShare) -> _Message:
+        """Add the messages towards the root to the stages. Return the message with the sum over all nodes."""
+        size = int(message_bytes(share.tiles).sum())
+        children: dict[int, list[_Message]] = defaultdict(list)
+        for stage, ascent in zip(self.stages[share.first :], share.route.ascents, strict=False):
+            own = [_Message(share.tiles, size, row, children[row]) for row in listed_rows(ascent.rows)]
+            stage.encoded += own
+            for sender, parent in zip(listed_rows(ascent.inside), ascent.parents, strict=True):
+                children[parent].append(own[sender])
+            for peer, senders in ascent.sends.items():
+                stage.sent[peer, share.bundle] += [own[sender] for sender in listed_rows(senders)]
+            for peer, parents in ascent.receives.items():
+                for parent in parents:
+                    children[parent].append(_Message(share.tiles, size))
+                    stage.received[peer, share.bundle].append(children[parent][-1])
+        root = share.route.root
+        return _Message(share.tiles, size) if root is None else _Message(share.tiles, size, root, children[root])
+
+    def _plan_broadcast(self, share: TileShare, total: _Message) -> _Message:
+        route = share.route
+        stages = self.stages[share.first + len(route.ascents) :]
+        if route.root is None:
+            stages[route.arrival].received[route.source, share.bundle].append(total)
+        else:
+            stages[0].encoded.append(total)
+        for stage, targets in zip(stages, route.forwards, strict=False):
+            for peer in targets:
+                stage.sent[peer, share.bundle].append(total)
+        return total
+
+    def _reserve(self, messages: Sequence[_Message]) -> slice:
+        start = self.buffer_bytes
+        for message in messages:
+            message.position = self.buffer_bytes
+            self.buffer_bytes += message.size
+        return slice(start, self.buffer_bytes)
+
+    def _run_of(self, message: _Message) -> Run:
+        offset = message.row * (self.columns.stop - self.columns.start) - self.columns.start
+        return Run(moved(message.tiles, offset), message.position, [child.position for child in message.children])
 
 
 class FourBitMean:
-    """Averages the tiles of one block along trees, and updates their float32 `errors`. `routes` are this rank's."""
+    """One run of a plan, which averages `values` and updates `errors`. Both have a row for each local node.
 
-    def __init__(
-        self,
-        tiles: IntArray,
-        errors: Tensor,
-        trees: Sequence[Tree],
-        routes: Sequence[TreeRoute],
-        world: World,
-        kernels: ModuleType,
-    ) -> None:
-        self._errors = errors
-        self._world = world
-        self._kernels = kernels
-        size = int(message_bytes(tiles).sum())
-        depth = max(tree.depth for tree in trees)
-        pieces = 1 if is_all_to_all(trees) else min(PIECES, piece_count(size, len(trees), depth))
-        ends = [int(end * size / pieces) for end in accumulate([tree.share for tree in trees] * pieces)]
-        levels: dict[int, _Level] = defaultdict(_Level)
-        sums = [
-            _plan_share(levels, share, route, first=piece)
-            for (piece, route), share in zip(product(range(pieces), routes), split_tiles(tiles, ends[:-1]), strict=True)
-            if len(share)
-        ]
-        self._size = 0
-        self._stages = [self._place(levels[stage]) for stage in sorted(levels)]
-        self._sums = Batch([Run(message.tiles, message.position) for message in sums], world.device)
+    Attributes
+    ----------
+    size : int
+        The bytes of one node's compressed values.
+    """
 
-    def _place(self, level: _Level) -> _Stage:
-        self._reserve(level.encoded)
-        runs = [Run(own.tiles, own.position, [child.position for child in own.children]) for own in level.encoded]
-        return _Stage(
-            batch=Batch(runs, self._world.device) if runs else None,
-            outgoing=[message.span for messages in level.sent.values() for message in messages],
-            sends=_bytes_by_peer(level.sent),
-            receives=list(_bytes_by_peer(level.received).items()),
-            incoming=self._reserve([message for messages in level.received.values() for message in messages]),
-        )
+    def __init__(self, plan: FourBitPlan, values: Tensor, errors: Tensor | None, nodes: int) -> None:
+        self.size = sum(message.size for message in plan.sums)
+        self._plan = plan
+        self._values = values[:, plan.columns]
+        self._errors = torch.zeros_like(self._values) if errors is None else errors[:, plan.columns]
+        self._nodes = nodes
+        self._dtype = torch.float32 if values.is_cpu else values.dtype  # the CPU's kernels have only this one
+        self._kernels = kernels_for(values.device, self._dtype)
+        self._buffer = values.new_empty(plan.buffer_bytes, dtype=torch.uint8)
+        self._lost: set[_Message] = set()
 
-    def _reserve(self, messages: Sequence[_Message]) -> slice:
-        start = self._size
-        for message in messages:
-            message.position = self._size
-            self._size += message.size
-        return slice(start, self._size)
-
-    def average_(self, gradients: Tensor, turn: int, transport: RankTransport) -> None:
-        """Replace a vector of gradients by its mean over the ranks. Nothing is random, so `turn` is not needed."""
-        transport.announce([stage.receives for stage in self._stages])
-        values = gradients.float() if gradients.is_cpu else gradients  # numba has no half precision
-        messages = values.new_empty(self._size, dtype=torch.uint8)
-        for stage in self._stages:
+    def stages(self) -> Stages:
+        """Yield the sends and receives of each stage, and be sent the received data."""
+        for stage, receives in zip(self._plan.stages, self._plan.receives, strict=True):
             if stage.batch:
-                self._kernels.encode(values, self._errors, messages, stage.batch)
-            parts = [messages[span] for span in stage.outgoing]
-            if len(parts) > len(stage.sends):
-                parts = list(torch.cat(parts).split_with_sizes(list(stage.sends.values())))
-            wait = transport.start(list(zip(stage.sends, parts, strict=True)), stage.receives)
-            if arrived := wait():
-                torch.cat(arrived, out=messages[stage.incoming])
-        self._kernels.decode(values, messages, self._sums, 1 / self._world.size)
-        if values is not gradients:
-            gradients.copy_(values)
+                self._encode(stage.batch)
+            if self._nodes > 1:
+                self._store(stage, (yield self._sends(stage), receives))
+        self._decode()
+
+    @property
+    def message(self) -> Tensor:
+        """The compressed sums that the roots have broadcast."""
+        return torch.cat([self._buffer[message.span] for message in self._plan.sums])
+
+    def take_mean(self, message: Tensor | None) -> None:
+        """Replace the values by the mean that another rank's `message` holds."""
+        assert message is not None
+        sums = self._plan.sums
+        for total, data in zip(sums, message.split_with_sizes([total.size for total in sums]), strict=True):
+            self._buffer[total.span] = data
+        self._decode()
+
+    def _encode(self, batch: Batch) -> None:
+        with _as_vector(self._errors, torch.float32) as errors:
+            self._kernels.encode(self._values.to(self._dtype).contiguous().view(-1), errors, self._buffer, batch)
+
+    def _decode(self) -> None:
+        # Copying one row to the others would overwrite the tiles of other pieces that lie in these columns.
+        for row in self._values:
+            with _as_vector(row, self._dtype) as values:
+                self._kernels.decode(values, self._buffer, self._plan.decoded, 1 / self._nodes)
+
+    def _sends(self, stage: _Stage) -> list[Send]:
+        parts = [self._buffer[message.span] for bundle in stage.sent.values() for message in bundle]
+        if len(parts) > len(stage.sent):
+            parts = list(torch.cat(parts).split_with_sizes([size for _, size in _transfers(stage.sent)]))
+        bundles = zip(stage.sent.items(), parts, strict=True)
+        return [(peer, data if self._lost.isdisjoint(bundle) else None) for ((peer, _), bundle), data in bundles]
+
+    def _store(self, stage: _Stage, arrived: Sequence[Tensor | None]) -> None:
+        """Put received messages into the buffer. Lost ones become bytes of zero, which encode values of zero."""
+        parts = []
+        for bundle, data in zip(stage.received.values(), arrived, strict=True):
+            if data is None:
+                self._lost.update(bundle)
+            parts.append(self._buffer.new_zeros(sum(message.size for message in bundle)) if data is None else data)
+        if parts:
+            torch.cat(parts, out=self._buffer[stage.incoming])
 
 
-def _plan_share(levels: dict[int, _Level], tiles: IntArray, route: TreeRoute, first: int) -> _Message:
-    """Add the messages of one share to the stages from `first` on. Return the message with the sum over all ranks."""
-    size = int(message_bytes(tiles).sum())
-    children: list[_Message] = []
-    own = _Message(tiles, size, children)
-    for stage, ascent in enumerate(route.ascents, first):
-        for child in ascent.receives:
-            children.append(_Message(tiles, size))
-            levels[stage].received[child].append(children[-1])
-        for parent in ascent.sends:
-            levels[stage].encoded.append(own)
-            levels[stage].sent[parent].append(own)
-    descent = first + len(route.ascents)
-    if route.root is None:
-        total = _Message(tiles, size)
-        levels[descent + route.arrival].received[route.source].append(total)
-    else:
-        total = own
-        levels[descent].encoded.append(own)
-    for stage, targets in enumerate(route.forwards, descent):
-        for child in targets:
-            levels[stage].sent[child].append(total)
-    return total
+@contextmanager
+def _as_vector(x: Tensor, dtype: torch.dtype) -> Iterator[Tensor]:
+    """Yield a tensor as a contiguous vector of a dtype. If that needs a copy, write it back afterwards."""
+    dense = x.to(dtype).contiguous()
+    yield dense.view(-1)
+    if dense is not x:
+        x.copy_(dense)
 
 
-def _bytes_by_peer(messages: dict[int, list[_Message]]) -> dict[int, int]:
-    return {peer: sum(message.size for message in bundle) for peer, bundle in messages.items()}
+def _transfers(bundles: dict[Link, list[_Message]]) -> list[Receive]:
+    return [(peer, sum(message.size for message in bundle)) for (peer, _), bundle in bundles.items()]

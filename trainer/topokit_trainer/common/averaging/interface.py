@@ -65,6 +65,8 @@ class ExchangeBlock:
         The values to average in place. They are allocated only while the block is being exchanged.
     errors : list of Tensor
         The accumulated compression error. Empty without error feedback.
+    unscaled : bool
+        Whether ``int:4`` stands for ``int:4,64``; see `OuterSteps.unscaled`.
     """
 
     turn: int
@@ -74,6 +76,7 @@ class ExchangeBlock:
     pieces: int = 1
     values: list[Tensor] = field(default_factory=list)
     errors: list[Tensor] = field(default_factory=list)
+    unscaled: bool = False
 
 
 class Averaging(ABC):

@@ -26,7 +26,9 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.gossip import start_rows
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership
 from topokit_trainer.common.compression import Codec, make_compressor
+from topokit_trainer.common.compression.four_bits.compressor import four_bit_codec
 from topokit_trainer.common.mixing.rounds import RoundPlans
+from topokit_trainer.common.specs import is_four_bits
 from topokit_trainer.common.transport.exchange import with_received
 from topokit_trainer.common.transport.interface import Transport
 
@@ -76,6 +78,7 @@ class PeriodMean(Averaging):
         super().__init__(members)
         self.feedback = compressor is not None
         self._make = make_compressor(compressor or "identity", "compressor")
+        self._is_four_bits = is_four_bits(compressor)
         self._order = order_of_rounds(schedule)
         self.stages = len(self._order)
         matrices, self._scales = zip(*(_in_integers(schedule.round(t)) for t in range(self.stages)), strict=True)
@@ -85,7 +88,10 @@ class PeriodMean(Averaging):
         """Run the rounds of the period in order."""
         values = block.values
         rows = len(values[0])
-        codec = Codec(block.shape.layout.pieces(block.dtypes), self._make, seed=block.number)
+        if self._is_four_bits and not block.unscaled:
+            codec = four_bit_codec(block.shape.matrices, block.dtypes)
+        else:
+            codec = Codec(block.shape.layout.pieces(block.dtypes), self._make, seed=block.number)
         for x, error in zip(values, block.errors, strict=False):
             x.add_(error)
             error.zero_()

@@ -64,10 +64,10 @@ class Pipeline:
             next(self._runs[piece], None)
 
 
-def whole_blocks(averaging: Averaging, stacks: Sequence[Tensor]) -> list[ExchangeBlock]:
+def whole_blocks(averaging: Averaging, stacks: Sequence[Tensor], layout: Layout | None = None) -> list[ExchangeBlock]:
     """Split whole stacks into blocks, regardless of tensor boundaries. The blocks have no values yet."""
     size = sum(stack.shape[1] for stack in stacks)
-    whole = Fragment([slice(0, stack.shape[1]) for stack in stacks], Layout([]), size)
+    whole = Fragment([slice(0, stack.shape[1]) for stack in stacks], layout or Layout([]), size)
     dtypes = [stack.dtype for stack in stacks]
     return [
         ExchangeBlock(0, number, shape, dtypes, averaging.pieces(shape, whole))

@@ -2,18 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import TypeAlias
 
 import networkx as nx
 import numpy as np
+from torch import Tensor
 
 from topokit.kinds.trees import Tree, even_trees
 from topokit.matrix import IntArray, MixingMatrix
+from topokit_trainer.common.transport.interface import Receive, Send
 
 Rows: TypeAlias = slice | list[int]
+Post: TypeAlias = tuple[list[Send], list[Receive]]
+# Yields the sends and receives to start, and is sent the received data.
+Stages: TypeAlias = Generator[Post, Sequence[Tensor | None], None]
+
+
+def resumed(stages: Stages, arrived: Sequence[Tensor | None]) -> Post | None:
+    """Pass received data to a generator; return its next sends and receives, or None if it is done."""
+    try:
+        return stages.send(arrived)
+    except StopIteration:
+        return None
 
 
 @dataclass(frozen=True)
@@ -122,6 +135,11 @@ def _as_rows(numbers: IntArray) -> Rows:
     if len(numbers) and numbers[-1] - numbers[0] == len(numbers) - 1:
         return slice(int(numbers[0]), int(numbers[-1]) + 1)
     return [int(number) for number in numbers]
+
+
+def listed_rows(rows: Rows) -> Sequence[int]:
+    """Return the numbers that `rows` selects."""
+    return range(rows.start, rows.stop) if isinstance(rows, slice) else rows
 
 
 def is_all_to_all(trees: Sequence[Tree]) -> bool:

@@ -7,7 +7,7 @@ value of node i, and e_i the compression error that node i carries from one mean
 
 The root sends C(s / n) down, and keeps e = s - n C(s / n). All nodes decode these same bytes. The values that
 compression drops stay in the errors, and are included in a later mean. With one star per node and equal shares, this
-method is the all-to-all of DeepSpeed's 1-bit Adam.
+method is the all-to-all of DeepSpeed's 1-bit Adam. ``int:4`` has its own arithmetic, in `four_bit_mean`.
 
 If a child's message is lost, the child's subtree is left out of the sum. If the message from a node's parent is lost,
 the node uses 0 as the mean of that share.
@@ -15,7 +15,7 @@ the node uses 0 as the mean of that share.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from itertools import accumulate, pairwise, zip_longest
 from math import ceil
 from typing import TypeAlias
@@ -25,20 +25,21 @@ from torch import Tensor
 
 from topokit.kinds.trees import Tree
 from topokit.network.tree_cost import coupled_lag, piece_count
+from topokit_trainer.common.averaging.four_bit_mean import FourBitMean, FourBitPlan, TileShare, divide_tiles
 from topokit_trainer.common.averaging.interface import LEAST_LAG, Averaging, ExchangeBlock, Membership, Results
-from topokit_trainer.common.averaging.tree_routes import Ascent, TreeRoute, is_all_to_all, route_of
+from topokit_trainer.common.averaging.tree_routes import Ascent, Stages, TreeRoute, is_all_to_all, resumed, route_of
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.compression import Codec, Compressor, make_compressor
 from topokit_trainer.common.compression.codec import Key, Piece
+from topokit_trainer.common.compression.four_bits import kernels_for
+from topokit_trainer.common.compression.four_bits.layout import tiles_of
 from topokit_trainer.common.compression.quantize import Integers
 from topokit_trainer.common.parameters.layout import Fragment
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.specs import is_four_bits
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.interface import Receive, Send, Transport
 
-Post: TypeAlias = tuple[list[Send], list[Receive]]
-# Yields the sends and receives to start, and is sent the received data.
-Stages: TypeAlias = Generator[Post, Sequence[Tensor | None], None]
 Cut: TypeAlias = tuple[TreeRoute, list[slice], Codec]  # the columns of each stack that travel along one tree
 
 SAMPLE = 1 << 16  # the length of the vector whose compressed size gives the bytes per value
@@ -46,6 +47,8 @@ SAMPLE = 1 << 16  # the length of the vector whose compressed size gives the byt
 
 def bytes_per_number(compressor: str | None) -> float:
     """Return the bytes that a compressor sends per float32 value.
+
+    For ``int:4``, this is an estimate: its tiles take 0.55 bytes in large matrices, and more in thin ones.
 
     Examples
     --------
@@ -84,6 +87,10 @@ class TreeMean(Averaging):
         self.stages = 2 * max(tree.depth for tree in trees)
         self.results: Results | None = None
         self._known_cuts: dict[Hashable, list[Cut]] = {}
+        self._known_plans: dict[Hashable, list[dict[int, FourBitPlan]]] = {}
+        self._is_four_bits = is_four_bits(compressor)
+        if self._is_four_bits:  # compile now, and not while peers wait for a message
+            kernels_for(members.world.device, torch.float32)
         self._make = make_compressor(compressor or "identity", "compressor")
         self._routes = [route_of(tree, members.world.rank, members.world.size) for tree in trees]
         connect_along(trees, members.world)
@@ -117,22 +124,22 @@ class TreeMean(Averaging):
     def receives(self, block: ExchangeBlock, piece: int) -> list[list[Receive]]:
         """Return, for each stage, the sender's rank and the size of every message received for a piece."""
         stages: list[list[Receive]] = [[] for _ in range(self.stages)]
-        for route, _, codec in self._cuts(block, piece):
-            for stage, receives in zip(stages, route.receives(codec.size), strict=False):
+        if self._has_tiles(block):
+            shares = [plan.receives for plan in self._plans(block)[piece].values()]
+        else:
+            shares = [route.receives(codec.size) for route, _, codec in self._cuts(block, piece)]
+        for share in shares:
+            for stage, receives in zip(stages, share, strict=False):
                 stage += receives
         return stages
 
     def run(self, transport: Transport, block: ExchangeBlock, piece: int) -> Iterator[None]:
         """Average one piece by a reduction and a broadcast, along all trees concurrently."""
-        factor = self.own_factor
-        for x, error in self._columns(block, piece):
-            if factor != 1:
-                x.mul_(factor)
-            if error is not None:
-                x.add_(error)
+        if piece == 0:
+            self._weigh(block)
         # Fixed ranks wait for their sends in each stage. Sites keep their messages, which must therefore be copies.
         shares = self._shares(block, piece, sends_views=not self.feedback and isinstance(transport, RankTransport))
-        self.members.count_bytes(2 * (self.members.living - 1) * sum(share.codec.size for share in shares))
+        self.members.count_bytes(2 * (self.members.living - 1) * sum(share.size for share in shares))
         running = [share.stages() for share in shares]
         posts = [next(stages, None) for stages in running]
         for _ in range(self.stages):
@@ -143,17 +150,42 @@ class TreeMean(Averaging):
             arrived = iter(wait())
             for number, post in enumerate(posts):
                 if post is not None:
-                    posts[number] = _resumed(running[number], [next(arrived) for _ in post[1]])
+                    posts[number] = resumed(running[number], [next(arrived) for _ in post[1]])
         if self.results is not None:
             self.results[block.number, piece] = [share.message for share in shares]
 
-    def _columns(self, block: ExchangeBlock, piece: int) -> Iterator[tuple[Tensor, Tensor | None]]:
-        """Yield, for each stack, the values and the compression errors in the columns of one pipeline piece."""
+    def _weigh(self, block: ExchangeBlock) -> None:
+        """Multiply the values by this node's factor, and add the errors, unless the codec does that itself."""
+        factor = self.own_factor
         for x, error in zip_longest(block.values, block.errors):
-            columns = _piece_of(x.shape[1], piece, block.pieces)
-            yield x[:, columns], None if error is None else error[:, columns]
+            if factor != 1:
+                x.mul_(factor)
+            if error is not None and not self._has_tiles(block):
+                x.add_(error)
 
-    def _shares(self, block: ExchangeBlock, piece: int, *, sends_views: bool = False) -> list[Share]:
+    def _has_tiles(self, block: ExchangeBlock) -> bool:
+        return self._is_four_bits and not block.unscaled
+
+    def _plans(self, block: ExchangeBlock) -> list[dict[int, FourBitPlan]]:
+        """Return, for each piece of a block, the plan of each stack that has tiles in it."""
+        key = block.shape.matrices, block.pieces
+        if key not in self._known_plans:
+            plans: list[dict[int, FourBitPlan]] = [{} for _ in range(block.pieces)]
+            for stack, matrices in enumerate(block.shape.matrices):
+                pieces = divide_tiles(tiles_of(matrices), self.trees, block.pieces) if matrices else []
+                for piece, parts in enumerate(pieces):
+                    shares = [TileShare(self._routes[k], tiles, bundle=k) for k, tiles in enumerate(parts)]
+                    if any(map(len, parts)):
+                        plans[piece][stack] = FourBitPlan(shares, self.members.world.device)
+            self._known_plans[key] = plans
+        return self._known_plans[key]
+
+    def _shares(self, block: ExchangeBlock, piece: int, *, sends_views: bool = False) -> Sequence[Share | FourBitMean]:
+        if self._has_tiles(block):
+            return [
+                FourBitMean(plan, block.values[k], block.errors[k] if block.errors else None, self.members.living)
+                for k, plan in self._plans(block)[piece].items()
+            ]
         keys = (block.turn, 0), (block.turn, self._downward_draw)
         shares = []
         kind = Share
@@ -202,14 +234,6 @@ def _piece_of(width: int, piece: int, pieces: int) -> slice:
     return slice(width * piece // pieces, width * (piece + 1) // pieces)
 
 
-def _resumed(stages: Stages, arrived: Sequence[Tensor | None]) -> Post | None:
-    """Pass received data to a `Share.stages` generator; return its next sends and receives, or None if it is done."""
-    try:
-        return stages.send(arrived)
-    except StopIteration:
-        return None
-
-
 class RecordedTreeMean(TreeMean):
     """Replays a tree mean from the messages recorded in `results`, without communicating.
 
@@ -244,6 +268,7 @@ class Share:
         nodes: int,
     ) -> None:
         self.codec = codec
+        self.size = codec.size
         self.message: Tensor | None = None
         self._route = route
         self._values = values

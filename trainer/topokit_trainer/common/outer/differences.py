@@ -24,9 +24,11 @@ from topokit_trainer.common.averaging.pipeline import Pipeline, whole_blocks
 from topokit_trainer.common.averaging.trees import bytes_per_number
 from topokit_trainer.common.compression import Codec, make_compressor
 from topokit_trainer.common.compression.codec import whole_rows
+from topokit_trainer.common.compression.four_bits.compressor import four_bit_codec
 from topokit_trainer.common.mixing.consensus import sum_type
 from topokit_trainer.common.outer.slow_weights import OuterSteps, Selection
 from topokit_trainer.common.outer.step import OuterStep
+from topokit_trainer.common.specs import is_four_bits
 from topokit_trainer.common.transport.interface import Transport
 
 ROUNDS = 1.9  # the rest of two rounds is left for fingerprints and headers
@@ -58,12 +60,13 @@ def _rounded(slow: Tensor, like: Tensor) -> Tensor:
 
 @torch.no_grad()
 def average_differences_(
-    averaging: Averaging, transport: Transport, stacks: Sequence[Tensor], slow: Sequence[Tensor], factor: float
+    averaging: Averaging, transport: Transport, stacks: Sequence[Tensor], outer: OuterSteps, factor: float
 ) -> None:
-    """Replace `stacks` by their mean over all nodes, block by block. All nodes must have the same `slow` weights.
+    """Replace `stacks` by their mean over all nodes, block by block. All nodes must have the same slow weights.
 
     `factor` is this node's weight in the mean, times the number of nodes. If it is 0, `stacks` need not be finite.
     """
+    slow = outer.slow
 
     def subtract(block: ExchangeBlock) -> None:
         pairs = zip(block.shape.of(stacks), block.shape.of(slow), strict=True)
@@ -75,7 +78,8 @@ def average_differences_(
             x.copy_(mean.add_(_rounded(phi, x)))
         block.values = []
 
-    Pipeline(averaging, transport, whole_blocks(averaging, slow), before=subtract, after=add).advance(1.0)
+    blocks = whole_blocks(averaging, slow, outer.layout)
+    Pipeline(averaging, transport, blocks, before=subtract, after=add).advance(1.0)
 
 
 class DifferenceCodec:
@@ -84,7 +88,11 @@ class DifferenceCodec:
     def __init__(self, outer: OuterSteps, compressor: str | None) -> None:
         make = make_compressor(compressor or "identity", "compressor")
         self._blocks = [Selection(part, shape) for part in outer.fragments for shape in part.blocks(by_tensor=False)]
-        self._codecs = [Codec(whole_rows(block(outer.slow)), make, seed=0) for block in self._blocks]
+        if is_four_bits(compressor) and not outer.unscaled:
+            dtypes = [x.dtype for x in outer.slow]
+            self._codecs = [four_bit_codec(block.shape.matrices, dtypes) for block in self._blocks]
+        else:
+            self._codecs = [Codec(whole_rows(block(outer.slow)), make, seed=0) for block in self._blocks]
 
     def template(self) -> list[Tensor]:
         """Return tensors with the shapes of the messages, and without memory."""

@@ -3,7 +3,7 @@
 That shortens a matrix by a factor that depends on the task, so the outer learning rate must be tuned. It also nearly
 erases the few large directions in which a fine-tuning makes its progress. The `halfway` form avoids both: it replaces S
 by S + rms(S), and scales the result back to the Frobenius norm of G. It also leaves the zeros of G unchanged, so that
-pruned or masked weights do not move.
+pruned or masked weights do not move. `scaled_halfway_`, the step of ``auto``, adapts this form to unscaled data.
 
 A convolution is one matrix with a row for each output channel. Stacked experts are one matrix each.
 
@@ -31,6 +31,7 @@ from topokit_trainer.common.parameters.layout import Layout, ParameterEntry
 from topokit_trainer.common.parameters.matrices import MatrixBatch, form_of, matrix_shape
 
 FLOOR = 1e-3
+LEAST_NORM = 1e-18  # of a row or column; the squares of smaller values underflow in float32
 ROUNDING = 0.005  # the relative error that is accepted from eigenvalues in float32
 
 # The Newton-Schulz iterations:
@@ -42,13 +43,22 @@ LARGEST = 1.01  # they accept singular values up to this, because rounding can l
 _PRECISION_LOCK = Lock()  # the precision is global: one thread must not restore it during the step of another
 
 
-def make_isotropic_(gradients: list[Tensor], layout: Layout, *, halfway: bool = False, legacy: bool = False) -> None:
+def make_isotropic_(
+    gradients: list[Tensor],
+    layout: Layout,
+    momenta: Sequence[Tensor] = (),
+    *,
+    halfway: bool = False,
+    legacy: bool = False,
+) -> None:
     """Equalize the singular values of every matrix in `gradients`, in place and separately for each node.
 
     If a matrix is sharded, all ranks that hold its shards must call this.
 
     Parameters
     ----------
+    momenta : sequence of Tensor
+        The outer momentum, in the shapes of `gradients`. With it, the step is `scaled_halfway_`, and not `isotropic`.
     legacy : bool
         Whether to round as topokit 0.3 did, whose elastic logs replay bit for bit. A CPU then takes one tensor at a
         time, because threads round a batch differently, and never turns to float64.
@@ -64,8 +74,12 @@ def make_isotropic_(gradients: list[Tensor], layout: Layout, *, halfway: bool = 
     for group in grouped((entry for entry in layout.entries if entry.matrices), kind):
         stack = gradients[group[0].stack]
         for entries in batches_of(group, group[0].parameter.numel(), stack):
-            batches = [MatrixBatch(stack, alike) for alike in grouped(entries, form_of)]
-            _transform_together_(batches, partial(isotropic, halfway=halfway, refine=not legacy))
+            forms = list(grouped(entries, form_of))
+            step = partial(isotropic, halfway=halfway, refine=not legacy)
+            if momenta:
+                V = joined([_wide(MatrixBatch(momenta[group[0].stack], alike).matrices) for alike in forms])
+                step = partial(scaled_halfway_, V=V)
+            _transform_together_([MatrixBatch(stack, alike) for alike in forms], step)
 
 
 def _transform_together_(batches: Sequence[MatrixBatch], function: Callable[[Tensor], Tensor]) -> None:
@@ -79,6 +93,50 @@ def _transform_together_(batches: Sequence[MatrixBatch], function: Callable[[Ten
 
 def _wide(G: Tensor) -> Tensor:
     return G.mT if G.shape[1] > G.shape[2] else G
+
+
+def scaled_halfway_(G: Tensor, V: Tensor) -> Tensor:
+    """Replace a batch of wide outer gradients by the directions of ``auto``, given their outer momentum V.
+
+    Isotropy alone would move the weights of a large input as far as those of a small one. So the halfway form is taken
+    after dividing the columns and then the rows by their norms, and is multiplied by the same numbers afterwards.
+
+    A row or column that points against its momentum corrects an overshoot, and turning it can make the momentum
+    unstable. One that points along it is steady progress, which turning would slow down. The change of each entry is
+    therefore multiplied by a weight for its row and one for its column: 1 - cos² against the momentum, and 1 - cos⁴
+    along it, because a slight alignment is usual where isotropy helps.
+
+    Examples
+    --------
+    >>> G = torch.tensor([[[2.0, 0.01], [1.0, 0.02]]])
+    >>> scaled_halfway_(G.clone(), 0 * G)[0, 0], scaled_halfway_(G.clone(), -G)[0, 0]
+    (tensor([2.1763, 0.0051]), tensor([2.0000, 0.0100]))
+    """
+    with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False), _full_precision():
+        norms = _line_products(G, G).sqrt_()
+        cosines = _line_products(G, V).div_(norms).div_(_line_products(V, V).sqrt_()).nan_to_num_(0.0, 0.0, 0.0)
+        weights = (1 - torch.where(cosines < 0, cosines, cosines.square()).square_()).clamp_(min=0)
+        row_weights, column_weights = weights.split_with_sizes(G.shape[1:], dim=2)
+        columns = norms[..., G.shape[1] :]
+        P = _scaled_polar(G, columns.clamp(min=LEAST_NORM))
+        change = _scale_(P.add_(G), torch.linalg.matrix_norm(columns, keepdim=True)).sub_(G)
+        return G.addcmul_(change.mul_(row_weights.mT), column_weights)
+
+
+def _line_products(A: Tensor, B: Tensor) -> Tensor:
+    """Return the inner products of the rows, followed by those of the columns; shape (matrices, 1, rows + columns)."""
+    products = A * B
+    return torch.cat([products.sum(2), products.sum(1)], dim=1).unsqueeze(1)
+
+
+def _scaled_polar(G: Tensor, columns: Tensor) -> Tensor:
+    """Write G as diag(rows) X diag(columns), where X has equal rows. Replace X by its polar factor of equal norm."""
+    rows = (G / columns).square_().sum(2, keepdim=True).sqrt_()
+    # Rows of zeros add nothing to the norm of X, which must be 1.
+    rows = rows.clamp(min=LEAST_NORM).mul_((rows > 0).sum(1, keepdim=True).to(G.dtype).sqrt_())
+    polar = polar_by_eigenvalues if G.is_cpu else polar_by_newton_schulz
+    P = polar((G / columns).div_(rows).nan_to_num_(0.0, 0.0, 0.0)).masked_fill_(G == 0, 0.0)
+    return P.mul_(rows / torch.linalg.matrix_norm(P, keepdim=True).clamp_(min=LEAST_NORM)).mul_(columns)
 
 
 def isotropic(G: Tensor, *, halfway: bool = False, refine: bool = True) -> Tensor:

@@ -21,8 +21,8 @@ With W = J, gossip-diloco is diloco, whose mean step is that of ``torch.optim.SG
 g_i. Doubly stochastic rounds keep the mean of the nodes where it would be then. With eta = 1 and mu = 0 it is D-SGD,
 and diloco is plain averaging, which has the name average.
 
-auto is isoloco with eta = 1, the halfway form of iso, and a momentum that depends on the number of nodes and on the
-round (`momentum_for`). On a single node, auto leaves the local steps unchanged.
+auto is isoloco with eta = 1, the scaled halfway form of iso, and a momentum that depends on the number of nodes and on
+the round (`momentum_for`). On a single node, auto leaves the local steps unchanged.
 
 sparseloco sends a few entries of g_i, with error feedback (`averaging.gather`), and steps by eta times their mean,
 without momentum. sparse-isoloco does the same with iso(g_i).

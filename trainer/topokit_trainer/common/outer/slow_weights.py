@@ -80,6 +80,9 @@ class OuterSteps:
         The parts of the rows that are exchanged in rotation.
     rounds : int
         The number of completed exchanges.
+    unscaled : bool
+        Whether ``auto`` and ``int:4`` ignore the scales of rows and columns. A run that topokit 0.6 or earlier began
+        continues so, and its log replays so.
     """
 
     def __init__(
@@ -91,6 +94,7 @@ class OuterSteps:
         self.layout = layout
         self.pace = every // step.fragments
         self.rounds = 0
+        self.unscaled = False
         self.momentum_floor = 0.0  # see `momentum_for`
         self._choose_optimizer(averaging.members.living, averaging.effective_nodes, turn=0)
         self._devices = [stack.device for stack in stacks]
@@ -137,6 +141,7 @@ class OuterSteps:
         """Copy the state of the parameters that `other` also has, for example after a layer was unfrozen."""
         other.wait_for_device()
         self.rounds = other.rounds
+        self.unscaled = other.unscaled
         earlier = {entry.parameter: entry for entry in other.layout.entries}
         for own, theirs in ((self.slow, other.slow), (self.kept, other.kept), (self.errors, other.errors)):
             for entry in self.layout.entries if own else ():
@@ -286,7 +291,7 @@ class OuterSteps:
         dtypes = [x.dtype for x in self.slow]
         shapes = self._blocks[index]
         blocks = [
-            ExchangeBlock(turn, k, shape, dtypes, self.averaging.pieces(shape, fragment))
+            ExchangeBlock(turn, k, shape, dtypes, self.averaging.pieces(shape, fragment), unscaled=self.unscaled)
             for k, shape in enumerate(shapes)
         ]
         messages = [Message() for _ in shapes]
@@ -330,7 +335,7 @@ class OuterSteps:
         if self.averaging.exact or isotropic:
             message.values = [phi - theta for phi, theta in zip(slow, fast, strict=True)]
             if isotropic:
-                self._make_isotropic(block, message)
+                self._make_isotropic(block, message, kept)
             if self.averaging.exact:
                 return
             steps = list(map(self._optimizer.descend, slow, message.values, kept))
@@ -345,9 +350,11 @@ class OuterSteps:
         if self._optimizer.needs_sent:
             message.sent = [x.clone() for x in message.values]
 
-    def _make_isotropic(self, block: Selection, message: Message) -> None:
+    def _make_isotropic(self, block: Selection, message: Message, kept: Sequence[Tensor]) -> None:
         legacy = self.averaging.legacy_isotropy
-        make_isotropic_(message.values, block.shape.layout, halfway=self.step.kind.halfway, legacy=legacy)
+        halfway = self.step.kind.halfway
+        momenta = kept if halfway and not self.unscaled else []
+        make_isotropic_(message.values, block.shape.layout, momenta, halfway=halfway, legacy=legacy)
 
     def _apply(self, block: Selection, message: Message, stacks: Sequence[Tensor]) -> None:
         """Update slow weights, state and parameters with the averaged values, and free those."""
@@ -355,7 +362,7 @@ class OuterSteps:
         if self.averaging.exact:
             self._clear_still(block, message.values)
             if self.step.makes_mean_isotropic(self._nodes):
-                self._make_isotropic(block, message)
+                self._make_isotropic(block, message, kept)
             steps = map(self._optimizer.descend, slow, message.values, kept)
         else:
             sent = message.sent or message.values
@@ -378,7 +385,7 @@ class OuterSteps:
         state: dict[str, Any] = {
             name: [x.to("cpu", copy=True) if copy else x for x in xs] for name, xs in tensors.items()
         }
-        return state | {"rounds": self.rounds, "under way": self._saved_exchange()}
+        return state | {"rounds": self.rounds, "unscaled": self.unscaled, "under way": self._saved_exchange()}
 
     def _saved_exchange(self) -> dict[str, Any] | None:
         """Join the blocks to a whole fragment, so that a state does not depend on the size of blocks."""
@@ -405,6 +412,7 @@ class OuterSteps:
         self._drop_exchange()
         self.wait_for_device()
         self.rounds = state["rounds"]
+        self.unscaled = state.get("unscaled", True)
         for own, saved in zip(self.slow + self.kept + self.errors, state["slow"] + state["kept"] + errors, strict=True):
             if own.shape[1] and saved.shape[1]:
                 own.copy_(saved)

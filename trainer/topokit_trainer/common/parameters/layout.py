@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import accumulate, pairwise
 from math import ceil
 from typing import Any
@@ -19,6 +20,7 @@ from torch import Tensor, nn
 from topokit.errors import InputError
 from topokit.network.tree_cost import fewer_for_trees
 from topokit_trainer.common.compression.codec import Piece
+from topokit_trainer.common.compression.four_bits.layout import Matrix, matrices_within
 from topokit_trainer.common.embeddings import embeddings_of
 from topokit_trainer.common.parameters.rows import ParameterRows
 
@@ -49,6 +51,10 @@ class ParameterEntry:
     local: Tensor
     matrices: int
     size: int
+
+    def relative_to(self, start: int) -> ParameterEntry:
+        """Return this entry with columns that count from the column `start`."""
+        return replace(self, columns=slice(self.columns.start - start, self.columns.stop - start))
 
     def slices(self) -> Iterator[ParameterEntry]:
         """Yield this entry, split into ranges of rows if it is larger than a block. Matrices are never split."""
@@ -123,8 +129,17 @@ class Layout:
             columns = [
                 _within(first - start, last - start, width) for start, width in zip(starts, widths, strict=False)
             ]
-            found.append(Fragment(columns, Layout([]), ceil(self.size / count)))
+            found.append(Fragment(columns, self.within(columns), ceil(self.size / count)))
         return found
+
+    def within(self, columns: Sequence[slice]) -> Layout:
+        """Return the parameters that overlap a range of each stack, with columns relative to its start."""
+        entries = []
+        for entry in self.entries:
+            part = columns[entry.stack]
+            if max(entry.columns.start, part.start) < min(entry.columns.stop, part.stop):
+                entries.append(entry.relative_to(part.start))
+        return Layout(entries)
 
     def _cuts(self, count: int) -> list[int]:
         """Return the index of the first tensor of each fragment, followed by the total number of tensors."""
@@ -151,7 +166,7 @@ class Fragment:
     columns : list of slice
         The range of columns in each stack.
     layout : Layout
-        The tensors within those columns. Empty if the split ignored tensor boundaries.
+        The tensors within those columns. If the split ignored tensor boundaries, they may reach beyond the columns.
     size : int
         The mean number of elements per rank.
     """
@@ -159,6 +174,15 @@ class Fragment:
     columns: list[slice]
     layout: Layout
     size: int
+
+    @cached_property
+    def matrices(self) -> tuple[tuple[Matrix, ...], ...]:
+        """The matrices that fill the columns of each stack, for the 4-bit codec."""
+        found = []
+        for stack, columns in enumerate(self.columns):
+            tensors = [(entry.columns.start, entry.local) for entry in self.layout.entries if entry.stack == stack]
+            found.append(tuple(matrices_within(tensors, columns.stop - columns.start)))
+        return tuple(found)
 
     def of(self, stacks: Sequence[Tensor]) -> list[Tensor]:
         """Return this fragment's view of each stack. The list of stacks may be empty."""
@@ -185,7 +209,7 @@ class Fragment:
         found = []
         for k in range(count):
             columns = [_within(k * n, (k + 1) * n, width) for n, width in zip(lengths, widths, strict=True)]
-            found.append(Fragment(columns, Layout([]), ceil(self.size / count)))
+            found.append(Fragment(columns, self.layout.within(columns), ceil(self.size / count)))
         return found
 
 
@@ -214,6 +238,6 @@ def _fragment_of(entries: Sequence[ParameterEntry], stacks: int) -> Fragment:
         own = [entry for entry in entries if entry.stack == stack]
         start = own[0].columns.start if own else 0
         columns.append(slice(start, own[-1].columns.stop if own else 0))
-        shifted += [replace(e, columns=slice(e.columns.start - start, e.columns.stop - start)) for e in own]
+        shifted += [entry.relative_to(start) for entry in own]
     layout = Layout(shifted)
     return Fragment(columns, layout, layout.size)

@@ -14,9 +14,9 @@ from topokit_trainer.common.averaging.subset import Subset
 from topokit_trainer.common.averaging.trees import TreeMean, bytes_per_number
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.outer import OuterStep
-from topokit_trainer.common.specs import parse_sparsity
+from topokit_trainer.common.specs import is_four_bits, parse_sparsity
 from topokit_trainer.elastic.protocol.members import QuorumGossip, QuorumMembers
-from topokit_trainer.elastic.quorum.reports import BY_SAMPLES
+from topokit_trainer.elastic.quorum.reports import BY_SAMPLES, SCALED
 from topokit_trainer.elastic.routing.links import relayed_pairs
 from topokit_trainer.elastic.routing.schedules import (
     FALLBACK,
@@ -74,6 +74,8 @@ class QuorumAveragings:
         trees = self._trees(members) if len(sites) == members.living else even_trees(len(sites))
         if len(sites) > 1:
             members.channel = short_hash(repr(trees))
+        if members.quorum.leader.protocol < SCALED and is_four_bits(compressor):
+            compressor = "int:4,64"
         return TreeMean(Subset(members, list(map(members.sites.index, sites))), trees, compressor)
 
     def of(self, members: QuorumMembers, round_number: int, compressor: str | None) -> Averaging:

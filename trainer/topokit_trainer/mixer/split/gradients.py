@@ -8,6 +8,7 @@ on one machine.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import cache
 from itertools import compress
 from math import isfinite, nan
 from typing import NamedTuple
@@ -76,6 +77,8 @@ class GradientMean:
                 start = columns.stop
             self._stacks.append(stack)
         self._layout = Layout(entries)
+        (self._whole,) = self._layout.fragments([stack.shape[1] for stack in self._stacks], 1, by_tensor=False)
+        self._shapes = cache(self._whole.blocks)
 
     def forget_errors(self) -> None:
         """Drop what compression has left out so far."""
@@ -136,13 +139,11 @@ class GradientMean:
         return header[0].tolist()
 
     def _blocks(self, averaging: Averaging, step: int) -> Iterator[ExchangeBlock]:
-        by_tensor = averaging.unit == "tensors"
-        (whole,) = self._layout.fragments([stack.shape[1] for stack in self._stacks], 1, by_tensor)
         dtypes = [stack.dtype for stack in self._stacks]
-        for number, shape in enumerate(whole.blocks(by_tensor, averaging.shares)):
+        for number, shape in enumerate(self._shapes(averaging.unit == "tensors", averaging.shares)):
             errors = shape.of(self._errors if averaging.feedback else [])
             yield ExchangeBlock(
-                step, number, shape, dtypes, averaging.pieces(shape, whole), shape.of(self._stacks), errors
+                step, number, shape, dtypes, averaging.pieces(shape, self._whole), shape.of(self._stacks), errors
             )
 
 

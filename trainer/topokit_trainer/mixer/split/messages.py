@@ -10,7 +10,6 @@ from topokit.network.shares import Pace, fastest_of
 from topokit.network.strategies import (
     ALONE,
     COMPRESSED,
-    COMPRESSOR,
     INEXACT_GAIN,
     LOCAL,
     WORTHWHILE,
@@ -55,8 +54,6 @@ def _describe(plan: SplitPlan, choice: Choice, paces: Mapping[str, Pace]) -> str
     alone = paces[fastest].seconds(paces[fastest].batch)
     if strategy.name != ALONE and alone * INEXACT_GAIN < strategy.seconds:
         parts.append(f"{fastest} alone would need only {_rounded(alone)} per step")
-    if strategy.name == COMPRESSED and plan.compressor == COMPRESSOR:
-        parts.append('if gradients differ widely in size, as with unscaled inputs, pass compressor="bf16"')
     if not plan.is_exact:
         parts.append(NOT_EXACT)
     return f"split batch: {'; '.join(parts)}"

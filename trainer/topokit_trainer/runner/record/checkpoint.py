@@ -46,6 +46,7 @@ class RunProgress:
     seconds: float = 0.0  # the training time, summed over restarts, without evaluations and checkpoints
     engine: str = ""  # the name of the gradient engine
     data: Fingerprint = field(default_factory=dict)  # empty in the checkpoints of topokit 0.6 and before
+    unscaled: bool = False  # see `OuterSteps`; the checkpoints that need it lack this field
 
 
 class Checkpoints:
@@ -131,7 +132,7 @@ class Checkpoints:
         header = read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
         self._newest = path, header, advice
         self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory)
-        return RunProgress(**header["progress"])
+        return RunProgress(**{"unscaled": True} | header["progress"])
 
     def load(self, nodes: Nodes) -> list[int]:
         """Load the checkpoint that `progress` found, and return the nodes that had been lost before it was saved.

@@ -1,4 +1,4 @@
-"""The 4-bit codec of the hook for DDP, which resolves small gradients next to large ones, as Adam needs.
+"""The codec ``int:4`` of gradients and outer gradients, which resolves small values next to large ones.
 
 Each gradient is cut into tiles of up to 64 x 64 values x_ij. A value is sent as a multiple, from -7 to 7, of
 
@@ -32,7 +32,7 @@ def kernels_for(device: torch.device, dtype: torch.dtype) -> ModuleType:
     """Return the fastest implementation that works for gradients of a dtype on a device."""
     if device.type == "cpu" and operators.cpu_kernels():
         return import_module(f"{__name__}.cpu_kernels")
-    return checked_kernels(f"{__name__}.gpu_kernels", _trial, device, dtype, "the 4-bit hook") or operations
+    return checked_kernels(f"{__name__}.gpu_kernels", _trial, device, dtype, "4-bit compression") or operations
 
 
 def _trial(kernels: ModuleType | None, device: torch.device, dtype: torch.dtype) -> list[Tensor]:

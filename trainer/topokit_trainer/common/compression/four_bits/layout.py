@@ -30,7 +30,7 @@ ZERO_CODE = 8
 UNIT_BYTES = 4
 POSITION, SOURCES = 4, 5  # the further columns of `Batch.table`
 TINY = 2.0**-120  # replaces a smaller c_j, whose inverse could overflow
-THIN, LARGE = 8, 1 << 16  # a side and a number of values; see `matrices_of`
+THIN, LARGE = 8, 1 << 16  # a side and a number of values; see `_in_rows`
 MOST_PADDED = 12_000  # tiles at a time in `operations`, where even a thin one takes 130 kB of temporary memory
 
 # Zero, and the 255 largest numbers up to 1 that have three bits of mantissa. They span a factor of 4e9.
@@ -53,10 +53,37 @@ def matrices_of(parameter: Tensor) -> list[Matrix]:
     for side in sides[1:-1]:
         if columns < SIDE:
             columns *= side
+    return _in_rows(size, columns)
+
+
+def _in_rows(size: int, columns: int) -> list[Matrix]:
+    """Return `size` values as whole rows of `columns` values, and the rest."""
     # A vector has a scale for each value, which triples its bytes. Large, thin tensors therefore get other rows.
     if size > LARGE and min(columns, size // columns) < THIN:
         columns = SIDE // columns * columns if columns < THIN else SIDE
     return [matrix for matrix in [(size // columns, columns), (1, size % columns)] if all(matrix)]
+
+
+def matrices_within(tensors: Iterable[tuple[int, Tensor]], width: int) -> Iterator[Matrix]:
+    """Yield matrices that fill a vector, given the start of each tensor in it. Tensors may reach beyond both ends.
+
+    Examples
+    --------
+    >>> list(matrices_within([(-7, torch.empty(4, 10)), (35, torch.empty(9, 2))], 41))
+    [(1, 3), (3, 10), (1, 2), (3, 2)]
+    """
+    done = 0
+    for start, tensor in tensors:
+        yield from _in_rows(max(start - done, 0), SIDE)  # padding
+        done = max(start, done)
+        end = start
+        for rows, columns in matrices_of(tensor):
+            end += rows * columns
+            size = max(min(end, width) - done, 0)
+            rest_of_row = min((end - done) % columns, size)
+            yield from _in_rows(rest_of_row, columns) + _in_rows(size - rest_of_row, columns)
+            done += size
+    yield from _in_rows(width - done, SIDE)
 
 
 def blocks_of(matrices: Sequence[Matrix], size: int) -> Iterator[list[Matrix]]:
@@ -84,6 +111,11 @@ def tiles_of(matrices: Iterable[Matrix]) -> IntArray:
         ]
         start += rows * columns
     return np.array(tiles, dtype=np.int64)
+
+
+def moved(tiles: IntArray, offset: int) -> IntArray:
+    """Return the same tiles, `offset` values further on."""
+    return tiles + np.array([offset, 0, 0, 0], dtype=np.int64)
 
 
 def message_bytes(tiles: IntArray) -> IntArray:
