@@ -144,7 +144,7 @@ def _of_built(
 
 def _links(what: Any, nodes: int | None, weights: str | None, parameters: Mapping[str, Any]) -> Links:
     """Read the arguments of `design` if the first one is not a name."""
-    reading = {name: parameters.get(name) for name in ("directed", "header", "round_length")}
+    reading: dict[str, Any] = {name: parameters.get(name) for name in ("directed", "header", "round_length")}
     links: Links | Schedule | None = None
     if isinstance(what, sparse.sparray | sparse.spmatrix) and is_weighted(what):  # as in `design_graph`
         links = Links(what)

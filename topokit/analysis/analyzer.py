@@ -98,7 +98,7 @@ def analyze(
     what = _schedule_of(what, nodes, weights=weights, header=header, round_length=round_length)
     with threads_for(what):
         lazy = lazy_report(what, name or ("matrix" if one_matrix else what.name), seed, label_counts)
-        figures = lazy.figures() | {"hash": None if one_matrix else what.content_hash}
+        figures: dict[str, Any] = lazy.figures() | {"hash": None if one_matrix else what.content_hash}
     return Report(**figures)  # a new report, because the lazy one keeps all mixing matrices in memory
 
 

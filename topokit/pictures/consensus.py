@@ -255,14 +255,14 @@ def _distances(schedule: Schedule, times: IntArray, seed: int) -> FloatArray:
 
 def _worst_case(schedule: Schedule, rate: float, times: IntArray) -> tuple[PredictedCurve, FloatArray]:
     """Return the kind of bound and its value after these numbers of rounds; `rate` is the contraction per round."""
-    powers = rate**times
+    powers = rate ** times.astype(np.float64)
     if not isinstance(schedule.rule, Cyclic):
         return EXPECTED, powers
     if schedule.copies == 1 and schedule.period == 1 and schedule.claims.symmetric:
         return EVERY_ROUND, powers
     if schedule.copies == 1 and (squares := squared_symbols(schedule.rule.rounds)) is not None:
-        products = accumulate(islice(cycle(np.sqrt(squares)), times[-1]), np.multiply)
-        return EVERY_ROUND, np.array([1, *(moduli.max() for moduli in products)])[times]
+        symbols = accumulate(islice(cycle(np.sqrt(squares)), times[-1]), np.multiply)
+        return EVERY_ROUND, np.array([1, *(moduli.max() for moduli in symbols)])[times]
     if (len(times) - 1) * schedule.nodes**3 > MAX_WORK:
         return EVERY_ROUND if schedule.period == 1 else PERIODS, powers
     n = schedule.nodes

@@ -14,9 +14,9 @@ from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import as_csr
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.matrix.trace import Trace
+from topokit.spectral.bounds import DENSE_LIMIT
 from topokit.spectral.groups import group_shape
 from topokit.spectral.lanczos import Apply
-from topokit.spectral.one_matrix import DENSE_LIMIT
 
 PRODUCT_LIMIT = 2000  # default limit on the nodes for which a period's product is formed as a dense matrix
 FEW_NODES = 128  # up to this size, a dense matrix costs less than the overhead of a sparse one

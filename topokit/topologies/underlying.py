@@ -59,7 +59,7 @@ def underlying_rounds(nodes: int, name: str, seed: int) -> tuple[MixingMatrix, .
     if isinstance(built, nx.Graph):
         return (WEIGHTS[entry.weights or "metropolis-hastings"].build(built),)
     if isinstance(built, Cyclic) and built.copies == 1 and built.mixing == "doubly-stochastic":
-        return built.rounds
+        return tuple(built.rounds)
     if isinstance(built, MixingMatrix):
         return (built,)
     if isinstance(built, tuple):

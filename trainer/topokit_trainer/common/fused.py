@@ -72,7 +72,7 @@ def _give_up(module: str, device: torch.device, dtype: torch.dtype, error: Excep
     warn(f"{task} on {device} will take several times longer, because Triton cannot be used for {dtype} ({reason})")
 
 
-def launch(kernel: Any, programs: int, values: Tensor, *arguments: Any, **constants: Any) -> bool:
+def launch(kernel: Any, programs: int, values: Tensor, /, *arguments: Any, **constants: Any) -> bool:
     """Run `programs` programs of a Triton kernel on the device of `values`, its first argument, in the current stream.
 
     Return False if the kernel cannot be compiled or started. Nothing has been written then, and the caller must use

@@ -37,20 +37,23 @@ def read_state(folder: str | Path, key: str) -> dict[str, Any]:
     --------
     >>> mixer.load_state_dict(read_state("checkpoint", "mixer"))  # doctest: +SKIP
     """
-    import torch.distributed.checkpoint as dcp  # takes a second
+    # These imports take a second.
+    from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner
+    from torch.distributed.checkpoint.filesystem import FileSystemReader
+    from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
-    reader = dcp.FileSystemReader(folder)
+    reader = FileSystemReader(folder)
     metadata = reader.read_metadata()
     stored = metadata.state_dict_metadata
     mixers = [name.rpartition(".")[0] for name in stored if name.endswith((".schedule", ".history"))]
     if key not in mixers:
         raise InputError(f"{folder} has no mixer's state under {key!r}; its mixers are: {listed(mixers, 8) or 'none'}")
     flat = {
-        name: torch.empty(x.size, dtype=x.properties.dtype) if isinstance(x, dcp.TensorStorageMetadata) else None
+        name: torch.empty(x.size, dtype=x.properties.dtype) if isinstance(x, TensorStorageMetadata) else None
         for name, x in stored.items()
         if name.startswith(f"{key}.")
     }
-    planner = dcp.DefaultLoadPlanner()
+    planner = DefaultLoadPlanner()
     planner.set_up_planner(flat, metadata)
     reader.set_up_storage_reader(metadata, is_coordinator=True)
     reader.read_data(planner.create_local_plan(), planner).wait()

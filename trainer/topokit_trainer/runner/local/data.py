@@ -201,7 +201,7 @@ def subset(dataset: Dataset[Any], chosen: IntArray) -> Dataset[Any]:
     made.tensors = tuple(tensor[chosen] for tensor in made.tensors)
     if hasattr(made, "labels"):
         made.labels = np.asarray(made.labels)[chosen]
-    return made
+    return cast("Dataset[Any]", made)
 
 
 def targets_of(dataset: Dataset[Any]) -> np.ndarray:
@@ -244,7 +244,7 @@ def labels_of(dataset: Dataset[Any]) -> IntArray:
         targets = targets_of(samples).reshape(-1)
         if (targets % 1).any():
             targets = np.searchsorted(np.quantile(targets, np.arange(1, 10) / 10), targets)
-        return targets.astype(np.int64)
+        return np.asarray(targets, dtype=np.int64)
     if is_plain(samples.dataset, Subset) and not hasattr(samples.dataset, "labels"):  # keep the whole set's numbering
         return np.take(labels_of(replace(samples, dataset=samples.dataset.dataset)), samples.dataset.indices)
     labels = _per_sample(samples.dataset, "labels")

@@ -218,7 +218,7 @@ class Evaluator:
             if not count:
                 return torch.zeros(4, dtype=torch.float64)
             entropy = float(functional.cross_entropy(logits, targets))
-        return torch.tensor([loss, self.loss.accuracy(logits, targets), entropy, 1], dtype=torch.float64) * count
+        return torch.tensor([loss, self.loss.accuracy(logits, targets), entropy, 1], dtype=torch.float64).mul(count)
 
     def _batches(self, dataset: Dataset[Any]) -> Iterator[tuple[Batch, int]]:
         """Yield each batch on the device, with its number of samples."""
