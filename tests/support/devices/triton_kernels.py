@@ -8,6 +8,7 @@ import os
 import re
 import subprocess
 from collections import defaultdict
+from contextlib import ExitStack
 from functools import cache, partial
 from importlib import import_module
 from importlib.metadata import version
@@ -40,6 +41,8 @@ INEXACT = re.compile(r"\b(?:fma\.\w+\.f\d+|div\.full|\w+\.approx|\w+(?:\.\w+)?\.
 # Older versions of Triton, such as PyTorch 2.6's 3.2, flush subnormal numbers in these two. Only encoders use them, so
 # a message of values near 1e-38 may differ from a CPU's, but all ranks still decode it alike.
 FLUSHED_BY_OLD_TRITON = {"div.rn.ftz", "sqrt.rn.ftz"}
+# The 8-bit kernels are interpreted with fewer, larger programs, which is faster. Close this to get the real ones.
+WIDE_TILES = ExitStack()
 
 needs_triton = pytest.mark.skipif(not HAS_TRITON, reason="needs Triton, which comes with PyTorch's CUDA builds")
 
@@ -123,6 +126,8 @@ def interpret() -> None:
     interpreter.ReduceOps.min_max = _reduce_without_warnings(interpreter.ReduceOps.min_max)
     mixing = import_module("topokit_trainer.common.mixing.gpu_kernel")
     mixing.mix_columns = partial(_mix_columns, mixing.mix_columns)
+    int8 = import_module("topokit_trainer.common.mixing.int8_gpu_kernels")
+    WIDE_TILES.enter_context(mock.patch.object(int8, "TILE", int8.tl.constexpr(16)))
 
 
 def _unless_raised_in(function, give_up, module, device, dtype, error) -> None:

@@ -6,7 +6,7 @@ import torch
 from topokit_trainer.common.mixing.rounding import Int8
 
 from support.devices.kernel_cases import DTYPES, assert_same, difficult_rows, random_plan, round_all_dtypes
-from support.devices.triton_kernels import ARCHITECTURES, compiled, most, needs_triton, without_triton
+from support.devices.triton_kernels import ARCHITECTURES, WIDE_TILES, compiled, most, needs_triton, without_triton
 from support.processes.ranks import run_ranks
 
 pytestmark = [pytest.mark.integration, needs_triton]
@@ -24,6 +24,7 @@ def one_round(values, places, rows):
 
 @pytest.mark.gpu
 def test_the_kernels_and_pytorchs_operations_give_the_bits_of_the_cpu():
+    WIDE_TILES.close()
     assert Int8(torch.zeros(1, 1, device="cuda"), [])._gpu_kernels is not None
     for dtype, rows in zip(DTYPES, (2, 4, 1, 3), strict=True):
         x, _, places = difficult_rows(4, dtype)

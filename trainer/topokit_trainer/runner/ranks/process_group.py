@@ -123,10 +123,7 @@ def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[Wor
             "pass it to init_process_group"
         )
     default = TrainConfig().timeout_on("cpu")  # the settings of a stored run may spell it out
-    if config.timeout is not None and config.timeout not in (
-        default,
-        torch_private.timeout_of(dist.group.WORLD, device),
-    ):
+    if config.timeout not in (None, default, torch_private.timeout_of(dist.group.WORLD, device)):
         raise InputError(
             f"--timeout {config.timeout:g} cannot be set in a program whose process group has its own time-out; omit "
             "it, or pass it to init_process_group"

@@ -25,7 +25,8 @@ SCALE_SHIFT = tl.constexpr(layout.SCALE_SHIFT)
 SCALE_BASE = tl.constexpr(layout.SCALE_BASE)
 ROUNDER = tl.constexpr(fused.ROUNDER)
 WARPS = 8  # 16 values for each thread
-# With 128 registers per thread, two blocks fit on a multiprocessor. Triton has this option only for NVIDIA's GPUs.
+# With 128 registers per thread, two blocks fit on a multiprocessor. Only dtypes other than float32 then spill, by up
+# to 48 bytes. Triton has this option only for NVIDIA's GPUs.
 REGISTERS = {} if torch.version.hip else {"maxnreg": 128}
 
 
