@@ -30,7 +30,7 @@ HEADINGS = {  # any other role has only its own name as a heading
     "bandwidth": _headings("bandwidth|bw|throughput|bitrate|goodput|bits_per_second", f"{STATISTIC}|sent|received"),
     "rtt": _headings("rtt|ping|trip", f"{STATISTIC}|round|time|latency|delay"),
     "latency": _headings("latency|delay", f"{STATISTIC}|one|way"),
-    "success": re.compile("(?i)success(ful)?|ok"),
+    "success": re.compile("(?i)success(ful)?|ok|connected|reachable"),
     "node": _headings("unnamed: 0|id|name|index|(node|client|worker|rank|site|host|machine|party|user|device)s?"),
     "label": _headings("(label|classe?|category|target)s?"),
     "count": re.compile("(?i)counts?|n|size|samples|n(um)?[ _]samples|share|proportion"),
@@ -42,7 +42,8 @@ COUNTS = ("node", "label", "count")
 RATE = r"[kmgt]?i?(b|bits?|bytes?)(/s|/sec|ps)|[kmgt]?bit"
 TIME = "[mun\N{MICRO SIGN}]?s(ec)?|min"
 WITH_UNIT = re.compile(rf"(?i)(.*?)(?:\s*[\[(]\s*([^\[(]+?)\s*[\])]|(?:^|[\s_.-]+)(?:in[ _])?({RATE}|{TIME}))")
-NUMERIC = re.compile(r"[-+]?[0-9.][-+0-9.,:/eTZ ]*")  # a number, a date or a time
+LONG_UNIT = re.compile(r"(?i)(?<![a-z])((milli)?second|minute|hour|day)s$|^(minute|hour|day)$")
+NUMERIC = re.compile(rf"[-+]?[0-9.][-+0-9.,:/eTZ ]*(?i:{RATE}|{TIME})?")  # a number, a quantity, a date or a time
 TITLES = 4  # the most rows above a header
 
 
@@ -111,17 +112,25 @@ def with_roles(own: Sequence[Column], header: str, roles: Collection[str]) -> li
         )
     empty = [column._replace(cells=[""] * len(own[0].cells)) for column in columns[width:] if own]
     return [
-        column._replace(role=role, unit=unit or name_and_unit(column.heading)[1])
+        column._replace(role=role, unit=unit or _unit_as(role, column.heading))
         for column, (_, role, unit, _) in zip([*own, *empty], columns, strict=False)
     ]
 
 
+def _unit_as(role: str, heading: str) -> str:
+    """Return the unit in the heading of a column to which the user has given a role."""
+    if role in ("time", "end", "duration") and (found := LONG_UNIT.search(heading)):
+        return found[0]
+    unit = name_and_unit(heading)[1]
+    return "" if role in LINKS and unit.lower() == "min" else unit  # rtt_min is a minimum
+
+
 def kind_of_table(header: str) -> str:
     """Return whether the roles in ``--header`` describe "edges", "links" or "label_counts"."""
-    roles = {column_of(word.strip(), (*EDGES, *LINKS, *COUNTS)).role for word in header.split(",")} - {IGNORED}
+    roles = {column_of(word.strip(), (*LINKS, *EDGES, *COUNTS)).role for word in header.split(",")} - {IGNORED}
     if roles and roles <= set(COUNTS):
         return "label_counts"
-    return "links" if roles <= set(LINKS) and not roles <= set(EDGES) else "edges"
+    return "links" if roles <= set(LINKS) and roles & {"bandwidth", "rtt", "latency"} else "edges"
 
 
 def rows_above(rows: Sequence[Row]) -> int:
@@ -129,7 +138,8 @@ def rows_above(rows: Sequence[Row]) -> int:
     for k, (_, cells) in enumerate(rows[: TITLES + 2]):
         words = set(cells) - {""}
         is_data = any(map(NUMERIC.fullmatch, words)) or not all(words.isdisjoint(row) for _, row in rows[k + 1 :])
-        if is_data and not (k == 0 and len(cells) > 3 and counts_up(cells)):  # pandas numbers the columns
+        is_numbering = k == 0 and len(cells) > 3 and cells[0] == "0" and counts_up(cells)  # as pandas writes it
+        if is_data and not is_numbering:
             return k
     return 0
 

@@ -111,6 +111,54 @@ def test_links_without_an_end_last_and_silent_rounds_count(file):
     assert rounds(read_input(events)) == [{(0, 1)}, {(0, 1), (1, 2)}, {(1, 2)}, {(1, 2), (0, 2)}]
 
 
+@pytest.mark.parametrize(
+    ("text", "header", "length", "contacts"),
+    [
+        ("1,2,3,4 2,3,4,6", "source,target,start,end", 1, [1, 1, 1]),
+        ("day,time,source,target 1,100,a,b 2,500,b,c 3,300,c,a", "asks", "1d", [1, 1, 1]),
+        ("day,time,source,target 1,100,a,b 2,86900,b,c", None, "1d", [1, 1]),
+        ("start,bis,source,target 1,4,a,b 2,3,b,c", "asks", 1, [1, 2, 1]),
+        ("time,source,target,duration_minutes 0,a,b,3 60,b,c,1", "asks", 60, [1, 2, 1]),
+        ("hour,source,target 1,a,b 3,b,c", "time,source,target", "1h", [1, 0, 1]),
+        ("source,target,start_date,end_date b,c,20240201, a,b,20240131,20240202", None, "1d", [1, 2]),
+        ("source,target,day,end a,b,0,1 b,c,0,2", None, "1d", [2, 1]),
+        ("date,time,source,target 2024-01-01T09:00,09:00,a,b 2024-01-01T10:00,10:00,b,c", None, "1h", [1, 1]),
+        ("date,time_ms,source,target 1,5,a,b 1,86405,b,c 2,5,c,a", "date,time,source,target", None, [1, 1, 1]),
+    ],
+)
+def test_all_parts_of_a_time_count_once(file, text, header, length, contacts):
+    path = file(*text.split())
+    roles = suggested(read_input, path, round_length=length) if header == "asks" else header
+    assert list(map(len, read_input(path, header=roles, round_length=length).rounds)) == contacts
+
+
+def test_a_row_that_may_number_the_columns_is_not_skipped_silently(file):
+    links = read_input(file("0,1,2,3", "1,2,4,6"), header="source,target,-,-")
+    assert "line 1 was read as the header" in links.notes[0]
+
+
+def test_all_pairs_of_a_one_way_ring_need_a_direction(file):
+    path = file("source,target,weight", *(f"{u},{v},{int(v == (u + 1) % 6)}" for u in range(6) for v in range(6)))
+    with pytest.raises(InputError, match="reverse link is listed as absent"):
+        read_input(path)
+    assert set(read_input(path, directed=True).graph.edges) == {(u, (u + 1) % 6) for u in range(6)}
+    assert set(read_input(path, directed=False).graph.edges) == RING
+
+
+def test_measured_links_are_neither_lost_nor_invented():
+    with pytest.raises(InputError, match="rtt"):  # the unit is missing, and is not minutes
+        Network.loads("a,b,rtt_min\nx,y,12", header="source,target,rtt", bandwidth="1Gbit/s")
+    assert Network.loads("x,y,1Gbit/s\nz,w,2Gbit/s\nw,z,3Gbit/s", header="source,target,bandwidth").nodes == 4
+    assert len(Network.loads("from,to,Mbit/s,connected\na,b,8,1\nb,a,8,0").links) == 1
+
+
+def test_label_counts_are_neither_swapped_nor_invented(file):
+    path = file("hospital,count,label", "a,30,0", "a,10,1", "b,5,0", "b,7,1")
+    assert as_label_counts(path).counts.tolist() == [[30, 10], [5, 7]]
+    with pytest.raises(InputError, match="line 2 has 3 cells"):
+        as_label_counts(file("a 3 4 5", "b 4 9"), header="node,count,count,count")
+
+
 def test_whole_weights_that_resemble_nodes_stay_weights(file):
     assert read_input(file("0 1 2", "0 2 3", "0 3 4", "0 4 1")).graph.edges[0, 3]["weight"] == 4
 
@@ -140,6 +188,8 @@ def test_a_trace_past_a_limit_is_told_a_length_that_fits(file, monkeypatch, limi
         ("time,source,target 9,a,b 9,5,b,c", {}, "line 3 has 4 cells"),
         ("time;source;target 900;a;b 1.050;b;c", {}, "may mark thousands"),
         ("time,source,target 45363.4,a,b 45363.5,b,c", {"round_length": "1h"}, "if they count days"),
+        ("time,source,target,Art 1,a,b,up 2,a,b,down 3,a,c,slow", {}, "'Art' may say which links exist"),
+        ("source,target,status a,b,active b,c,inactive", {}, "'status' may say which links exist"),
         ("sender,receiver", {}, "no edges"),
         ("time,source,target,state 0,a,b,up 1,a,b,down", {}, "up and down events need the length"),
         ("time,source,target,connected 0,a,b,1 1,a,b,0", {}, "write state for connected"),

@@ -6,6 +6,7 @@ import ast
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import compress
 from typing import Any
 
 from topokit.columns import IGNORED, Column
@@ -112,7 +113,21 @@ def is_directed(table: EdgeTable, asked: bool | None, notes: list[str]) -> bool:
         if any((pair[::-1], *rest) not in rows for pair, *rest in rows):
             notes.append(ONE_WAY_HEADER)
             return True
+    if asked is None and not all(table.linked):
+        _require_two_way(table)
     return bool(asked)
+
+
+def _require_two_way(table: EdgeTable) -> None:
+    """Refuse a table in which a link exists, while another row says that its reverse does not."""
+    keys = list(zip(table.pairs, *table.clocks, strict=True))
+    absent = set(keys) - set(compress(keys, table.linked))
+    for (line, _), ((u, v), *when) in compress(zip(table.rows, keys, strict=True), table.linked):
+        if ((v, u), *when) in absent:
+            raise GraphError(
+                f"line {line}: {u!r} has a link to {v!r}, but the reverse link is listed as absent; pass --directed, "
+                "or --undirected to use each link in both directions"
+            )
 
 
 def attributes_in(table: EdgeTable, row: int, separator: str) -> dict[str, Any]:

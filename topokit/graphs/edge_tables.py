@@ -9,16 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from topokit.columns import (
-    EDGES,
-    IGNORED,
-    TITLES,
-    Column,
-    by_headings,
-    filled,
-    rows_above,
-    with_roles,
-)
+from topokit.columns import EDGES, IGNORED, TITLES, Column, by_headings, counts_up, filled, rows_above, with_roles
 from topokit.errors import GraphError, count
 from topokit.files import Row, Table, read_number
 from topokit.graphs import matrix_files
@@ -119,6 +110,8 @@ def edge_table(table: Table, how: Reading, notes: list[str]) -> EdgeTable:
     header_line, headings = rows[first - 1]
     if first > 1:
         notes.append(f"the lines above the header in line {header_line} were skipped")
+    elif first and counts_up(headings):
+        notes.append(f"line {header_line} was read as the header, because it counts up; if it is a link, add a header")
     rows = rows[first:]
     if not rows:
         raise GraphError("the file contains no edges")
@@ -215,11 +208,10 @@ def is_long_list(rows: list[Row]) -> bool:
     """Return whether a table has two columns of nodes, and too many rows for a matrix, or is the ONE simulator's."""
     rows = rows[rows_above(rows) :][:1000]
     width = max((len(cells) for _, cells in rows), default=0)
-    if len(rows) <= width + 1 or all(
-        read_number("".join(row[k % width :][:1])) == 0 for k, (_, row) in enumerate(rows)
-    ):
-        return any(map(_is_one_event, rows))  # stacked adjacency matrices have zeros on their diagonals
-    return any(map(_is_one_event, rows)) or node_columns(filled([], rows)) is not None
+    # Stacked adjacency matrices have zeros on their diagonals.
+    diagonals = ("".join(row[k % width :][:1]) for k, (_, row) in enumerate(rows))
+    may_be_matrices = len(rows) <= width + 1 or all(read_number(cell) == 0 for cell in diagonals)
+    return any(map(_is_one_event, rows)) or (not may_be_matrices and node_columns(filled([], rows)) is not None)
 
 
 def lists_edges(rows: list[Row]) -> bool:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Collection, Sequence
 from decimal import Decimal
 from fractions import Fraction
 from itertools import groupby, pairwise
@@ -22,6 +23,7 @@ from topokit.sizes import TRACE, TRACE_CONTACTS, TRACE_NODES
 
 # The round lengths that messages suggest.
 LENGTHS = ("1ms", "10ms", "100ms", "1s", "10s", "30s", "1min", "5min", "15min", "1h", "6h", "1d", "7d", "30d", "365d")
+CLOCK_IN_DATE = re.compile(r",?[ T]+[0-9]{1,2}:.*")  # beside a column of times, it must not count twice
 NEVER = Decimal("Infinity")
 SPREADSHEET_DAYS = range(36_526, 73_051)  # the years 2000 to 2099
 LASTING = {"end": "intervals", "duration": "intervals", "state": "up and down events"}
@@ -134,10 +136,15 @@ def _trace(table: EdgeTable, needs_unit: bool, directed: bool, notes: list[str])
     clock = table.used.get("round") or table.used.get("time") or table.used["date"]
     if clock.role == "round":
         _require_whole(clock, lines)
+    span = table.used.get("end") or table.used.get("duration")
+    # Otherwise, only the order of the times matters, and their unit may be unknown.
+    needs_unit |= clock.role != "round" and bool(table.used.keys() & {*LASTING, "date"} - {clock.role})
     own = _times(clock, lines) if needs_unit else read_times(clock._replace(unit=clock.unit and "s"), lines)
     starts = own
     if clock.role == "time" and "date" in table.used:
-        starts = [day + time for day, time in zip(_times(table.used["date"], lines), own, strict=True)]
+        dates = table.used["date"]
+        days = _times(dates._replace(cells=[CLOCK_IN_DATE.sub("", cell) for cell in dates.cells]), lines)
+        starts = [day + time for day, time in zip(days, own, strict=True)]
     elif form_of(clock.cells[0]) == "time of day":
         _refuse_midnight(own, lines)
     nodes = len({*table.used["source"].cells, *table.used["target"].cells} - {""})
@@ -145,21 +152,23 @@ def _trace(table: EdgeTable, needs_unit: bool, directed: bool, notes: list[str])
         contacts = _of_events(table, starts, directed, notes)
         return Trace(contacts, sorted({min(starts), *(start for _, start, _ in contacts)}), max(starts), nodes)
     ends = starts
-    if span := table.used.get("end") or table.used.get("duration"):
-        spans = _durations(span._replace(unit=span.unit or (clock.unit if needs_unit else "")), clock, own, lines)
+    if span is not None:
+        spans = _durations(span._replace(unit=span.unit or clock.unit), clock, own, lines)
         ends = [start + duration for start, duration in zip(starts, spans, strict=True)]
     contacts = [(row, starts[row], ends[row]) for row, is_link in enumerate(table.linked) if is_link]
     times = sorted(dict.fromkeys(starts))
     return Trace(contacts, times, max({times[-1], *ends} - {NEVER}), nodes)
 
 
-def _times(column: Column, lines: Sequence[int]) -> list[Decimal]:
+def _times(column: Column, lines: Sequence[int], endless: Collection[str] = ()) -> list[Decimal]:
     """Read a column of times, or of dates, whose numbers count days unless they have the form 20240131."""
-    if column.role == "date" and all(len(cell) == 8 and cell.isdecimal() for cell in column.cells):
-        column = column._replace(cells=[f"{cell[:4]}-{cell[4:6]}-{cell[6:]}" for cell in column.cells])
-    elif column.role == "date" and not column.unit and (read_number(column.cells[0]) or 0) < 10**6:
+    dates = [cell for cell in column.cells if cell not in endless] if column.role == "date" else []
+    if dates and all(len(cell) == 8 and cell.isdecimal() for cell in dates):
+        with_hyphens = {cell: f"{cell[:4]}-{cell[4:6]}-{cell[6:]}" for cell in dates}
+        column = column._replace(cells=[with_hyphens.get(cell, cell) for cell in column.cells])
+    elif dates and not column.unit and (read_number(dates[0]) or 0) < 10**6:
         column = column._replace(unit="d")
-    return read_times(column, lines)
+    return read_times(column, lines, endless)
 
 
 def _require_whole(rounds: Column, lines: Sequence[int]) -> None:
@@ -183,7 +192,7 @@ def _durations(span: Column, clock: Column, starts: Sequence[Decimal], lines: Se
     is_positive = span.role == "duration" or min(starts) >= 0
     endless = {cell for cell in set(span.cells) if cell.lower() in ("", "inf", "nat", *MISSING)}
     endless |= {cell for cell in set(span.cells) if is_positive and read_number(cell) == -1}
-    durations = read_times(span, lines, endless)
+    durations = _times(span._replace(role=clock.role) if span.role == "end" else span, lines, endless)
     if span.role == "end":
         example = next((cell for cell in span.cells if cell not in endless), clock.cells[0])
         if form_of(example) != form_of(clock.cells[0]):

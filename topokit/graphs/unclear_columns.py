@@ -11,9 +11,11 @@ from topokit.columns import EDGES, IGNORED, Column, as_option, column_of, counts
 from topokit.errors import GraphError
 from topokit.files import MISSING, Row, read_number
 from topokit.graphs.edge_rows import CLOCKS, EVENTS, SWITCHES, EdgeTable, is_on
-from topokit.graphs.times import form_of
+from topokit.graphs.times import form_of, read_times
 
 IDENTIFIER = re.compile(r"(?i)((edge|link|row)[ _]?)?(id|index|key|label|name)|unnamed: 0|column 1")
+START = re.compile("(?i)start|begin|onset")
+LASTS = re.compile("(?i)duration|until|finish|(?<![a-z])end(?![a-z])")
 
 
 class Doubt(NamedTuple):
@@ -52,7 +54,7 @@ def require_clear(table: EdgeTable, notes: list[str], *, is_graph: bool, needs_t
     ignoring = as_option(roles, table.one_way)
     message = f"{found[0].reason}; pass {guess} to use it, or {ignoring} to take every row as a link"
     if guess == ignoring:
-        others = "give that column a role such as time, connected or state"
+        others = "give that column a role such as time, duration, connected or state"
         message = f"{found[0].reason}; pass {ignoring} to take every row as a link, or {others}"
     elif table.clocks and guess.count("connected") > ignoring.count("connected"):
         message += "; if a link lasts until a later row ends it, write state for connected"
@@ -65,6 +67,8 @@ def _doubts(table: EdgeTable) -> Iterator[Doubt]:
     """Yield the reasons why the roles that were not given by the user may lead to a wrong answer."""
     for column in table.columns:
         if column.role == IGNORED:
+            if _may_end_links(table, column):
+                yield Doubt(f"{column.heading!r} may say how long the links last")
             yield from _of_ignored(table, column)
     if "weight" in table.used:
         yield from _of_weights(table, table.used["weight"])
@@ -72,6 +76,14 @@ def _doubts(table: EdgeTable) -> Iterator[Doubt]:
     is_unnamed = others[-1].heading == f"column {len(table.columns)}" and first.role == "source"
     if is_unnamed and others[1:] and _precedes_nodes(first.cells, others[0].cells, others[1].cells):
         yield Doubt("column 1 may hold times or number the rows", mild=True)
+
+
+def _may_end_links(table: EdgeTable, column: Column) -> bool:
+    """Return whether a column may hold the ends or the durations that a table with times lacks."""
+    clock = table.used.get("time") or table.used.get("date")
+    if clock is None or table.used.keys() & {"end", "duration", "state"} or IDENTIFIER.fullmatch(column.heading):
+        return False
+    return bool(START.search(clock.heading) or LASTS.search(column.heading)) and any(map(form_of, column.cells))
 
 
 def _precedes_nodes(first: Sequence[str], second: Sequence[str], third: Sequence[str]) -> bool:
@@ -95,7 +107,7 @@ def _of_ignored(table: EdgeTable, column: Column) -> Iterator[Doubt]:
     if is_clock:
         if any(values) and not _adds_no_time(table, column):
             yield Doubt(f"{name!r} may say when the links exist", mild=not table.clocks and _are_distinct(keys))
-    elif _are_switches(values) or (0 in map(read_number, values) and not counts_up(column.cells)):
+    elif _are_switches(values) or _says_absent(values, column):
         yield Doubt(f"{name!r} may say which links exist")
     elif _varies(column, keys):
         yield Doubt(f"pairs of nodes repeat with different values in {name!r}")
@@ -104,8 +116,15 @@ def _of_ignored(table: EdgeTable, column: Column) -> Iterator[Doubt]:
         yield Doubt(f"all pairs of nodes are listed, so {name!r} may say which links exist", mild=is_measured)
     elif len(values) == 2 and _varies(column, table.pairs):
         yield Doubt(f"{name!r} may say when links go up and down")
+    elif column_of(name, EDGES).role in ("state", "connected"):
+        yield Doubt(f"{name!r} may say which links exist", mild=True)
     elif not table.clocks and _ascends(column.cells):
         yield Doubt(f"{name!r} ascends, so it may hold times", mild=True)
+
+
+def _says_absent(values: set[str], column: Column) -> bool:
+    has_zeros = 0 in map(read_number, values) and not counts_up(column.cells)
+    return has_zeros or not {"down", "false", "failed"}.isdisjoint(map(str.lower, values))
 
 
 def _of_weights(table: EdgeTable, column: Column) -> Iterator[Doubt]:
@@ -126,8 +145,16 @@ def _adds_no_time(table: EdgeTable, column: Column) -> bool:
     """Return whether a second clock only repeats the one that is used, or subdivides its numbered rounds."""
     if not table.clocks or form_of(table.clocks[0][0]) == "time of day":
         return False
-    is_finer = "round" in table.used and not _varies(table.used["round"], column.cells)
-    return is_finer or not _varies(column, list(zip(*table.clocks, strict=True)))
+    repeats = not _varies(column, list(zip(*table.clocks, strict=True)))
+    if "round" in table.used:
+        return repeats or not _varies(table.used["round"], column.cells)
+    try:
+        lines = [line for line, _ in table.rows]
+        times = (read_times(Column("", unit="s", cells=cells), lines) for cells in (table.clocks[0], column.cells))
+        others = [other for _, other in sorted(zip(*times, strict=True))]
+    except GraphError:  # such as the names of weekdays
+        return repeats
+    return repeats and others == sorted(others)  # times that start again on each day have another order
 
 
 def _varies(column: Column, keys: Sequence[object]) -> bool:
@@ -185,28 +212,33 @@ def suggestion(columns: Sequence[Column], one_way: bool = False) -> str:
     for k, column in enumerate(columns):
         is_informative = len(set(column.cells)) > 1 or _has_times(column.cells)
         is_index = k == 0 and counts_up(column.cells) and _are_distinct(pairs)
-        if roles[k] == IGNORED and is_informative and not is_index:
+        is_clock = column_of(column.heading, CLOCKS).role != IGNORED
+        if roles[k] == IGNORED and is_informative and (is_clock or not is_index):
             start = columns[k - 1].cells if k and roles[k - 1] == "time" else None
-            roles[k] = next((role for role in _fitting_roles(column.cells, start, pairs) if role not in roles), IGNORED)
+            role = _likely_role(column, start, pairs)
+            lacks_start = role in ("end", "duration") and {"time", "date"}.isdisjoint(roles)
+            roles[k] = IGNORED if role in roles or lacks_start else role
     return as_option(roles, one_way)
 
 
-def _fitting_roles(cells: Sequence[str], start: Sequence[str] | None, pairs: Sequence[object]) -> Iterator[str]:
-    """Yield the roles that the cells could have, the likeliest first. `start` is the column before, if it has times."""
+def _likely_role(column: Column, start: Sequence[str] | None, pairs: Sequence[object]) -> str:
+    """Guess the role of a column. `start` is the column before, if it has times."""
+    cells = column.cells
     form = form_of(cells[0])
     if set(map(str.lower, cells)) <= EVENTS.keys():
-        yield "state"
-    elif form == "date" and ":" not in cells[0] and start is None:
-        yield "date"
-    elif (
+        return "state"
+    if form and (lasts := LASTS.search(column.heading)):
+        return "duration" if lasts[0].lower() == "duration" else "end"
+    if (form == "date" and ":" not in cells[0] and start is None) or (form and column.heading.lower() == "day"):
+        return "date"
+    if (
         start
         and form
         and all((read_number(a) or 0) <= (read_number(b) or 0) for a, b in zip(start, cells, strict=True))
     ):
-        yield "end"
-    elif _ascends(cells) or _has_times(cells):
-        yield "time"
-    elif _are_switches(set(cells)) or (_are_distinct(pairs) and set(map(is_on, cells)) == {True, False}):
-        yield "connected"
-    elif form:
-        yield "weight" if _are_distinct(pairs) else "time"
+        return "end"
+    if _ascends(cells) or _has_times(cells):
+        return "time"
+    if _are_switches(set(cells)) or (_are_distinct(pairs) and set(map(is_on, cells)) == {True, False}):
+        return "connected"
+    return ("weight" if _are_distinct(pairs) else "time") if form else IGNORED

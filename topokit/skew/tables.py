@@ -67,11 +67,12 @@ def table_counts(table: Table, lines: Sequence[str], roles: str | None = None) -
     notes = [*table.notes, *(f"line {line} was skipped as a row of units" for line in units), *notes]
     turned = roles is None and bool(header) and _role(header[0]) == "label"
     rows = _without_totals(rows, notes, are_classes=turned)
-    if roles := roles or _long_roles(header):
-        return _of_roles(_with_corner(header, rows), rows, roles, notes)
+    roles = roles or _long_roles(header)
+    header = _with_corner(header, rows)
+    if roles:
+        return _of_roles(header, _padded(rows, len(header), lines, table.separator), roles, notes)
     (COUNTED_CLASSES if turned else COUNTED_NODES).check(len(rows))
     (COUNTED_NODES if turned else COUNTED_CLASSES).check(len(rows[0][1]) - 2)  # without a name and a total
-    header = _with_corner(header, rows)
     rows = _padded(rows, len(header), lines, table.separator)
     if header and header[0].casefold() in ROW_NUMBERS and _has_ids_beside_index(header, rows):
         header, rows = _without_column(header, rows, 0)
@@ -179,7 +180,9 @@ def _long_roles(header: Sequence[str]) -> str | None:
     if sorted(roles) != sorted(COUNTS):
         if len(roles) != 3 or roles.count(IGNORED) > 1 or "label" not in roles[1:]:
             return None
-        roles = list(COUNTS)
+        missing = set(COUNTS) - set(roles)
+        is_clear = len(missing) == 1 and IGNORED in roles
+        roles = [min(missing) if role == IGNORED else role for role in roles] if is_clear else list(COUNTS)
     return ",".join([IGNORED] * start + roles)
 
 
