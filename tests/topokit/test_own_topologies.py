@@ -213,7 +213,7 @@ def test_a_function_names_a_topology(folder, monkeypatch):
     assert as_schedule("own_shapes:arrows", 4).round(0).to_dense()[1].tolist() == [0.5, 0.5, 0, 0]
     assert as_schedule("topokit.topologies:ring_graph", 5) == topokit.design("ring", 5)
     assert len(topokit.compare(["own_shapes:ladder", "own_shapes:lazy"], [6, 8]).rows) == 4
-    assert topokit.design("own_shapes:ladder", 8).name == "own_shapes:ladder-8"
+    assert topokit.design("own_shapes:ladder", 8).name == "own_shapes.ladder-8"
     assert len(topokit.compare(["own_shapes:ladder", "own_shapes:drawn"], 12, seeds=5).rows) == 1 + 5
     with pytest.raises(InputError, match=r"def unseeded\(nodes, seed=0\)"):
         topokit.compare("own_shapes:unseeded", 12, seeds=5)

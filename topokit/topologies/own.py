@@ -81,7 +81,8 @@ def _family(path: str, function: Callable[..., Any]) -> Topology:
 
     named = [each for each in parameters[1:] if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
     build.__signature__ = inspect.Signature(named)  # type: ignore[attr-defined]
-    return Topology(path, "static", summary="", source=path, build=build, ranked=False)
+    # Schedule names become file names, which cannot have a colon on every system.
+    return Topology(path.replace(":", "."), "static", summary="", source=path, build=build, ranked=False)
 
 
 def _checked(path: str, built: Any) -> Any:
