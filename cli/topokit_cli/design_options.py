@@ -24,6 +24,7 @@ from topokit_cli.options import (
     WIDTH,
     LinkOptions,
     argument,
+    header_for,
     option,
     refuse,
 )
@@ -237,6 +238,8 @@ class DesignOptions:
                 refuse(flag(name), "--learn and --step-time assume reliable links; use `topokit analyze` on the result")
 
     def _check_plans(self) -> None:
+        if self.task.step_time and (self.round_length or header_for("edges", self.header)):
+            refuse("--round-length" if self.round_length else "--header", "training plans read no edge list: omit it")
         if self.task.step_time and (not self.ranks or self.place or self.keep or self.fewest):
             why = "it ranks complete training plans, so omit --topology, --graph, --learn, --place, --keep and --fewest"
             refuse("--step-time", why + ("; then pass --keep with the plan's --topology" if self.keep else ""))
