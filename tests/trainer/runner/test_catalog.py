@@ -259,6 +259,7 @@ def test_schedules_that_belong_to_one_algorithm_are_refused_by_others_that_mix_b
 def test_options_belong_to_algorithms_and_are_refused_by_others(option):
     (field,) = (f for f in fields(TrainConfig) if f.name == option)
     words = {
+        "scale_weights": "no",
         "order": "cta",
         "momentum_mixing": "mixed",
         "handover": "reset",
