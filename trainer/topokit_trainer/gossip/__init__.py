@@ -9,6 +9,7 @@
 `averaged`, `followed`                         the mean of all models; copying the state that has no mean
 `momentum`                                     mixed and quasi-global momentum
 `scaling`                                      scaling unstable weights in overlapped rounds
+`state_format`                                 the keys of a saved state
 `triggered`                                    compressed gossip with an event trigger (SQuARM-SGD)
 `teleportation`, `handover`, `packing`         models that move between ranks, with their optimizers' state
 `asynchronous`, `meetings`                     averaging in the background (A²CiD²); collective calls of such ranks
