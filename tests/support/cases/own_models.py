@@ -203,6 +203,11 @@ LOSSES = {
         TensorDataset(X, YES.float()),
         lambda m, b: binary_cross_entropy(m(b[0]), b[1]),
     ),
+    "mean of clamped sigmoids": Case(
+        calling(lambda self, x: self.logits(x).double().sigmoid().float().clamp(1e-6, 1 - 1e-6).mean(1), 2),
+        TensorDataset(X, YES.float()),
+        lambda m, b: binary_cross_entropy(m(b[0]), b[1]),
+    ),
     "several labels": Case(
         data=TensorDataset(X, X[:, :3] > 0), plain=lambda m, b: binary_cross_entropy_with_logits(m(b[0]), b[1].float())
     ),

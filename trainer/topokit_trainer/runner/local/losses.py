@@ -22,6 +22,7 @@ Reading = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
 
 INSPECTED = 256  # the number of samples whose targets decide between classification and regression
 RESHAPES = ("View", "UnsafeView", "Reshape", "Squeeze", "Unsqueeze", "Select", "Slice", "Permute", "Transpose", "Clone")
+KEEP_PROBABILITIES = (*RESHAPES, "ToCopy", "Clamp", "Mean", "Amax")  # the operations that may follow a sigmoid
 
 
 @dataclass(frozen=True)
@@ -157,7 +158,7 @@ def _elementwise(loss: LossFunction, outputs: Tensor, targets: Tensor) -> Tensor
 
 def _ends_in_sigmoid(outputs: Tensor) -> bool:
     operation = outputs.grad_fn
-    while operation is not None and operation.name().startswith(RESHAPES):
+    while operation is not None and operation.name().startswith(KEEP_PROBABILITIES):
         operation = operation.next_functions[0][0]
     return operation is not None and operation.name().startswith("Sigmoid")
 
