@@ -12,7 +12,7 @@ from topokit_trainer.gossip import GossipMixer
 
 from support.gossip.workers import run_all
 from support.released.flattened import CASES, RELEASES, STEPS, cases_of, in_one_process, run_site
-from support.released.reloaded import resumed, saved_and_resumed
+from support.released.reloaded import after_choosing_a_compressor, resumed, resumed_shards, saved_and_resumed
 from support.released.runs import SAVED_AT, unpack
 
 pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(400)]
@@ -124,3 +124,19 @@ def test_a_released_site_resumes_after_a_conversion(stored, release):
     weights, steps = run_site(lambda mixer: mixer.load_state_dict(read_state(folder, "mixer")))
     assert steps == STEPS - SAVED_AT
     assert weights == pytest.approx(read(folder.with_suffix(".json")), **CLOSE)
+
+
+def test_a_split_batch_resumes_with_the_compressor_that_it_has_chosen(tmp_path):
+    for saved, loaded in run_all(2, {"split": (after_choosing_a_compressor, tmp_path)})["split"]:
+        assert any(saved[0])
+        assert loaded == saved
+
+
+@pytest.mark.parametrize(("ranks", "options"), [(4, CASES["auto,under-way"]), (2, None)], ids=["fixed", "site"])
+def test_each_shard_needs_its_own_state(tmp_path, ranks, options):
+    calls = {key: (resumed_shards, tmp_path / key, options, key == "own") for key in ("own", "shared")}
+    if options:  # the state of plain gossip fits all shards
+        calls["plain"] = (resumed_shards, tmp_path / "plain", {"schedule": "complete"}, False)
+    found = run_all(ranks, calls, timeout=200)
+    assert all("belongs to another shard" in str(error) for error in found["shared"]), found
+    assert all(found[key] == (True,) * ranks for key in calls.keys() - {"shared"}), found

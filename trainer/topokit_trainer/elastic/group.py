@@ -371,6 +371,7 @@ class SiteGroup(Group):
         checkpoint = {
             **self.state.saved(),
             **self.participant.saved(training=is_training),
+            "shard": self._replica.tensors.shard(),
             "frozen": self._replica.saved_frozen(whole=frozen),
             "description": self._description().model_dump() | {"frozen": self.participant.admission.description.frozen},
         }
@@ -389,6 +390,7 @@ class SiteGroup(Group):
         state = formats.current_elastic_checkpoint(unpacked(state, "history"), self._replica, own)
         saved = Description.model_validate(state["description"])
         require_fitting_checkpoint(saved, own)
+        self._replica.tensors.require_shard(state.get("shard"))
         if not self._replay:
             self._note_initial_buffers()
             self.participant.admission.describe(saved)

@@ -21,6 +21,7 @@ OUTER_SETTINGS = ("outer lr", "outer momentum", "outer fragments", "outer overla
 PLAN = ("phase", "way", "first", "steps", "compressor", "every", "is_exact", "is_settled")
 BROADCAST = ("source", "receivers", "behind", "drifted")
 MEASURED = ("linked", "since", "latency", "transfer", "codec", "failures")
+OF_ONE_SHARD = ("outer", "compressed", "messages", "quasi-global", "offsets")  # a state without these fits all shards
 
 
 class StateFormat:
@@ -45,6 +46,8 @@ class StateFormat:
             keys["updates"] = {"recent": KEPT, "longest": KEPT}
         if "split" in state:
             keys["split"] = _each(("paces", "order", "is old"), KEPT) | {"plan": self._keys_of_plan()}
+        if any(map(state.get, OF_ONE_SHARD)):
+            state = state | {"shard": self._replica.tensors.shard()}
         return packed(state, keys | self._keys_of_tensors(state), "version")
 
     def _keys_of_tensors(self, state: dict[str, Any]) -> dict[str, Keys]:
@@ -77,6 +80,7 @@ class StateFormat:
         """Return the state that the group loads."""
         self._step_without_messages = None
         whole = unpacked(state, "version")
+        self._replica.tensors.require_shard(whole.get("shard"))
         if not is_excerpt(state, "version"):
             return flattened.with_empty_records(whole)
         if flattened.may_lack_messages(whole):

@@ -59,6 +59,21 @@ class ModelTensors:
         own = set() if self.owner is None else _ignored_tensors(self.owner)
         return [x for x in dict.fromkeys(tensors) if x not in own and not torch_private.is_ignored_by_ddp(x)]
 
+    def shard(self) -> list[int]:
+        """Return this rank's index along each mesh axis on which the model is sharded."""
+        sharded: Any = next((x for x in self.parameters if hasattr(x, "placements")), None)
+        placements = enumerate(getattr(sharded, "placements", ()))
+        return [sharded.device_mesh.get_local_rank(axis) for axis, kind in placements if not kind.is_replicate()]
+
+    def require_shard(self, saved: list[int] | None) -> None:
+        """Raise `InputError` if a state has recorded another `shard`. Its tensors may have the right shapes anyway."""
+        if saved and (own := self.shard()) and saved != own:
+            raise InputError(
+                f"the mixer's state belongs to another shard of the model ({saved} instead of {own}). Each rank must "
+                "save and load its own state; put dist.get_rank() into the name of its file, or into its key for "
+                "torch.distributed.checkpoint"
+            )
+
     def buffers(self) -> list[Tensor]:
         """Return the model's current buffers. Modules may replace their buffers at any time."""
         return [] if self.model is None else self._common(self.model.buffers())
