@@ -8,7 +8,7 @@ import os
 import re
 import subprocess
 from collections import defaultdict
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import cache, partial
 from importlib import import_module
 from importlib.metadata import version
@@ -27,6 +27,8 @@ from packaging.version import Version
 from torch import Tensor
 
 from topokit_trainer.common import fused
+from topokit_trainer.common.compression import four_bits
+from topokit_trainer.common.compression.four_bits.layout import Batch
 from topokit_trainer.common.mixing.operators import MixingOperator
 
 from support.devices import build
@@ -151,6 +153,24 @@ def _mix_columns(interpreted, x: Tensor, received: Tensor, out: Tensor, edges) -
     host_view(out).copy_(operator.correction(host_view(x), host_view(received)))
     library().count_launch(b"_change_of_rows", x.nbytes + len(edges[1]) * x[0].nbytes + out.nbytes)
     return True
+
+
+def without_interpreted_tiles():
+    """Return a context in which the CPU's 4-bit kernels stand in for Triton's, with one launch for each call."""
+    if not HAS_TRITON:
+        return nullcontext()
+
+    def on_host(argument):
+        if isinstance(argument, Batch):
+            return SimpleNamespace(table=host_view(argument.table))
+        return host_view(argument) if isinstance(argument, Tensor) else argument
+
+    def launch(name, *arguments):
+        getattr(import_module(f"{four_bits.__name__}.cpu_kernels"), name)(*map(on_host, arguments))
+        library().count_launch(name.encode(), 0)
+
+    kernels = {name: partial(launch, name) for name in ("encode", "decode")}
+    return mock.patch.multiple(f"{four_bits.__name__}.gpu_kernels", **kernels)
 
 
 def _convert_bfloat16(values, source, target, rounding):

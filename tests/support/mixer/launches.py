@@ -19,6 +19,7 @@ from topokit_trainer.gossip import GossipMixer, init_process_group
 from topokit_trainer.mixer.split.plan import SplitPlan
 
 from support.devices.emulated_cuda import counted
+from support.devices.triton_kernels import without_interpreted_tiles
 from support.mixer.split import CLOCK
 from support.processes.ranks import run_ranks
 
@@ -46,7 +47,7 @@ def count_round(model, mixer, stepped=None):
             for parameter in stepped or model.parameters():
                 values = parameter.to_local() if hasattr(parameter, "placements") else parameter
                 values.add_(torch.randn(values.shape, generator=generator).to(values), alpha=0.01)
-        with counted() as counts:
+        with without_interpreted_tiles(), counted() as counts:
             mixer.mix()
     return counts.launches.total(), counts.synchronizations.total()
 
@@ -65,7 +66,8 @@ def count_split_step(tensors, width, compressor):
     model = adapter(tensors, width).cuda()
     mixer = GossipMixer(model, "tree-packing", split_batch=True)
     gradients = [torch.ones_like(parameter) for parameter in model.parameters()]
-    with CLOCK.installed(), mock.patch.object(SplitPlan, "compressor", property(lambda _: compressor, lambda *_: None)):
+    forced = mock.patch.object(SplitPlan, "compressor", property(lambda _: compressor, lambda *_: None))
+    with CLOCK.installed(), forced, without_interpreted_tiles():
         # The steps 4 to 7 form a round, so the fifth has no meeting.
         for batches in islice(mixer.loader(DataLoader(range(99), 12), steps=99, by_step=True), 5):
             with counted() as counts:

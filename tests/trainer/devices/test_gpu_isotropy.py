@@ -5,13 +5,13 @@ import pytest
 import torch
 from torch import nn
 
-from topokit_trainer.common.outer.isotropy import isotropic, make_isotropic_
+from topokit_trainer.common.outer.isotropy import isotropic, make_isotropic_, scaled_halfway_
 from topokit_trainer.common.parameters.layout import Layout
 from topokit_trainer.common.parameters.rows import ParameterRows
 
 from support.mixer.isotropic import SPECTRA, with_spectrum
 from support.oracles.compressors import normal
-from support.oracles.equations import iso
+from support.oracles.equations import auto_direction, iso
 
 pytestmark = [pytest.mark.integration, pytest.mark.gpu]
 
@@ -30,6 +30,13 @@ def test_a_gpu_is_within_a_third_of_a_percent_of_the_exact_step_even_with_tf32()
                 assert error_of(isotropic(G.cuda(), halfway=halfway), iso(G.double().numpy(), halfway)) < 0.003, name
     finally:
         torch.set_float32_matmul_precision(before)
+
+
+def test_the_direction_of_auto_is_exact_in_small_columns_too():
+    scales = torch.logspace(-5, 0, 20)
+    G, V = normal(2, 3, 6, 20) * scales
+    found = scaled_halfway_(G.float().cuda(), V.float().cuda()).cpu()
+    assert error_of(found / scales, auto_direction(G.numpy(), V.numpy()) / scales.numpy()) < 0.003
 
 
 def test_each_matrix_of_a_batch_returns_to_its_place():

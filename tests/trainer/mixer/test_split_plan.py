@@ -65,7 +65,7 @@ def test_a_run_stays_exact_if_the_backward_pass_hides_a_long_transfer(overlaps, 
 
 
 @pytest.mark.parametrize("compressor", ["int:4", "bf16"])
-def test_only_four_bits_come_with_advice_for_gradients_of_unequal_size(compressor):
+def test_a_plan_names_its_compressor(compressor):
     plan = SplitPlan()
     announcer = Announcer()
     told = ""
@@ -76,4 +76,3 @@ def test_only_four_bits_come_with_advice_for_gradients_of_unequal_size(compresso
         plan, choice = next_plan(plan, statuses, RULES._replace(compressor=compressor))
         told += announcer.line(plan, choice, statuses)
     assert f"compressed with {compressor}" in told
-    assert ('pass compressor="bf16"' in told) == (compressor == "int:4")

@@ -163,11 +163,12 @@ def test_halfway_keeps_the_norm_and_the_rank(rank):
 
 @pytest.mark.parametrize("alignment", [0, -0.5, 2])
 def test_the_direction_of_auto_follows_its_equations(alignment):
-    G, other = normal(2, 3, 7, 20) * torch.logspace(-4, 0, 20) * torch.logspace(0, 2, 7)[:, None]
+    G, other = normal(2, 3, 17, 20) * torch.logspace(-4, 0, 20) * torch.logspace(0, 2, 17)[:, None]
     G[0, 2] = G[1, :, 5] = G[2, 3, 4] = 0
     V = alignment * (G + other)
-    found = isotropy.scaled_halfway_(G.clone(), V)
-    np.testing.assert_allclose(found, auto_direction(G.numpy(), V.numpy()), rtol=1e-7)
+    for stored in (G.clone(), G.mT.contiguous().mT):
+        found = isotropy.scaled_halfway_(stored, V)
+        np.testing.assert_allclose(found, auto_direction(G.numpy(), V.numpy()), rtol=1e-7)
 
 
 @pytest.mark.parametrize("scale", [0, 1e-40, 1e-25, 1e-20, 1e-10, 1e10])

@@ -32,6 +32,7 @@ from topokit_trainer.common.parameters.matrices import MatrixBatch, form_of, mat
 
 FLOOR = 1e-3
 LEAST_NORM = 1e-18  # of a row or column; the squares of smaller values underflow in float32
+THIN = 16  # rows; a CPU transposes such matrices faster than it loops over their short columns
 ROUNDING = 0.005  # the relative error that is accepted from eigenvalues in float32
 
 # The Newton-Schulz iterations:
@@ -96,7 +97,7 @@ def _wide(G: Tensor) -> Tensor:
 
 
 def scaled_halfway_(G: Tensor, V: Tensor) -> Tensor:
-    """Replace a batch of wide outer gradients by the directions of ``auto``, given their outer momentum V.
+    """Return the directions of ``auto`` for wide outer gradients G, which may be overwritten, and their momentum V.
 
     Isotropy alone would move the weights of a large input as far as those of a small one. So the halfway form is taken
     after dividing the columns and then the rows by their norms, and is multiplied by the same numbers afterwards.
@@ -112,6 +113,9 @@ def scaled_halfway_(G: Tensor, V: Tensor) -> Tensor:
     >>> scaled_halfway_(G.clone(), 0 * G)[0, 0], scaled_halfway_(G.clone(), -G)[0, 0]
     (tensor([2.1763, 0.0051]), tensor([2.0000, 0.0100]))
     """
+    if G.is_cpu and G.shape[1] <= THIN:
+        G = G.contiguous()
+        V = V.contiguous()
     with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False), _full_precision():
         norms = _line_products(G, G).sqrt_()
         cosines = _line_products(G, V).div_(norms).div_(_line_products(V, V).sqrt_()).nan_to_num_(0.0, 0.0, 0.0)
@@ -134,8 +138,9 @@ def _scaled_polar(G: Tensor, columns: Tensor) -> Tensor:
     rows = (G / columns).square_().sum(2, keepdim=True).sqrt_()
     # Rows of zeros add nothing to the norm of X, which must be 1.
     rows = rows.clamp(min=LEAST_NORM).mul_((rows > 0).sum(1, keepdim=True).to(G.dtype).sqrt_())
-    polar = polar_by_eigenvalues if G.is_cpu else polar_by_newton_schulz
-    P = polar((G / columns).div_(rows).nan_to_num_(0.0, 0.0, 0.0)).masked_fill_(G == 0, 0.0)
+    polar = partial(polar_by_eigenvalues, transposed=G.stride(1) == 1) if G.is_cpu else polar_by_newton_schulz
+    P = polar((G / columns).div_(rows).nan_to_num_(0.0, 0.0, 0.0))
+    P.mul_(torch.ne(G, 0, out=torch.empty_like(G)))  # on a CPU, this is much faster than a Boolean mask
     return P.mul_(rows / torch.linalg.matrix_norm(P, keepdim=True).clamp_(min=LEAST_NORM)).mul_(columns)
 
 
@@ -197,22 +202,24 @@ def _polar(G: Tensor, norm: Tensor, refine: bool) -> Tensor:
     if G.device.type != "cpu":
         return polar_by_newton_schulz(_normalized(G, norm))
     X = _normalized(G, norm)
-    return polar_by_eigenvalues(X) if refine else _from_eigenvalues(X, *_eigenvalues(X))
+    return polar_by_eigenvalues(X) if refine else _inverse_root(*_eigenvalues(X)) @ X
 
 
 def _normalized(G: Tensor, norm: Tensor) -> Tensor:
     return (G / norm).nan_to_num_(0.0, 0.0, 0.0)
 
 
-def polar_by_eigenvalues(X: Tensor) -> Tensor:
+def polar_by_eigenvalues(X: Tensor, *, transposed: bool = False) -> Tensor:
     """Return U f(S) Vᵀ of wide matrices of norm 1 from the eigenvalues of X Xᵀ: the fastest way on a CPU.
 
     In float32, their errors can be as large as `FLOOR`². Where that matters, they are computed again in float64.
+    With `transposed`, the result is stored by columns. If X is too, operations on both are several times faster.
     """
     squares, U = _eigenvalues(X)
     for index in torch.nonzero(_rounding_errors(squares) > ROUNDING).flatten().tolist():
         squares[index], U[index] = _eigenvalues(X[index].double())
-    return _from_eigenvalues(X, squares, U)
+    root = _inverse_root(squares, U)
+    return (X.mT @ root.mT).mT if transposed else root @ X
 
 
 def _eigenvalues(X: Tensor) -> tuple[Tensor, Tensor]:
@@ -229,9 +236,9 @@ def _rounding_errors(squares: Tensor) -> Tensor:
     return ((weights * errors.square()).sum(1) / weights.sum(1)).sqrt()
 
 
-def _from_eigenvalues(X: Tensor, squares: Tensor, U: Tensor) -> Tensor:
-    """Return max(X Xᵀ, `FLOOR`²)^(-1/2) X, given the eigenvalues and eigenvectors of X Xᵀ."""
-    return (U * squares.clamp(min=FLOOR**2).rsqrt().unsqueeze(1)) @ U.mT @ X
+def _inverse_root(squares: Tensor, U: Tensor) -> Tensor:
+    """Return max(X Xᵀ, `FLOOR`²)^(-1/2), given the eigenvalues and eigenvectors of X Xᵀ."""
+    return (U * squares.clamp(min=FLOOR**2).rsqrt().unsqueeze(1)) @ U.mT
 
 
 def polar_by_newton_schulz(X: Tensor) -> Tensor:
