@@ -32,6 +32,8 @@ def values_of(name: str, given: Any) -> list[Any]:
     `given` is the option's text on the command line, or its entry in a settings file.
     """
     if name == "nodes":
+        if str(given) == "1":
+            refuse("--nodes' / '-n", "pass at least 2; with --algorithm allreduce, they train as one machine would")
         return parse_sizes([str(each) for each in (given if isinstance(given, list) else [given])])
     if name in FAILURES:
         return parse_probabilities(name, ",".join(map(str, given if isinstance(given, list) else [given])))

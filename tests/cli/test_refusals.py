@@ -58,6 +58,7 @@ REFUSED = """
 2 | design -n 8 -t ring --avoid c | it names a host of a links file: pass --links FILE
 2 | design -n 8 --edges 9 | it only applies with --learn: add --learn
 2 | design -n 8 --explain | it only applies to training plans: run `topokit plan`
+2 | train ring -n 1 | with --algorithm allreduce
 2 | plan -n 8 | pass the time of a training step
 2 | plan -n 8 --step-time 1s --json -o - | both write to standard output
 2 | design -n 8 --step-time 1s -t ring | it ranks complete training plans

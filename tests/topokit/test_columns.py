@@ -256,3 +256,8 @@ def test_any_cells_and_roles_are_read_or_refused_in_one_line(file, cases):
             refusals.append(str(error))
     assert 0 < len(refusals) < 0.9 * cases
     assert [message for message in refusals if "\n" in message] == []
+
+
+def test_ascending_times_with_three_decimals_are_not_taken_for_thousands(file):
+    links = read_input(file("time,source,target", "1,a,b", "1.125,b,c", "2,a,c"))
+    assert rounds(links) == [{(0, 1)}, {(1, 2)}, {(0, 2)}]

@@ -139,7 +139,7 @@ def _trace(table: EdgeTable, needs_unit: bool, directed: bool, notes: list[str])
     span = table.used.get("end") or table.used.get("duration")
     # Otherwise, only the order of the times matters, and their unit may be unknown.
     needs_unit |= clock.role != "round" and bool(table.used.keys() & {*LASTING, "date"} - {clock.role})
-    own = _times(clock, lines) if needs_unit else read_times(clock._replace(unit=clock.unit and "s"), lines)
+    own = _times(clock, lines) if needs_unit else _ordering_times(clock, lines)
     starts = own
     if clock.role == "time" and "date" in table.used:
         dates = table.used["date"]
@@ -158,6 +158,14 @@ def _trace(table: EdgeTable, needs_unit: bool, directed: bool, notes: list[str])
     contacts = [(row, starts[row], ends[row]) for row, is_link in enumerate(table.linked) if is_link]
     times = sorted(dict.fromkeys(starts))
     return Trace(contacts, times, max({times[-1], *ends} - {NEVER}), nodes)
+
+
+def _ordering_times(clock: Column, lines: Sequence[int]) -> list[Decimal]:
+    """Read times of which only the order matters."""
+    times = read_times(clock._replace(unit="s"), lines)
+    if clock.unit or times == sorted(times):
+        return times
+    return read_times(clock, lines)  # refuses points that may mark thousands, which would explain the disorder
 
 
 def _times(column: Column, lines: Sequence[int], endless: Collection[str] = ()) -> list[Decimal]:

@@ -157,7 +157,7 @@ def test_other_entries_of_a_command_line_are_left_alone():
         ({"order": "dadam"}, "--order must be one of atc, awc, cta; got 'dadam'"),
         ({"algorithm": "sgp"}, "--algorithm must be one of auto, .*, dsgd, .*, or package.module:Class; got 'sgp'"),
         ({"algorithm": "own:Sgp,b=1,b=2"}, "settings are written like 'beta=0.9', each at most once; got 'b=2'"),
-        ({"optimizer": "lbfgs"}, "--optimizer must be one of sgd, adam, adamw, muon; got 'lbfgs'"),
+        ({"optimizer": "lbfgs"}, "--optimizer must be one of sgd, adam, adamw, muon; got 'lbfgs'. For any other"),
         ({"data": None}, "--data must be text, got None"),
         ({"data": "mnist"}, "--data mnist needs --data-path"),
         ({"optimizer": "adam", "momentum": 0.9}, "--momentum only applies to sgd; adam would ignore it"),

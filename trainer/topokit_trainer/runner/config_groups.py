@@ -121,6 +121,7 @@ class OptimizerSettings:
         "optimizer: 'sgd', 'adam', 'adamw', or 'muon' (which uses AdamW for vectors and embeddings); the Python API "
         "accepts any optimizer",
         known=OPTIMIZERS,
+        advice="For any other, pass optimizer= to topokit_trainer.train in Python",
         group="Optimizer",
         everyday=True,
     )

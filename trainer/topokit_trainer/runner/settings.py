@@ -36,6 +36,7 @@ def option(
     below: float | None = None,
     known: Collection[str] = (),
     own: str = "",
+    advice: str = "",
     read: Callable[[str], object] | None = None,
     changeable: bool = False,
     group: str = "",
@@ -47,11 +48,12 @@ def option(
     heading in the help. ``topokit train --help`` shows only `everyday` settings, and ``--help-all`` shows all.
 
     A number is checked against the bounds `at_least`, `above` and `below`. A name must be in `known`, or have the
-    user-defined form `own`, such as ``package.module:function``. `read` parses a text value, and raises if it is
-    invalid. A `changeable` setting does not affect the training results, so a run can resume with a different value.
+    user-defined form `own`, such as ``package.module:function``; the error for another name ends with `advice`. `read`
+    parses a text value, and raises if it is invalid. A `changeable` setting does not affect the training results, so a
+    run can resume with a different value.
     """
     rules = {"at_least": at_least, "above": above, "below": below, "known": known, "own": own, "read": read}
-    shown = {"help": text, "group": group, "everyday": everyday}
+    shown = {"help": text, "group": group, "everyday": everyday, "advice": advice}
     return field(default=default, metadata={"changeable": changeable, **shown, **rules})
 
 
@@ -97,7 +99,8 @@ def _text(name: str, value: Any, rules: Mapping[str, Any]) -> str:
         if near := get_close_matches(value, rules["known"], n=1, cutoff=0.75):
             raise InputError(f"unknown {name} {value!r}; did you mean {near[0]!r}?")
         own = f", or {rules['own']}" if rules["own"] else ""
-        raise InputError(f"{name} must be one of {', '.join(rules['known'])}{own}; got {value!r}")
+        advice = f". {rules['advice']}" if rules["advice"] else ""
+        raise InputError(f"{name} must be one of {', '.join(rules['known'])}{own}; got {value!r}{advice}")
     meaning = rules["read"](value) if rules["read"] else None
     return repr(meaning) if isinstance(meaning, float) else value  # 1, "1" and "1.0" are stored alike
 

@@ -7,6 +7,7 @@ is used for the whole run.
 
 from __future__ import annotations
 
+import textwrap
 import time
 import warnings
 from collections.abc import Callable, Sequence
@@ -246,7 +247,8 @@ def _vmap_obstacle(
         for _ in range(2):  # state that a model carries to its next call shows only then
             engine(cloned(x), y, 0)
     except (RuntimeError, ValueError, NotImplementedError) as error:
-        return f"vmap does not support the model or its loss ({str(error).splitlines()[0][:120]})"
+        cause = textwrap.shorten(str(error).splitlines()[0].partition(". ")[0], 120, placeholder=" ...")
+        return f"vmap does not support the model or its loss ({cause})"
     vmapped = [gradient.clone() for gradient in trial.gradients]
     LoopGradients(trial, loss, autocast=autocast)(x, y, 0)
     for a, b in zip(vmapped, trial.gradients, strict=True):
