@@ -13,7 +13,6 @@ import sklearn.datasets
 import torch.distributed.checkpoint.state_dict
 import torch.distributed.fsdp
 import torch.distributed.optim
-import torch.utils.serialization
 
 import topokit.trees
 import topokit_trainer.elastic.mixer
@@ -27,13 +26,17 @@ from topokit_trainer.elastic.quorum.lighthouse import coordination
 
 from support.cases import algorithms  # which designs a schedule for each algorithm
 from support.devices import gpus
-from support.processes import ranks
+from support.processes import old_fsdp, ranks
 from support.runner import workers
 
 assert design("ring", 4).content_hash  # with tables of its own
 torch.optim.SGD([torch.zeros(1)]).step()  # which loads the profiler
 os.fsync = lambda _: None  # as in conftest.py
-if find_spec("torchft"):
-    coordination()
+old_fsdp.allow_cpus()
+if torch.__version__ >= "2.7":
+    import torch.utils.serialization
+
+    if find_spec("torchft"):
+        coordination()
 
 gc.freeze()  # ranks look for garbage, and for wrappers of models, among what is their own
