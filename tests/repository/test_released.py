@@ -36,6 +36,8 @@ FILES = json.loads((RELEASED / "rounds.json").read_text())
 BY_METHOD = {"outer_momentum=0.5": "outer_momentum=None", "outer_lr=1.0": "outer_lr=None"}
 # The defaults of ElasticMixer depend on split_batch; a test below holds them to the released ones without it.
 BY_SPLIT = {"every=30": "every=None", "outer='gossip-diloco'": "outer=None"}
+# The time-out of TrainConfig is longer on GPUs; a test below holds it to the released one on CPUs.
+BY_DEVICE = {"timeout=60.0": "timeout=None"}
 
 
 def broken(before, now):
@@ -43,6 +45,8 @@ def broken(before, now):
     before = [BY_METHOD.get(word, word) for word in before]
     if "split_batch=False" in now and "split_batch=False" not in before:
         before = [BY_SPLIT.get(word, word) for word in before]
+    if "loader_workers=0" in now:
+        before = [BY_DEVICE.get(word, word) for word in before]
     before = [word.replace("=Method(", "=PlanMethod(") for word in before]  # the same default; its class is not public
     split = [[word.partition("=") for word in words] for words in (before, now)]
     old, new = ({name: default for name, _, default in words} for words in split)
@@ -219,6 +223,12 @@ def test_the_version_is_the_same_everywhere():
     assert f"\nversion: {__version__}\n" in (root / "CITATION.cff").read_text()
     assert f"version = {{{__version__}}}" in (root / "docs" / "bibliography.md").read_text(encoding="utf-8")
     assert f"\n## {__version__}\n" in (root / "CHANGELOG.md").read_text(encoding="utf-8")
+
+
+def test_a_run_on_cpus_has_the_released_timeout():
+    from topokit_trainer import TrainConfig
+
+    assert TrainConfig().timeout_on("cpu") == 60
 
 
 def test_a_site_has_the_released_defaults():
