@@ -90,7 +90,7 @@ def test_what_the_page_claims_of_outer_steps():
     above_averaging, above_diloco = ([float(row[k].removesuffix(" %")) for row in rows] for k in (-2, -1))
     assert len(rows) == 17
     assert max(above_averaging) < 0
-    assert sum(percent < 0 for percent in above_diloco) == 16
+    assert max(above_diloco) < 0
     assert sum(float(diloco) > float(averaging) for averaging, diloco in (row[-5:-3] for row in rows)) == 7
     methods = reproduce_outer.methods(results, range(3), reproduce_outer.GPT)
     sparse, dense = ([run.last("loss") for run in results.of(methods[m])] for m in ("`sparse-isoloco`", "DiLoCo"))

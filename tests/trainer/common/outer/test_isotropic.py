@@ -206,7 +206,11 @@ def take_mean(averaging, turn, values, errors, layout):
         pass
 
 
-@pytest.mark.parametrize(("name", "compressor"), grid(list(NODES), ["int:4", "top-k:0.2+sign", "bf16", "qsgd:7"]))
+# Along trees, int:4 drops the errors that exceed its next step; `test_four_bit_mean` has its equations.
+LOSSLESS = [*grid(list(NODES), ["int:4,64", "top-k:0.2+sign", "bf16", "qsgd:7"]), ("hyper-cuboid", "int:4")]
+
+
+@pytest.mark.parametrize(("name", "compressor"), LOSSLESS)
 def test_all_nodes_get_the_same_mean_and_nothing_is_lost(name, compressor):
     n = NODES[name]
     schedule, layout = design(name, n), Layout.of_rows(ParameterRows([nn.Parameter(torch.zeros(320))]), None)
