@@ -246,7 +246,8 @@ def labels_of(dataset: Dataset[Any]) -> IntArray:
             targets = np.searchsorted(np.quantile(targets, np.arange(1, 10) / 10), targets)
         return np.asarray(targets, dtype=np.int64)
     if is_plain(samples.dataset, Subset) and not hasattr(samples.dataset, "labels"):  # keep the whole set's numbering
-        return np.take(labels_of(replace(samples, dataset=samples.dataset.dataset)), samples.dataset.indices)
+        whole = labels_of(replace(samples, dataset=samples.dataset.dataset))
+        return np.asarray(whole[np.asarray(samples.dataset.indices)], dtype=np.int64)
     labels = _per_sample(samples.dataset, "labels")
     found = f"shape {tuple(target.shape[1:])}" if isinstance(target, Tensor) else f"type {type(target).__name__}"
     if labels.shape != (size,):
