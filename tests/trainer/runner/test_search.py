@@ -121,7 +121,7 @@ def test_a_search_goes_on_where_it_was(tmp_path):
 
 def first_row_bursts():
     """A loss that is not finite for the first model of the seven that train side by side."""
-    calls = iter(range(10**6))
+    calls = iter(range(-1, 10**6))  # the first call tries the model before the run
 
     def loss(outputs, targets):
         value = torch.nn.functional.cross_entropy(outputs, targets)

@@ -39,6 +39,7 @@ from support.elastic.threads import (
     with_fixed_ranks,
 )
 from support.gossip.workers import run_all
+from support.oracles.equations import auto_direction
 from support.oracles.sparse import sparse_round
 
 pytestmark = pytest.mark.integration
@@ -77,9 +78,8 @@ def by_equations(method, number, slow_weights, quorums):
         mean = np.mean(gradients, axis=0)
         if method.endswith("isoloco"):
             mean = isotropic(mean)
-        elif method == "auto" and len(sites) > 1:
-            between = sum(x / np.linalg.norm(x) for x in (mean, isotropic(mean)))
-            mean = between * np.linalg.norm(mean) / np.linalg.norm(between)
+        elif method == "auto" and len(sites) > 1 and mean.ndim == 2:
+            mean = auto_direction(mean[None], kept[None])[0]
         if method == "gasloc":
             sent = slow_weights - step.lr * mean
             slow_weights = sent + step.momentum * (sent - kept)
