@@ -39,8 +39,8 @@ def page() -> str:
     """Return the text of the page: the options that several commands share, then each command with its own."""
     from typer.main import get_command
 
-    from topokit_cli.command import plain_record
     from topokit_cli.main import CONVENTIONS, app
+    from topokit_cli.options.help import plain_record
 
     group = get_command(app)
     top = group.make_context("topokit", [], resilient_parsing=True)

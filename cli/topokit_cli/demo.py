@@ -17,8 +17,8 @@ import typer
 
 import topokit
 from topokit_cli.main import main
-from topokit_cli.output import out
-from topokit_cli.terminal import width, wrapped
+from topokit_cli.printing.output import out
+from topokit_cli.printing.terminal import width, wrapped
 
 # The edges of an irregular graph: two triangles, a bridge between them, and a tail.
 LAB = "source,target\na,b\nb,c\nc,a\nc,d\nd,e\ne,f\nf,d\nf,g\ng,h\n"

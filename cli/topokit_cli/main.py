@@ -11,24 +11,24 @@ import typer
 from topokit import __version__
 from topokit.errors import EdgeWeightsWarning
 from topokit.pipes import discard_output, ignoring_closed_pipes
-from topokit_cli.active_nodes import active_nodes
-from topokit_cli.analyze import analyze
-from topokit_cli.command import Command, Commands
-from topokit_cli.compare import compare
-from topokit_cli.compare_runs import compare_runs
-from topokit_cli.design import DesignCommand, design
-from topokit_cli.elastic import replay
-from topokit_cli.export import export
-from topokit_cli.failures import BAD_INPUT, INTERRUPTED, USAGE, explain
-from topokit_cli.lighthouse import lighthouse
-from topokit_cli.listing import list_names
-from topokit_cli.measure import measure
-from topokit_cli.options import option, with_fields
-from topokit_cli.output import out
-from topokit_cli.plan import plan
-from topokit_cli.plot import plot
-from topokit_cli.sites import sites
-from topokit_cli.train import TrainCommand, train
+from topokit_cli.commands.active_nodes.command import active_nodes
+from topokit_cli.commands.analyze import analyze
+from topokit_cli.commands.compare.command import compare
+from topokit_cli.commands.compare_runs import compare_runs
+from topokit_cli.commands.design.command import DesignCommand, design
+from topokit_cli.commands.export import export
+from topokit_cli.commands.lighthouse import lighthouse
+from topokit_cli.commands.list_names import list_names
+from topokit_cli.commands.measure import measure
+from topokit_cli.commands.plan.command import plan
+from topokit_cli.commands.plot import plot
+from topokit_cli.commands.replay import replay
+from topokit_cli.commands.sites import sites
+from topokit_cli.commands.train.command import TrainCommand, train
+from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, USAGE, explain
+from topokit_cli.options.help import Command, Commands
+from topokit_cli.options.shared import option, with_fields
+from topokit_cli.printing.output import out
 
 # The help lists the commands in this order, which follows a typical workflow.
 COMMANDS: dict[str, dict[str, Callable[..., None]]] = {

@@ -11,8 +11,8 @@ import pytest
 
 from topokit import Schedule, design
 from topokit.topologies.active_nodes import optimal_active_nodes
-from topokit_cli.active_nodes import DEFAULT_SAMPLES
-from topokit_cli.active_search import Trial, show_trials
+from topokit_cli.commands.active_nodes.command import DEFAULT_SAMPLES
+from topokit_cli.commands.active_nodes.search import Trial, show_trials
 
 CONSTANTS = "--smoothness 1 --initial-gap 2 --sigma 5 --zeta 3"
 

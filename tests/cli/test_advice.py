@@ -7,7 +7,7 @@ import pytest
 from typer.main import get_command
 
 from topokit_cli.main import app
-from topokit_cli.sources import topologies
+from topokit_cli.options.sources import topologies
 
 from .conftest import ROOT
 from support.commands.quick_commands import leave_unpainted, once

@@ -12,8 +12,8 @@ import pytest
 from typer.main import get_command
 
 from topokit.designer import design
-from topokit_cli.command import COMMON
 from topokit_cli.main import app, root
+from topokit_cli.options.help import COMMON
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.settings import flag
 

@@ -96,7 +96,7 @@ FUNCTIONS = {
     "compare()": lambda what, **how: topokit.compare(what, columns=["gap"], **how).compared[0].schedule,
 }
 COMMANDS = {  # the further words of each command, and the function that gets its schedule
-    "design": (["-o", "out.json"], "topokit_cli.design.write_schedule"),
+    "design": (["-o", "out.json"], "topokit_cli.commands.design.command.write_schedule"),
     "analyze": ([], "topokit.analysis.analyzer.lazy_report"),
     "compare": ([], "topokit.analysis.comparison.analyze"),
     "plot": (["-o", "out.png"], "topokit.plot_graph"),

@@ -8,7 +8,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-import topokit_cli.output
+import topokit_cli.printing.output
 from topokit.learned import OBJECTIVES
 from topokit.network import Network, round_seconds
 from topokit.schedule import Schedule
@@ -157,7 +157,7 @@ def _named_edges(schedule):
 
 
 def test_json_progress_and_pipes(run, monkeypatch):
-    monkeypatch.setattr(topokit_cli.output, "EVERY", 0.0)
+    monkeypatch.setattr(topokit_cli.printing.output, "EVERY", 0.0)
     outcome = run("design", "--learn", "-n", 5, "--max-degree", 2, "--json")
     search = json.loads(outcome.stdout)["provenance"]["search"]
     assert (search["objective"], search["stopped"]) == ("laplacian", "bound")
@@ -173,9 +173,9 @@ def test_json_progress_and_pipes(run, monkeypatch):
 TALKATIVE = """
 import sys
 
-import topokit_cli.output
+import topokit_cli.printing.output
 from topokit_cli.main import main
-topokit_cli.output.EVERY = 0.0
+topokit_cli.printing.output.EVERY = 0.0
 sys.exit(main())
 """
 
@@ -209,7 +209,7 @@ def test_ctrl_c_while_a_graph_is_searched_keeps_the_sequence(run, monkeypatch):
     def interrupt(*arguments, **options):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("topokit_cli.learn.learn_on_network", interrupt)
+    monkeypatch.setattr("topokit_cli.commands.design.learn.learn_on_network", interrupt)
     outcome = run("design", "--learn", "-n", 8, *HOSTS, "--time-limit", 1, "-o", "s.json")
     assert outcome.status == 130
     assert Schedule.load("s.json").provenance["search"]["stopped"] == "interrupt"

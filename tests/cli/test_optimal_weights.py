@@ -8,7 +8,7 @@ from math import cos, pi
 import networkx as nx
 import pytest
 
-import topokit_cli.output
+import topokit_cli.printing.output
 from topokit.schedule import Schedule
 from topokit.weights.optimal.methods import METHODS
 
@@ -47,7 +47,7 @@ def test_auto_takes_nonnegative_weights_only_where_they_cost_nothing(run, karate
 
 
 def test_progress_tells_the_value_and_the_bound_on_standard_error(run, karate, monkeypatch):
-    monkeypatch.setattr(topokit_cli.output, "EVERY", 0.0)
+    monkeypatch.setattr(topokit_cli.printing.output, "EVERY", 0.0)
     outcome = run("design", *KARATE, "--weights", "fdla", "--json")
     lines = [line for line in outcome.stderr.splitlines() if line.startswith("interior-point ")]
     assert len(lines) > 5
@@ -73,7 +73,7 @@ def test_ctrl_c_keeps_the_best_so_far_and_says_so(run, karate, monkeypatch):
         if len(ticks) == 4:
             os.kill(os.getpid(), signal.SIGINT)
 
-    monkeypatch.setattr(topokit_cli.output.Ticker, "__call__", interrupt)
+    monkeypatch.setattr(topokit_cli.printing.output.Ticker, "__call__", interrupt)
     outcome = run("design", *KARATE, "--weights", "fmmc", "-o", "s.json")
     assert outcome.status == 130
     stored = Schedule.load("s.json").provenance["optimality"]
@@ -118,7 +118,7 @@ def test_a_claim_of_optimality_without_a_certificate_is_refused(run, tmp_path, c
 
 
 def test_compare_takes_the_options_of_optimal_weights(run, monkeypatch):
-    monkeypatch.setattr(topokit_cli.output, "EVERY", 0.0)
+    monkeypatch.setattr(topokit_cli.printing.output, "EVERY", 0.0)
     outcome = run("compare", "grid", "ring", "--nodes", 16, "--weights", "fmmc", "--width", "0.01")
     assert outcome.status == 0
     assert "lower bound" in outcome.stderr
@@ -126,5 +126,5 @@ def test_compare_takes_the_options_of_optimal_weights(run, monkeypatch):
     def interrupt(self, progress):
         os.kill(os.getpid(), signal.SIGINT)
 
-    monkeypatch.setattr(topokit_cli.output.Ticker, "__call__", interrupt)
+    monkeypatch.setattr(topokit_cli.printing.output.Ticker, "__call__", interrupt)
     assert run("compare", "grid", "--nodes", 16, "--weights", "fmmc").status == 130

@@ -7,10 +7,10 @@ from functools import cache
 import networkx as nx
 import pytest
 
-import topokit_cli.design
+import topokit_cli.commands.design.command
 from topokit.designer import design
 from topokit.network import Host, Link, Network
-from topokit_cli.failures import explain
+from topokit_cli.exit_status import explain
 from topokit_cli.main import main
 
 # The exit status, the command, and what it is to say; $NET and $HOSTS stand for networks.
@@ -216,7 +216,7 @@ def test_a_bug_is_not_hidden(monkeypatch):
     def broken(*_arguments):
         raise ZeroDivisionError
 
-    monkeypatch.setattr(topokit_cli.design, "write_schedule", broken)
+    monkeypatch.setattr(topokit_cli.commands.design.command, "write_schedule", broken)
     monkeypatch.setattr("sys.excepthook", print)
     with pytest.raises(ZeroDivisionError):
         main(["design", "--nodes", "4", "--topology", "ring", "-o", "s.json"])

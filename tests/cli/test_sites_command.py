@@ -10,7 +10,7 @@ from itertools import permutations
 import pytest
 
 from topokit.network import Network
-from topokit_cli import sites as command
+from topokit_cli.commands import sites as command
 from topokit_cli.main import main
 from topokit_trainer.elastic.quorum import log as log_module
 from topokit_trainer.elastic.quorum.entries import Entry

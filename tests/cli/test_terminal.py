@@ -10,7 +10,7 @@ from math import cos, pi
 import pytest
 
 import topokit
-from topokit_cli.terminal import fitted_table, wrapped
+from topokit_cli.printing.terminal import fitted_table, wrapped
 
 RING_GAP = f"{2 / 3 * (1 - cos(2 * pi / 12)):.4g}"
 NETWORK = "--model-size 1MB --bandwidth 1Gbit/s"
@@ -99,9 +99,11 @@ def test_piped_commands_do_not_import_rich(start):
 # The command computes, without a word, until the test has seen its progress.
 SILENT = """
 import sys
-from topokit_cli import listing, main, progress
-progress.SILENCE = 0
-listing._entries = lambda what: [{"name": input(), "summary": "done"}]
+from topokit_cli import main
+from topokit_cli.commands import list_names
+from topokit_cli.printing import spinner
+spinner.SILENCE = 0
+list_names._entries = lambda what: [{"name": input(), "summary": "done"}]
 main.main(["list", "models"])
 """
 
@@ -124,7 +126,7 @@ def test_a_silent_command_shows_progress_and_then_erases_it(start):
 
 def test_a_ranking_says_which_topology_it_measures(screen, monkeypatch):
     said = []
-    monkeypatch.setattr("topokit_cli.output.Output.status", lambda self, text: said.append(text))
+    monkeypatch.setattr("topokit_cli.printing.output.Output.status", lambda self, text: said.append(text))
     screen("design", "-n", 12)
     assert any("torus" in text for text in said)
 
@@ -187,7 +189,7 @@ def test_an_exact_period_has_no_gap_per_round(screen):
 
 def test_a_plot_names_a_file_and_its_weights(run, monkeypatch):
     figures = []
-    monkeypatch.setattr("topokit_cli.plot.write_figure", lambda figure, _: figures.append(figure))
+    monkeypatch.setattr("topokit_cli.commands.plot.write_figure", lambda figure, _: figures.append(figure))
     topokit.design("star", 4, weights="laplacian").save("a.json")
     run("plot", "a.json", "ring", "-n", 4, "--spectra", "-o", "a.png")
     assert [label.get_text() for label in figures[0].axes[0].get_yticklabels()] == ["a.json (laplacian)", "ring-4"]

@@ -9,12 +9,12 @@ import grimp
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = ["topokit", "trainer/topokit_trainer"]
+PACKAGES = ["topokit", "trainer/topokit_trainer", "cli/topokit_cli"]
 
 
 def imports_between_entries(package):
     """Map each file and folder at the top of a package to those that it imports from."""
-    name = package.removeprefix("trainer/").replace("/", ".")
+    name = package.removeprefix("trainer/").removeprefix("cli/").replace("/", ".")
     graph = grimp.build_graph(name.partition(".")[0], cache_dir=None)
     entries = {f"{name}.{module.name}" for module in iter_modules([ROOT / package]) if module.name != "__main__"}
     for entry in entries:
@@ -52,7 +52,7 @@ def test_the_architecture_lists_entries_in_the_order_of_imports(package):
 
 def test_a_table_in_the_docstring_of_a_package_lists_its_modules():
     tables = 0
-    for file in (file for package in (*PACKAGES, "cli") for file in (ROOT / package).rglob("__init__.py")):
+    for file in (file for package in PACKAGES for file in (ROOT / package).rglob("__init__.py")):
         docstring = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
         _, *rows = re.split(r"^=+  =+$", docstring, flags=re.MULTILINE)
         if rows:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from math import inf
 from pathlib import Path
 
-from topokit_cli.sweep import MethodSweep, Run, methods_of, plan
+from topokit_cli.commands.train.sweep import MethodSweep, Run, methods_of, plan
 from topokit_trainer import train
 from topokit_trainer.runner.config_file import COMMAND, read_settings
 from topokit_trainer.runner.search import search_active

@@ -16,8 +16,8 @@ from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Spread, Table
 
 from topokit.pictures.figures import add_legend, canvas
 from topokit.pictures.style import save_figure, styled
-from topokit_cli.several_runs import settled
-from topokit_cli.sweep import MethodSweep
+from topokit_cli.commands.train.run_sweep import settled
+from topokit_cli.commands.train.sweep import MethodSweep
 from topokit_trainer.runner.record.plots import plot_runs
 from topokit_trainer.runner.record.runs import Record, Runs
 

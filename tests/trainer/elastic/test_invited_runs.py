@@ -14,7 +14,7 @@ import pytest
 from numpy.testing import assert_allclose
 
 from topokit.errors import InputError
-from topokit_cli import lighthouse as command
+from topokit_cli.commands import lighthouse as command
 from topokit_cli.main import main
 from topokit_trainer.elastic.connections import routes
 from topokit_trainer.elastic.connections.addresses import joined_address

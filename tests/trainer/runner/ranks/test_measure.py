@@ -13,8 +13,8 @@ from tuned_steps import ALONE
 
 from topokit.errors import InputError
 from topokit.network import Network
+from topokit_cli.commands.measure import _in_words, _show_step, _train_options
 from topokit_cli.main import main
-from topokit_cli.measure import _in_words, _show_step, _train_options
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.launch.step_cost import measure_step, noise_ratio

@@ -1,0 +1,263 @@
+"""``topokit active-nodes``: choose the number of active nodes for TELEPORTATION."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, fields
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import topokit
+from topokit.errors import listed
+from topokit_cli.commands.active_nodes.search import run_trials, show_trials
+from topokit_cli.commands.train.sweep_values import values_of
+from topokit_cli.options.shared import ALL, JSON, argument, option, refuse
+from topokit_cli.options.sources import check_schedule, topologies, write_schedule
+from topokit_cli.options.training import settings_options
+from topokit_cli.printing.output import out
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config_groups import DataSettings, OptimizerSettings
+from topokit_trainer.runner.settings import flag
+
+if TYPE_CHECKING:
+    from topokit.topologies.active_nodes import ActiveNodes
+
+INNER = ["ring", "torus", "exponential", "one-peer-exponential", "base-2", "complete"]
+SEARCHED = ["base-2"]  # TELEPORTATION's default, which exists for any number of active nodes
+DEFAULT_SAMPLES = 1293  # the default dataset's training samples, without the validation data
+TASK = {f.name for group in (DataSettings, OptimizerSettings) for f in fields(group)} - {"for_data", "validate", "lr"}
+Task: Any = settings_options({*TASK, "local_steps", "handover", "device"})
+
+
+@dataclass(frozen=True)
+class Request:
+    """The options that apply to both the bound and the search."""
+
+    names: list[str] | None = argument("Same as --inner.", "NAME...", None)
+    nodes: int = option(..., "--nodes -n", "Number of nodes.", "N", min=2)
+    iterations: int = option(..., "--iterations -T", "Number of training steps.", "T", min=1)
+    search: bool = option(False, "--search", "Measure the best number by training, instead of using the bound.")
+    inner: list[str] = option(
+        [],
+        "--inner --topology -t",
+        "Topology among the active nodes; may be repeated. Default: six common ones, or base-2 with --search.",
+        "NAME",
+    )
+    file: str | None = option(None, "--out -o", "Write the best schedule to this file; '-' prints it.", "FILE")
+    seed: str = option("0", "--seed", "Random seed; --search accepts several, such as 0,1,2.", "S")
+    json: bool = JSON
+    everything: bool = ALL
+
+    @property
+    def named(self) -> list[str]:
+        """The inner topologies that the user named."""
+        return [*(self.names or ()), *self.inner]
+
+    @property
+    def seeds(self) -> list[int]:
+        """The seeds. The first is that of the saved schedule."""
+        seeds = values_of("seed", self.seed)
+        if min(seeds) < 0:
+            refuse("--seed", f"expected at least 0, got {min(seeds)}")
+        return seeds
+
+    @property
+    def run(self) -> dict[str, Any]:
+        """The steps and the seed, as options of `topokit train`."""
+        return {"steps": self.iterations} | ({"seed": self.seeds[0]} if self.seeds[0] else {})
+
+
+@dataclass(frozen=True)
+class Constants:
+    """The task's constants in the convergence bound."""
+
+    smoothness: float | None = option(
+        None, "--smoothness", "Smoothness constant of the loss.", "L", "Constants of the bound (1 by default)"
+    )
+    initial_gap: float | None = option(None, "--initial-gap", "Initial loss minus the minimum loss.", "R")
+    noise: float | None = option(
+        None, "--noise --sigma", "Standard deviation of the gradient noise on a node.", "SIGMA"
+    )
+    heterogeneity: float | None = option(
+        None, "--heterogeneity --zeta", "Standard deviation of the gradients across nodes.", "ZETA"
+    )
+
+
+def active_nodes(
+    request: Request,
+    constants: Constants,
+    lr: str | None = option(
+        None,
+        "--lr",
+        "Learning rate, or several to choose from, such as 0.1,0.3.",
+        "RATE",
+        "Task of --search (with the defaults of `topokit train`)",
+    ),
+    task: Task = ...,
+) -> None:
+    """Find the best number of active nodes for TELEPORTATION.
+
+    \b
+    Examples:
+      topokit active-nodes -n 100 -T 300 --search -o t.json
+      topokit active-nodes ring -n 24 -T 100 --search --seed 0,1,2
+      topokit active-nodes -n 256 -T 100000 --sigma 5 --zeta 3
+
+    With --search, the command trains with 1, 2, 4, ... and N active nodes, in at most three runs, and picks the lowest
+    validation loss. With several seeds, it compares the means, and says which numbers do not differ beyond their
+    standard deviations. The default batch size is reduced if the nodes have fewer samples.
+
+    Otherwise, it minimizes a bound on the gradient after T steps. Unless you pass L, R, SIGMA and ZETA, the result is
+    only a starting point. The bound's number can be far smaller than the measured one.
+    """
+    known, options = _given(vars(constants)), _given({**vars(task), "lr": lr})
+    if request.search and known:
+        refuse(flag(next(iter(known))), "it is a constant of the bound, which --search does not use")
+    if options and not request.search:
+        refuse(flag(next(iter(options))), "it only applies with --search")
+    if len(request.seeds) > 1 and not request.search:
+        refuse("--seed", "several seeds only apply with --search")
+    if request.json and request.file == "-":
+        refuse("--json", "it cannot share standard output with the schedule; pass -o FILE")
+    check_schedule(request.file)
+    if request.search:
+        _by_search(request, options)
+    else:
+        _by_bound(request, known)
+
+
+def _given(options: Mapping[str, Any]) -> dict[str, Any]:
+    passed = {name: value for name, value in options.items() if value is not None}
+    return {name: str(value) if isinstance(value, Path) else value for name, value in passed.items()}
+
+
+def _by_search(request: Request, options: Mapping[str, Any]) -> None:
+    for name in request.named:
+        topologies().resolve(name)  # reject a misspelt name before any training
+    trials = run_trials(request.nodes, request.named or SEARCHED, {**request.run, **options}, request.seeds)
+    best = trials[0]
+    if request.json:
+        out.json([trial.to_dict() for trial in trials], indent=2)
+    else:
+        show_trials(trials, as_note=request.file == "-")
+    if request.file is None:
+        out.advise("Save it", _design_command(request, best.inner, best.best))
+        return
+    write_schedule(_schedule(request, best.inner, best.best), request.file)
+    _advise_training(request.file, best.options)
+
+
+def _by_bound(request: Request, known: Mapping[str, float]) -> None:
+    from topokit.topologies.active_nodes import best_of, optimal_active_nodes
+
+    nodes, seed = request.nodes, request.seeds[0]
+    names = request.named or INNER
+    found = [optimal_active_nodes(nodes, name, iterations=request.iterations, seed=seed, **known) for name in names]
+    missing = [flag(f.name) for f in fields(Constants) if f.name not in known]
+    best = best_of(found)
+    active = None if best.active == nodes else best.active  # if all nodes train, the models need not move
+    command = _design_command(request, best.inner, active)
+    is_brief = out.terminal and not request.everything and request.file != "-" and not request.json
+    if request.json:
+        out.json([_as_json(one) | {"basis": "starting point" if missing else "bound"} for one in found], indent=2)
+    elif is_brief:
+        _show_briefly(found, is_guess=bool(missing))
+    else:
+        _show_all(found, command, is_guess=bool(missing), as_note=request.file == "-")
+    _note_limits(found, missing)
+    if request.file is not None:
+        write_schedule(_schedule(request, best.inner, active), request.file)
+    elif is_brief:
+        out.advise("Save it", command)
+    _advise_after_bound(request, best.inner)
+
+
+def _schedule(request: Request, inner: str, active: int | None) -> topokit.Schedule:
+    if active is None:
+        return topokit.design(inner, request.nodes, seed=request.seeds[0])
+    return topokit.design("teleportation", request.nodes, active=[active], inner=inner, seed=request.seeds[0])
+
+
+def _design_command(request: Request, inner: str, active: int | None) -> str:
+    topology = inner if active is None else f"teleportation --active {active} -p inner={inner}"
+    seeded = f" --seed {request.seeds[0]}" if request.seeds[0] else ""
+    return f"topokit design --nodes {request.nodes} --topology {topology}{seeded} -o schedule.json"
+
+
+def _advise_after_bound(request: Request, inner: str) -> None:
+    """Print the commands that train and search on the default dataset, if it has a sample for each node."""
+    share = DEFAULT_SAMPLES // request.nodes
+    if not share:
+        out.note("To measure the number, pass --search and a dataset (--data) that has samples for every node.")
+        return
+    if request.file is not None:
+        _advise_training(request.file, request.run | ({"batch_size": share} if share < TrainConfig.batch_size else {}))
+    out.advise("Measure it", f"topokit active-nodes {inner} -n {request.nodes} -T {request.iterations} --search")
+
+
+def _advise_training(file: str, options: Mapping[str, Any]) -> None:
+    if file == "-":
+        return
+    words = ["topokit", "train", file]
+    for name, value in options.items():
+        words += [flag(name)] if value is True else [flag(name), str(value)]
+    out.advise("Train with it", shlex.join(words))
+
+
+def _as_json(best: ActiveNodes) -> dict[str, Any]:
+    values = asdict(best)
+    return values | {"search": values.pop("plan") | {"candidate": values.pop("candidate")}}
+
+
+def _searched(best: ActiveNodes) -> str:
+    then = "" if best.plan.alone is None else f" then {best.plan.alone}"
+    return ",".join(map(str, best.plan.together)) + then
+
+
+def _show_briefly(found: Sequence[ActiveNodes], *, is_guess: bool) -> None:
+    from topokit.topologies.active_nodes import EQUAL, best_of
+
+    best = best_of(found)
+    basis = "Starting point" if is_guess else "By the convergence bound"
+    out.answer(f"{basis}: {best.active} of {best.nodes} nodes active on {best.inner}.")
+    out.text()
+    out.table(
+        ["inner", "active", "bound on the squared gradient"], [[one.inner, one.active, one.bound] for one in found]
+    )
+    out.text()
+    if best.active == best.nodes and any(one.bounds.min() < best.bound for one in found if one.inner != "complete"):
+        out.note(
+            f"All {best.nodes} nodes are preferred: their bound is at most {EQUAL} times that of fewer nodes, "
+            "which counts as equal because the bound omits constant factors."
+        )
+    if any(one.inner == "complete" and one.bound < best.bound for one in found):
+        out.note("The complete graph is not chosen, because an all-reduce is cheaper.")
+
+
+def _show_all(found: Sequence[ActiveNodes], command: str, *, is_guess: bool, as_note: bool) -> None:
+    """Print all columns, the conclusion, and the command that creates the best schedule."""
+    from topokit.topologies.active_nodes import EQUAL, conclusion
+
+    columns = ["inner", "best", "bound", "best grows", "bound falls", "search", "best of these"]
+    if out.terminal:
+        columns[3:] = ["best grows with T like", "bound falls like", "search tries", "best of those tried"]
+    rows = [[one.inner, one.active, one.bound, one.growth, one.rate, _searched(one), one.candidate] for one in found]
+    out.table(columns, rows, as_note=as_note)
+    out.note(
+        f"best: the number of active nodes with the lowest bound; all {found[0].nodes} nodes are preferred if their "
+        f"bound is at most {EQUAL} times the lowest"
+    )
+    say = out.note if as_note else out.text
+    say(conclusion(found) + (" (a starting point, for unit constants)" if is_guess else ""))
+    say(f"  {command}" if out.terminal else command)  # a terminal wraps an indented command so that it still runs
+
+
+def _note_limits(found: Sequence[ActiveNodes], missing: Sequence[str]) -> None:
+    """Say which numbers were skipped, and how far the bound can be trusted."""
+    for best in found:
+        if note := dict(best.lines()).get("note"):
+            out.note(f"{best.inner}: {note}")
+    if missing:
+        out.note(f"This starting point minimizes a bound with {listed(missing)} set to 1.")
+    out.note("The bound can favour far fewer active nodes than training does.")

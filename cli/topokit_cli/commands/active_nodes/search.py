@@ -1,0 +1,205 @@
+"""``topokit active-nodes --search``: measure the best number of active nodes by training."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from dataclasses import asdict, dataclass
+from functools import cache
+from itertools import product
+from statistics import fmean, stdev
+from typing import TYPE_CHECKING, Any, cast
+
+import topokit
+from topokit.errors import InputError, count, listed
+from topokit.tables import Mean
+from topokit_cli.commands.train.sweep import methods_of
+from topokit_cli.options.shared import refuse
+from topokit_cli.printing.output import out
+from topokit_trainer.runner.config import TrainConfig, config_from_arguments
+from topokit_trainer.runner.option_values import PARTITIONS
+from topokit_trainer.runner.settings import flag
+
+if TYPE_CHECKING:
+    from topokit_trainer.runner.search import SearchResult
+
+SHOWN = {"validation_loss": "validation loss", "loss": "test loss", "accuracy": "accuracy"}  # metrics and headings
+CLOSE = 2  # a loss within this percentage of the lowest is pointed out, if it needs fewer active nodes
+
+
+@dataclass(frozen=True)
+class Trial:
+    """The searches for one inner topology at one learning rate, by seed. `options` are those of `topokit train`."""
+
+    inner: str
+    options: Mapping[str, Any]
+    results: Mapping[int, SearchResult]
+
+    @property
+    def lr(self) -> float:
+        """The learning rate."""
+        return float(self.options.get("lr", TrainConfig.lr))
+
+    @property
+    def nodes(self) -> int:
+        """The number of all nodes."""
+        return next(iter(self.results.values())).schedule.nodes
+
+    @property
+    def losses(self) -> dict[int, Mean]:
+        """The validation loss of each number of active nodes that diverged with no seed."""
+        return {active: loss for active, loss in self.means("validation_loss").items() if loss is not None}
+
+    @property
+    def best(self) -> int:
+        """The number of active nodes with the lowest mean validation loss."""
+        losses = self.losses
+        return min(losses, key=lambda active: losses[active].value)
+
+    @property
+    def tied(self) -> list[int]:
+        """The other numbers whose mean ± standard deviation overlaps that of the best. Empty for a single seed."""
+        others = self.losses
+        lowest = others.pop(self.best)
+        if not lowest.spread:
+            return []
+        return [k for k, loss in others.items() if loss.value - lowest.value <= loss.spread[0] + lowest.spread[0]]
+
+    def means(self, metric: str) -> dict[int, Mean | None]:
+        """Return a metric's mean over the seeds for each number of active nodes, or None if a seed has no value."""
+        by_number = zip(*(result.candidates for result in self.results.values()), strict=True)
+        return {same[0].active: _mean([getattr(one, metric) for one in same]) for same in by_number}
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the object that --json prints."""
+        candidates: dict[int, dict[str, Any]] = {}
+        for metric in (*SHOWN, "consensus_distance"):
+            for active, mean in self.means(metric).items():
+                candidates.setdefault(active, {"active": active})[metric] = None if mean is None else mean.value
+        return {
+            "inner": self.inner,
+            "nodes": self.nodes,
+            "iterations": self.options["steps"],
+            "active": self.best,
+            "within_spread": self.tied,
+            "basis": "search",
+            "lr": self.lr,
+            "batch_size": self.options.get("batch_size", TrainConfig.batch_size),
+            "candidates": list(candidates.values()),
+            "seeds": {seed: [asdict(one) for one in result.candidates] for seed, result in self.results.items()},
+        }
+
+
+def _mean(values: Sequence[Any]) -> Mean | None:
+    if None in values:
+        return None
+    return Mean(fmean(values), (stdev(values),) if len(values) > 1 else ())
+
+
+def run_trials(nodes: int, inner: Sequence[str], options: Mapping[str, Any], seeds: Sequence[int]) -> list[Trial]:
+    """Search with each inner topology, learning rate and seed. Return the trials, best first."""
+    [method] = methods_of({}, options)
+    for name in method.values:
+        if method.varies(name) and name != "lr":
+            refuse(flag(name), "a search is for one task; only --lr and --seed accept several values")
+    tasks = list(method.combinations())
+    configs = [config_from_arguments(task) for task in tasks]
+    out.status("loading the data")
+    batch = {} if "batch_size" in options else _smaller_batch(nodes, configs[0])
+    tried = [_trial(nodes, name, task | batch, seeds) for name, task in product(inner, tasks)]
+    trials = [trial for trial in tried if trial is not None]
+    if not trials:
+        raise InputError("no number of active nodes ended with a finite loss: a lower --lr or --clip may help")
+    return sorted(trials, key=lambda trial: trial.losses[trial.best].value)
+
+
+def _smaller_batch(nodes: int, config: TrainConfig) -> dict[str, int]:
+    """Return the option that reduces the default batch to a node's samples, if the nodes have fewer."""
+    from topokit_trainer.runner.local.data import load_data, split_validation
+
+    samples = len(cast(Sized, split_validation(load_data(config)).train))
+    share = samples // nodes
+    if not share:
+        raise InputError(f"{config.data} has {samples} training samples, too few for {nodes} nodes; pass other --data")
+    return {"batch_size": share} if config.partition in PARTITIONS and share < config.batch_size else {}
+
+
+def _trial(nodes: int, inner: str, options: Mapping[str, Any], seeds: Sequence[int]) -> Trial | None:
+    """Search with each seed. Return None if every candidate diverges with some seed."""
+    from topokit_trainer.runner.search import DivergenceError
+
+    @cache  # the runs repeat each other's notes
+    def report(line: str) -> None:
+        if line.startswith(("note:", "warning:")):
+            out.note(line)
+
+    try:
+        results = {seed: _search(nodes, inner, {**options, "seed": seed}, report) for seed in seeds}
+    except DivergenceError:
+        results = {}
+    trial = Trial(inner, options, results)
+    if not trial.losses:
+        out.note(f"note: every number of active nodes diverged on {inner} at rate {trial.lr:g}")
+        return None
+    return trial
+
+
+def _search(nodes: int, inner: str, options: Mapping[str, Any], report: Callable[[str], None]) -> SearchResult:
+    from topokit_trainer.runner.ranks.process_group import open_world
+    from topokit_trainer.runner.search import plan_search, search_active
+
+    # Only the averaged models at the end decide, so nothing else is evaluated.
+    config = config_from_arguments({**options, "eval_every": options["steps"], "average_only": True})
+    schedule = topokit.design("teleportation", nodes, active=[1], inner=inner, seed=config.seed)
+    total = len(plan_search(schedule, all_powers=True).runs) * config.steps
+    done = 0
+
+    def on_step(_: int) -> None:
+        nonlocal done
+        done += 1
+        out.status(f"searching on {inner} at rate {config.lr:g}, seed {config.seed}: step {done} of {total}")
+
+    with open_world(config) as world:
+        return search_active(schedule, config, world, report, all_powers=True, on_step=on_step)
+
+
+def _fewest_close(trial: Trial) -> int:
+    lowest = trial.losses[trial.best].value
+    return min(active for active, loss in trial.losses.items() if loss.value - lowest <= abs(lowest) * CLOSE / 100)
+
+
+def _sentence(trial: Trial) -> str:
+    if trial.tied:
+        numbers = listed([str(active) for active in sorted([trial.best, *trial.tied])])
+        return (
+            f"Measured: {numbers} of {trial.nodes} nodes active on {trial.inner} do not differ beyond their spread "
+            f"over {len(trial.results)} seeds; {trial.best} had the lowest mean validation loss."
+        )
+    return f"Measured: {trial.best} of {trial.nodes} nodes active on {trial.inner} gave the lowest validation loss."
+
+
+def _rows(trial: Trial, *, is_best: bool) -> Iterator[list[object]]:
+    marks = {trial.best: "best"} | dict.fromkeys(trial.tied, "tied") if is_best else {}
+    validation, *tests = map(trial.means, SHOWN)
+    for active, loss in validation.items():
+        means = [None if mean is None else mean.value for mean in (test[active] for test in tests)]
+        yield [trial.inner, trial.lr, active, loss, *means, marks.get(active, "")]
+
+
+def show_trials(trials: Sequence[Trial], *, as_note: bool) -> None:
+    """Print the best number of active nodes, and the losses of all candidates."""
+    first = trials[0]
+    config = config_from_arguments(first.options)
+    (out.note if as_note else out.answer)(_sentence(first))
+    rows = [row for trial in trials for row in _rows(trial, is_best=trial is first)]
+    say = out.note if as_note else out.text
+    say("")
+    out.table(["inner", "lr", "active", *SHOWN.values(), ""], rows, as_note=as_note)
+    say("")
+    if not first.tied and (fewest := _fewest_close(first)) < first.best:
+        say(f"With only {count(fewest, 'active node')}, the loss is within {CLOSE} % of the lowest.")
+    steps = count(config.steps, "step")
+    say(f"Task: {config.model} on {config.data} ({config.partition}), {steps}, batch size {config.batch_size}.")
+    if len(first.results) > 1:
+        say(f"The table shows means ± the standard deviation over {len(first.results)} seeds.")
+    else:
+        say("Another seed may favour another number. To see the spread, pass --seed 0,1,2.")

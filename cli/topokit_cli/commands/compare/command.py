@@ -1,0 +1,289 @@
+"""``topokit compare``: schedules side by side."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+import topokit
+from topokit.sizes import SWEEP
+from topokit.tables import distinct, is_terminal
+from topokit_cli.options.network import NetworkOptions
+from topokit_cli.options.shared import (
+    ALL,
+    CSV,
+    FIGURE_WIDTH,
+    GRAPH,
+    JSON,
+    LABELS,
+    LATEX,
+    PLOT,
+    SEED,
+    SEVERAL_WEIGHTS,
+    SOURCES,
+    TIME_LIMIT,
+    WIDTH,
+    LinkOptions,
+    option,
+    parse_sizes,
+    refuse,
+)
+from topokit_cli.options.sources import (
+    check_direction,
+    check_figure,
+    check_labels,
+    name_or_file,
+    read_links,
+    weight_options,
+    weight_rules,
+    weightings,
+    write_figure,
+)
+from topokit_cli.printing.output import Ticker, out
+from topokit_cli.printing.schedules import show_comparison
+
+if TYPE_CHECKING:
+    from topokit.analysis.table import Comparison
+    from topokit.pictures.bands import Band
+
+PAGE = 8  # the most columns of a LaTeX table that fit on a page
+
+
+def compare(
+    names: list[str] = SOURCES,
+    nodes: list[str] = option(
+        [],
+        "--nodes -n",
+        "Number of nodes, a list (8,12,16), or a range: 8:1024 for powers of two, 8:64:8 for steps of 8.",
+        "N",
+    ),
+    graph: str | None = GRAPH,
+    weights: list[str] = SEVERAL_WEIGHTS,
+    links: LinkOptions = ...,  # type: ignore[assignment]
+    width: float | None = WIDTH,
+    time_limit: float | None = TIME_LIMIT,
+    seed: int = SEED,
+    seeds: int = option(1, "--seeds", "Number of seeds per random topology.", "K", min=1),
+    sigma: float | None = option(
+        None, "--sigma", "Standard deviation of the gradient noise on a node; default: 1.", "X"
+    ),
+    zeta: float | None = option(None, "--zeta", "Standard deviation of the gradients across nodes; default: 1.", "X"),
+    run: Path | None = option(
+        None, "--from-run", "Folder of a training run; --sigma and --zeta are measured on its final model.", "FOLDER"
+    ),
+    network: NetworkOptions = ...,  # type: ignore[assignment]
+    columns: str | None = option(
+        None, "--columns", "Show only these columns, by name or prefix, such as 'gap,worst'.", "KEY,...", "Output"
+    ),
+    labels: list[str] = LABELS,
+    everything: bool = ALL,
+    json: bool = JSON,
+    csv: bool = CSV,
+    eigenvalues: bool = option(
+        False, "--eigenvalues", "Add all eigenvalues to the output of --csv, separated by spaces."
+    ),
+    latex: bool = LATEX,
+    plot: str | None = PLOT,
+    figure_width: float | None = FIGURE_WIDTH,
+    band: Literal["range", "std", "ci95"] = option("range", "--band", "How the plot shows the spread over seeds."),
+) -> None:
+    """Compare topologies and schedule files in one table.
+
+    \b
+    Examples:
+      topokit compare ring torus exponential one-peer-exponential --nodes 64
+      topokit compare ring random-regular:degree=4 -n 8:64 --seeds 10 --plot a.pdf
+      topokit compare ring euclid base-2 -n 25 --link-failures 0,0.1,0.3
+
+    With a network (--bandwidth or --links), the table shows predicted seconds, and adds all-reduce algorithms as
+    baselines. --plot draws the consensus error and the spectra.
+
+    With several node counts (--nodes 8:1024) or seeds, only the gap is computed, unless you pass --columns. The table,
+    --latex and the plot show the mean, minimum and maximum over the seeds. --csv and --json have one row per seed.
+
+    With --link-failures or --node-failures, the table and the plot show the rounds that reduce the expected error
+    1000-fold at each probability, and how far the mean drifts.
+
+    \b
+    Columns (empty ones are hidden):
+      degree           maximum out-degree in a round
+      period           rounds per period; empty for random schedules
+      gap/round        spectral gap: the fraction of the consensus error that a
+                       round removes in the worst case
+      contraction      worst-case factor on the consensus error per period; for
+                       random schedules, the root-mean-square factor per round
+      exact            whether a period averages exactly, and if that is proved
+      eff. neighbours  number of nodes whose gradient noise a node effectively
+                       averages, if the noise persists for 100 rounds
+      1000x            rounds to reduce the consensus error 1000-fold, in the
+                       worst case and in a simulation
+      messages, bytes  mean per node and round; with 1000x, the total that the
+                       busiest node sends to reach that reduction
+      s/round          predicted seconds per round
+      1000x in s       predicted seconds to reduce the consensus error 1000-fold
+      transient        iterations until D-SGD reaches its linear speed-up, with
+                       i.i.d. and non-i.i.d. data; values of single rounds are
+                       not comparable with those of periods
+
+    \b
+    More examples:
+      topokit compare cluster.csv --weights metropolis,laplacian,fdla
+      topokit compare ring base-2 -n 24 --model-size 100MB --bandwidth 1Gbit/s
+    """
+    _check_formats(json, csv, latex, eigenvalues)
+    check_figure(plot)
+    sizes = parse_sizes(nodes)
+    SWEEP.check(max(len(sizes), 1) * seeds)
+    items = _items(names, graph, sizes, links)
+    names = names if graph is None else [*names, graph]
+    check_direction(names, links.directed)
+    check_labels(labels, len(items))
+    rules = weight_rules(weights) or None
+    size = _network_size(items, sizes, network, rules, links)
+    sigma, zeta = _gradient_spread(sigma, zeta, run)
+    swept = len(sizes) > 1 or seeds > 1
+    table = topokit.compare(
+        dict(zip(distinct(labels, names), items, strict=True)) if labels else items,
+        sizes,
+        weights=rules,
+        weight_options=weight_options(_optimal(rules), time_limit=time_limit, width=width),
+        **links.reading,
+        link_failures=links.failures.get("link_failures"),
+        node_failures=links.failures.get("node_failures"),
+        seeds=seeds,
+        seed=seed,
+        columns=None if columns is None else columns.split(","),
+        network=network.read(size),
+        message_bytes=network.model_size,
+        sigma=sigma,
+        zeta=zeta,
+        progress=Ticker() if swept or is_terminal(sys.stderr) else None,
+    )
+    if json:
+        _print_json(table)
+    elif csv:
+        _print_csv(table, eigenvalues)
+    elif latex:
+        _print_latex(table)
+    elif links.failures:
+        _print_failures(table, everything or bool(columns))
+    else:
+        _print_text(table, swept, everything)
+    brief = out.terminal and not any((json, csv, latex, everything, table.selected))
+    _print_left_out(table, brief)
+    if brief and plot is None and "-" not in names:
+        out.advise("Plot it", f"{out.command} --plot comparison.png")
+    if plot is not None:
+        write_figure(_figure(table, swept or bool(links.failures), figure_width, seed, band, shorten=not labels), plot)
+
+
+def _check_formats(json: bool, csv: bool, latex: bool, eigenvalues: bool) -> None:
+    if json + csv + latex > 1:
+        refuse("--csv", "pass only one of --json, --csv and --latex")
+    if eigenvalues and not csv:
+        refuse("--eigenvalues", "it only applies with --csv; --json always includes the eigenvalues")
+
+
+def _items(names: list[str], graph: str | None, sizes: list[int], links: LinkOptions) -> list[Any]:
+    """Return the items to compare."""
+    items: list[Any] = list(map(name_or_file, names))
+    if graph is not None:
+        items.append(read_links(graph, links))
+    if not items:
+        refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
+    if not sizes and all(isinstance(item, str) for item in items):
+        refuse("--nodes' / '-n", f"pass the number of nodes for {items[0]}")
+    return items
+
+
+def _optimal(rules: list[str] | None) -> str | None:
+    """Return the name of the first weighting that runs a solver, or None."""
+    return next((rule for rule in rules or () if weightings()[rule].optimise is not None), None)
+
+
+def _network_size(
+    items: list[Any], sizes: list[int], network: NetworkOptions, rules: list[str] | None, links: LinkOptions
+) -> int | None:
+    """Return the network's number of nodes: the first value of --nodes, or else the size of the first schedule."""
+    from topokit.schedule.given import read_input
+
+    if sizes:
+        return sizes[0]
+    if not network.given:
+        return None
+    first = next(item for item in items if not isinstance(item, str))
+    return read_input(first, weights=rules[0] if rules else None, **links.reading).nodes
+
+
+def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) -> tuple[float, float]:
+    """Return sigma and zeta. Each defaults to the value measured on the run's last model, or to 1 without a run."""
+    defaults = {"sigma": 1.0, "zeta": 1.0}
+    if run is not None:
+        from topokit_trainer.runner.launch.gradient_spread import gradient_spread
+
+        defaults = gradient_spread(run)
+        out.note("measured at the last model of {}: --sigma {sigma:.4g} --zeta {zeta:.4g}".format(run, **defaults))
+    return defaults["sigma"] if sigma is None else sigma, defaults["zeta"] if zeta is None else zeta
+
+
+def _print_json(table: Comparison) -> None:
+    out.json(table.rows if table.selected else [row.to_dict() for row in table.compared], indent=2)
+
+
+def _print_csv(table: Comparison, eigenvalues: bool) -> None:
+    from topokit.analysis.table import EIGENVALUES
+
+    if eigenvalues:
+        table = replace(table, columns=(*table.columns, EIGENVALUES))
+    out.data(table.to_csv())
+
+
+def _print_latex(table: Comparison) -> None:
+    out.data(table.to_latex())
+    if not table.selected:
+        out.note("only the main columns are shown, so that the table fits a page; select others with --columns")
+    elif len(table.columns) > PAGE:
+        out.note(f"{len(table.columns)} columns do not fit on a page: select fewer, such as --columns gap,exact")
+
+
+def _print_failures(table: Comparison, everything: bool) -> None:
+    from topokit_cli.commands.compare.failure_tables import show_failures
+
+    if out.terminal and not everything:
+        show_failures(table)
+    else:
+        out.table(*table.table())
+
+
+def _print_text(table: Comparison, swept: bool, everything: bool) -> None:
+    if out.terminal:
+        show_comparison(table, everything, swept)
+    else:
+        out.text(str(table))
+    if swept:
+        return
+    for row in table.compared:
+        for note in () if row.report is None else row.report.notes:
+            if f"{row.name}: {note}" not in table.left_out:
+                out.note(f"{row.name}: {note}")
+
+
+def _print_left_out(table: Comparison, brief: bool) -> None:
+    for note in table.left_out:
+        if not (brief and note.startswith("the transient iterations")):  # the short table has no such column
+            out.note(note)
+
+
+def _figure(table: Comparison, swept: bool, width: float | None, seed: int, band: Band, *, shorten: bool) -> Any:
+    from topokit.pictures.comparison import plot_comparison, plot_sweep, short_labels
+
+    width = width or 7.2
+    if swept:
+        return plot_sweep(table, width=width, band=band)
+    schedules = {row.name: row.schedule for row in table.compared if row.schedule is not None}
+    title = ""
+    if shorten:
+        title, schedules = short_labels(schedules)
+    return plot_comparison(schedules, seed=seed, width=width, title=title)

@@ -1,0 +1,105 @@
+"""A comparison with failures on a terminal: one row per schedule, and one column per probability."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from statistics import fmean
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from topokit.errors import listed
+from topokit.kinds.failing import failure_words
+from topokit.tables import is_number, show
+from topokit_cli.printing.output import out
+
+if TYPE_CHECKING:
+    from topokit import Comparison, Report
+
+Probabilities: TypeAlias = tuple[float, float]  # of links and of nodes
+Grid: TypeAlias = dict[str, dict[Probabilities, list["Report"]]]  # each cell has one report per seed
+Read: TypeAlias = Callable[[Any], Any]  # returns a metric of a report
+
+
+def show_failures(table: Comparison) -> None:
+    """Print which schedule is fastest with the most failures, and then the rounds, the seconds and the drift."""
+    grid = _grid(table)
+    reports = [row.report for row in table.compared if row.report is not None]
+    on_network = reports[0].prediction is not None
+    out.answer(_answer(grid, _seconds, "seconds") if on_network else _answer(grid, _rounds, "rounds"))
+    _show(
+        "Rounds to reduce the expected consensus error 1000-fold, from random values:", grid, _rounds_shown, peers=True
+    )
+    if any(report.failures and report.failures.margin for report in reports):
+        out.text("Values with ± are extrapolated, or simulated with about 95% confidence.")
+    if on_network:
+        _show("Seconds of these rounds:", grid, _seconds)
+    drifting = {name: row for name, row in grid.items() if any(_drift(cell[0]) for cell in row.values())}
+    if drifting:
+        _show("Directed rounds also move the mean, by this fraction of the initial error:", drifting, _drift)
+    out.text("\nSee the messages with --all.")
+
+
+def _grid(table: Comparison) -> Grid:
+    variants = {(row.name, row.cells["weights"]) for row in table.compared}
+    several_sizes = len({row.get("nodes") for row in table.rows}) > 1
+    grid: Grid = {}
+    for row in table.compared:
+        if row.report is None or (failures := row.report.failures) is None:
+            continue
+        name = f"{row.name}-{row.report.nodes}" if several_sizes else row.name
+        if sum(other == row.name for other, _ in variants) > 1:
+            name += f" ({row.cells['weights']})"
+        grid.setdefault(name, {}).setdefault((failures.link_failures, failures.node_failures), []).append(row.report)
+    return grid
+
+
+def _answer(grid: Grid, read: Read, unit: str) -> str:
+    """Name the fastest schedule at the highest probabilities and the largest size."""
+    worst = max(next(iter(grid.values())))
+    nodes = max(row[worst][0].nodes for row in grid.values())
+    costs = {name: _cell(row[worst], read) for name, row in grid.items() if row[worst][0].nodes == nodes}
+    when = f"If {failure_words(*worst)} fail"
+    if len(costs) < len(grid):
+        when = f"With {nodes} nodes, if {failure_words(*worst)} fail"
+    least = min(filter(is_number, costs.values()), default=None)
+    if least is None:
+        return f"{when}, no schedule agrees within the rounds that were followed."
+    names = [name for name, cost in costs.items() if cost == least]
+    if len(costs) == 1:
+        return f"{when}, {names[0]} needs {show(least)} {unit}."
+    return f"{when}, {listed(names, most=3)} {'need' if names[1:] else 'needs'} the fewest {unit}: {show(least)}."
+
+
+def _show(title: str, grid: Grid, read: Read, *, peers: bool = False) -> None:
+    columns = list(next(iter(grid.values())))
+    headings = [failure_words(*each).replace(" of the", "") if any(each) else "no failures" for each in columns]
+    rows = []
+    for name, row in grid.items():
+        degree = [max(report.out_degree.max for report in row[columns[0]])] if peers else []
+        rows.append([name, *degree, *(_cell(row[each], read) for each in columns)])
+    out.text(f"\n{title}")
+    out.table(["schedule", *(["peers"] if peers else []), *headings], rows)
+
+
+def _cell(reports: list[Report], read: Read) -> Any:
+    """Return the mean over the seeds, or their different values if some are not numbers."""
+    values = list(map(read, reports))
+    if len(set(values)) == 1:
+        return values[0]
+    return fmean(values) if all(map(is_number, values)) else ", ".join(dict.fromkeys(map(show, values)))
+
+
+def _rounds(report: Any) -> Any:
+    return report.failures.rounds
+
+
+def _rounds_shown(report: Any) -> Any:
+    failures = report.failures
+    return failures.rounds_text if failures.margin or failures.rounds is None else failures.rounds
+
+
+def _seconds(report: Any) -> Any:
+    return report.prediction.consensus.seconds
+
+
+def _drift(report: Any) -> Any:
+    return report.failures.drift and float(f"{report.failures.drift:.2g}")

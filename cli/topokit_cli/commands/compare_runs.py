@@ -1,0 +1,157 @@
+"""``topokit compare-runs``: compare training runs in a table and a plot."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from math import isfinite
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+from topokit_cli.options.network import NetworkOptions
+from topokit_cli.options.shared import ALL, CSV, FIGURE_WIDTH, JSON, LATEX, PLOT, argument, option, refuse
+from topokit_cli.options.sources import check_figure, write_figure
+from topokit_cli.printing.output import out
+from topokit_cli.printing.schedules import show_runs
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+    from topokit.network import Network
+    from topokit_trainer.runner.record.runs import Runs
+
+AxisLimits = tuple[float | None, float | None]
+
+
+def compare_runs(
+    runs: list[Path] = argument("Run folders, as written by `topokit train --out`.", "RUN..."),
+    columns: str | None = option(
+        None,
+        "--columns",
+        "Show only these columns, such as 'accuracy,worst,MB': headings, their prefixes, or columns of metrics.csv.",
+        "KEY,...",
+    ),
+    everything: bool = ALL,
+    json: bool = JSON,
+    csv: bool = CSV,
+    latex: bool = LATEX,
+    labels: list[str] = option(
+        [], "--label", "Rename a row with NAME=LABEL, or pass one label per row, in the order of the table.", "TEXT"
+    ),
+    plot: str | None = PLOT,
+    figure_width: float | None = FIGURE_WIDTH,
+    metrics: list[str] = option([], "--metric", "Column of metrics.csv to plot; may be repeated.", "KEY"),
+    band: Literal["std", "ci95", "range"] = option("std", "--band", "How the plot shows the spread over seeds."),
+    against: Literal["step", "rounds", "bytes", "seconds", "predicted"] = option(
+        "step",
+        "--against",
+        "The x-axis: steps, rounds, megabytes sent per node, measured seconds or predicted seconds.",
+    ),
+    xlim: str | None = option(None, "--xlim", "Limits of the x-axis, such as 0:500.", "A:B"),
+    ylim: list[str] = option([], "--ylim", "Limits of the y-axis, such as 0.8:1; pass it once per panel.", "A:B"),
+    step_time: str | None = option(
+        None, "--step-time", "Compute time per step, such as 10ms.", "TIME", "Predicted seconds"
+    ),
+    bandwidth: str | None = NetworkOptions.bandwidth,
+    latency: str | None = NetworkOptions.latency,
+    links: str | None = NetworkOptions.links,
+) -> None:
+    """Compare training runs by their latest metrics and learning curves.
+
+    \b
+    Examples:
+      topokit compare-runs ring/ one-peer/ allreduce/
+      topokit compare-runs runs --plot runs.pdf --figure-width 3.3
+      topokit compare-runs dsgd/ squarm/ --plot bytes.png --against bytes
+
+    Runs that differ only in their seed share one row and one curve. If runs with --validate differ in their learning
+    rate, the one with the lowest validation loss is shown. For an unfinished run, the table shows how many steps are
+    done.
+
+    To plot against the time that a network would need, pass --against predicted, --step-time, and --bandwidth or
+    --links.
+    """
+    from topokit_trainer.runner.record.runs import compare_runs as read
+
+    if not plot:
+        _refuse_without_plot({"--metric": metrics, "--against": against != "step", "--xlim": xlim, "--ylim": ylim})
+    across = _limits("--xlim", xlim or ":")
+    upward = [_limits("--ylim", text) for text in ylim]
+    _check_format(columns, json=json, csv=csv, latex=latex)
+    _check_prediction(against, step_time, bandwidth or links, latency)
+    check_figure(plot)
+    found = read(runs, labels)
+    _print_table(found, columns, everything, json=json, csv=csv, latex=latex)
+    if not plot:
+        if out.terminal and not (json or csv or latex):
+            out.advise("Plot the curves", f"{out.command} --plot curves.png")
+        return
+    from topokit_trainer.runner.record.plots import plot_details, plot_runs
+
+    if len(found.records) == 1 and against == "step" and not (metrics or figure_width):
+        figure = plot_details(next(iter(found.methods)), found.records[0].rows)
+    else:
+        network = _network(found, bandwidth, latency, links)
+        width = figure_width or 7.2
+        figure = plot_runs(found, metrics, against, band=band, network=network, step_time=step_time or 0, width=width)
+    _set_limits(figure, across, upward)
+    write_figure(figure, plot)
+
+
+def _refuse_without_plot(options: dict[str, object]) -> None:
+    for name, passed in options.items():
+        if passed:
+            refuse(name, "it only applies with --plot")
+
+
+def _check_format(columns: str | None, *, json: bool, csv: bool, latex: bool) -> None:
+    if json + csv + latex > 1:
+        refuse("--latex" if latex else "--csv", "pass only one of --json, --csv and --latex")
+    if json and columns:
+        refuse("--columns", "it does not apply to --json, which prints all metrics of every run")
+
+
+def _print_table(runs: Runs, columns: str | None, everything: bool, *, json: bool, csv: bool, latex: bool) -> None:
+    keys = [key.strip() for key in columns.split(",")] if columns else None
+    if json:
+        out.json([{"run": run.name, "finished": run.finished, **run.last()} for run in runs.records], indent=2)
+    elif csv or latex:
+        out.data(runs.to_csv(keys) if csv else runs.to_latex(keys))
+    else:
+        show_runs(runs, everything, keys)
+    out.notes("note", runs.notes)
+
+
+def _set_limits(figure: Figure, across: AxisLimits, upward: list[AxisLimits]) -> None:
+    """Set the limits of the x-axis in all panels, and those of the y-axis in the first panels."""
+    if len(upward) > len(figure.axes):
+        refuse("--ylim", f"pass it at most once per panel; the plot has {len(figure.axes)}")
+    for k, axes in enumerate(figure.axes):
+        axes.set(xlim=across, ylim=upward[k] if k < len(upward) else (None, None))
+
+
+def _limits(name: str, text: str) -> AxisLimits:
+    """Parse the limits ``A:B`` of an axis. An empty side stays automatic."""
+    with suppress(ValueError):
+        low, high = (float(side) if side else None for side in text.split(":"))
+        given = [side for side in (low, high) if side is not None]
+        if all(map(isfinite, given)) and given == sorted(set(given)):
+            return low, high
+    refuse(name, f"expected A:B with A below B, such as 0.8:1, or 0.8: for one limit; got {text!r}")
+
+
+def _check_prediction(against: str, step_time: str | None, network: str | None, latency: str | None) -> None:
+    """Reject an incomplete set of options for predicted seconds."""
+    needed = against == "predicted", step_time, network
+    if (any(needed) or latency) and not all(needed):
+        refuse("--against", "pass --against predicted, --step-time, and --bandwidth or --links together")
+
+
+def _network(runs: Runs, bandwidth: str | None, latency: str | None, links: str | None) -> Network | None:
+    from topokit.network import Network
+
+    nodes = next((run.schedule.nodes for run in runs.records if run.schedule), 2)
+    if links:
+        network = Network.load(links, nodes=nodes, bandwidth=bandwidth, latency=latency)
+        out.notes(links, network.notes)
+        return network
+    return Network.uniform(nodes, bandwidth, latency or 0.0) if bandwidth else None

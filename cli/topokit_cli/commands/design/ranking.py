@@ -1,0 +1,114 @@
+"""The ranking of topologies that ``topokit design`` computes and prints."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from topokit.answers import pace
+from topokit.errors import InputError
+from topokit.tables import is_terminal
+from topokit_cli.commands.design.placement import placed_seconds
+from topokit_cli.printing.output import Ticker, out
+from topokit_cli.printing.schedules import COSTS, gap_of
+
+if TYPE_CHECKING:
+    from topokit.network import Network
+    from topokit.ranking import Candidate, Recommendation
+    from topokit_cli.commands.design.options import DesignOptions
+
+LEADERS = 4  # rows of a ranking, not counting the baselines
+BASELINES = ("one-peer-exponential", "ring")
+NOT_THE_LOSS = "The fastest agreement need not give the lowest training loss."
+DRIFT = "Drift: how far lost messages move the mean, relative to the initial error."
+
+
+def ranked(nodes: int, options: DesignOptions, network: Network | None, pinned: Sequence[int]) -> Recommendation:
+    """Rank the topologies. If none fits, print why, and raise `InputError`."""
+    from topokit.recommender import recommend
+
+    found = recommend(
+        nodes,
+        max_degree=options.max_degree,
+        undirected=options.undirected,
+        network=network,
+        message_bytes=None if network is None else options.network.model_size,
+        seed=options.seed,
+        fewest=options.fewest,
+        # These options renumber the nodes, but trees are already designed for specific hosts.
+        trees=not (options.place or options.keep),
+        progress=Ticker() if is_terminal(sys.stderr) else None,
+        round_time=placed_seconds(network, options, pinned) if options.place and network is not None else None,
+        **options.failures,
+    )
+    if found.best is None:
+        if not options.json:
+            out.table(*found.table(), as_note=True, keys=2)
+        raise InputError(found.sentence())
+    return found
+
+
+def print_ranking(ranking: Recommendation, options: DesignOptions) -> None:
+    """Print the whole ranking, for a pipe or a file."""
+    if options.out is None and options.network.given is None:
+        out.note(
+            "this ranking assumes that all links are equally fast; to plan training on your network, run `topokit plan`"
+        )
+    elif options.out is None:
+        out.note("this ranking covers averaging only; to rank complete training plans by time, run `topokit plan`")
+    if not options.json:
+        out.table(*ranking.table(), as_note=options.out == "-", keys=2)
+        (out.note if options.out == "-" else out.text)(ranking.sentence())
+
+
+def show_ranking(ranking: Recommendation, everything: bool) -> None:
+    """Print the best topology, its closest rivals and the usual baselines, for a terminal."""
+    fitting = [candidate for candidate in ranking.candidates if candidate.ranked]
+    best = fitting[0]
+    out.answer(f"Best for {ranking.nodes} nodes{ranking.condition}: {best.label}. It {_pace(best)}.\n")
+    shown = [each for place, each in enumerate(fitting) if place < LEADERS or each.name in BASELINES]
+    if everything:
+        headings, cells = ranking.table()
+        if best.failures is None:
+            gaps: list[Any] = ["spectral gap", *map(_gap, ranking.candidates)]
+            for line, gap in zip([headings, *cells], gaps, strict=True):
+                line.insert(2, gap)
+        out.table(headings, cells, keys=2)
+    else:
+        rows = [_row(candidate) for candidate in shown]
+        out.table(list(rows[0]), [list(row.values()) for row in rows])
+    out.text(f"\n{COSTS}")
+    if best.failures is not None:
+        out.text(DRIFT)
+    links = ", for equally fast links" if best.seconds is None else ""
+    more = "" if everything else f" See {len(ranking.candidates) - len(shown)} more with --all."
+    out.text(f"Ranked by {ranking.fewest} to agree{links}.{more}\n{NOT_THE_LOSS}")
+    if any(candidate.name == "complete" for candidate in (fitting if everything else shown)) and ranking.nodes > 3:
+        out.text("The complete graph comes last, because an all-reduce is cheaper.")
+    if ranking.all_reduce is not None:
+        out.text(f"A ring all-reduce takes {ranking.all_reduce:.4g} s. To rank training plans, run `topokit plan`.")
+
+
+def _pace(best: Candidate) -> str:
+    time = "" if best.seconds is None else f" ({best.seconds:.4g} s)"
+    if best.failures is not None:
+        return f"{best.failures.pace()}{time}"
+    return pace(best.rounds or 0, exact=bool(best.exact), random=best.period is None) + time
+
+
+def _row(candidate: Candidate) -> dict[str, object]:
+    costs = {"peers": candidate.max_degree, "rounds": candidate.rounds, "messages": candidate.score}
+    if candidate.seconds is not None:
+        costs["seconds"] = candidate.seconds
+    if (failures := candidate.failures) is not None:
+        rounds = failures.rounds_text if failures.margin else failures.rounds
+        return {"topology": candidate.label, **costs, "rounds": rounds, "drift": failures.drift}
+    return {"topology": candidate.label, "spectral gap": _gap(candidate), **costs, "exact": bool(candidate.exact)}
+
+
+def _gap(candidate: Candidate) -> float | None:
+    if not candidate.ranked:
+        return None
+    out.status(f"computing the spectral gap of {candidate.label}")
+    return 1.0 if candidate.exact else gap_of(candidate.schedule)

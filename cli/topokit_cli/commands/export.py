@@ -1,0 +1,97 @@
+"""``topokit export``: convert schedules for other programs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Literal
+
+from topokit.errors import InputError, listed
+from topokit_cli.options.shared import NODES, SEED, WEIGHTS, TableOptions, argument, option, parse_rounds, refuse
+from topokit_cli.options.sources import Source, check_reading, noted
+from topokit_cli.options.without import WITHOUT, removing
+from topokit_cli.printing.output import out
+
+MAX_ROUNDS = 100_000
+ARRAYS = ("npy", "npz")
+
+
+def export(
+    source: str = argument("Topology name or schedule file; '-' reads standard input.", "NAME|FILE"),
+    nodes: int | None = NODES,
+    weights: str | None = WEIGHTS,
+    table: TableOptions = ...,  # type: ignore[assignment]
+    without: str | None = WITHOUT,
+    to: Literal["csv", "graphml", "node-link", "npy", "npz", "sendrecv", "schedule"] | None = option(
+        None, "--to", "Format to write; default: by the suffix .csv, .graphml, .npy or .npz."
+    ),
+    output: str = option("-", "--out -o", "File to write; '-' for stdout.", "FILE"),
+    rounds: str | None = option(
+        None,
+        "--rounds",
+        "Export rounds A to B-1, counted from 0; default: one period. Required for random schedules.",
+        "A:B",
+    ),
+    seed: int = SEED,
+) -> None:
+    """Save the weights as CSV, or in other formats.
+
+    \b
+    Examples:
+      topokit export grid -n 12 --weights fdla --to csv -o weights.csv
+      topokit export schedule.json --to sendrecv -o lists.json
+      topokit export schedule.json --to graphml -o round.graphml --rounds 2:3
+
+    \b
+    Formats:
+      csv                 the mixing matrices, one below the other, under a row
+                          of node names if there are any; topokit reads it back
+      graphml, node-link  the weighted graph of a round, with node names. Edges
+                          point from sender to receiver, or are undirected if the
+                          matrix is symmetric. node-link is networkx's JSON.
+      npy                 a NumPy array of shape (n, n), or (rounds, n, n)
+      npz                 the mixing matrix of a round, for SciPy
+      sendrecv            what each node keeps, receives and sends in each round,
+                          with node names under "labels"
+      schedule            a schedule file that repeats the selected rounds; this
+                          also freezes random rounds
+
+    graphml, node-link and npz write one file per round: out.0.graphml, out.1.graphml, and so on.
+
+    \b
+    More examples:
+      topokit export random.json --to schedule --rounds 0:200 -o fixed.json
+      topokit export schedule.json --to sendrecv -o - | jq '.rounds[0].nodes[0]'
+    """
+    from topokit.schedule.export import FORMATS, render
+    from topokit.schedule.export import export as export_schedule
+
+    form = to or Path(output).suffix.lower().removeprefix(".")
+    if to is None and form not in ("csv", "graphml", *ARRAYS):
+        refuse("--to", f"pass one of {', '.join(FORMATS)}")
+    if form in ARRAYS and output == "-" and out.terminal:
+        refuse("--out", f"{form} is a binary format: pass a file")
+    chosen = parse_rounds(rounds)
+    if chosen is not None and len(chosen) > MAX_ROUNDS:
+        raise InputError(f"--rounds {rounds} selects {len(chosen)} rounds; at most {MAX_ROUNDS} can be written at once")
+    read = Source.read(source, table, weights)
+    check_reading([read], table)
+    schedule = noted(removing(without, read).schedule(nodes, weights, seed), source)
+    if schedule.trees is not None:
+        out.note(
+            f"note: this exports the mixing matrix of {source}, in which all pairs of nodes exchange whole vectors, "
+            "not its trees; for gossip on your links, run `topokit design` with --topology or --learn"
+        )
+    if form in ARRAYS and schedule.labels is not None:
+        names = listed(list(map(str, schedule.labels)), most=8)
+        out.note(f"note: {form} holds no node names, unlike csv; its rows are {names}")
+    if output != "-":
+        for path in export_schedule(schedule, form, output, chosen):
+            out.note(f"wrote {path}")
+        return
+    files = render(schedule, form, chosen)
+    if len(files) > 1:
+        raise InputError(
+            f"{len(files)} rounds need {len(files)} {form} files, but standard output holds only one: select one "
+            "round, such as --rounds 0:1"
+        )
+    out.binary(next(iter(files.values())))

@@ -1,0 +1,160 @@
+"""``topokit list``: show the names that other commands accept."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import shutil
+import textwrap
+from collections.abc import Callable, Mapping
+from dataclasses import asdict
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal
+
+from topokit.tables import show
+from topokit_cli.options.shared import ALL, JSON, argument, refuse
+from topokit_cli.options.sources import topologies, weightings
+from topokit_cli.printing.output import out
+
+if TYPE_CHECKING:
+    from topokit.registry import Topology
+
+OTHER_OBJECTIVES = {
+    "fmmc": "the smallest SLEM of nonnegative symmetric weights on the graph",
+    "fdla": "the smallest SLEM of all symmetric weights on the graph; weights may be negative",
+    "seconds": "the predicted seconds to reduce the consensus error 1000-fold on a network; rounds may differ",
+    "disagreement": "the predicted disagreement of the nodes' models in training, given --label-counts",
+}
+What = Literal["topologies", "weights", "objectives", "algorithms", "compressors", "datasets", "models"]
+ATTRIBUTES = ("name", "summary", "kind", "sizes", "degree", "period", "exact", "directed", "source")
+COLUMNS = {"sizes": "exists for", "degree": "degree", "period": "period", "exact": "exact", "directed": "directed"}
+# For the lists that print one paragraph per entry: the keys to show, and their labels.
+LABELS = {
+    "topologies": COLUMNS | {"weights": "weights", "source": "source", "also": "also named"},
+    "algorithms": {"needs": "needs", "memory": "memory", "traffic": "bytes", "options": "options", "source": "source"},
+    "compressors": {"written": "written", "contraction": "omega", "bits": "bits", "source": "source"},
+}
+DESCRIBE = ("Describe one, with its parameters", "topokit list topologies random-regular")
+
+
+def list_names(
+    what: What = argument(
+        "'topologies' (the default), 'weights', 'objectives', 'algorithms', 'compressors', 'datasets' or 'models'.",
+        "WHAT",
+        "topologies",
+    ),
+    name: str | None = argument("Name of a topology to describe.", "[NAME]", None),
+    everything: bool = ALL,
+    json: bool = JSON,
+) -> None:
+    """List the available topologies, algorithms and other names.
+
+    \b
+    Examples:
+      topokit list topologies
+      topokit list topologies base
+      topokit list algorithms --json
+
+    For topologies, "exact" says when one period averages exactly, and "degree" is the maximum degree in a round.
+
+    For algorithms, "bytes" is the size of one message; `topokit analyze` counts the messages of a schedule.
+
+    For compressors, "omega" is the constant in E |x - C(x)|^2 <= (1 - omega) |x|^2, for a vector x of d numbers.
+    """
+    if name is not None and what != "topologies":
+        refuse("NAME", "only topologies can be described individually")
+    entries = [_topology(topologies().resolve(name)[0])] if name is not None else _entries(what)
+    if json:
+        out.json(entries, indent=2)
+    elif out.terminal and name is None and not (everything and what in LABELS):
+        _show_overview(what, entries)
+    elif what == "topologies" and name is None:
+        columns = {"name": "name", **COLUMNS, "source": "source"}
+        out.table(list(columns.values()), [[entry[key] for key in columns] for entry in entries])
+        out.advise(*DESCRIBE)
+    elif what in LABELS:
+        out.text("\n\n".join(_description(entry, LABELS[what]) for entry in entries))
+        if what == "algorithms":
+            out.note("memory is what each node stores in addition to its parameters, gradient and optimizer state")
+    else:
+        width = max(len(entry["name"]) for entry in entries)
+        for entry in entries:
+            out.text(f"{entry['name']:<{width}}  {entry['summary']}")
+
+
+def _show_overview(what: What, entries: list[dict[str, Any]]) -> None:
+    """Print one row per entry, for a terminal."""
+    if what == "topologies":
+        out.table(("name", "degree", "exact"), [[entry["name"], entry["degree"], entry["exact"]] for entry in entries])
+    else:
+        out.facts((entry["name"], entry["summary"]) for entry in entries)
+    if what in LABELS:
+        out.text("\nSee the details and sources with --all.")
+    if what == "topologies":
+        out.advise(*DESCRIBE)
+
+
+def _description(entry: dict[str, Any], labels: dict[str, str]) -> str:
+    """Format one entry of a list, wrapped to the width of the terminal."""
+    width, column = min(max(shutil.get_terminal_size().columns, 60), 120), max(map(len, labels.values())) + 2
+    paragraphs = {"  ": entry["summary"]}
+    for key, label in labels.items():
+        if entry[key] not in (None, "", []):
+            paragraphs[f"  {label:<{column}}"] = ", ".join(entry[key]) if key == "options" else show(entry[key])
+    for name, text in entry.get("described", {}).items():
+        value = "REQUIRED" if name in entry["required"] else entry["parameters"][name]
+        paragraphs[f"  -p {name}={'...' if value is None else value}  "] = text
+    fill = partial(textwrap.fill, width=width, break_on_hyphens=False, break_long_words=False)
+    lines = [fill(text, initial_indent=head, subsequent_indent=" " * len(head)) for head, text in paragraphs.items()]
+    return "\n".join([entry["name"], *lines])
+
+
+def _entries(what: What) -> list[dict[str, Any]]:
+    if what == "topologies":
+        kinds = ("static", "sequence", "random")
+        return [_topology(entry) for entry in sorted(topologies().values(), key=lambda entry: kinds.index(entry.kind))]
+    if what == "weights":
+        keys = ("name", "summary", "exact", "source")
+        return [{key: getattr(entry, key) for key in keys} for entry in weightings().values()]
+    if what == "objectives":
+        from topokit.learned.objectives import SPECTRAL
+
+        return _summaries({name: objective.summary for name, objective in SPECTRAL.items()} | OTHER_OBJECTIVES)
+    from topokit_trainer.common import specs
+    from topokit_trainer.runner import catalog
+    from topokit_trainer.runner.settings import flag
+
+    if what == "algorithms":
+        return [
+            {"name": name, **asdict(facts), "options": list(map(flag, facts.options))}
+            for name, facts in catalog.ALGORITHMS.items()
+        ]
+    if what == "compressors":
+        return [{"name": name, **asdict(facts)} for name, facts in specs.COMPRESSORS.items()]
+    return _summaries(catalog.DATASETS if what == "datasets" else catalog.MODELS)
+
+
+def _summaries(names: Mapping[str, str]) -> list[dict[str, Any]]:
+    return [{"name": name, "summary": summary} for name, summary in names.items()]
+
+
+def _topology(entry: Topology) -> dict[str, Any]:
+    parameters = {name: value for name, value in entry.parameters.items() if name != "seed"}
+    required = [name for name, value in parameters.items() if value is inspect.Parameter.empty]
+    numbered = entry.numbered
+    return {
+        **{key: getattr(entry, key) for key in ATTRIBUTES},
+        "parameters": {name: None if name in required else value for name, value in parameters.items()},
+        "required": required,
+        "described": {name: text for name, text in _explained(entry.build).items() if name in parameters},
+        "also": None if numbered is None else f"{entry.name}-<{numbered.parameter} + {numbered.offset}>",
+        "random": "seed" in entry.parameters,
+        "weights": entry.weights if entry.leaves_weights else None,
+    }
+
+
+def _explained(build: Callable[..., Any]) -> dict[str, str]:
+    """Return the description of each parameter from a builder's numpydoc docstring."""
+    section = re.search(r"Parameters\n-+\n(.*?)(?:\n\n[A-Z]\w+\n-+\n|\Z)", inspect.getdoc(build) or "", re.DOTALL)
+    found = re.findall(r"^(\w.*?) : .*\n((?: +.*\n?|\n)*)", section[1] if section else "", re.MULTILINE)
+    return {name.strip(): " ".join(text.split()) for names, text in found for name in names.split(",")}

@@ -1,0 +1,199 @@
+"""``topokit measure``: latency and bandwidth between the ranks of a cluster, as a links file."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal
+
+import typer
+
+from topokit.errors import TopokitError
+from topokit_cli.exit_status import BAD_INPUT
+from topokit_cli.options.shared import JSON, option, refuse
+from topokit_cli.options.training import settings_options
+from topokit_cli.printing.output import out
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.settings import flag
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from topokit_trainer.runner.ranks.measure import Measurement, StepCost
+
+NOTABLE_JITTER = 0.05  # smaller jitter does not change the plan, so --jitter is not suggested
+StepOptions: Any = settings_options(("data", "data_path", "batch_size", "optimizer", "lr", "momentum", "steps"))
+
+
+def measure(
+    path: str = option("links.csv", "--out -o", "Links file to write (.csv).", "FILE"),
+    size: str | None = option(
+        None,
+        "--size",
+        "Size of the largest test message (default: what the link carries in 0.2 s, at most 64MB).",
+        "SIZE",
+    ),
+    repeats: int = option(4, "--repeats", "Number of times that each message size is timed.", "R", min=1),
+    time_limit: str = option(
+        "300s",
+        "--time-limit",
+        "Time limit for the whole measurement, such as 5min; test messages are made smaller to meet it.",
+        "TIME",
+    ),
+    every_pair: bool = option(False, "--every-pair", "Measure every pair of ranks, not one per pair of hosts."),
+    device: str = option("auto", "--device", "Device to measure on: 'auto', 'cpu', 'cuda' or 'cuda:N'.", "DEVICE"),
+    backend: Literal["auto", "gloo", "nccl"] = option("auto", "--backend", "Backend of torch.distributed."),
+    timeout: str = option("60s", "--timeout", "How long to wait for another rank, such as 60s.", "TIME"),
+    model: str | None = option(
+        None,
+        "--model",
+        "Also measure a training step of this model: 'mlp', 'cnn', 'gpt' or 'package.module:function'.",
+        "NAME",
+        "Training step",
+    ),
+    training: StepOptions = ...,
+    json: bool = JSON,
+) -> None:
+    """Measure the network between the ranks that torchrun started, and write a links file.
+
+    \b
+    Examples:
+      torchrun --nproc-per-node 8 -m topokit_cli measure --out links.csv
+      torchrun --nnodes 8 --rdzv-backend c10d --rdzv-endpoint host0:29500 \\
+        -m topokit_cli measure
+      torchrun --nproc-per-node 8 -m topokit_cli measure \\
+        --model package.module:function --batch-size 64
+
+    The command measures each link alone, then each host under load, then all hosts at once. Rank 0 prints the results
+    and writes the file. With --model, the command also measures a training step and the gradient noise scale, and
+    prints a `topokit plan` command that plans training from these results. The noise scale is estimated by training
+    for --steps steps (default: 200), but for no longer than half of --timeout.
+    """
+    from topokit.network import parse_size
+
+    given = {name: value for name, value in vars(training).items() if value is not None}
+    adaptive = training.optimizer not in (None, "sgd")
+    if given and model is None:
+        refuse(flag(next(iter(given))), "it describes a training step: pass --model too")
+    first = os.environ.get("RANK", "0") == "0"
+    try:
+        from topokit_trainer.runner.launch.step_cost import measure_step
+        from topokit_trainer.runner.ranks.measure import MeasureSettings, run_measurement
+        from topokit_trainer.runner.ranks.process_group import open_world
+
+        settings = MeasureSettings(
+            size=None if size is None else parse_size(size, "--size"),
+            repeats=repeats,
+            time_limit=_seconds(time_limit, "--time-limit"),
+            every_pair=every_pair,
+            device=device,
+            backend=backend,
+            timeout=_seconds(timeout, "--timeout"),
+        )
+        step = None
+        if model is not None:
+            if adaptive:
+                given.setdefault("lr", 0.003)
+            config = TrainConfig(model=model, device=device, algorithm="dsgd", **given)
+            step = partial(measure_step, config, noise_seconds=settings.timeout / 2)
+        if step is not None and int(os.environ.get("WORLD_SIZE", "1")) < 2:
+            with open_world(TrainConfig(device=device)) as world:
+                cost = step(world)
+            if json:
+                out.json(cost._asdict())
+            else:
+                _show_step(cost)
+            out.note(
+                "to measure the network, start several ranks: torchrun --nproc-per-node 8 -m topokit_cli measure ..."
+            )
+            return
+        found = run_measurement(settings, path, out.note if first else lambda line: None, step)
+    except TopokitError:
+        if first:
+            raise
+        time.sleep(2)  # torchrun kills all ranks when one fails, so give rank 0 time to print the error
+        raise typer.Exit(BAD_INPUT) from None
+    if first:
+        _show(found, json)
+        out.note(f"wrote {path} after {found.seconds:.0f} s")
+        if found.step is not None and not json:
+            words = ["topokit", "plan", "--links", path, *_show_step(found.step)]
+            if adaptive:
+                words += ["--optimizer", "adamw"]
+            out.text(shlex.join([*words, "--train-options", _train_options({"model": model, **given})]))
+
+
+def _train_options(settings: dict[str, Any]) -> str:
+    """Return the measured settings as options of `topokit train`, without the length of the measuring run."""
+    words = []
+    for name, value in settings.items():
+        if name != "steps":
+            words += [flag(name), str(value)]
+    return shlex.join(words)
+
+
+def _show_step(cost: StepCost) -> list[str]:
+    """Print the measurements of a training step, and return them as options of `topokit plan`."""
+    from topokit.network import format_seconds, format_size
+
+    seconds = format_seconds(_rounded(cost.step_seconds))
+    size = format_size(_rounded(cost.model_bytes))
+    out.text(f"a training step takes {seconds} without communication, and the trained parameters occupy {size}")
+    words = ["--step-time", seconds, "--model-size", size]
+    if cost.frozen_bytes:
+        frozen = format_size(_rounded(cost.frozen_bytes))
+        out.text(f"the frozen parameters occupy {frozen}; they need memory, but are not sent")
+        words += ["--frozen-size", frozen]
+    if cost.noise_scale:
+        out.text(f"the gradient noise scale is {cost.noise_scale:.3g} batches; it usually grows in a longer run")
+        words += ["--noise-scale", f"{cost.noise_scale:.3g}"]
+    else:
+        out.note("the gradient noise scale is unknown: try a lower --lr, or a larger --batch-size")
+    if faster := [f"{rank}:{speed:.3g}" for rank, speed in enumerate(cost.speeds) if speed > 1.1]:
+        words += ["--speeds", ",".join(["1", *faster])]
+    if cost.jitter >= NOTABLE_JITTER:
+        words += ["--jitter", f"{cost.jitter:.2g}"]
+    if cost.pass_seconds:
+        words += ["--pass-time", format_seconds(_rounded(cost.pass_seconds))]
+    if cost.device == "cuda":
+        words += ["--device", cost.device]
+    return words
+
+
+def _rounded(value: float) -> float:
+    return float(f"{value:.3g}")
+
+
+def _seconds(text: str, option: str) -> float:
+    """Parse a time. A number without a unit means seconds, as in the options of other commands."""
+    from topokit.network import parse_seconds
+
+    return parse_seconds(f"{text}s" if text[-1:].isdecimal() else text, option)
+
+
+def _in_words(header: Sequence[str], row: Sequence[str]) -> list[str]:
+    """Return a row of the links file with ``inf`` replaced by ``unlimited``, except in the column of host names."""
+    return [
+        "unlimited" if cell == "inf" and column != "host" else cell for column, cell in zip(header, row, strict=True)
+    ]
+
+
+def _show(found: Measurement, json: bool) -> None:
+    from topokit.network.files import format_tables
+
+    if json:
+        out.json(found.to_dict())
+        return
+    network = found.network
+    tables = format_tables(
+        network.hosts, network.sites, network.fabric, network.overhead, network.links, network.window
+    )
+    for header, *rows in tables:
+        out.table(header, [_in_words(header, row) for row in rows])
+        out.text()
+    if len(network.hosts) > 1 and (half := [host.name for host in network.hosts if host.duplex == "half"]):
+        out.text(f"half duplex: {', '.join(half)}")
+    for note in found.notes:
+        out.note(note)

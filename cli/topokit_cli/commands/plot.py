@@ -1,0 +1,107 @@
+"""``topokit plot``: plot schedules."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Literal
+
+import topokit
+from topokit_cli.options.shared import (
+    FIGURE_WIDTH,
+    GRAPH,
+    LABELS,
+    NODES,
+    SEED,
+    SEVERAL_WEIGHTS,
+    SOURCES,
+    LinkOptions,
+    option,
+    parse_rounds,
+    refuse,
+)
+from topokit_cli.options.sources import check_figure, labelled, resolve_all, write_figure
+from topokit_cli.options.without import WITHOUT, removing
+from topokit_cli.printing.output import out
+
+
+def plot(
+    sources: list[str] = SOURCES,
+    nodes: int | None = NODES,
+    graph: str | None = GRAPH,
+    weights: list[str] = SEVERAL_WEIGHTS,
+    links: LinkOptions = ...,  # type: ignore[assignment]
+    without: str | None = WITHOUT,
+    what: Literal["graph", "weights", "spectrum", "spectra", "consensus"] = option(
+        "graph", "--what -w", "What to draw: 'graph', 'weights', 'spectrum' or 'consensus'.", "WHAT"
+    ),
+    spectra: bool = option(False, "--spectra", "The same as --what spectrum."),
+    output: str = option(..., "--out -o", "File to write (.png, .svg or .pdf).", "FILE"),
+    rounds: str | None = option(
+        None, "--rounds", "Draw rounds A to B-1, counted from 0; default: one period, at most 24 rounds.", "A:B"
+    ),
+    layout: Literal["auto", "circle", "spring", "spectral"] = option(
+        "auto", "--layout", "Graph layout; 'auto' chooses one that suits the topology."
+    ),
+    labels: list[str] = LABELS,
+    figure_width: float | None = FIGURE_WIDTH,
+    seed: int = SEED,
+) -> None:
+    """Plot the rounds, spectra or consensus error of schedules.
+
+    \b
+    Examples:
+      topokit plot one-peer-exponential --nodes 8 -o rounds.png
+      topokit plot grid -n 16 --weights metropolis,fdla --spectra -o spectra.png
+      topokit plot ring.json one-peer.json --what consensus -o consensus.pdf
+
+    --what graph draws the graph of each round, and --what weights its mixing matrix as a heat map. --what spectrum
+    draws the eigenvalues of all schedules on one axis. --what consensus draws the simulated and the predicted consensus
+    error, for a range of rounds or a number such as --rounds 200. A long trace shows its activity over time in place
+    of its graphs, unless you pass --rounds.
+
+    \b
+    More examples:
+      topokit plot mine.json ring.json --spectra --label a --label b -o a.pdf
+      topokit plot schedule.json --rounds 4:8 --layout circle -o rounds.svg
+    """
+    from topokit.pictures import plot_weights
+
+    check_figure(output)
+    what = "spectrum" if spectra or what == "spectra" else what
+    chosen = _chosen_rounds(what, rounds)
+    if what != "graph" and layout != "auto":
+        refuse("--layout", f"it only applies to --what graph, not to --what {what}")
+    found, origins = resolve_all(sources, graph, nodes, weights, seed, links, partial(removing, without))
+    notes = [f"{origin}: {note}" for schedule, origin in zip(found, origins, strict=True) for note in schedule.notes]
+    for note in dict.fromkeys(notes):
+        out.note(note)
+    if what != "graph" and not labels:
+        labels = list(map(_label, found, origins))
+    schedules = labelled(found, origins, labels)
+    out.status(f"drawing {output}")
+    if what == "graph":
+        figure = topokit.plot_graph(schedules, rounds=chosen, layout=layout, width=figure_width)
+    elif what == "weights":
+        figure = plot_weights(schedules, rounds=chosen, width=figure_width)
+    elif what == "spectrum":
+        figure = topokit.plot_spectra(schedules, width=figure_width or 7.2)
+    else:
+        figure = topokit.plot_consensus(schedules, rounds=chosen, seed=seed, width=figure_width or 7.2)
+    write_figure(figure, output)
+
+
+def _chosen_rounds(what: str, rounds: str | None) -> range | None:
+    chosen = parse_rounds(rounds)
+    if what == "consensus" and rounds is not None and ":" not in rounds:
+        chosen = range(int(rounds or 0))  # a single round is no curve
+    if what == "spectrum" and chosen is not None:
+        refuse("--rounds", "a spectrum is that of the whole period")
+    return chosen
+
+
+def _label(schedule: topokit.Schedule, origin: str) -> str:
+    """Return the name of a schedule, or the name of its file together with its weighting."""
+    if not Path(origin).is_file() or schedule.kind == "failures":  # the name states the probabilities
+        return schedule.name
+    return f"{Path(origin).name} ({schedule.provenance.get('weights') or schedule.name})"

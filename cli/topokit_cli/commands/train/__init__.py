@@ -1,0 +1,1 @@
+"""``topokit train``."""

@@ -1,0 +1,345 @@
+"""``topokit train``: train with a schedule, in one process or several."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass, fields, replace
+from difflib import get_close_matches
+from functools import partial
+from json import loads
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any, Literal
+
+import typer
+
+from topokit.errors import InputError, count
+from topokit_cli.commands.train.run_sweep import Evaluations, check_all, settled, train_missing
+from topokit_cli.commands.train.sweep import Run, methods_of, plan
+from topokit_cli.exit_status import BAD_INPUT
+from topokit_cli.options.help import Command, show_all
+from topokit_cli.options.shared import ALL, FIGURE_WIDTH, JSON, LATEX, WEIGHTS, LinkOptions, argument, option, refuse
+from topokit_cli.options.sources import check_figure, write_figure
+from topokit_cli.options.training import settings_options
+from topokit_cli.printing.output import out
+from topokit_cli.printing.schedules import show_runs
+from topokit_trainer.runner.config import TYPES, TrainConfig
+from topokit_trainer.runner.config_file import COMMAND, SINGLE, is_settings_file, read_settings, require_schedule
+from topokit_trainer.runner.settings import flag
+
+if TYPE_CHECKING:
+    from topokit_trainer.runner.record.runs import Runs
+
+SWITCHES = [name for name, kind in TYPES.items() if kind is bool and name not in SINGLE]
+QUALITIES = ("loss", "accuracy", "perplexity")
+METRICS = (
+    *QUALITIES,
+    *(f"node_{quality}_{which}" for quality in QUALITIES for which in ("mean", "worst")),
+    *("train_loss", "validation_loss", "consensus_distance", "consensus_step", "contraction"),
+)
+FILE = "topokit.train.settings"  # the key under which the command's context stores the settings file's contents
+
+
+Settings: Any = settings_options()
+
+
+@dataclass(frozen=True)
+class Launch:
+    """The options that control how a run's processes are started."""
+
+    survive: bool = option(
+        False,
+        "--survive",
+        "Keep training when a rank dies. Each rank runs as its own process, and this command hosts the rendezvous. "
+        "Works with asynchronous algorithms on a real clock, and with 'dsgd' if you pass '--on-failure reweight'.",
+        heading="Failures",
+    )
+    restarts: int | None = option(
+        None,
+        "--restarts",
+        "With --survive, the maximum number of restarts per rank; default: 3 in asynchronous runs. Synchronous runs "
+        "never restart a rank.",
+        "N",
+        min=0,
+    )
+    processes: int = option(1, "--processes -p", "Number of local processes (ranks).", "P", "Machine", min=1)
+
+    def check(self, run: Run) -> None:
+        """Raise an error if the run cannot start."""
+        from topokit_trainer.runner.launch.dry_run import check_run
+
+        check_run(run.schedule, run.config, self.processes, self.survive, self.restarts)
+
+    def train(self, run: Run, *, brief: bool = False) -> Evaluations:
+        """Train and return the evaluations. With --search-active, the only entry is the result of the search."""
+        from topokit_trainer.runner.launch.command import run_schedule
+        from topokit_trainer.runner.launch.forked import start_server
+        from topokit_trainer.runner.record.telemetry import read_metrics
+
+        config = run.config
+        say = None if out.quiet else _say
+        out.status(f"preparing to train on {run.schedule.name}")
+        here = self.processes == 1 and not self.survive
+        if here and not config.search_active:
+            return run_schedule(run.schedule, config, say, brief=brief)
+        with TemporaryDirectory() as scratch:
+            # Ranks return their results through a folder. Without --out, it is temporary and holds no checkpoints.
+            folder = config.out or Path(scratch, "run")
+            config = config if config.out else replace(config, out=folder, checkpoint_every=0)
+            if here:
+                run_schedule(run.schedule, config, say, brief=brief)
+            else:
+                start_server()  # the fork server imports PyTorch in parallel with this process
+                from topokit_trainer.runner.launch.launcher import start_ranks
+
+                file = str(Path(scratch, "schedule.json"))
+                run.schedule.save(file)
+                if out.terminal and not brief:
+                    out.note(f"starting {count(self.processes, 'rank')}")
+                out.status("")  # rank 0 shows the progress
+                status = start_ranks(
+                    file, config, self.processes, say, survive=self.survive, restarts=self.restarts, brief=brief
+                )
+                if status:
+                    raise typer.Exit(status)
+            return [loads((folder / "search.json").read_text())] if config.search_active else read_metrics(folder)
+
+
+def _say(line: str) -> None:
+    out.status("")  # once the trainer reports, it shows its own progress, with the remaining time
+    out.note(line)
+
+
+@dataclass(frozen=True)
+class Curves:
+    """The options for plotting learning curves. `topokit compare-runs` offers more."""
+
+    plot: str | None = option(None, "--plot", "Also plot the learning curves (.png, .svg or .pdf).", "FILE", "Output")
+    metric: list[str] = option([], "--metric", "Column of metrics.csv to plot; may be repeated.", "KEY")
+    against: Literal["step", "rounds", "bytes", "seconds"] = option(
+        "step", "--against", "The x-axis: steps, rounds, megabytes sent per node, or seconds."
+    )
+    figure_width: float | None = FIGURE_WIDTH
+
+    def check(self) -> None:
+        """Reject an unwritable file or a misspelt metric before training starts."""
+        check_figure(self.plot)
+        for key in self.metric:
+            # Algorithms may add their own metrics, so other names are only checked when the figure is drawn.
+            near = get_close_matches(key, METRICS, n=1, cutoff=0.8)
+            if near and key not in METRICS:
+                raise InputError(f"there is no metric {key!r}; did you mean {near[0]!r}?")
+
+    def draw(self, table: Runs) -> None:
+        """Save the figure, if --plot was passed."""
+        from topokit_trainer.runner.record.plots import plot_runs
+
+        if self.plot is not None and table.records:
+            write_figure(plot_runs(table, self.metric, self.against, width=self.figure_width or 7.2), self.plot)
+
+
+class TrainCommand(Command):
+    """The train command, whose ``--help`` hides the rarely used options."""
+
+    rare = (
+        *("config_file", "weights", "vary", "survive", "restarts", "latex", "everything"),
+        *(f.name for f in fields(LinkOptions)),
+        *(f.name for f in fields(Curves)),
+        *(f.name for f in fields(TrainConfig) if not f.metadata["everyday"]),
+    )
+
+
+def _read_run(context: typer.Context, sources: list[str]) -> list[str]:
+    """Read the settings file, if one was passed instead of schedules. Return the arguments unchanged."""
+    file = next((source for source in sources if is_settings_file(source)), None)
+    if file is None or context.resilient_parsing:
+        return sources
+    if FILE in context.meta:
+        refuse("--config", f"{file} is a second settings file: with --config, pass a schedule instead")
+    if len(sources) > 1:
+        refuse("NAME|FILE...", f"to combine {file} with other schedules, pass it as --config")
+    _read_settings(context, file)
+    require_schedule(file, context.meta[FILE])
+    return sources
+
+
+def _read_settings(context: typer.Context, file: str | None) -> None:
+    """Store a settings file's run settings in the context, and use its other entries as defaults of the options."""
+    if file is None or context.resilient_parsing:
+        return
+    settings = read_settings(file)
+    context.default_map = {name: settings.pop(name) for name in COMMAND if name in settings}
+    if isinstance(context.default_map.get("metric"), str):
+        context.default_map["metric"] = [context.default_map["metric"]]
+    context.meta[FILE] = settings
+
+
+def train(
+    context: typer.Context,
+    schedules: list[str] = argument(
+        "Topology names, module:function, schedule or graph files, or a settings file (.toml).",
+        "NAME|FILE...",
+        callback=_read_run,
+        is_eager=True,
+    ),
+    nodes: str | None = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", "Run"),
+    weights: str | None = WEIGHTS,
+    links: LinkOptions = ...,  # type: ignore[assignment]
+    vary: list[str] = option(
+        [],
+        "--vary",
+        "Name of an on/off option, such as 'acid': train once without it and once with it; may be repeated.",
+        "SWITCH",
+    ),
+    config_file: str | None = option(
+        None,
+        "--config",
+        "Settings file (.toml) to use with the schedules on the command line. Command-line options override it.",
+        "FILE",
+        "Run",
+        callback=_read_settings,
+        is_eager=True,
+    ),
+    settings: Settings = ...,
+    launch: Launch = ...,  # type: ignore[assignment]
+    curves: Curves = ...,  # type: ignore[assignment]
+    help_all: bool = option(
+        False, "--help-all", "Show all options and exit.", heading="Output", callback=show_all, is_eager=True
+    ),
+    json: bool = JSON,
+    latex: bool = LATEX,
+    everything: bool = ALL,
+) -> None:
+    """Train a model with a decentralized algorithm, in one process or several.
+
+    \b
+    Examples:
+      topokit train ring --nodes 8 --steps 200 --out run
+      topokit train schedule.json --processes 4 --out run
+      topokit train ring base-2 -n 8,16 --lr 0.03,0.1 --seed 0,1,2 --plot runs.pdf
+
+    To resume an interrupted run, repeat the command, or pass the run.toml in the run's folder.
+
+    To run a sweep, pass several schedules, or comma-separated values for any option. Each combination is one run. The
+    table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest validation loss.
+
+    Random topologies and failures are the same for every --seed; `topokit design --seed` draws others.
+
+    \b
+    More examples:
+      topokit train run.toml --lr 0.05 --link-failures 0,0.3
+      torchrun --nproc-per-node 4 -m topokit_trainer schedule.json --out run
+    """
+    if launch.restarts is not None and not launch.survive:
+        raise InputError("--restarts requires --survive: otherwise the run ends when a rank dies")
+    for name in ("metric", "against", "figure_width"):
+        if curves.plot is None and _was_typed(context, name):
+            refuse(flag(name), "it only applies with --plot")
+    if json and latex:
+        refuse("--latex", "pass only one of --json and --latex")
+    curves.check()
+    options = {"nodes": nodes, "weights": weights, **vars(links), **vars(settings)}
+    given = {name: value for name, value in options.items() if _was_typed(context, name)}
+    given |= {_switch(word): [False, True] for word in vary}
+    if not is_settings_file(schedules[0]):
+        given["schedule"] = schedules
+    runs = plan(methods_of(context.meta.get(FILE, {}), given), plotted=curves.plot is not None)
+    if runs[0].config.search_active and (curves.plot or latex):
+        refuse("--search-active", "it only supports --plot and --latex in a sweep, such as one over several seeds")
+    if len(runs) == 1:
+        _train_one(runs[0], launch, curves, json, latex, everything)
+    else:
+        _train_several(runs, launch, curves, json, latex, everything)
+
+
+def _was_typed(context: typer.Context, name: str) -> bool:
+    source = context.get_parameter_source(name)
+    return source is not None and source.name == "COMMANDLINE"
+
+
+def _switch(word: str) -> str:
+    name = word.lstrip("-").replace("-", "_")
+    if name not in SWITCHES:
+        known = ", ".join(flag(name)[2:] for name in SWITCHES)
+        refuse("--vary", f"it only accepts the flags {known}; other options accept several values, as in --lr 0.1,0.3")
+    return name
+
+
+def _train_one(run: Run, launch: Launch, curves: Curves, json: bool, latex: bool, everything: bool) -> None:
+    from topokit_trainer.runner.record.runs import Record, Runs
+
+    rows = launch.train(run)
+    folder = run.config.out
+    if json:
+        out.json(rows[-1])
+    elif run.config.search_active:
+        _show_search(rows[-1], folder)
+    else:
+        _show_table(
+            Runs([Record("", run.config, None, rows)], [folder.name if folder else run.source]), latex, everything
+        )
+    if curves.plot is not None:
+        curves.draw(Runs([Record(run.name, run.config, run.schedule, rows, method=run.method)]))
+    elif out.terminal and folder and not (json or latex):
+        out.advise("Plot the curves", shlex.join(["topokit", "compare-runs", str(folder), "--plot", "curves.png"]))
+
+
+def _train_several(
+    runs: Sequence[Run], launch: Launch, curves: Curves, json: bool, latex: bool, everything: bool
+) -> None:
+    from topokit_trainer.runner.record.runs import Record, Runs
+
+    check_all(runs, launch.check)
+    done = train_missing(runs, partial(launch.train, brief=True))
+    table = Runs(
+        [
+            Record(run.name, settled(run), run.schedule, rows, method=run.method, search=run.search)
+            for run, rows in done.items()
+        ]
+    )
+    if json:
+        chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}
+        described = {run.name: _described(run) for run in done}
+        lines = [described[r.name] | {"chosen": (r.name, r.active) in chosen} | r.last() for r in table.records]
+        out.json(lines, indent=2)
+    elif done:
+        _show_table(table, latex, everything)
+    for note in table.notes:
+        out.note(note)
+    curves.draw(table)
+    if len(done) < len(runs):
+        raise typer.Exit(BAD_INPUT)
+
+
+def _show_table(table: Runs, latex: bool, everything: bool) -> None:
+    if latex:
+        out.data(table.to_latex())
+    else:
+        show_runs(table, everything)
+
+
+def _described(run: Run) -> dict[str, Any]:
+    return {
+        "run": run.name,
+        "method": run.method,
+        "schedule": run.source,
+        "nodes": run.schedule.nodes,
+        "algorithm": run.config.algorithm,
+        "seed": run.config.seed,
+    }
+
+
+def _show_search(found: dict[str, Any], folder: Path | None) -> None:
+    best = found["best"]
+    rows = []
+    for one in found["candidates"]:
+        active = f"{one['active']}{' *' if one['active'] == best else ''}"
+        rows.append([active, *(one[key] for key in ("validation_loss", "accuracy", "loss", "consensus_distance"))])
+    out.table(("active nodes", "validation loss", "accuracy", "loss", "consensus"), rows)
+    out.note(f"* best: {best} of {found['nodes']} nodes active, mixing by {found['inner']}")
+    if folder:
+        out.note(
+            f"{folder / 'schedule.json'} is the schedule with {best} active nodes; its model is averaged-model.pt in "
+            "the same folder"
+        )

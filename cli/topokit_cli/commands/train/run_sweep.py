@@ -1,0 +1,141 @@
+"""Run a sweep: check all runs first, then train those that have not finished yet."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from math import ceil
+from statistics import fmean
+from time import monotonic
+from traceback import format_exc
+from typing import Any
+
+import typer
+
+from topokit.errors import InputError
+from topokit_cli.commands.train.sweep import Run
+from topokit_cli.exit_status import INTERRUPTED, explain
+from topokit_cli.printing.output import out
+from topokit_trainer.runner.config import TrainConfig
+
+Evaluations = Sequence[dict[str, Any]]
+
+
+def check_all(runs: Sequence[Run], check: Callable[[Run], None]) -> None:
+    """Raise an error if any run cannot start. The message lists each reason once."""
+    faults: dict[str, str] = {}  # maps each error message to the first method that raised it
+    checked: set[str] = set()
+    for run in runs:
+        try:
+            _check_folder(run)
+            if run.method not in checked:  # learning rates and seeds do not decide whether a run can start
+                checked.add(run.method)
+                check(run)
+        except InputError as error:
+            faults.setdefault(str(error), run.method)
+    if faults:
+        lines = [f"{name}: {reason}" for reason, name in faults.items()]
+        raise InputError("\n".join([*lines, f"none of the {len(runs)} runs was started"]))
+
+
+def settled(run: Run) -> TrainConfig:
+    """Return the run's configuration as it is stored in its folder, with ``auto`` resolved to an algorithm."""
+    from topokit_trainer.runner.algorithms import with_algorithm
+
+    return with_algorithm(run.config, run.schedule)
+
+
+def _schedule_hash(run: Run) -> str:
+    """Return the hash of the schedule with which the run would continue in its folder."""
+    from topokit_trainer.runner.record.checkpoint import schedule_to_resume
+
+    return schedule_to_resume(run.schedule, run.config).content_hash
+
+
+def _check_folder(run: Run) -> None:
+    """Raise an error if the run's folder already holds a run with different settings."""
+    from topokit_trainer.runner.record.checkpoint import require_same_settings
+    from topokit_trainer.runner.record.code_hashes import require_same_code
+    from topokit_trainer.runner.record.runs import read_record
+
+    folder = run.config.out
+    if folder is None or run.config.overwrite:
+        return
+    if (folder / "summary.json").exists() or any(folder.glob("checkpoints/step-*")):
+        require_same_code(folder, run.config)
+        before = read_record(folder)
+        then = before.config.trajectory() | {"schedule": before.topology}
+        require_same_settings(folder, then, settled(run).trajectory() | {"schedule": _schedule_hash(run)})
+
+
+def train_missing(runs: Sequence[Run], train: Callable[[Run], Evaluations]) -> dict[Run, Evaluations]:
+    """Train the runs in order, and return the evaluations of each run that finished.
+
+    Runs that finished earlier are not repeated. If a run fails, its error is printed and the other runs continue.
+    """
+    found = {}
+    stored = {run: _finished(run) for run in runs}
+    time_left = TimeLeft([run for run in runs if not stored[run]])
+    for number, run in enumerate(runs, 1):
+        out.note(f"{run.name} ({number} of {len(runs)}{time_left.phrase()})")
+        if stored[run]:
+            out.note(f"skipped: {run.config.out} already holds its results")
+        try:
+            with _labelled(run, number):
+                found[run] = stored[run] or time_left.timed(train, run)
+        except typer.Exit as error:  # the ranks have already printed the reason
+            if error.exit_code == INTERRUPTED:
+                raise
+        except Exception as error:
+            _, reason = explain(error) or (1, format_exc())
+            out.error(f"{run.name}: {reason}")
+    return found
+
+
+class TimeLeft:
+    """Predicts the time that a sweep still needs, from the seconds per training sample of its runs so far."""
+
+    def __init__(self, runs: Sequence[Run]) -> None:
+        self._samples = {run: run.schedule.nodes * run.config.steps * run.config.batch_size for run in runs}
+        self._rates: list[float] = []
+
+    def timed(self, train: Callable[[Run], Evaluations], run: Run) -> Evaluations:
+        """Train a run. Its time counts unless it fails."""
+        samples = self._samples.pop(run)
+        start = monotonic()
+        rows = train(run)
+        self._rates.append((monotonic() - start) / samples)
+        return rows
+
+    def phrase(self) -> str:
+        """Return the words to append to a run's number, or nothing before the first run has finished."""
+        if not self._rates or not self._samples:
+            return ""
+        rate = fmean(self._rates[1:] or self._rates)  # the first run also loads libraries, or was resumed
+        return f", about {timedelta(seconds=ceil(rate * sum(self._samples.values())))} left"
+
+
+@contextmanager
+def _labelled(run: Run, position: int) -> Iterator[None]:
+    """Store the name of the run's method in its folder after the block, even if training is interrupted."""
+    from topokit_trainer.runner.record.runs import write_method
+
+    try:
+        yield
+    finally:
+        folder = run.config.out
+        if folder is not None and (folder / "metrics.jsonl").exists():
+            write_method(folder, run.method, position, run.search)
+
+
+def _finished(run: Run) -> Evaluations | None:
+    """Return the stored evaluations if this run already finished with the same schedule and settings, else None."""
+    from topokit_trainer.runner.record.runs import read_record
+
+    folder = run.config.out
+    if folder is None or run.config.overwrite or not (folder / "summary.json").exists():
+        return None
+    then = read_record(folder)
+    same = then.topology == _schedule_hash(run) and then.config.trajectory() == settled(run).trajectory()
+    return then.rows if same else None

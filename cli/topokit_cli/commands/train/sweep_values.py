@@ -1,0 +1,64 @@
+"""Parse the values of a ``topokit train`` option: a single value, or several for a sweep."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from topokit.errors import InputError
+from topokit_cli.options.shared import parse_probabilities, parse_sizes, refuse
+from topokit_trainer.runner.config import CHOICES, TYPES
+from topokit_trainer.runner.config_file import FAILURES, SINGLE
+from topokit_trainer.runner.settings import flag
+
+SEPARATORS = {  # sweep separators for options whose values may contain commas; other options split at each comma
+    "algorithm": r",(?![^,]*=)",  # "own:Class,beta=0.9" is one value
+    "compressor": r",(?=\s*[a-z])",  # "qsgd:7,64" is one value
+    "outer_compressor": r",(?=\s*[a-z])",
+    "trigger": r",(?=\s*[a-z])",
+    "outer_step": ";",  # "0.7,0.9" is one value
+    "speeds": ";",
+}
+OWN_LIST = re.compile(
+    r"([\w.]+:\w+(?:,\w+=[^,]*)*?,\w+=)([^,]*), *([-+.0-9][^,]*|true|false)"
+)  # own:Class,beta=0.1,0.3
+WHOLE = ("schedule", "data_path", "header", *SINGLE)  # these options are never split, because they may have commas
+NUMBERS = {int: "a whole number, or several such as 0,1,2", float: "a number, or several such as 0.03,0.1,0.3"}
+
+
+def values_of(name: str, given: Any) -> list[Any]:
+    """Return the list of values that an option takes in a sweep.
+
+    `given` is the option's text on the command line, or its entry in a settings file.
+    """
+    if name == "nodes":
+        if str(given) == "1":
+            refuse("--nodes' / '-n", "pass at least 2; with --algorithm allreduce, they train as one machine would")
+        return parse_sizes([str(each) for each in (given if isinstance(given, list) else [given])])
+    if name in FAILURES:
+        return parse_probabilities(name, ",".join(map(str, given if isinstance(given, list) else [given])))
+    if isinstance(given, list):
+        words = given
+    elif isinstance(given, str) and name not in WHOLE:
+        words = [word.strip() for word in re.split(SEPARATORS.get(name, ","), given)]
+    else:
+        words = [given]
+    if name == "algorithm" and (found := OWN_LIST.search(str(given))):
+        start, first, second = found.groups()
+        refuse("--algorithm", f"to sweep a class's own setting, repeat the class: {start}{first},{start}{second}")
+    values = [_value(name, word, given) for word in words]
+    if len(set(values)) < len(values):
+        raise InputError(f"two of the runs would have the same name: {name.replace('_', '-')} lists a value twice")
+    return values
+
+
+def _value(name: str, word: Any, given: Any) -> Any:
+    kind = TYPES.get(name, str)
+    if name in CHOICES and word not in CHOICES[name]:
+        refuse(flag(name), f"{word!r} is not one of {', '.join(map(repr, CHOICES[name]))}")
+    if kind not in NUMBERS:
+        return word
+    try:
+        return kind(word)
+    except ValueError:
+        refuse(flag(name), f"expected {NUMBERS[kind]}; got {given!r}")

@@ -1,0 +1,1 @@
+"""The options that commands share, and the reading of what they name."""

@@ -1,0 +1,162 @@
+"""The options that describe a network, the same for every command that predicts seconds."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from math import inf
+from typing import TYPE_CHECKING, Literal
+
+from topokit.errors import InputError
+from topokit_cli.options.shared import HEADER, header_for, option, refuse
+from topokit_cli.printing.output import out
+
+if TYPE_CHECKING:
+    from topokit.network import Network
+
+
+@dataclass(frozen=True, kw_only=True)
+class NetworkOptions:
+    """The options that describe a network: either identical hosts, or a links file."""
+
+    model_size: str | None = option(
+        None,
+        "--model-size",
+        "Size of the trained parameters, such as 100MB.",
+        "SIZE",
+        "Network",
+    )
+    bandwidth: str | None = option(None, "--bandwidth", "Bandwidth per host and direction, such as 1Gbit/s.", "RATE")
+    latency: str | None = option(None, "--latency", "One-way latency between hosts, such as 50us or 1ms.", "TIME")
+    duplex: Literal["full", "half"] | None = option(
+        None, "--duplex", "Whether a host sends and receives at full rate at the same time."
+    )
+    nodes_per_host: int | None = option(
+        None, "--nodes-per-host", "Number of nodes that share a host and its network card.", "G", min=1
+    )
+    sites: int | None = option(
+        None,
+        "--sites",
+        "Number of sites of equal size; the hosts of a site share one uplink to the other sites.",
+        "S",
+        min=2,
+    )
+    uplink: str | None = option(
+        None,
+        "--uplink",
+        "Bandwidth of each site's uplink, such as 100Mbit/s; pass two rates, UP,DOWN, if the directions differ.",
+        "RATE",
+    )
+    uplink_latency: str | None = option(None, "--uplink-latency", "Latency added between sites, such as 100ms.", "TIME")
+    tcp_window: str | None = option(
+        None,
+        "--tcp-window",
+        "Bytes that one connection carries per round trip (default: 4MiB); pass 'inf' (no limit) for RDMA.",
+        "SIZE",
+    )
+    links: str | None = option(
+        None,
+        "--links",
+        "File of measured links: a CSV table, or the output of `topokit measure`, iperf3 or ping.",
+        "FILE",
+    )
+    header: str | None = HEADER
+    avoid: list[str] = option([], "--avoid", "Name of a host in the --links file to exclude; may be repeated.", "HOST")
+
+    @property
+    def given(self) -> str | None:
+        """The flag by which the user gave a network, ``"--links"`` or ``"--bandwidth"``, or None if there is none."""
+        return "--links" if self.links else "--bandwidth" if self.bandwidth else None
+
+    def read(self, nodes: int | None) -> Network | None:
+        """Return the network, which must have `nodes` nodes if given; None if the options describe no network."""
+        from topokit.network import Network, parse_size
+
+        self._check()
+        if self.given is None:
+            return None
+        if self.model_size is None:
+            refuse(self.given, "pass --model-size too, because the predicted times depend on it")
+        if parse_size(self.model_size, "the size of the model") <= 0:
+            raise InputError("the size of the model must be positive, for instance 100MB")
+        if self.links is not None:
+            return self._from_file(self.links, nodes)
+        if nodes is None:
+            refuse("--nodes' / '-n", "pass the number of nodes")
+        network = Network.uniform(
+            nodes,
+            self.bandwidth or "",
+            self.latency or 0.0,
+            duplex=self.duplex or "full",
+            nodes_per_host=self.nodes_per_host or 1,
+        )
+        if self.sites or self.uplink or self.uplink_latency:
+            network = self._in_sites(network)
+        return self._with_window(network)
+
+    def _with_window(self, network: Network) -> Network:
+        from topokit.network.quantities import parse_window
+
+        if self.tcp_window is None:
+            return network
+        return replace(network, window=parse_window(self.tcp_window, "--tcp-window"))
+
+    def _check(self) -> None:
+        """Reject options that conflict."""
+        values = {
+            "--latency": self.latency,
+            "--duplex": self.duplex,
+            "--nodes-per-host": self.nodes_per_host,
+            "--sites": self.sites,
+            "--uplink": self.uplink,
+            "--uplink-latency": self.uplink_latency,
+            "--tcp-window": self.tcp_window,
+        }
+        details = [flag for flag, value in values.items() if value is not None]
+        if self.links is None and self.avoid:
+            refuse("--avoid", "it names a host of a links file: pass --links FILE")
+        for flag in details:
+            if self.links is not None and flag not in ("--latency", "--tcp-window"):
+                refuse(flag, "the links file already describes the network: remove this option")
+        if self.given is None and details:
+            refuse(details[0], "pass --bandwidth too, or a links file (--links)")
+
+    def _in_sites(self, network: Network) -> Network:
+        from topokit.network import Site, parse_rate, parse_seconds
+
+        if not self.sites or not self.uplink:
+            refuse("--sites", "pass --sites S and --uplink RATE together")
+        if len(network.hosts) % self.sites:
+            refuse("--sites", f"{len(network.hosts)} hosts cannot be divided equally: pass a divisor, or --links FILE")
+        up, _, down = self.uplink.partition(",")
+        send, receive = (parse_rate(rate, "--uplink") for rate in (up, down or up))
+        both = max(send, receive) if self.duplex == "half" else inf
+        latency, each = parse_seconds(self.uplink_latency or 0.0, "--uplink-latency"), network.nodes // self.sites
+        nodes = [tuple(range(k * each, (k + 1) * each)) for k in range(self.sites)]
+        sites = tuple(Site(f"site{k}", own, send, receive, both, latency) for k, own in enumerate(nodes))
+        return replace(network, sites=sites)
+
+    def load_links(self, nodes: int | None = None) -> Network:
+        """Load the network from --links, ignoring --avoid. --bandwidth or --latency fills in missing values."""
+        from topokit.network import Network
+
+        assert self.links is not None
+        header = header_for("links", self.header)
+        network = Network.load(self.links, nodes=nodes, bandwidth=self.bandwidth, latency=self.latency, header=header)
+        return self._with_window(network)
+
+    def _from_file(self, path: str, nodes: int | None) -> Network:
+        from topokit.network import without_hosts
+
+        network = self.load_links(None if self.avoid else nodes)
+        out.notes(path, network.notes)
+        if not self.avoid:
+            return network
+        # If a links file has only node numbers, its hosts are called host0, host1, ..., so "--avoid 3" means host3.
+        names = {host.name for host in network.hosts}
+        hosts = [f"host{host}" if host.isdecimal() and f"host{host}" in names else host for host in self.avoid]
+        left = without_hosts(network, hosts)
+        if nodes not in (None, left.nodes):
+            raise InputError(
+                f"{path} has {left.nodes} nodes without {', '.join(hosts)}, but --nodes is {nodes}; pass {left.nodes}"
+            )
+        return left

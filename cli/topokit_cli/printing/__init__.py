@@ -1,0 +1,1 @@
+"""How results, notes and progress reach a terminal or a pipe."""

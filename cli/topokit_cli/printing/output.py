@@ -1,0 +1,127 @@
+"""All printing: results go to standard output; notes and errors go to standard error."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, TextIO
+
+from topokit.tables import format_table, is_terminal, show
+from topokit_cli.printing.spinner import Spinner
+from topokit_cli.printing.terminal import bold, fitted_table, width, wrapped
+
+if TYPE_CHECKING:
+    from topokit.search import Progress
+
+EVERY = 1.0  # seconds between two lines of progress in a log
+
+spinner = Spinner()
+
+
+class Output:
+    """The printer that all commands share. It fits text to a terminal, and never wraps text that is piped or saved."""
+
+    quiet = False  # whether notes are dropped; results and errors are always printed
+    command = "topokit"  # the command line that is running, for advice that adds an option to it
+
+    @property
+    def terminal(self) -> bool:
+        """Whether results go to a terminal, where commands print their short form."""
+        return is_terminal(sys.stdout)
+
+    def answer(self, sentence: str) -> None:
+        """Print the sentence that answers the command."""
+        self.data(f"{bold(sentence, sys.stdout) if self.terminal else sentence}\n")
+
+    def text(self, text: str = "") -> None:
+        """Print a human-readable result."""
+        self.data(f"{_fitted(text, sys.stdout)}\n")
+
+    def data(self, text: str) -> None:
+        """Write a result to standard output unchanged."""
+        _write(sys.stdout, text)
+
+    def binary(self, data: bytes) -> None:
+        """Write a binary result to standard output."""
+        sys.stdout.flush()
+        sys.stdout.buffer.write(data)
+
+    def json(self, value: Any, *, indent: int | None = None) -> None:
+        """Print a result as JSON without colour or wrapping, on one line unless `indent` is set."""
+        self.data(json.dumps(value, indent=indent, allow_nan=False, default=lambda array: array.tolist()) + "\n")
+
+    def table(
+        self, columns: Sequence[str], rows: Iterable[Sequence[object]], *, as_note: bool = False, keys: int = 1
+    ) -> None:
+        """Print aligned columns. If a terminal is too narrow for them, each part repeats the first `keys` columns."""
+        if as_note and self.quiet:
+            return
+        stream = sys.stderr if as_note else sys.stdout
+        lines = (
+            [fitted_table(columns, list(rows), stream, keys)] if is_terminal(stream) else format_table(columns, rows)
+        )
+        _write(stream, "\n".join(lines) + "\n")
+
+    def facts(self, facts: Iterable[tuple[str, object]]) -> None:
+        """Print labels with their values, for a terminal."""
+        self.table(("", ""), [(label, show(value)) for label, value in facts])
+
+    def note(self, text: str) -> None:
+        """Print a note to standard error, unless `quiet` is set."""
+        if not self.quiet:
+            _write(sys.stderr, f"{_fitted(text, sys.stderr)}\n")
+
+    def notes(self, label: str, notes: Iterable[str]) -> None:
+        """Print each note after a label, such as the name of the file that it is about."""
+        for note in notes:
+            self.note(f"{label}: {note}")
+
+    def advise(self, purpose: str, command: str) -> None:
+        """Print the command to run next, as a note. It must run as printed."""
+        line = f"{purpose}: {command}"
+        self.note(f"{purpose}:\n  {command}" if is_terminal(sys.stderr) and len(line) > width() else line)
+
+    def status(self, text: str) -> None:
+        """Say in the terminal's progress line what the command is doing. An empty text hides the line."""
+        spinner.text = text
+
+    def error(self, text: str) -> None:
+        """Print an error to standard error, even if `quiet` is set. Lines after the first are indented."""
+        _write(sys.stderr, _fitted(f"error: {text}", sys.stderr, margin=2).replace("\n", "\n  ") + "\n")
+
+
+out = Output()
+
+
+def _fitted(text: str, stream: TextIO, margin: int = 0) -> str:
+    return wrapped(text, width() - margin) if is_terminal(stream) else text
+
+
+def _write(stream: TextIO, text: str) -> None:
+    with spinner.cleared():
+        try:
+            stream.write(text)
+        except UnicodeEncodeError:  # for example, a non-ASCII file name on an ASCII terminal
+            stream.write(text.encode(stream.encoding or "ascii", "backslashreplace").decode(stream.encoding or "ascii"))
+        if is_terminal(stream):
+            stream.flush()  # with TTY_COMPATIBLE, results and notes keep their order in a pipe
+
+
+class Ticker:
+    """Show the progress of a search: in the progress line of a terminal, and otherwise as one note per second."""
+
+    def __init__(self) -> None:
+        self.last = 0.0
+
+    def __call__(self, progress: Progress) -> None:
+        """Show the progress."""
+        if is_terminal(sys.stderr):
+            out.status(re.sub(r" \([\d.]+ s\)$", "", progress.sentence()))  # the line has its own clock
+            return
+        if progress.seconds < self.last:
+            self.last = 0.0  # another search has begun
+        if progress.seconds - self.last >= EVERY:
+            self.last = progress.seconds
+            out.note(progress.sentence())

@@ -1,0 +1,66 @@
+"""The line that shows on a terminal what a silent command is doing, and for how long it has run."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import cycle
+
+from topokit_cli.printing.terminal import width
+
+SILENCE = 1.0  # seconds without output after which the line appears
+REDRAW = 0.2  # seconds between two frames
+
+
+class Spinner:
+    """A line on standard error that a thread redraws, so that a computation need not report anything.
+
+    rich's live display is not used: it hides the cursor, which stays hidden if the command is killed, and every fast
+    command would have to import it.
+    """
+
+    def __init__(self) -> None:
+        self.text = ""  # nothing is drawn while this is empty
+        self._lock = threading.RLock()
+        self._drawn = 0
+        self._last_output = 0.0
+
+    @contextmanager
+    def shown(self, text: str) -> Iterator[None]:
+        """Show the line whenever the block has been silent for a while."""
+        self.text = text
+        self._last_output = time.monotonic()
+        done = threading.Event()
+        threading.Thread(target=self._spin, args=(done,), daemon=True).start()
+        try:
+            yield
+        finally:
+            with self.cleared():
+                done.set()
+
+    @contextmanager
+    def cleared(self) -> Iterator[None]:
+        """Keep the line off the screen during the block."""
+        with self._lock:
+            self._draw("")
+            yield
+            self._last_output = time.monotonic()
+
+    def _spin(self, done: threading.Event) -> None:
+        start = time.monotonic()
+        frames = cycle("|/-\\")
+        while not done.wait(REDRAW):
+            with self._lock:
+                now = time.monotonic()
+                if not done.is_set() and now - self._last_output >= SILENCE:
+                    self._draw(self.text and f"{next(frames)} [{now - start:.0f} s] {self.text}"[: width() - 1])
+
+    def _draw(self, line: str) -> None:
+        if line or self._drawn:
+            with suppress(OSError):  # a closed terminal must not end the computation
+                sys.stderr.write(f"\r{line.ljust(self._drawn)}\r")
+                sys.stderr.flush()
+            self._drawn = len(line)
