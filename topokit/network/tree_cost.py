@@ -180,16 +180,21 @@ def cost_of_shares(parents: IntArray, shares: FloatArray, capacities: Capacities
     return TreeCost(float(seconds), float(np.max(latency)), bottleneck)
 
 
+def heights_of(parents: IntArray, levels: IntArray) -> IntArray:
+    """Return the number of edges from each node to the farthest leaf below it. All shapes are (trees, nodes)."""
+    heights = np.zeros_like(levels)
+    for level in range(int(levels.max()), 0, -1):
+        tree, child = np.nonzero(levels == level)
+        np.maximum.at(heights, (tree, parents[tree, child]), heights[tree, child] + 1)
+    return heights
+
+
 def _stage_loads(parents: IntArray, levels: IntArray, shares: FloatArray, capacities: Capacities) -> FloatArray:
     """Return each pipeline stage's load on each rate limit, in seconds per vector byte, shape (stages, limits)."""
     tree, child = np.nonzero(parents >= 0)
     parent = parents[tree, child]
     level = levels[tree, child]
-    heights = np.zeros_like(levels)
-    for below in range(int(levels.max()), 0, -1):
-        edges = level == below
-        np.maximum.at(heights, (tree[edges], parent[edges]), heights[tree[edges], child[edges]] + 1)
-    upward = heights[tree, child], capacities.used[:, child, parent]
+    upward = heights_of(parents, levels)[tree, child], capacities.used[:, child, parent]
     downward = levels.max(axis=1)[tree] + level - 1, capacities.used[:, parent, child]
     limits = len(capacities.limits)
     loads = np.zeros(2 * int(levels.max()) * limits)

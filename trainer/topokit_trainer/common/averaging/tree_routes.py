@@ -13,6 +13,7 @@ from torch import Tensor
 
 from topokit.kinds.trees import Tree, even_trees
 from topokit.matrix import IntArray, MixingMatrix
+from topokit.network.tree_cost import heights_of
 from topokit_trainer.common.transport.interface import Receive, Send
 
 Rows: TypeAlias = slice | list[int]
@@ -97,7 +98,7 @@ def route_of(tree: Tree, rank: int, ranks: int) -> TreeRoute:
     parents = np.array(tree.parents)
     levels = np.array(tree.levels)
     per_rank = len(parents) // ranks
-    heights = _heights(parents, levels)
+    heights = heights_of(parents[None], levels[None])[0]
     ascents = [_ascent(np.flatnonzero(heights == height), parents, rank, per_rank) for height in range(tree.depth)]
     # Each rank receives the broadcast once: at the local node that is nearest to the root, from that node's parent.
     nearest = levels.reshape(ranks, per_rank).argmin(axis=1) + per_rank * np.arange(ranks)
@@ -106,15 +107,6 @@ def route_of(tree: Tree, rank: int, ranks: int) -> TreeRoute:
     forwards = [np.flatnonzero((sources == rank) & (arrivals == stage)).tolist() for stage in range(tree.depth)]
     root = tree.root % per_rank if tree.root // per_rank == rank else None
     return TreeRoute(ascents, root, int(sources[rank]), int(arrivals[rank]), forwards)
-
-
-def _heights(parents: IntArray, levels: IntArray) -> IntArray:
-    """Return the number of edges from each node to the farthest leaf below it."""
-    heights = np.zeros_like(parents)
-    for level in range(int(levels.max()), 0, -1):
-        nodes = np.flatnonzero(levels == level)
-        np.maximum.at(heights, parents[nodes], heights[nodes] + 1)
-    return heights
 
 
 def _ascent(senders: IntArray, parents: IntArray, rank: int, per_rank: int) -> Ascent:

@@ -20,6 +20,7 @@ from torch.nn.parameter import is_lazy
 from topokit.errors import InputError, listed
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.layout import Layout, Roles
+from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.parameters.untrained import NAMED, Kind, kinds_of
 from topokit_trainer.common.seeding import CPU, generator_states, seeded
 from topokit_trainer.common.torch_private import persistent_buffers
@@ -79,11 +80,6 @@ def _rebind(model: nn.Module, name: str, values: Tensor) -> None:
         setattr(module, attribute, values)
 
 
-def _as_real(parameter: Tensor) -> Tensor:
-    """Return a parameter's values. Complex numbers become pairs, as in PyTorch's optimizers."""
-    return torch.view_as_real(parameter.detach()) if parameter.is_complex() else parameter.detach()
-
-
 class StackSlot(NamedTuple):
     """The location of a parameter: a range of columns in a stack."""
 
@@ -129,7 +125,7 @@ class NodeStacks:
                 raise InputError(f"parameter {empty[0]} has no elements; remove it, or freeze it")
             kinds: dict[tuple[torch.dtype, torch.device], dict[str, Tensor]] = {}
             for name in names:
-                kinds.setdefault((parameters[name].dtype, parameters[name].device), {})[name] = _as_real(
+                kinds.setdefault((parameters[name].dtype, parameters[name].device), {})[name] = real_values(
                     parameters[name]
                 )
             for members in kinds.values():
@@ -185,7 +181,7 @@ class NodeStacks:
         parameters = dict(self.template.named_parameters())
         rows: list[list[Tensor]] = [[] for _ in self.stacks]
         for slot in self.slots:
-            rows[slot.stack].append(_as_real(parameters[slot.name]).reshape(-1))
+            rows[slot.stack].append(real_values(parameters[slot.name]).reshape(-1))
         return [torch.cat(parts) for parts in rows]
 
     def layout(self) -> Layout:
@@ -247,7 +243,7 @@ class NodeStacks:
         """Write averaged parameters (one flat tensor per stack) and buffers into a copy of the template model."""
         parameters, own = dict(module.named_parameters()), _untrained_tensors(module)
         for slot in self.slots:
-            _as_real(parameters[slot.name]).copy_(means[slot.stack][slot.columns].view(slot.shape))
+            real_values(parameters[slot.name]).copy_(means[slot.stack][slot.columns].view(slot.shape))
         for name, value in buffers.items():
             own[name].copy_(value)
         self._load_late_changes(module, own)
