@@ -45,8 +45,12 @@ def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConf
     """Return notes if the last of the evaluations `rows` is the first to show that the run diverges."""
     *earlier, last = rows
     notes = []
-    if last["loss"] is None and not (earlier and earlier[-1]["loss"] is None):
-        notes.append("the loss is not finite, the run has diverged; a lower --lr or --clip may help")
+    if last["loss"] is None and last["step"] == 0:
+        notes.append("the loss is not finite before the first step; check the test set and the model for NaN")
+    elif last["loss"] is None and not (earlier and earlier[-1]["loss"] is None):
+        notes.append(
+            "the loss is not finite, the run has diverged; a lower --lr or --clip may help, unless the data has NaN"
+        )
     initial = rows[0]["loss"]
     if initial is None or not _has_grown(last, initial) or any(_has_grown(row, initial) for row in earlier):
         return notes

@@ -133,7 +133,7 @@ def assemble(
 
     copier = ModelCopier(model, create)
     samples = Samples.of(readable.train)
-    choose = partial(choose_loss, _wanted_loss(config, given, world.device), samples)
+    choose = partial(choose_loss, _wanted_loss(config, given, world.device), samples, Samples.of(readable.test))
     traits, loss = try_model(copier, (first_batch[0][0], first_batch[1][0]), choose, world.device)
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     template = make_optimizer(model)

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
+from torch.utils.data import DataLoader, Subset, TensorDataset, WeightedRandomSampler
 
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
@@ -140,6 +140,42 @@ def test_a_built_in_model_learns_a_regression():
     assert 0 < final["loss"] < 0.1 * X[:, 0].var()
     assert final["accuracy"] is None
     assert "nan" not in lines[-1]
+
+
+def regression(size=SIZE, last_input=0.0, last_target=0.0):
+    x = torch.zeros(size, 2)
+    y = torch.linspace(2, 3, size)
+    x[-1] = last_input
+    y[-1] = last_target
+    return TensorDataset(x, y)
+
+
+@pytest.mark.parametrize("bad", [torch.nan, torch.inf])
+@pytest.mark.parametrize("part", ["training", "test"])
+def test_a_target_that_is_not_finite_is_refused(part, bad):
+    large = regression(20_000, last_target=bad)  # a spot check would miss its last sample
+    for dataset in (large, Subset(large, range(1, len(large))), list(regression(last_target=bad))):
+        data = {"training": regression(), "test": regression()} | {part: dataset}
+        with pytest.raises(InputError, match=f"targets of the {part} set are NaN or infinite"):
+            train("ring", settings(steps=1), nodes=3, data=tuple(data.values()))
+
+
+def test_missing_targets_may_be_left_out_or_masked():
+    def masked(outputs, targets):
+        return ((outputs.flatten() - targets.nan_to_num()) * targets.isfinite()).square().mean()
+
+    whole = regression(last_target=torch.nan)
+    rest = Subset(whole, range(SIZE - 1))
+    for parts in ({"data": (rest, rest)}, {"data": (whole, whole), "loss": masked}):
+        assert train("ring", settings(steps=STEPS), nodes=3, **parts).final["loss"] > 0
+
+
+def test_nan_before_the_first_step_is_not_called_divergence():
+    lines = []
+    data = regression(), regression(last_input=torch.nan)
+    train("ring", settings(steps=1), nodes=3, data=data, report=lines.append)
+    assert "check the test set and the model for NaN" in " ".join(lines)
+    assert "diverged" not in " ".join(lines)
 
 
 def always(create):

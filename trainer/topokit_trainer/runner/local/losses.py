@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.utils.data import Subset
 
 from topokit.errors import InputError
 from topokit_trainer.common.messages import warn
 from topokit_trainer.runner.local.calls import Arguments, Batch, logits_and_loss
 from topokit_trainer.runner.local.forms import NO_TARGETS, lacks_targets
-from topokit_trainer.runner.local.samples import Samples
+from topokit_trainer.runner.local.samples import Samples, is_plain
 from topokit_trainer.runner.local.stacks import LossFunction
 
 Reading = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
@@ -68,7 +69,7 @@ def own_loss(function: Any) -> Loss:
     return Loss(name, _on_any_axis if function is functional.cross_entropy else function, threshold)
 
 
-def choose_loss(wanted: str | LossFunction, samples: Samples, outputs: Any, batch: Batch) -> Loss:
+def choose_loss(wanted: str | LossFunction, samples: Samples, test: Samples, outputs: Any, batch: Batch) -> Loss:
     """Return the loss for the user's function or a name of ``--loss``, given a model's outputs for a batch."""
     if not isinstance(wanted, str):
         return own_loss(wanted)
@@ -78,6 +79,9 @@ def choose_loss(wanted: str | LossFunction, samples: Samples, outputs: Any, batc
     if wanted == "auto" and (own is not None or (isinstance(logits, Tensor) and not logits.ndim and may_be_loss)):
         return Loss("the model's own")
     _require_tensors(logits, targets)
+    if targets.is_floating_point():  # only for the built-in losses, since the user's may mask missing targets
+        _require_finite_targets(samples, "training")
+        _require_finite_targets(test, "test")
     # Class numbers lack the logits' axis of classes; all other targets have one number for each output.
     is_paired = logits.squeeze().shape == targets.squeeze().shape
     name = wanted
@@ -108,6 +112,20 @@ def _require_tensors(logits: Any, targets: Any) -> None:
         )
     if lacks_targets(targets):
         raise InputError(NO_TARGETS)
+
+
+def _require_finite_targets(samples: Samples, part: str) -> None:
+    """Check all targets of a `TensorDataset` or of its `Subset`, and some targets of any other dataset."""
+    dataset = samples.dataset
+    if is_plain(dataset, Subset) and (whole := replace(samples, dataset=dataset.dataset).tensors):
+        batches = [whole[1][torch.as_tensor(dataset.indices)]]
+    else:
+        batches = _inspected_targets(samples)
+    if not all(targets.isfinite().all() for targets in batches):
+        raise InputError(
+            f"some targets of the {part} set are NaN or infinite; remove those samples, fill in their targets, or "
+            "pass a --loss module:function that ignores them"
+        )
 
 
 def _inspected_targets(samples: Samples) -> list[Tensor]:
