@@ -25,6 +25,10 @@ def with_failures(
     Symmetric rounds therefore preserve the mean, and directed rounds do not. In a column-stochastic schedule
     (push-sum), the sender keeps the share instead. A failed node loses all its links for that round.
 
+    `topokit.analyze` follows periodic schedules of up to about 1,500 nodes exactly for some seconds. It extrapolates
+    the rest if the error falls at a steady rate, and otherwise reports "over N" rounds. Random topologies, push-sum and
+    larger schedules are simulated, without a gap. Their 95 % margin is too narrow if rare runs dominate the error.
+
     Parameters
     ----------
     schedule : Schedule, str, Path, graph, matrix, or sequence of matrices

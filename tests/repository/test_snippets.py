@@ -149,6 +149,11 @@ def test_links_lead_somewhere(page):
             assert not anchor or anchor in anchors(there), f"{page.name} links to {target}#{anchor}"
 
 
+def test_the_manual_names_every_topology():
+    named = re.findall(r"`([\w-]+)`", (ROOT / "docs" / "topologies.md").read_text())
+    assert set(TOPOLOGIES) <= set(named)
+
+
 def anchors(page):
     """Give the names that GitHub gives to the headings of a page."""
     headings = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)

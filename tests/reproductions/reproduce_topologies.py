@@ -91,11 +91,6 @@ def rounds_row(name: str) -> list[str]:
     return [f"`{name}`", " to ".join(dict.fromkeys([min(peers, key=int), max(peers, key=int)])), *cells]
 
 
-def descriptions(kind: str) -> Table:
-    entries = sorted((entry for entry in TOPOLOGIES.values() if entry.kind == kind), key=lambda entry: entry.name)
-    return Table(["topology", "description"], [[f"`{entry.name}`", entry.summary] for entry in entries])
-
-
 def families() -> Table:
     """The table of `topokit list topologies`."""
     head = ["name", "sizes", "degree", "period", "exact", "directed", "source"]
@@ -106,7 +101,6 @@ def families() -> Table:
 def tables() -> dict[str, Table]:
     """All tables but those of EquiStatic graphs and of training, which are slow."""
     return {
-        **{kind: descriptions(kind) for kind in KINDS},
         "rounds": Table(["topology", "peers", *(f"n={nodes}" for nodes in SHOWN_AT)], list(map(rounds_row, SHOWN))),
         "topologies": families(),
         "topology-comparison": table(COMPARED, COMPARED_AT, comparison_cell),

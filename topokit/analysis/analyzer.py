@@ -170,6 +170,11 @@ def _unverified_claims(schedule: Schedule, *, is_certified: bool) -> tuple[str, 
 def spectral_gap(matrix: ScheduleLike, nodes: int | None = None, *, weights: str | None = None) -> float:
     """Return the spectral gap per round, `Report.gap_per_round`. For one symmetric matrix, that is 1 - SLEM.
 
+    Random rounds use the root of the expected squared error after one round. With two copies of the model, the error is
+    that of the first copy after one period. If only the rows or only the columns sum to 1, as in push-sum, the gap is
+    that of the long run: 1 - |lambda_2|^(1/period), for the product of a period. TELEPORTATION, push-pull schedules,
+    and random rounds that are not doubly stochastic have no gap.
+
     Parameters
     ----------
     matrix : Schedule, str, Path, graph, matrix, or sequence of matrices

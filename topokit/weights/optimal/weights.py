@@ -130,8 +130,9 @@ def optimal_weights(
     time_limit : float, optional
         Stop after this many seconds, at the end of an iteration, with the best weights so far. Ctrl-C does the same.
     method : {"auto", "closed-form", "characters", "interior-point", "first-order", "sdp"}
-        The solver. By default, the fastest one that proves an optimum. If a named method is not applicable, an error is
-        raised. "sdp" needs cvxpy.
+        The solver. By default, the first that applies: "characters" (a linear program) for circulant graphs, tori and
+        hypercubes; "closed-form" if all edges are equivalent by symmetry; "interior-point" up to 250 nodes, and for
+        directed graphs; and otherwise "first-order" (an augmented Lagrangian method). "sdp" needs cvxpy.
     progress : callable, optional
         Called after every iteration with a `Progress` that also has the bounds `upper` and `lower`.
 

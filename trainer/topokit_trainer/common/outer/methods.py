@@ -193,7 +193,8 @@ def momentum_for(nodes: float, earlier_rounds: int, local_steps: int, floor: flo
     - It starts at zero, as in Nesterov's method. In the first rounds, all nodes move far and in the same direction, and
       momentum would overshoot.
     - It is smaller in rounds of fewer than `SHORT_ROUND` steps. The inner optimizer's momentum already carries over
-      from one such round to the next, and the two together can be unstable. This reduction stops at `floor`.
+      from one such round to the next, and the two together can be unstable. This reduction stops at `floor`, which
+      a split batch sets if it chooses short rounds itself.
 
     Examples
     --------
