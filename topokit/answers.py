@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from math import isclose
+from math import isclose, isfinite
+from typing import Any
 
 from topokit.errors import count, listed
+from topokit.tables import is_number
 
 GOAL = "reduce the consensus error 1000-fold"
 
@@ -34,3 +36,9 @@ def winner(values: dict[str, float], metric: str, superlative: str) -> str:
     if len(values) == 1:
         return f"{names[0]} has a {metric} of {best:.4g}"
     return f"{listed(names, most=3)} {'share' if names[1:] else 'has'} the {superlative} {metric}: {best:.4g}"
+
+
+def finite_means(values: dict[str, list[Any]]) -> dict[str, float]:
+    """Return the mean of each list. Lists with a missing or infinite value are left out."""
+    means = {name: sum(own) / len(own) for name, own in values.items() if all(map(is_number, own))}
+    return {name: mean for name, mean in means.items() if isfinite(mean)}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -168,3 +169,18 @@ def _learned_graph(nodes: int, degree: int | None, edges: int | None, seed: int)
     from topokit.learned import Limits, learn
 
     return learn(Limits(nodes, max_degree=degree, edges=edges), seed=seed, searches=1)
+
+
+def name_in_words(text: str) -> str:
+    """Write a topology's name with parameters as a paper would. Other text stays as it is.
+
+    Examples
+    --------
+    >>> name_in_words("random-regular:degree=4"), name_in_words("ours: k=4")
+    ('random-regular (degree 4)', 'ours: k=4')
+    """
+    found = re.fullmatch(r"([\w.:-]+):([\w-]+=\S+)", text)
+    if found is None:
+        return text
+    parameters = [each.replace("=", " ") for each in PARAMETERS.split(found[2])]
+    return f"{found[1]} ({', '.join(parameters)})"

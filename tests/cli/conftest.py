@@ -20,6 +20,21 @@ class Outcome:
     stderr: str
 
 
+SEARCHED = {}
+
+
+def learn_once(limits, objective, **options):
+    """Search once for the graph of a name such as ``learned:degree=3``, which takes seconds and many tests use."""
+    from topokit.learned import learn
+
+    if options["searches"] != 1 or options["time_limit"] or limits.allowed is not None or limits.hosts is not None:
+        return learn(limits, objective, **options)
+    key = (repr(limits), objective, options["seed"])
+    if key not in SEARCHED:
+        SEARCHED[key] = learn(limits, objective, **options)
+    return SEARCHED[key]
+
+
 @pytest.fixture
 def run(monkeypatch, capsys, tmp_path):
     """Run a command in this process, in an empty folder, the way the console script does."""
@@ -31,6 +46,7 @@ def run(monkeypatch, capsys, tmp_path):
 
     build_once(monkeypatch)
     monkeypatch.setattr(recommender, "recommend", once(recommender.recommend))
+    monkeypatch.setattr("topokit_cli.commands.design.learn.learn", learn_once)
 
     monkeypatch.chdir(tmp_path)
     for name, value in {"TERM": "dumb", "COLUMNS": "100"}.items():

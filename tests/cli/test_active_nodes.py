@@ -12,7 +12,7 @@ import pytest
 from topokit import Schedule, design
 from topokit.topologies.active_nodes import optimal_active_nodes
 from topokit_cli.commands.active_nodes.command import DEFAULT_SAMPLES
-from topokit_cli.commands.active_nodes.search import Trial, show_trials
+from topokit_cli.commands.active_nodes.search import Trial, TrialsResult
 
 CONSTANTS = "--smoothness 1 --initial-gap 2 --sigma 5 --zeta 3"
 
@@ -79,7 +79,7 @@ def test_numbers_within_their_spread_are_called_so_and_a_diverged_seed_disqualif
     for seed, losses in enumerate(zip(losses_of_two, (0.9, 1.0, 1.1), strict=True)):
         candidates = [Candidate(k, loss, 0.5, 0.0, loss) for k, loss in zip((2, 4), losses, strict=True)]
         results[seed] = SearchResult(candidates, candidates[1], design("ring", 4), [])
-    show_trials([Trial("ring", {"steps": 2}, results)], as_note=False)
+    TrialsResult([Trial("ring", {"steps": 2}, results)]).print_report()
     shown = capsys.readouterr().out
     assert shown.startswith(f"Measured: {sentence}")
     assert "1 ± 0.1" in shown
@@ -112,7 +112,7 @@ def test_no_training_is_advised_for_more_nodes_than_samples(run):
         ("--search ring rings", "did you mean 'ring'"),
         ("--search --batch-size 500", "fewer than --batch-size 500"),
         ("--search -o nowhere/t.json", "does not exist"),
-        ("--json -o -", "pass -o FILE"),
+        ("--json -o -", "both write to standard output"),
     ],
 )
 def test_bad_requests_are_refused(run, options, message):

@@ -109,7 +109,7 @@ REFUSED = """
 2 | compare | pass topology names, schedule files or --graph
 2 | compare ring | pass the number of nodes for ring
 2 | compare ring -n 9:15 | expected a whole number of at least 2, or a range
-2 | compare ring -n 8 --json --csv | one of --json, --csv and --latex
+2 | compare ring -n 8 --json --csv | pass only one of them
 2 | compare ring.json --eigenvalues | only applies with --csv
 1 | compare ring.json --label a --label b | --label is given 2 times for 1 schedule; pass it once per schedule
 2 | compare ring -n 8 --bandwidth 1Gbit/s | pass --model-size too
@@ -220,3 +220,8 @@ def test_a_bug_is_not_hidden(monkeypatch):
     monkeypatch.setattr("sys.excepthook", print)
     with pytest.raises(ZeroDivisionError):
         main(["design", "--nodes", "4", "--topology", "ring", "-o", "s.json"])
+
+
+@pytest.mark.parametrize("line", ["plan --step-time 1s", "plan -n 2 --step-time 1s --speeds 1,5:2"])
+def test_a_refused_plan_lists_no_assumptions(run, line):
+    assert run(*line.split()).stderr.startswith("error: ")

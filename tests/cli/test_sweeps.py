@@ -219,3 +219,36 @@ def test_the_time_left_follows_the_size_of_the_remaining_runs(monkeypatch):
 def test_plotted_runs_are_evaluated_often_enough_for_a_curve(options, interval):
     [planned] = plan(methods_of({}, {"schedule": "ring", "nodes": 4, **options}), plotted=True)
     assert planned.config.eval_every == interval
+
+
+@pytest.mark.parametrize(
+    ("options", "labels"),
+    [
+        ({"nodes": "4,8", "algorithm": "dsgd"}, ["ring, 4 nodes, D-SGD", "ring, 8 nodes, D-SGD"]),
+        ({"local_steps": "1,4"}, ["ring, 1 local step", "ring, 4 local steps"]),
+        ({"weights": "uniform,laplacian"}, ["ring, uniform weights", "ring, Laplacian weights"]),
+        ({"batch_size": "4,8"}, ["ring, batch size 4", "ring, batch size 8"]),
+        ({"schedule": "pairwise", "acid": [False, True]}, ["pairwise, no A²CiD²", "pairwise, A²CiD²"]),
+        ({"schedule": "ring-lattice:degree=2"}, ["ring-lattice (degree 2)"]),
+    ],
+)
+def test_rows_are_labelled_in_words(options, labels):
+    assert [one.label for one in plan(methods_of({}, {"schedule": "ring", "nodes": 4, **options}))] == labels
+
+
+@pytest.mark.integration
+def test_readers_get_labels_and_scripts_get_names(run, screen, monkeypatch):
+    from topokit_trainer import compare_runs, plot_runs
+
+    leave_unpainted(monkeypatch)
+    label = "ring, mixed momentum"
+    name = "ring-momentum-mixing=mixed"
+    sweep = ("ring", "-n", 4, *QUICK, "--momentum", 0.9, "--momentum-mixing", "local,mixed", "--out", "runs")
+    assert f"\n{label}  " in screen("train", *sweep).stdout
+    assert f"\n{label}  " in screen("compare-runs", "runs").stdout
+    assert f"\n{label} & " in run("compare-runs", "runs", "--latex").stdout
+    assert plot_runs(compare_runs("runs"), "loss").legends[0].get_texts()[1].get_text() == label
+    for form in ([], ["--csv"], ["--json"]):
+        assert name in run("compare-runs", "runs", *form).stdout
+    for row in (label, name):
+        assert "\nours & " in run("compare-runs", "runs", "--latex", "--label", f"{row}=ours").stdout

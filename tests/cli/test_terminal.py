@@ -216,3 +216,9 @@ def test_wide_keys_break_no_words(monkeypatch, columns):
 
 def test_the_plans_have_a_legend(screen):
     assert "`allreduce` is plain DDP." in " ".join(screen("plan", "-n", 2, "--step-time", "1s").stdout.split())
+
+
+def test_a_word_that_fits_beside_one_column_is_not_broken(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    name = "one-peer-exponential-gradient-tracking-momentum-mixing=mixed"
+    assert name in fitted_table(["run", "accuracy", "worst node"], [[name, "0.9444 ± 0.0028", 0.9]], sys.stdout)

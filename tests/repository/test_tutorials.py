@@ -10,15 +10,15 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-ACCURACY = re.compile(r"^(ring-\S+) +[\d.]+ +100 +([\d.]+) ±", re.MULTILINE)
+ACCURACY = re.compile(r"^(ring, .+?) +[\d.]+ +100 +([\d.]+) ±", re.MULTILINE)
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-def follow(page, folder):
+def follow(page, folder, **variables):
     """Save the files that a page shows, run its commands except the installation, and return their output."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    environment = os.environ | {"PATH": path, "COLUMNS": "200", "OMP_NUM_THREADS": "1"}
+    environment = os.environ | {"PATH": path, "COLUMNS": "200", "OMP_NUM_THREADS": "1"} | variables
     output = ""
     for language, block in BLOCK.findall(page):
         named = re.match(r"# (\w+\.(?:py|toml|csv))\n", block)
@@ -39,10 +39,11 @@ def follow(page, folder):
 def test_the_comparison_ends_as_the_page_says(tmp_path):
     page = (ROOT / "docs" / "tutorials" / "compare.md").read_text(encoding="utf-8")
     shown = {name: float(accuracy) for name, accuracy in ACCURACY.findall(page)}
-    found = {name: float(accuracy) for name, accuracy in ACCURACY.findall(follow(page, tmp_path))}
+    output = follow(page, tmp_path, TTY_COMPATIBLE="1", TERM="dumb")
+    found = {name: float(accuracy) for name, accuracy in ACCURACY.findall(output)}
     assert found == pytest.approx(shown, abs=0.03)
-    assert found["ring-dsgd"] < found["ring-gradient-tracking"] < found["ring-allreduce"]
-    assert "D-SGD & " in (tmp_path / "table.tex").read_text(encoding="utf-8")
+    assert found["ring, D-SGD"] < found["ring, gradient tracking"] < found["ring, all-reduce"]
+    assert "DDP & " in (tmp_path / "table.tex").read_text(encoding="utf-8")
     for figure in ("curves.pdf", "bytes.pdf"):
         assert (tmp_path / figure).read_bytes().startswith(b"%PDF")
 

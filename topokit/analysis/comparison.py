@@ -40,11 +40,6 @@ from topokit.tables import distinct
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit.trees import pack_trees
 
-UNLIKE = (
-    "the transient iterations of {} come from a looser bound that spans several rounds: only their growth with n "
-    "is comparable with the other rows"
-)
-
 UNDER_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "drift")  # the default columns
 
 Comparable: TypeAlias = ScheduleLike
@@ -296,9 +291,17 @@ def _with_transients(
         return rows
     unlike = incomparable((row.name, row.report) for row in rows)
     if unlike:
-        hidden = "" if asked else "; left out of the table unless --columns names them"
-        left_out.append(UNLIKE.format(", ".join(unlike)) + hidden)
+        left_out.append(transient_note(rows, asked=asked))
     return [_with_transient(row, sigma, zeta, shown=asked or row.name not in unlike) for row in rows]
+
+
+def transient_note(rows: Sequence[Compared], *, asked: bool) -> str:
+    """Say which rows have transient iterations that are not comparable, and are shown only if `asked` for."""
+    unlike = ", ".join(incomparable((row.name, row.report) for row in rows))
+    return (
+        f"the transient iterations of {unlike} come from a looser bound that spans several rounds: only their growth "
+        "with n is comparable with the other rows"
+    ) + ("" if asked else "; left out of the table unless --columns names them")
 
 
 def _with_transient(row: Compared, sigma: float, zeta: float, *, shown: bool) -> Compared:

@@ -11,6 +11,7 @@ from topokit.analysis.figures import Cell, Column
 from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.report import Report
 from topokit.errors import InputError
+from topokit.names import name_in_words
 from topokit.schedule import Schedule
 from topokit.tables import Mean, distinct, find_column, format_table, is_number, show, to_csv, to_html, to_latex
 
@@ -127,7 +128,7 @@ class Comparison:
             name = row.name
             if len(sizes) == 1 and row.schedule is not None and name.partition(" (")[0] == row.schedule.name:
                 name = row.schedule.name.removesuffix(f"-{row.schedule.nodes}") + name.removeprefix(row.schedule.name)
-            names.append(name)
+            names.append(name_in_words(name))
         return names
 
     def _over_seeds(self, shown: Sequence[Column], *, latex: bool = False) -> tuple[list[str], list[list[Cell | Mean]]]:

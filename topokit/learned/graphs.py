@@ -86,20 +86,29 @@ class LearnedGraph:
         """Number of neighbours of each node, shape (n,)."""
         return np.bincount(self.edges.ravel(), minlength=self.limits.nodes)
 
-    def sentence(self) -> str:
-        """Describe the graph and its distance from the bound in one line."""
+    @property
+    def rival(self) -> str:
+        """The kind of graph that the bound covers, in words."""
+        nodes = self.limits.nodes
+        regular = self.limits.regular
+        return f"{regular}-regular graph of {nodes} nodes" if regular else f"graph of {nodes} nodes within the limits"
+
+    def sentence(self, *, as_gap: bool = False) -> str:
+        """Describe the graph and its distance from the bound in one line. `as_gap` states a SLEM as a spectral gap."""
+        value = f"{self.objective} {self.value:.6g}"
+        beyond = f"a value {'above' if self.objective == 'fiedler' else 'below'} {self.bound:.6g}"
+        if as_gap:
+            value = f"gap {1 - self.value:.4g} with {self.objective} weights,"
+            beyond = f"a gap above {1 - self.bound:.6g}"
         low, high = int(self.degree.min()), int(self.degree.max())
         degrees = f"{low}-regular" if low == high else f"degrees {low} to {high}"
         # Few users know the names of symmetries, such as lifts; `method` keeps them.
         how = "a search among symmetric graphs" if "lift" in self.method or "Z_" in self.method else self.method
-        text = f"{self.objective} {self.value:.6g} by {how}; {count(len(self.edges), 'edge')}, {degrees}"
-        nodes, regular = self.limits.nodes, self.limits.regular
-        rival = f"{regular}-regular graph of {nodes} nodes" if regular else f"graph of {nodes} nodes within the limits"
+        text = f"{value} by {how}; {count(len(self.edges), 'edge')}, {degrees}"
         if self.stopped == "bound":
-            return f"{text}; no {rival} is better ({self.bound_name})"
+            return f"{text}; no {self.rival} is better ({self.bound_name})"
         if self.bound_name != "trivial":
-            side = "above" if self.objective == "fiedler" else "below"
-            text += f"; no {rival} has a value {side} {self.bound:.6g} ({self.bound_name})"
+            text += f"; no {self.rival} has {beyond} ({self.bound_name})"
         return text + ENDINGS.get(self.stopped, "")
 
     def provenance(self) -> dict[str, Any]:

@@ -188,22 +188,28 @@ class Limits:
         if ends < 2 * (n - 1):
             raise GraphError(
                 f"the degree limits allow only {ends // 2} edges, but connecting {n} nodes takes {n - 1}: raise "
-                "max_degree"
+                f"{self.name_of('max_degree')}"
             )
         if self.fewest_edges > self.most_edges:
             raise GraphError(
-                f"min_edges asks for {self.fewest_edges} edges, but the other limits allow at most {self.most_edges}"
+                f"{self.name_of('min_edges')} asks for {self.fewest_edges} edges, but the other limits allow "
+                f"at most {self.most_edges}"
             )
         if self.host_of is None or (used := np.unique(self.host_of)).size == 1:
             return
         most = self.leaving[used]
+        limit = self.name_of("host_edges")
         if most.min() < 1:
-            raise GraphError(f"no edge may leave host {used[most.argmin()]}, so it is isolated: raise host_edges")
+            raise GraphError(f"no edge may leave host {used[most.argmin()]}, so it is isolated: raise {limit}")
         if most.sum() < 2 * (used.size - 1):
             raise GraphError(
-                f"host_edges allows only {int(most.sum()) // 2} edges between {used.size} hosts, but connecting "
-                f"them takes {used.size - 1}: raise host_edges"
+                f"{limit} allows only {int(most.sum()) // 2} edges between {used.size} hosts, but connecting "
+                f"them takes {used.size - 1}: raise {limit}"
             )
+
+    def name_of(self, limit: str) -> str:
+        """Return the name by which error messages refer to a limit."""
+        return limit
 
     def relaxed(self) -> list[tuple[str, Limits]]:
         """Return one (name, limits) pair for each limit that is set, with that limit removed.

@@ -20,7 +20,7 @@ def random_start(limits: Limits, rng: np.random.Generator) -> State:
     found = _attempt(limits, rng)
     if found is not None:
         return found
-    culprits = [name for name, other in limits.relaxed() if _attempt(other, rng) is not None]
+    culprits = [limits.name_of(name) for name, other in limits.relaxed() if _attempt(other, rng) is not None]
     named = " or ".join(culprits) or "several limits at once"
     raise GraphError(
         f"no connected graph of {limits.nodes} nodes was found within the limits ({TRIES} attempts); a graph exists "

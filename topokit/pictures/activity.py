@@ -60,9 +60,12 @@ def _draw_activity(top: Any, bottom: Any, schedule: Schedule, width: float) -> N
     meets = trace.whole.in_degree + trace.whole.out_degree > 0
     active, _, _ = np.histogram2d(trace.members[meets], trace.round_of_row[meets], (rows, times))
     shares = np.ma.masked_equal(active / np.outer(np.diff(rows), np.diff(times)), 0)
-    colours = LinearSegmentedColormap.from_list("activity", ["#C3DAEC", COLOURS[0], INK])
-    cells = bottom.pcolormesh(step * times, rows - 0.5, shares, cmap=colours, vmin=0, rasterized=True)
-    bottom.figure.colorbar(cells, ax=bottom, label="share of rounds", pad=0.02)
+    # Only 0 is white, as idle cells are: the rarest contacts must stay visible.
+    colours = LinearSegmentedColormap.from_list("activity", ["#C3DAEC", COLOURS[0], INK]).with_extremes(under="white")
+    least = min(shares.filled(1).min(), (shares.filled(0).max() or 1) / 2)  # equal shares still need a range
+    cells = bottom.pcolormesh(step * times, rows - 0.5, shares, cmap=colours, vmin=least, rasterized=True)
+    bar = bottom.figure.colorbar(cells, ax=bottom, label="share of rounds", pad=0.02, extend="min", extendrect=True)
+    bar.ax.annotate("0", (0.5, -0.06), xycoords="axes fraction", ha="center", va="top", size="small")
     bottom.set(xlabel=label, ylabel="node", ylim=(trace.nodes - 0.5, -0.5))
     bottom.grid(visible=False)
     names = schedule.labels or range(trace.nodes)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from topokit.analysis.figures import Column
 from topokit.analysis.table import FAILURES, VARIED, Comparison
 from topokit.errors import InputError
+from topokit.names import name_in_words
 from topokit.pictures.bands import Band, band_title, draw_mean
 from topokit.pictures.consensus import draw_consensus
 from topokit.pictures.figures import (
@@ -168,7 +169,7 @@ def _sweep_styles(comparison: Comparison, line_of_row: list[Line]) -> dict[Line,
     styles: dict[Line, dict[str, Any]] = {}
     for k, line in enumerate(schedules):
         name, weights, failures = line
-        label = f"{name}, {weights}" if weightings[name, failures] > 1 else str(name)
+        label = name_in_words(name) + (f", {weights}" if weightings[name, failures] > 1 else "")
         styles[line] = colours[k] | {"label": label + failures, "linestyle": DASHES[k % len(DASHES)]}
     return styles
 

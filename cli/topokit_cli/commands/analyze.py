@@ -2,39 +2,35 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial
 from typing import TYPE_CHECKING
 
 import topokit
 from topokit.errors import CheckError
+from topokit_cli.options.formats import Format
 from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import (
-    ALL,
-    GRAPH,
-    JSON,
     LABEL_COUNTS,
-    NODES,
     PLOT,
-    SEED,
-    SEVERAL_WEIGHTS,
-    SOURCES,
     LinkOptions,
     option,
     refuse,
 )
 from topokit_cli.options.sources import (
+    SourceOptions,
     check_figure,
     check_folder,
     is_name,
     labelled,
     read_label_counts,
-    resolve_all,
     write_figure,
 )
 from topokit_cli.options.without import removing_or_keeping, survivors_of, with_loss
 from topokit_cli.printing.output import out
-from topokit_cli.printing.schedules import LARGE, has_small_matrix, show_matrix, show_report
+from topokit_cli.printing.result import Result
+from topokit_cli.printing.schedules import LARGE, has_small_matrix, show_matrix
 
 if TYPE_CHECKING:
     from topokit.network import Network
@@ -54,11 +50,7 @@ class Property(StrEnum):
 
 
 def analyze(
-    sources: list[str] = SOURCES,
-    nodes: int | None = NODES,
-    graph: str | None = GRAPH,
-    weights: list[str] = SEVERAL_WEIGHTS,
-    links: LinkOptions = ...,  # type: ignore[assignment]
+    given: SourceOptions,
     require: list[Property] = option(
         [], "--require", "Exit with status 3 unless this property holds; may be repeated."
     ),
@@ -76,11 +68,9 @@ def analyze(
         "NODES",
     ),
     label_counts: str | None = LABEL_COUNTS,
-    seed: int = SEED,
     plot: str | None = PLOT,
     html: str | None = option(None, "--html", "Also save a self-contained HTML report.", "FILE"),
-    json: bool = JSON,
-    everything: bool = ALL,
+    form: Format = ...,  # type: ignore[assignment]
     network: NetworkOptions = ...,  # type: ignore[assignment]
 ) -> None:
     """Report how fast schedules mix, and check their properties.
@@ -105,10 +95,10 @@ def analyze(
     """
     from topokit.network import predict
 
-    _check_options(plot, html, without, label_counts, links)
-    counts = read_label_counts(label_counts, links.header)
-    nodes, linked = _nodes_from_files(nodes, sources, counts, network, without)
-    schedules, origins = resolve_all(sources, graph, nodes, weights, seed, links, partial(removing_or_keeping, without))
+    _check_options(plot, html, without, label_counts, given.links)
+    counts = read_label_counts(label_counts, given.links.header)
+    nodes, linked = _nodes_from_files(given.nodes, given.sources, counts, network, without)
+    schedules, origins = replace(given, nodes=nodes).resolve(partial(removing_or_keeping, without))
     outcomes = [survivors_of(schedule, without, Property.connected in require) for schedule in schedules]
     schedules = [schedule for schedule, _ in outcomes]
     if (most := max(schedule.nodes for schedule in schedules)) > LARGE:
@@ -117,17 +107,16 @@ def analyze(
     networks = {size: linked or network.read(size) for size in {schedule.nodes for schedule in schedules}}
     if network.model_size is not None and network.given is None:
         refuse("--model-size", "it requires a network: pass --bandwidth or --links")
-    is_short = out.terminal and not (json or everything or html)
     reports = []
     for (label, schedule), (_, loss) in zip(named.items(), outcomes, strict=True):
-        report = _report(schedule, label, seed, counts, is_short=is_short)
-        if json or html:
+        report = _report(schedule, label, given.seed, counts, is_short=form.is_brief and not html)
+        if form.json or html:
             out.status(f"hashing {label}")
             report = report.having(hash=schedule.content_hash)
         if (hosts := networks[schedule.nodes]) is not None:
             report = report.having(prediction=predict(schedule, hosts, network.model_size or "", report=report))
         reports.append(with_loss(report, loss))
-    _print(reports, schedules, json, everything)
+    form.show(ReportsResult(reports, schedules))
     if plot is not None:
         write_figure(topokit.plot_spectra(named), plot)
     if html is not None:
@@ -136,7 +125,7 @@ def analyze(
         save_page(html, list(map(PageEntry, schedules, reports)))
         out.note(f"wrote {html}")
     _check(reports, require, min_gap, max_contraction)
-    if not any((json, plot, html, "-" in sources)):
+    if form.on_terminal and not (plot or html or "-" in given.sources):
         _advise_plot(reports)
 
 
@@ -190,28 +179,40 @@ def _nodes_from_files(
 
 
 def _advise_plot(reports: list[topokit.Report]) -> None:
-    if not out.terminal or any(each.trace for each in reports):
-        return
-    if all(each.mixing == "doubly-stochastic" and each.eigenvalues for each in reports):
+    if all(each.mixing == "doubly-stochastic" and not each.trace and each.eigenvalues for each in reports):
         out.advise("Plot the spectrum", f"{out.command} --plot spectrum.png")
 
 
-def _print(reports: list[topokit.Report], schedules: list[topokit.Schedule], json: bool, everything: bool) -> None:
-    for report, schedule in zip(reports, schedules, strict=True):
-        if json:
+@dataclass(frozen=True)
+class ReportsResult(Result):
+    """The report of each schedule."""
+
+    reports: list[topokit.Report]
+    schedules: list[topokit.Schedule]
+
+    def print_json(self) -> None:
+        """Print one line per report."""
+        for report in self.reports:
             out.json(report.to_dict())
-            continue
-        if report is not reports[0]:
-            out.text()
-        if out.terminal:
-            show_report(report, everything)
-            if everything and has_small_matrix(schedule):
+
+    def print_report(self) -> None:
+        """Print all metrics."""
+        out.text("\n\n".join(map(str, self.reports)))
+
+    def print_answer(self, everything: bool) -> None:
+        """Print how fast each schedule mixes, and its main metrics."""
+        from topokit.analysis.report import answer, main_lines
+
+        for report, schedule in zip(self.reports, self.schedules, strict=True):
+            if report is not self.reports[0]:
+                out.text()
+            out.answer(f"{answer(report)}\n")
+            out.facts(report.lines() if everything else main_lines(report))
+            if everything:
                 show_matrix(schedule)
-        else:
-            out.text(str(report))
-    if out.terminal and not (json or everything):
-        matrix = " and the mixing matrix" if any(map(has_small_matrix, schedules)) else ""
-        out.text(f"\nSee all metrics{matrix} with --all.")
+        if not everything:
+            matrix = " and the mixing matrix" if any(map(has_small_matrix, self.schedules)) else ""
+            out.text(f"\nSee all metrics{matrix} with --all.")
 
 
 def _check(

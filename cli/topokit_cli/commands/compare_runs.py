@@ -7,11 +7,12 @@ from math import isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from topokit_cli.options.formats import TableFormat
 from topokit_cli.options.network import NetworkOptions
-from topokit_cli.options.shared import ALL, CSV, FIGURE_WIDTH, JSON, LATEX, PLOT, argument, option, refuse
+from topokit_cli.options.shared import FIGURE_WIDTH, PLOT, argument, option, refuse
 from topokit_cli.options.sources import check_figure, write_figure
 from topokit_cli.printing.output import out
-from topokit_cli.printing.schedules import show_runs
+from topokit_cli.printing.runs import RunsResult
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -30,10 +31,7 @@ def compare_runs(
         "Show only these columns, such as 'accuracy,worst,MB': headings, their prefixes, or columns of metrics.csv.",
         "KEY,...",
     ),
-    everything: bool = ALL,
-    json: bool = JSON,
-    csv: bool = CSV,
-    latex: bool = LATEX,
+    form: TableFormat = ...,  # type: ignore[assignment]
     labels: list[str] = option(
         [], "--label", "Rename a row with NAME=LABEL, or pass one label per row, in the order of the table.", "TEXT"
     ),
@@ -72,53 +70,33 @@ def compare_runs(
     """
     from topokit_trainer.runner.record.runs import compare_runs as read
 
-    if not plot:
-        _refuse_without_plot({"--metric": metrics, "--against": against != "step", "--xlim": xlim, "--ylim": ylim})
+    for name, passed in {"--metric": metrics, "--against": against != "step", "--xlim": xlim, "--ylim": ylim}.items():
+        if passed and not plot:
+            refuse(name, "it only applies with --plot")
     across = _limits("--xlim", xlim or ":")
     upward = [_limits("--ylim", text) for text in ylim]
-    _check_format(columns, json=json, csv=csv, latex=latex)
+    if form.json and columns:
+        refuse("--columns", "it does not apply to --json, which prints all metrics of every run")
     _check_prediction(against, step_time, bandwidth or links, latency)
     check_figure(plot)
     found = read(runs, labels)
-    _print_table(found, columns, everything, json=json, csv=csv, latex=latex)
+    evaluations = [{"run": run.name, "finished": run.finished, **run.last()} for run in found.records]
+    form.show(RunsResult(found, evaluations, [key.strip() for key in columns.split(",")] if columns else None))
+    out.notes("note", found.notes)
     if not plot:
-        if out.terminal and not (json or csv or latex):
+        if form.on_terminal:
             out.advise("Plot the curves", f"{out.command} --plot curves.png")
         return
     from topokit_trainer.runner.record.plots import plot_details, plot_runs
 
     if len(found.records) == 1 and against == "step" and not (metrics or figure_width):
-        figure = plot_details(next(iter(found.methods)), found.records[0].rows)
+        figure = plot_details(next(iter(found.labels.values())), found.records[0].rows)
     else:
         network = _network(found, bandwidth, latency, links)
         width = figure_width or 7.2
         figure = plot_runs(found, metrics, against, band=band, network=network, step_time=step_time or 0, width=width)
     _set_limits(figure, across, upward)
     write_figure(figure, plot)
-
-
-def _refuse_without_plot(options: dict[str, object]) -> None:
-    for name, passed in options.items():
-        if passed:
-            refuse(name, "it only applies with --plot")
-
-
-def _check_format(columns: str | None, *, json: bool, csv: bool, latex: bool) -> None:
-    if json + csv + latex > 1:
-        refuse("--latex" if latex else "--csv", "pass only one of --json, --csv and --latex")
-    if json and columns:
-        refuse("--columns", "it does not apply to --json, which prints all metrics of every run")
-
-
-def _print_table(runs: Runs, columns: str | None, everything: bool, *, json: bool, csv: bool, latex: bool) -> None:
-    keys = [key.strip() for key in columns.split(",")] if columns else None
-    if json:
-        out.json([{"run": run.name, "finished": run.finished, **run.last()} for run in runs.records], indent=2)
-    elif csv or latex:
-        out.data(runs.to_csv(keys) if csv else runs.to_latex(keys))
-    else:
-        show_runs(runs, everything, keys)
-    out.notes("note", runs.notes)
 
 
 def _set_limits(figure: Figure, across: AxisLimits, upward: list[AxisLimits]) -> None:

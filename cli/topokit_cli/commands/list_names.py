@@ -7,14 +7,16 @@ import re
 import shutil
 import textwrap
 from collections.abc import Callable, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 from topokit.tables import show
-from topokit_cli.options.shared import ALL, JSON, argument, refuse
+from topokit_cli.options.formats import Format
+from topokit_cli.options.shared import argument, refuse
 from topokit_cli.options.sources import topologies, weightings
 from topokit_cli.printing.output import out
+from topokit_cli.printing.result import Result
 
 if TYPE_CHECKING:
     from topokit.registry import Topology
@@ -34,7 +36,6 @@ LABELS = {
     "algorithms": {"needs": "needs", "memory": "memory", "traffic": "bytes", "options": "options", "source": "source"},
     "compressors": {"written": "written", "contraction": "omega", "bits": "bits", "source": "source"},
 }
-DESCRIBE = ("Describe one, with its parameters", "topokit list topologies random-regular")
 
 
 def list_names(
@@ -44,8 +45,7 @@ def list_names(
         "topologies",
     ),
     name: str | None = argument("Name of a topology to describe.", "[NAME]", None),
-    everything: bool = ALL,
-    json: bool = JSON,
+    form: Format = ...,  # type: ignore[assignment]
 ) -> None:
     """List the available topologies, algorithms and other names.
 
@@ -64,34 +64,50 @@ def list_names(
     if name is not None and what != "topologies":
         refuse("NAME", "only topologies can be described individually")
     entries = [_topology(topologies().resolve(name)[0])] if name is not None else _entries(what)
-    if json:
-        out.json(entries, indent=2)
-    elif out.terminal and name is None and not (everything and what in LABELS):
-        _show_overview(what, entries)
-    elif what == "topologies" and name is None:
-        columns = {"name": "name", **COLUMNS, "source": "source"}
-        out.table(list(columns.values()), [[entry[key] for key in columns] for entry in entries])
-        out.advise(*DESCRIBE)
-    elif what in LABELS:
-        out.text("\n\n".join(_description(entry, LABELS[what]) for entry in entries))
-        if what == "algorithms":
-            out.note("memory is what each node stores in addition to its parameters, gradient and optimizer state")
-    else:
-        width = max(len(entry["name"]) for entry in entries)
-        for entry in entries:
-            out.text(f"{entry['name']:<{width}}  {entry['summary']}")
+    form.show(NamesResult(what, entries, is_single=name is not None))
+    if what == "topologies" and name is None and not form.json:
+        out.advise("Describe one, with its parameters", "topokit list topologies random-regular")
 
 
-def _show_overview(what: What, entries: list[dict[str, Any]]) -> None:
-    """Print one row per entry, for a terminal."""
-    if what == "topologies":
-        out.table(("name", "degree", "exact"), [[entry["name"], entry["degree"], entry["exact"]] for entry in entries])
-    else:
-        out.facts((entry["name"], entry["summary"]) for entry in entries)
-    if what in LABELS:
-        out.text("\nSee the details and sources with --all.")
-    if what == "topologies":
-        out.advise(*DESCRIBE)
+@dataclass(frozen=True)
+class NamesResult(Result):
+    """The entries of a list, or a single one that was asked for by name."""
+
+    what: What
+    entries: list[dict[str, Any]]
+    is_single: bool
+
+    def print_json(self) -> None:
+        """Print the entries."""
+        out.json(self.entries, indent=2)
+
+    def print_report(self) -> None:
+        """Print the entries with their details."""
+        if self.what == "topologies" and not self.is_single:
+            self._print_table("name", *COLUMNS, "source")
+        elif self.what in LABELS:
+            out.text("\n\n".join(_description(entry, LABELS[self.what]) for entry in self.entries))
+            if self.what == "algorithms":
+                out.note("memory is what each node stores in addition to its parameters, gradient and optimizer state")
+        else:
+            width = max(len(entry["name"]) for entry in self.entries)
+            for entry in self.entries:
+                out.text(f"{entry['name']:<{width}}  {entry['summary']}")
+
+    def print_answer(self, everything: bool) -> None:
+        """Print one row per entry."""
+        if self.is_single or (everything and self.what in LABELS):
+            self.print_report()
+            return
+        if self.what == "topologies":
+            self._print_table("name", "degree", "exact")
+        else:
+            out.facts((entry["name"], entry["summary"]) for entry in self.entries)
+        if self.what in LABELS:
+            out.text("\nSee the details and sources with --all.")
+
+    def _print_table(self, *keys: str) -> None:
+        out.table([COLUMNS.get(key, key) for key in keys], [[entry[key] for key in keys] for entry in self.entries])
 
 
 def _description(entry: dict[str, Any], labels: dict[str, str]) -> str:

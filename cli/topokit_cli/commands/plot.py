@@ -9,28 +9,18 @@ from typing import Literal
 import topokit
 from topokit_cli.options.shared import (
     FIGURE_WIDTH,
-    GRAPH,
     LABELS,
-    NODES,
-    SEED,
-    SEVERAL_WEIGHTS,
-    SOURCES,
-    LinkOptions,
     option,
     parse_rounds,
     refuse,
 )
-from topokit_cli.options.sources import check_figure, labelled, resolve_all, write_figure
+from topokit_cli.options.sources import SourceOptions, check_figure, labelled, write_figure
 from topokit_cli.options.without import WITHOUT, removing
 from topokit_cli.printing.output import out
 
 
 def plot(
-    sources: list[str] = SOURCES,
-    nodes: int | None = NODES,
-    graph: str | None = GRAPH,
-    weights: list[str] = SEVERAL_WEIGHTS,
-    links: LinkOptions = ...,  # type: ignore[assignment]
+    given: SourceOptions,
     without: str | None = WITHOUT,
     what: Literal["graph", "weights", "spectrum", "spectra", "consensus"] = option(
         "graph", "--what -w", "What to draw: 'graph', 'weights', 'spectrum' or 'consensus'.", "WHAT"
@@ -45,7 +35,6 @@ def plot(
     ),
     labels: list[str] = LABELS,
     figure_width: float | None = FIGURE_WIDTH,
-    seed: int = SEED,
 ) -> None:
     """Plot the rounds, spectra or consensus error of schedules.
 
@@ -72,7 +61,7 @@ def plot(
     chosen = _chosen_rounds(what, rounds)
     if what != "graph" and layout != "auto":
         refuse("--layout", f"it only applies to --what graph, not to --what {what}")
-    found, origins = resolve_all(sources, graph, nodes, weights, seed, links, partial(removing, without))
+    found, origins = given.resolve(partial(removing, without))
     notes = [f"{origin}: {note}" for schedule, origin in zip(found, origins, strict=True) for note in schedule.notes]
     for note in dict.fromkeys(notes):
         out.note(note)
@@ -87,7 +76,7 @@ def plot(
     elif what == "spectrum":
         figure = topokit.plot_spectra(schedules, width=figure_width or 7.2)
     else:
-        figure = topokit.plot_consensus(schedules, rounds=chosen, seed=seed, width=figure_width or 7.2)
+        figure = topokit.plot_consensus(schedules, rounds=chosen, seed=given.seed, width=figure_width or 7.2)
     write_figure(figure, output)
 
 

@@ -48,10 +48,7 @@ NODES = option(None, "--nodes -n", "Number of nodes; required with a topology na
 RULES = "'metropolis', 'laplacian', 'sdp' (optimal), or another from `topokit list weights`"
 WEIGHTS = option(None, "--weights", f"Edge weights of a graph: {RULES}.", "NAME")
 SEVERAL_WEIGHTS = option([], "--weights", f"One or more edge weightings: {RULES}.", "NAME,...")
-ALL = option(False, "--all", "On a terminal, show all rows, columns and metrics.")
 JSON = option(False, "--json", "Print JSON.")
-LATEX = option(False, "--latex", "Print a LaTeX table (needs the booktabs package).")
-CSV = option(False, "--csv", "Print results as CSV.")
 FIGURE_WIDTH = option(
     None, "--figure-width", "Figure width in inches; 3.3 fits one column of a paper.", "INCHES", min=2, max=50
 )

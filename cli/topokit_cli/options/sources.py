@@ -14,7 +14,17 @@ from typing import TYPE_CHECKING, Any
 import topokit
 from topokit.errors import GraphError, InputError, count
 from topokit.tables import distinct
-from topokit_cli.options.shared import LinkOptions, TableOptions, header_for, refuse
+from topokit_cli.options.shared import (
+    GRAPH,
+    NODES,
+    SEED,
+    SEVERAL_WEIGHTS,
+    SOURCES,
+    LinkOptions,
+    TableOptions,
+    header_for,
+    refuse,
+)
 from topokit_cli.printing.output import Ticker, out, spinner
 
 if TYPE_CHECKING:
@@ -158,39 +168,43 @@ def weight_rules(weights: Sequence[str]) -> list[str]:
     return [rule.strip() for value in weights for rule in value.split(",")]
 
 
-def resolve_all(
-    sources: Sequence[str],
-    graph: str | None,
-    nodes: int | None,
-    weights: Sequence[str],
-    seed: int,
-    links: LinkOptions,
-    edit: Callable[[Source], Source],
-) -> tuple[list[topokit.Schedule], list[str]]:
-    """Return the schedules of the sources and of ``--graph``, and for each the word that tells it from its namesakes.
+@dataclass(frozen=True, kw_only=True)
+class SourceOptions:
+    """The options of a command that takes several schedules."""
 
-    A graph gives one schedule for each of the `weights`. Passing weights without any graph is a usage error. `edit`
-    changes each source before it gets weights.
-    """
-    if not sources and graph is None:
-        refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
-    if sources.count("-") > 1:
-        raise InputError("standard input ('-') can be read only once, but was passed more than once")
-    rules: Sequence[str | None] = [*weight_rules(weights)] or [None]
-    read = [Source.read(text, links, rules[0]) for text in sources]
-    if graph is not None:
-        read.append(Source(graph, read_links(graph, links, nodes)))
-    check_reading(read, links)
-    read = list(map(edit, read))
-    size = next(filter(None, (source.nodes for source in read)), None)  # the default for topology names
-    has_graph = any(source.takes_weights for source in read)
-    schedules, origins = [], []
-    for source in read:
-        for rule in rules if source.takes_weights or not has_graph else [None]:
-            failing = _failing(source.schedule(nodes or source.nodes or size, rule, seed), links.failures, seed)
-            schedules += failing
-            origins += [rule if rule and rules[1:] else source.text] * len(failing)
-    return schedules, origins
+    sources: list[str] = SOURCES
+    nodes: int | None = NODES
+    graph: str | None = GRAPH
+    weights: list[str] = SEVERAL_WEIGHTS
+    links: LinkOptions
+    seed: int = SEED
+
+    def resolve(self, edit: Callable[[Source], Source]) -> tuple[list[topokit.Schedule], list[str]]:
+        """Return the schedules, and for each the word that tells it from its namesakes.
+
+        A graph gives one schedule for each of the `weights`. Passing weights without any graph is a usage error. `edit`
+        changes each source before it gets weights.
+        """
+        if not self.sources and self.graph is None:
+            refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
+        if self.sources.count("-") > 1:
+            raise InputError("standard input ('-') can be read only once, but was passed more than once")
+        rules: Sequence[str | None] = [*weight_rules(self.weights)] or [None]
+        read = [Source.read(text, self.links, rules[0]) for text in self.sources]
+        if self.graph is not None:
+            read.append(Source(self.graph, read_links(self.graph, self.links, self.nodes)))
+        check_reading(read, self.links)
+        read = list(map(edit, read))
+        size = next(filter(None, (source.nodes for source in read)), None)  # the default for topology names
+        has_graph = any(source.takes_weights for source in read)
+        schedules, origins = [], []
+        for source in read:
+            for rule in rules if source.takes_weights or not has_graph else [None]:
+                reliable = source.schedule(self.nodes or source.nodes or size, rule, self.seed)
+                failing = _failing(reliable, self.links.failures, self.seed)
+                schedules += failing
+                origins += [rule if rule and rules[1:] else source.text] * len(failing)
+        return schedules, origins
 
 
 def _failing(schedule: topokit.Schedule, failures: Mapping[str, list[float]], seed: int) -> list[topokit.Schedule]:
@@ -245,11 +259,11 @@ def check_schedule(target: str | None) -> None:
         check_suffix(Path(target))
 
 
-def write_schedule(schedule: topokit.Schedule, target: str) -> None:
-    """Write a schedule to a file, or to standard output where `target` is ``-``."""
+def write_schedule(schedule: topokit.Schedule, target: str | None) -> None:
+    """Write a schedule to a file, if one was passed, or to standard output where `target` is ``-``."""
     if target == "-":
         out.data(schedule.dumps())
-    else:
+    elif target is not None:
         schedule.save(target)
         out.note(f"wrote {target}")
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TextIO
 
 from topokit.tables import format_table, is_terminal, show
@@ -25,23 +25,38 @@ class Output:
 
     quiet = False  # whether notes are dropped; results and errors are always printed
     command = "topokit"  # the command line that is running, for advice that adds an option to it
+    _as_notes = False
+
+    @contextmanager
+    def results_as_notes(self) -> Iterator[None]:
+        """Print the block's text and tables as notes, which keeps standard output free for a file."""
+        self._as_notes = True
+        try:
+            yield
+        finally:
+            self._as_notes = False
+
+    @property
+    def _stream(self) -> TextIO:
+        return sys.stderr if self._as_notes else sys.stdout
 
     @property
     def terminal(self) -> bool:
         """Whether results go to a terminal, where commands print their short form."""
-        return is_terminal(sys.stdout)
+        return is_terminal(self._stream)
 
     def answer(self, sentence: str) -> None:
         """Print the sentence that answers the command."""
-        self.data(f"{bold(sentence, sys.stdout) if self.terminal else sentence}\n")
+        self.data(f"{bold(sentence, self._stream) if self.terminal else sentence}\n")
 
     def text(self, text: str = "") -> None:
         """Print a human-readable result."""
-        self.data(f"{_fitted(text, sys.stdout)}\n")
+        self.data(f"{_fitted(text, self._stream)}\n")
 
     def data(self, text: str) -> None:
-        """Write a result to standard output unchanged."""
-        _write(sys.stdout, text)
+        """Write a result unchanged."""
+        if not (self._as_notes and self.quiet):
+            _write(self._stream, text)
 
     def binary(self, data: bytes) -> None:
         """Write a binary result to standard output."""
@@ -52,17 +67,12 @@ class Output:
         """Print a result as JSON without colour or wrapping, on one line unless `indent` is set."""
         self.data(json.dumps(value, indent=indent, allow_nan=False, default=lambda array: array.tolist()) + "\n")
 
-    def table(
-        self, columns: Sequence[str], rows: Iterable[Sequence[object]], *, as_note: bool = False, keys: int = 1
-    ) -> None:
+    def table(self, columns: Sequence[str], rows: Iterable[Sequence[object]], *, keys: int = 1) -> None:
         """Print aligned columns. If a terminal is too narrow for them, each part repeats the first `keys` columns."""
-        if as_note and self.quiet:
-            return
-        stream = sys.stderr if as_note else sys.stdout
         lines = (
-            [fitted_table(columns, list(rows), stream, keys)] if is_terminal(stream) else format_table(columns, rows)
+            [fitted_table(columns, list(rows), self._stream, keys)] if self.terminal else format_table(columns, rows)
         )
-        _write(stream, "\n".join(lines) + "\n")
+        self.data("\n".join(lines) + "\n")
 
     def facts(self, facts: Iterable[tuple[str, object]]) -> None:
         """Print labels with their values, for a terminal."""
@@ -117,8 +127,12 @@ class Ticker:
 
     def __call__(self, progress: Progress) -> None:
         """Show the progress."""
+        from topokit.search import News
+
         if is_terminal(sys.stderr):
-            out.status(re.sub(r" \([\d.]+ s\)$", "", progress.sentence()))  # the line has its own clock
+            out.status(
+                progress.text if isinstance(progress, News) else progress.sentence()
+            )  # the line has its own clock
             return
         if progress.seconds < self.last:
             self.last = 0.0  # another search has begun

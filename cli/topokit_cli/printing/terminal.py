@@ -6,7 +6,7 @@ import os
 import re
 import shutil
 from collections.abc import Iterator, Sequence
-from itertools import repeat
+from itertools import product
 from typing import Any, TextIO
 
 from topokit.tables import is_number, show
@@ -76,9 +76,7 @@ def fitted_table(headings: Sequence[str], rows: Sequence[Sequence[object]], stre
 
     cells = [[show(row[i]) for row in rows] for i in range(len(headings))]
     most = [max(map(cell_len, [heading, *texts])) for heading, texts in zip(headings, cells, strict=True)]
-    least = list(map(_least_width, headings, cells, repeat(SHORT)))
-    if not _keys_leave_room(least, keys):
-        least = list(map(_least_width, headings, cells, repeat(0)))
+    least = _least_widths(headings, cells, keys)
     while keys > 1 and not _keys_leave_room(least, keys):
         keys -= 1
     tables = []
@@ -96,12 +94,21 @@ def fitted_table(headings: Sequence[str], rows: Sequence[Sequence[object]], stre
     return "\n\n".join(tables)
 
 
+def _least_widths(headings: Sequence[str], cells: Sequence[Sequence[str]], keys: int) -> list[int]:
+    """Return the least width of each column. Short cells wrap, and then long words break, only if they must."""
+    for longest, short in product((width(), width() // 2 - 1), (SHORT, 0)):
+        least = [min(_least_width(*column, short), longest) for column in zip(headings, cells, strict=True)]
+        if _keys_leave_room(least, keys if short else 1):
+            break
+    return least
+
+
 def _least_width(heading: str, cells: Sequence[str], short: int) -> int:
-    """Return the width at which a column breaks no word and no `short` cell, but at most half of the terminal's."""
+    """Return the width at which a column breaks no word and no `short` cell."""
     from rich.cells import cell_len
 
     words = [cell_len(word) for text in (heading, *cells) for word in text.split()]
-    return min(max([1, *words, *(min(cell_len(cell), short) for cell in cells)]), width() // 2 - 1)
+    return max([1, *words, *(min(cell_len(cell), short) for cell in cells)])
 
 
 def _keys_leave_room(least: Sequence[int], keys: int) -> bool:

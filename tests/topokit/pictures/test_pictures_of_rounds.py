@@ -295,3 +295,11 @@ def test_empty_rounds_of_a_long_trace_are_skipped():
     busy = design("ring", 4).round(0).to_dense()
     trace = Schedule.cyclic([busy if t in (7, 29) else np.eye(4) for t in range(30)])
     assert [axes.get_xlabel() for axes in plot_graph(trace).axes] == ["round 7 of 30", "round 29 of 30"]
+
+
+def test_the_colour_of_no_activity_is_white():
+    from topokit.pictures.activity import plot_activity
+
+    trace = Schedule.cyclic([np.full((2, 2), 0.5), np.eye(2)])
+    [cells] = plot_activity({"trace": trace}, 4).axes[1].collections
+    assert cells.to_rgba(0.0) == (1, 1, 1, 1) != cells.to_rgba(1.0)

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 import topokit
 from topokit.errors import listed
-from topokit_cli.commands.active_nodes.search import run_trials, show_trials
+from topokit_cli.commands.active_nodes.search import TrialsResult, run_trials
 from topokit_cli.commands.train.sweep_values import values_of
-from topokit_cli.options.shared import ALL, JSON, argument, option, refuse
+from topokit_cli.options.formats import ScheduleFormat
+from topokit_cli.options.shared import argument, option, refuse
 from topokit_cli.options.sources import check_schedule, topologies, write_schedule
 from topokit_cli.options.training import settings_options
 from topokit_cli.printing.output import out
+from topokit_cli.printing.result import Result
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_groups import DataSettings, OptimizerSettings
 from topokit_trainer.runner.settings import flag
@@ -30,7 +32,7 @@ TASK = {f.name for group in (DataSettings, OptimizerSettings) for f in fields(gr
 Task: Any = settings_options({*TASK, "local_steps", "handover", "device"})
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Request:
     """The options that apply to both the bound and the search."""
 
@@ -44,10 +46,8 @@ class Request:
         "Topology among the active nodes; may be repeated. Default: six common ones, or base-2 with --search.",
         "NAME",
     )
-    file: str | None = option(None, "--out -o", "Write the best schedule to this file; '-' prints it.", "FILE")
     seed: str = option("0", "--seed", "Random seed; --search accepts several, such as 0,1,2.", "S")
-    json: bool = JSON
-    everything: bool = ALL
+    form: ScheduleFormat
 
     @property
     def named(self) -> list[str]:
@@ -118,9 +118,7 @@ def active_nodes(
         refuse(flag(next(iter(options))), "it only applies with --search")
     if len(request.seeds) > 1 and not request.search:
         refuse("--seed", "several seeds only apply with --search")
-    if request.json and request.file == "-":
-        refuse("--json", "it cannot share standard output with the schedule; pass -o FILE")
-    check_schedule(request.file)
+    check_schedule(request.form.out)
     if request.search:
         _by_search(request, options)
     else:
@@ -137,15 +135,12 @@ def _by_search(request: Request, options: Mapping[str, Any]) -> None:
         topologies().resolve(name)  # reject a misspelt name before any training
     trials = run_trials(request.nodes, request.named or SEARCHED, {**request.run, **options}, request.seeds)
     best = trials[0]
-    if request.json:
-        out.json([trial.to_dict() for trial in trials], indent=2)
-    else:
-        show_trials(trials, as_note=request.file == "-")
-    if request.file is None:
+    request.form.show(TrialsResult(trials))
+    if request.form.out is None:
         out.advise("Save it", _design_command(request, best.inner, best.best))
         return
-    write_schedule(_schedule(request, best.inner, best.best), request.file)
-    _advise_training(request.file, best.options)
+    write_schedule(_schedule(request, best.inner, best.best), request.form.out)
+    _advise_training(request.form.out, best.options)
 
 
 def _by_bound(request: Request, known: Mapping[str, float]) -> None:
@@ -158,17 +153,11 @@ def _by_bound(request: Request, known: Mapping[str, float]) -> None:
     best = best_of(found)
     active = None if best.active == nodes else best.active  # if all nodes train, the models need not move
     command = _design_command(request, best.inner, active)
-    is_brief = out.terminal and not request.everything and request.file != "-" and not request.json
-    if request.json:
-        out.json([_as_json(one) | {"basis": "starting point" if missing else "bound"} for one in found], indent=2)
-    elif is_brief:
-        _show_briefly(found, is_guess=bool(missing))
-    else:
-        _show_all(found, command, is_guess=bool(missing), as_note=request.file == "-")
+    request.form.show(BoundsResult(found, command, is_guess=bool(missing)))
     _note_limits(found, missing)
-    if request.file is not None:
-        write_schedule(_schedule(request, best.inner, active), request.file)
-    elif is_brief:
+    if request.form.out is not None:
+        write_schedule(_schedule(request, best.inner, active), request.form.out)
+    elif request.form.is_brief:
         out.advise("Save it", command)
     _advise_after_bound(request, best.inner)
 
@@ -191,8 +180,10 @@ def _advise_after_bound(request: Request, inner: str) -> None:
     if not share:
         out.note("To measure the number, pass --search and a dataset (--data) that has samples for every node.")
         return
-    if request.file is not None:
-        _advise_training(request.file, request.run | ({"batch_size": share} if share < TrainConfig.batch_size else {}))
+    if request.form.out is not None:
+        _advise_training(
+            request.form.out, request.run | ({"batch_size": share} if share < TrainConfig.batch_size else {})
+        )
     out.advise("Measure it", f"topokit active-nodes {inner} -n {request.nodes} -T {request.iterations} --search")
 
 
@@ -215,44 +206,6 @@ def _searched(best: ActiveNodes) -> str:
     return ",".join(map(str, best.plan.together)) + then
 
 
-def _show_briefly(found: Sequence[ActiveNodes], *, is_guess: bool) -> None:
-    from topokit.topologies.active_nodes import EQUAL, best_of
-
-    best = best_of(found)
-    basis = "Starting point" if is_guess else "By the convergence bound"
-    out.answer(f"{basis}: {best.active} of {best.nodes} nodes active on {best.inner}.")
-    out.text()
-    out.table(
-        ["inner", "active", "bound on the squared gradient"], [[one.inner, one.active, one.bound] for one in found]
-    )
-    out.text()
-    if best.active == best.nodes and any(one.bounds.min() < best.bound for one in found if one.inner != "complete"):
-        out.note(
-            f"All {best.nodes} nodes are preferred: their bound is at most {EQUAL} times that of fewer nodes, "
-            "which counts as equal because the bound omits constant factors."
-        )
-    if any(one.inner == "complete" and one.bound < best.bound for one in found):
-        out.note("The complete graph is not chosen, because an all-reduce is cheaper.")
-
-
-def _show_all(found: Sequence[ActiveNodes], command: str, *, is_guess: bool, as_note: bool) -> None:
-    """Print all columns, the conclusion, and the command that creates the best schedule."""
-    from topokit.topologies.active_nodes import EQUAL, conclusion
-
-    columns = ["inner", "best", "bound", "best grows", "bound falls", "search", "best of these"]
-    if out.terminal:
-        columns[3:] = ["best grows with T like", "bound falls like", "search tries", "best of those tried"]
-    rows = [[one.inner, one.active, one.bound, one.growth, one.rate, _searched(one), one.candidate] for one in found]
-    out.table(columns, rows, as_note=as_note)
-    out.note(
-        f"best: the number of active nodes with the lowest bound; all {found[0].nodes} nodes are preferred if their "
-        f"bound is at most {EQUAL} times the lowest"
-    )
-    say = out.note if as_note else out.text
-    say(conclusion(found) + (" (a starting point, for unit constants)" if is_guess else ""))
-    say(f"  {command}" if out.terminal else command)  # a terminal wraps an indented command so that it still runs
-
-
 def _note_limits(found: Sequence[ActiveNodes], missing: Sequence[str]) -> None:
     """Say which numbers were skipped, and how far the bound can be trusted."""
     for best in found:
@@ -261,3 +214,61 @@ def _note_limits(found: Sequence[ActiveNodes], missing: Sequence[str]) -> None:
     if missing:
         out.note(f"This starting point minimizes a bound with {listed(missing)} set to 1.")
     out.note("The bound can favour far fewer active nodes than training does.")
+
+
+@dataclass(frozen=True)
+class BoundsResult(Result):
+    """The number of active nodes that minimizes the bound, for each inner topology."""
+
+    found: Sequence[ActiveNodes]
+    command: str  # creates the best schedule
+    is_guess: bool  # whether some constants of the bound are unknown
+
+    def print_json(self) -> None:
+        """Print the bounds of all compared numbers."""
+        basis = "starting point" if self.is_guess else "bound"
+        out.json([_as_json(one) | {"basis": basis} for one in self.found], indent=2)
+
+    def print_report(self) -> None:
+        """Print all columns, the conclusion, and the command."""
+        from topokit.topologies.active_nodes import EQUAL, conclusion
+
+        found = self.found
+        columns = ["inner", "best", "bound", "best grows", "bound falls", "search", "best of these"]
+        if out.terminal:
+            columns[3:] = ["best grows with T like", "bound falls like", "search tries", "best of those tried"]
+        rows = [
+            [one.inner, one.active, one.bound, one.growth, one.rate, _searched(one), one.candidate] for one in found
+        ]
+        out.table(columns, rows)
+        out.note(
+            f"best: the number of active nodes with the lowest bound; all {found[0].nodes} nodes are preferred if "
+            f"their bound is at most {EQUAL} times the lowest"
+        )
+        out.text(conclusion(found) + (" (a starting point, for unit constants)" if self.is_guess else ""))
+        # A terminal wraps an indented command so that it still runs.
+        out.text(f"  {self.command}" if out.terminal else self.command)
+
+    def print_answer(self, everything: bool) -> None:
+        """Print the best number, and the bound of each topology."""
+        from topokit.topologies.active_nodes import EQUAL, best_of
+
+        if everything:
+            self.print_report()
+            return
+        found = self.found
+        best = best_of(found)
+        basis = "Starting point" if self.is_guess else "By the convergence bound"
+        out.answer(f"{basis}: {best.active} of {best.nodes} nodes active on {best.inner}.")
+        out.text()
+        out.table(
+            ["inner", "active", "bound on the squared gradient"], [[one.inner, one.active, one.bound] for one in found]
+        )
+        out.text()
+        if best.active == best.nodes and any(one.bounds.min() < best.bound for one in found if one.inner != "complete"):
+            out.note(
+                f"All {best.nodes} nodes are preferred: their bound is at most {EQUAL} times that of fewer nodes, "
+                "which counts as equal because the bound omits constant factors."
+            )
+        if any(one.inner == "complete" and one.bound < best.bound for one in found):
+            out.note("The complete graph is not chosen, because an all-reduce is cheaper.")

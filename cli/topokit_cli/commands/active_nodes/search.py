@@ -15,6 +15,7 @@ from topokit.tables import Mean
 from topokit_cli.commands.train.sweep import methods_of
 from topokit_cli.options.shared import refuse
 from topokit_cli.printing.output import out
+from topokit_cli.printing.result import Result
 from topokit_trainer.runner.config import TrainConfig, config_from_arguments
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.settings import flag
@@ -185,21 +186,32 @@ def _rows(trial: Trial, *, is_best: bool) -> Iterator[list[object]]:
         yield [trial.inner, trial.lr, active, loss, *means, marks.get(active, "")]
 
 
-def show_trials(trials: Sequence[Trial], *, as_note: bool) -> None:
-    """Print the best number of active nodes, and the losses of all candidates."""
-    first = trials[0]
-    config = config_from_arguments(first.options)
-    (out.note if as_note else out.answer)(_sentence(first))
-    rows = [row for trial in trials for row in _rows(trial, is_best=trial is first)]
-    say = out.note if as_note else out.text
-    say("")
-    out.table(["inner", "lr", "active", *SHOWN.values(), ""], rows, as_note=as_note)
-    say("")
-    if not first.tied and (fewest := _fewest_close(first)) < first.best:
-        say(f"With only {count(fewest, 'active node')}, the loss is within {CLOSE} % of the lowest.")
-    steps = count(config.steps, "step")
-    say(f"Task: {config.model} on {config.data} ({config.partition}), {steps}, batch size {config.batch_size}.")
-    if len(first.results) > 1:
-        say(f"The table shows means ± the standard deviation over {len(first.results)} seeds.")
-    else:
-        say("Another seed may favour another number. To see the spread, pass --seed 0,1,2.")
+@dataclass(frozen=True)
+class TrialsResult(Result):
+    """The trials of a search, best first."""
+
+    trials: Sequence[Trial]
+
+    def print_json(self) -> None:
+        """Print the trials with all their candidates."""
+        out.json([trial.to_dict() for trial in self.trials], indent=2)
+
+    def print_report(self) -> None:
+        """Print the best number of active nodes, and the losses of all candidates."""
+        first = self.trials[0]
+        config = config_from_arguments(first.options)
+        out.answer(_sentence(first))
+        rows = [row for trial in self.trials for row in _rows(trial, is_best=trial is first)]
+        out.text()
+        out.table(["inner", "lr", "active", *SHOWN.values(), ""], rows)
+        out.text()
+        if not first.tied and (fewest := _fewest_close(first)) < first.best:
+            out.text(f"With only {count(fewest, 'active node')}, the loss is within {CLOSE} % of the lowest.")
+        steps = count(config.steps, "step")
+        out.text(
+            f"Task: {config.model} on {config.data} ({config.partition}), {steps}, batch size {config.batch_size}."
+        )
+        if len(first.results) > 1:
+            out.text(f"The table shows means ± the standard deviation over {len(first.results)} seeds.")
+        else:
+            out.text("Another seed may favour another number. To see the spread, pass --seed 0,1,2.")

@@ -10,15 +10,13 @@ from typing import TYPE_CHECKING, Any, Literal
 import topokit
 from topokit.sizes import SWEEP
 from topokit.tables import distinct, is_terminal
+from topokit_cli.commands.compare.result import ComparisonResult
+from topokit_cli.options.formats import TableFormat
 from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import (
-    ALL,
-    CSV,
     FIGURE_WIDTH,
     GRAPH,
-    JSON,
     LABELS,
-    LATEX,
     PLOT,
     SEED,
     SEVERAL_WEIGHTS,
@@ -42,13 +40,10 @@ from topokit_cli.options.sources import (
     write_figure,
 )
 from topokit_cli.printing.output import Ticker, out
-from topokit_cli.printing.schedules import show_comparison
 
 if TYPE_CHECKING:
     from topokit.analysis.table import Comparison
     from topokit.pictures.bands import Band
-
-PAGE = 8  # the most columns of a LaTeX table that fit on a page
 
 
 def compare(
@@ -78,13 +73,10 @@ def compare(
         None, "--columns", "Show only these columns, by name or prefix, such as 'gap,worst'.", "KEY,...", "Output"
     ),
     labels: list[str] = LABELS,
-    everything: bool = ALL,
-    json: bool = JSON,
-    csv: bool = CSV,
+    form: TableFormat = ...,  # type: ignore[assignment]
     eigenvalues: bool = option(
         False, "--eigenvalues", "Add all eigenvalues to the output of --csv, separated by spaces."
     ),
-    latex: bool = LATEX,
     plot: str | None = PLOT,
     figure_width: float | None = FIGURE_WIDTH,
     band: Literal["range", "std", "ci95"] = option("range", "--band", "How the plot shows the spread over seeds."),
@@ -132,7 +124,10 @@ def compare(
       topokit compare cluster.csv --weights metropolis,laplacian,fdla
       topokit compare ring base-2 -n 24 --model-size 100MB --bandwidth 1Gbit/s
     """
-    _check_formats(json, csv, latex, eigenvalues)
+    if eigenvalues and not form.csv:
+        refuse("--eigenvalues", "it only applies with --csv; --json always includes the eigenvalues")
+    if columns:
+        form = replace(form, everything=True)
     check_figure(plot)
     sizes = parse_sizes(nodes)
     SWEEP.check(max(len(sizes), 1) * seeds)
@@ -161,29 +156,20 @@ def compare(
         zeta=zeta,
         progress=Ticker() if swept or is_terminal(sys.stderr) else None,
     )
-    if json:
-        _print_json(table)
-    elif csv:
-        _print_csv(table, eigenvalues)
-    elif latex:
-        _print_latex(table)
-    elif links.failures:
-        _print_failures(table, everything or bool(columns))
-    else:
-        _print_text(table, swept, everything)
-    brief = out.terminal and not any((json, csv, latex, everything, table.selected))
-    _print_left_out(table, brief)
+    from topokit.analysis.comparison import transient_note
+    from topokit.analysis.table import EIGENVALUES
+    from topokit_cli.commands.compare.failure_tables import FailuresResult
+
+    shown = replace(table, columns=(*table.columns, EIGENVALUES)) if eigenvalues else table
+    form.show(FailuresResult(shown, swept=True) if links.failures else ComparisonResult(shown, swept))
+    brief = form.is_brief and not table.selected
+    for note in table.left_out:
+        if not (brief and note == transient_note(table.compared, asked=False)):  # the short table has no such column
+            out.note(note)
     if brief and plot is None and "-" not in names:
         out.advise("Plot it", f"{out.command} --plot comparison.png")
     if plot is not None:
         write_figure(_figure(table, swept or bool(links.failures), figure_width, seed, band, shorten=not labels), plot)
-
-
-def _check_formats(json: bool, csv: bool, latex: bool, eigenvalues: bool) -> None:
-    if json + csv + latex > 1:
-        refuse("--csv", "pass only one of --json, --csv and --latex")
-    if eigenvalues and not csv:
-        refuse("--eigenvalues", "it only applies with --csv; --json always includes the eigenvalues")
 
 
 def _items(names: list[str], graph: str | None, sizes: list[int], links: LinkOptions) -> list[Any]:
@@ -226,54 +212,6 @@ def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) 
         defaults = gradient_spread(run)
         out.note("measured at the last model of {}: --sigma {sigma:.4g} --zeta {zeta:.4g}".format(run, **defaults))
     return defaults["sigma"] if sigma is None else sigma, defaults["zeta"] if zeta is None else zeta
-
-
-def _print_json(table: Comparison) -> None:
-    out.json(table.rows if table.selected else [row.to_dict() for row in table.compared], indent=2)
-
-
-def _print_csv(table: Comparison, eigenvalues: bool) -> None:
-    from topokit.analysis.table import EIGENVALUES
-
-    if eigenvalues:
-        table = replace(table, columns=(*table.columns, EIGENVALUES))
-    out.data(table.to_csv())
-
-
-def _print_latex(table: Comparison) -> None:
-    out.data(table.to_latex())
-    if not table.selected:
-        out.note("only the main columns are shown, so that the table fits a page; select others with --columns")
-    elif len(table.columns) > PAGE:
-        out.note(f"{len(table.columns)} columns do not fit on a page: select fewer, such as --columns gap,exact")
-
-
-def _print_failures(table: Comparison, everything: bool) -> None:
-    from topokit_cli.commands.compare.failure_tables import show_failures
-
-    if out.terminal and not everything:
-        show_failures(table)
-    else:
-        out.table(*table.table())
-
-
-def _print_text(table: Comparison, swept: bool, everything: bool) -> None:
-    if out.terminal:
-        show_comparison(table, everything, swept)
-    else:
-        out.text(str(table))
-    if swept:
-        return
-    for row in table.compared:
-        for note in () if row.report is None else row.report.notes:
-            if f"{row.name}: {note}" not in table.left_out:
-                out.note(f"{row.name}: {note}")
-
-
-def _print_left_out(table: Comparison, brief: bool) -> None:
-    for note in table.left_out:
-        if not (brief and note.startswith("the transient iterations")):  # the short table has no such column
-            out.note(note)
 
 
 def _figure(table: Comparison, swept: bool, width: float | None, seed: int, band: Band, *, shorten: bool) -> Any:

@@ -9,33 +9,40 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from topokit.errors import listed
 from topokit.kinds.failing import failure_words
 from topokit.tables import is_number, show
+from topokit_cli.commands.compare.result import ComparisonResult
 from topokit_cli.printing.output import out
 
 if TYPE_CHECKING:
     from topokit import Comparison, Report
+
+ROUNDS = "Rounds to reduce the expected consensus error 1000-fold, from random values:"
 
 Probabilities: TypeAlias = tuple[float, float]  # of links and of nodes
 Grid: TypeAlias = dict[str, dict[Probabilities, list["Report"]]]  # each cell has one report per seed
 Read: TypeAlias = Callable[[Any], Any]  # returns a metric of a report
 
 
-def show_failures(table: Comparison) -> None:
-    """Print which schedule is fastest with the most failures, and then the rounds, the seconds and the drift."""
-    grid = _grid(table)
-    reports = [row.report for row in table.compared if row.report is not None]
-    on_network = reports[0].prediction is not None
-    out.answer(_answer(grid, _seconds, "seconds") if on_network else _answer(grid, _rounds, "rounds"))
-    _show(
-        "Rounds to reduce the expected consensus error 1000-fold, from random values:", grid, _rounds_shown, peers=True
-    )
-    if any(report.failures and report.failures.margin for report in reports):
-        out.text("Values with ± are extrapolated, or simulated with about 95% confidence.")
-    if on_network:
-        _show("Seconds of these rounds:", grid, _seconds)
-    drifting = {name: row for name, row in grid.items() if any(_drift(cell[0]) for cell in row.values())}
-    if drifting:
-        _show("Directed rounds also move the mean, by this fraction of the initial error:", drifting, _drift)
-    out.text("\nSee the messages with --all.")
+class FailuresResult(ComparisonResult):
+    """Schedules side by side, at each probability of failures."""
+
+    def print_answer(self, everything: bool) -> None:
+        """Print which schedule is fastest with the most failures, and then the rounds, the seconds and the drift."""
+        if everything:
+            self.print_report()
+            return
+        grid = _grid(self.table)
+        reports = [row.report for row in self.table.compared if row.report is not None]
+        on_network = reports[0].prediction is not None
+        out.answer(_answer(grid, _seconds, "seconds") if on_network else _answer(grid, _rounds, "rounds"))
+        _show(ROUNDS, grid, _rounds_shown, peers=True)
+        if any(report.failures and report.failures.margin for report in reports):
+            out.text("Values with ± are extrapolated, or simulated with about 95% confidence.")
+        if on_network:
+            _show("Seconds of these rounds:", grid, _seconds)
+        drifting = {name: row for name, row in grid.items() if any(_drift(cell[0]) for cell in row.values())}
+        if drifting:
+            _show("Directed rounds also move the mean, by this fraction of the initial error:", drifting, _drift)
+        out.text("\nSee the messages with --all.")
 
 
 def _grid(table: Comparison) -> Grid:

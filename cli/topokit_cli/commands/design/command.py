@@ -5,23 +5,25 @@ from __future__ import annotations
 import shlex
 from dataclasses import fields, replace
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import topokit
 from topokit.errors import InputError
 from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.commands.design.placement import advise_placing, on_machines, pinned_nodes, placed, placed_for_data
-from topokit_cli.commands.design.ranking import print_ranking, ranked, show_ranking
-from topokit_cli.commands.plan.command import numbered, plan
+from topokit_cli.commands.design.ranking import RankingResult, ranked
+from topokit_cli.commands.design.result import ScheduleResult
+from topokit_cli.commands.plan.command import plan
 from topokit_cli.commands.plan.options import TaskOptions
 from topokit_cli.options.help import Command
 from topokit_cli.options.shared import TableOptions, refuse
 from topokit_cli.options.sources import check_schedule, noted, read_label_counts, read_links, topologies, write_schedule
 from topokit_cli.printing.output import out
-from topokit_cli.printing.schedules import has_small_matrix, show_matrix, show_schedule
+from topokit_cli.printing.schedules import has_small_matrix, numbered
 
 if TYPE_CHECKING:
     from topokit.graphs.links import Links
+    from topokit.learned.graphs import LearnedGraph
     from topokit.matrix import Graph
     from topokit.network import Network
     from topokit.recommender import Candidate, Recommendation
@@ -69,26 +71,25 @@ def design(options: DesignOptions) -> None:
     if options.task.step_time is not None:
         plan(options.as_plan())
         return
-    check_schedule(options.out)
+    check_schedule(options.form.out)
     links = _own_links(options)
     nodes, network, counts = _nodes_network_and_counts(options, None if links is None else links.merged())
     pinned = pinned_nodes(options.pin, nodes, network, None if counts is None else counts.names)
     ranking = ranked(nodes, options, network, pinned) if options.ranks else None
-    schedule = _schedule(nodes, options, links, network, counts) if ranking is None else ranking.candidates[0].schedule
-    assert schedule is not None
+    schedule, search = _schedule(nodes, options, links, network, counts, ranking)
     if options.place and counts is not None and not was_interrupted(schedule):
         schedule = placed_for_data(schedule, counts, options, pinned)
+        search = None  # the schedule now describes the search for its placement
     interrupted = was_interrupted(schedule)
     if options.place and network is not None and not interrupted:
         schedule, placement = placed(schedule, network, options, pinned)
         interrupted = placement.stopped == "interrupt"
         ranking = None if ranking is None else ranking.with_round_time(placement.seconds)
     schedule = on_machines(schedule, network, options, pinned)
-    if schedule.labels and not _for_terminal(options):
+    if schedule.labels and not options.form.on_terminal:
         out.note(f"nodes were numbered: {numbered(schedule.labels)} (all in provenance.labels)")
     _check_limits(schedule, options)
-    report = _report_on_terminal if _for_terminal(options) else _report
-    report(_with_failures(schedule, options), options, ranking)
+    _save_and_show(_with_failures(schedule, options), options, ranking, search)
     if interrupted:
         raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
 
@@ -127,16 +128,23 @@ def _nodes_network_and_counts(
 
 
 def _schedule(
-    nodes: int, options: DesignOptions, links: Links | None, network: Network | None, counts: LabelCounts | None
-) -> Schedule:
-    """Search for a schedule or build one, as the options ask."""
+    nodes: int,
+    options: DesignOptions,
+    links: Links | None,
+    network: Network | None,
+    counts: LabelCounts | None,
+    ranking: Recommendation | None,
+) -> tuple[Schedule, LearnedGraph | None]:
+    """Take the best schedule of the ranking, search for one or build one. Also return the graph of a search."""
+    if ranking is not None and (best := ranking.candidates[0].schedule) is not None:
+        return best, None
     if links is not None:
         links = _prepared(links, options, network)
     if options.learn:
         from topokit_cli.commands.design.learn import learned
 
         return learned(nodes, options, None if links is None else links.merged(), network, counts)
-    return noted(_made(nodes, options, links, network), options.graph or str(options.topology))
+    return noted(_made(nodes, options, links, network), options.graph or str(options.topology)), None
 
 
 def _prepared(links: Links, options: DesignOptions, network: Network | None) -> Links:
@@ -153,56 +161,38 @@ def _prepared(links: Links, options: DesignOptions, network: Network | None) -> 
     return links if network is None else replace(links, graph=graph_by_name(graph, network))
 
 
-def _for_terminal(options: DesignOptions) -> bool:
-    return out.terminal and not options.json and options.out != "-"
-
-
-def _report_on_terminal(schedule: Schedule, options: DesignOptions, ranking: Recommendation | None) -> None:
-    """Write the schedule, and print the answer and the next command."""
-    details = _details(schedule) | {"node numbers": numbered(schedule.labels or ())}
-    if options.out is not None:
-        schedule.save(options.out)  # first, so that Ctrl-C during the analysis below does not lose it
-    if ranking is not None:
-        show_ranking(ranking, options.everything)
+def _save_and_show(
+    schedule: Schedule, options: DesignOptions, ranking: Recommendation | None, search: LearnedGraph | None
+) -> None:
+    form = options.form
+    if form.on_terminal and form.out is not None:
+        schedule.save(form.out)  # first, so that Ctrl-C during the analysis for the answer does not lose it
+    if ranking is None:
+        form.show(ScheduleResult(schedule, form.out, search))
+    else:
+        form.show(RankingResult(schedule, ranking, options))
         _note_best_gossip(ranking, options)
         advise_placing(schedule, options)
+    if form.on_terminal:
+        out.note("\nSee the mixing matrix with --all." if form.is_brief and has_small_matrix(schedule) else "")
+        _advise_next(schedule, form.out)
+    elif form.out is not None:
+        write_schedule(schedule, form.out)
     else:
-        metrics = dict(topokit.analyze(schedule).lines()) if options.everything else {}
-        show_schedule(schedule, metrics | details)
-    if has_small_matrix(schedule) and options.everything:
-        show_matrix(schedule)
-    out.note("")
-    if has_small_matrix(schedule) and not options.everything:
-        out.note("See the mixing matrix with --all.")
-    if options.out is None:
+        out.note("no file was written: add -o FILE to save the schedule")
+        if ranking is not None:
+            out.advise("to create the best schedule directly, run", _command(ranking.candidates[0], options))
+
+
+def _advise_next(schedule: Schedule, file: str | None) -> None:
+    if file is None:
         out.advise("Save it", f"{out.command} -o schedule.json")
         return
-    out.note(f"wrote {options.out}")
+    out.note(f"wrote {file}")
     if schedule.nodes <= TRAINABLE and schedule.mixing == "doubly-stochastic":
-        out.advise("Train with it", f"topokit train {shlex.quote(options.out)} --steps 200")
+        out.advise("Train with it", f"topokit train {shlex.quote(file)} --steps 200")
     else:
-        out.advise("Analyse it", f"topokit analyze {shlex.quote(options.out)}")
-
-
-def _report(schedule: Schedule, options: DesignOptions, ranking: Recommendation | None) -> None:
-    """Print the result, and write the schedule."""
-    if ranking is not None:
-        print_ranking(ranking, options)
-        _note_best_gossip(ranking, options)
-        advise_placing(schedule, options)
-    if options.json:
-        out.json(_facts(schedule, options.out, ranking), indent=2)
-    elif ranking is None:
-        say = out.note if options.out == "-" else out.text
-        say(schedule.sentence())
-        for label, text in _details(schedule).items():
-            say(f"{label}: {text}")
-    if options.out is not None:
-        write_schedule(schedule, options.out)
-        return
-    out.note("no file was written: add -o FILE to save the schedule")
-    if ranking is not None:
-        out.advise("to create the best schedule directly, run", _command(ranking.candidates[0], options))
+        out.advise("Analyse it", f"topokit analyze {shlex.quote(file)}")
 
 
 def _made(nodes: int, options: DesignOptions, links: Links | None, network: Network | None) -> Schedule:
@@ -249,7 +239,7 @@ def _with_failures(schedule: Schedule, options: DesignOptions) -> Schedule:
         return schedule
     if not options.ranks:
         return topokit.with_failures(schedule, seed=options.seed, **options.failures)
-    if options.out is not None:
+    if options.form.out is not None:
         out.note("the saved schedule has no failures; to simulate them, pass the same options to `topokit train`")
     return schedule
 
@@ -288,48 +278,6 @@ def _check_limits(schedule: Schedule, options: DesignOptions) -> None:
             f"{schedule.name} is not symmetric, but --undirected requires that: omit --topology to see which "
             "topologies fit"
         )
-
-
-def _facts(schedule: Schedule, file: str | None, ranking: Recommendation | None) -> dict[str, Any]:
-    """Return the description of the schedule, and of the ranking if there is one, that --json prints."""
-    from topokit.weights.optimal.recheck import summary
-
-    facts = {
-        "name": schedule.name,
-        "kind": schedule.kind,
-        "nodes": schedule.nodes,
-        "period": schedule.period,
-        "provenance": summary(schedule.provenance),
-        "claims": schedule.claims.to_dict(),
-        "hash": schedule.content_hash,
-        "file": file,
-    }
-    if ranking is None or ranking.best is None:
-        return facts
-    return facts | {
-        "best": ranking.best.name,
-        "why": ranking.sentence(),
-        "all_reduce_seconds": ranking.all_reduce,
-        "ranking": [candidate.to_dict() for candidate in ranking.candidates],
-    }
-
-
-def _details(schedule: Schedule) -> dict[str, str]:
-    """Return what is known about the optimization or the search that found the schedule, by label."""
-    from topokit.weights.optimal.recheck import check_optimality
-
-    details = {}
-    if schedule.trees is not None and (packing := schedule.provenance.get("packing")):
-        details["predicted"] = (
-            f"{packing['seconds']:.4g} s; the lower bound for any trees on this network is {packing['bound']:.4g} s"
-        )
-    proof = check_optimality(schedule)
-    told = schedule.provenance.get("optimality", {}).get("summary") if proof is None else proof.sentence()
-    if told:
-        details["optimal weights"] = told
-    if "summary" in (search := schedule.provenance.get("search", {})):
-        details["learned"] = search["summary"]
-    return details
 
 
 def _command(best: Candidate, options: DesignOptions) -> str:

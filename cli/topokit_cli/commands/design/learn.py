@@ -7,7 +7,7 @@ import re
 import time
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -25,48 +25,55 @@ from topokit_cli.commands.design.options import NO_NETWORK, SEARCH_SHARE, Design
 from topokit_cli.options.shared import refuse
 from topokit_cli.options.sources import weightings
 from topokit_cli.printing.output import Ticker, out
+from topokit_trainer.runner.settings import flag
+
+if TYPE_CHECKING:
+    from topokit.learned.graphs import LearnedGraph
 
 FEW = 24  # up to this many nodes, a search ends before worker processes would have started
 BRIEF = 10.0  # seconds; with a shorter time limit, starting worker processes does not pay off
 SEQUENCE_SHARE = 0.5  # share of the time limit for the sequence, if both a graph and a sequence are tried
 SEQUENCE_WEIGHTS = ("fmmc", "fdla")  # nonnegative weights, and weights of any sign
-NAMES = {"edges": "--edges", "allowed": "--graph"}
+
+
+class FlagLimits(Limits):
+    """Limits whose error messages name the command's options."""
+
+    def name_of(self, limit: str) -> str:
+        """Return the option that sets a limit."""
+        return "--graph" if limit == "allowed" else flag(limit)
 
 
 def learned(
     nodes: int, options: DesignOptions, graph: Graph | None, network: Network | None, counts: LabelCounts | None
-) -> Schedule:
-    """Run the search and return its result as a schedule. `graph`, if passed, holds the allowed edges."""
+) -> tuple[Schedule, LearnedGraph | None]:
+    """Return the best schedule, and the result of a plain search for one graph. `graph` holds the allowed edges."""
     options = replace(options, time_limit=options.shares[0])
     on_network = network is not None and options.objective in (None, "seconds")
     if on_network and options.max_degree == 1 and options.period is None:
         # With one peer per node, a single graph is disconnected, so search for a sequence of rounds.
         options = replace(options, period="auto", objective=None)
     _check(options, network, one_graph=options.period is None and not on_network)
-    try:
-        limits = _limits(nodes, options, graph, network)
-        if options.weights == "uniform" and limits.regular is None:
-            raise InputError(
-                "uniform weights need a regular graph, which these limits do not guarantee: choose other --weights"
-            )
-        if options.period is not None:
-            schedule = sequence_schedule(_sequence(limits, options, network, options.time_limit))
-        elif on_network and network is not None:
-            schedule = _on_network(limits, options, network)
-        elif options.learns_for_data and counts is not None:
-            schedule = _for_data(limits, options, counts)
-        else:
-            schedule = _one_graph(limits, options)
-            if (options.max_degree, options.edges, options.host_edges, graph, network) == (None,) * 5:
-                out.note("without a limit, the complete graph is best; for a sparse one, pass --max-degree or --edges")
-    except (GraphError, InputError) as error:  # rename the limits in the message to their flags
-        message = re.sub(r"\b(max|min|host)_(degree|edges)\b", r"--\1-\2", str(error))
-        message = re.sub(r"\b(without|or) (edges|allowed)\b", lambda m: f"{m[1]} {NAMES[m[2]]}", message)
-        raise type(error)(message) from None
+    found: LearnedGraph | None = None
+    limits = _limits(nodes, options, graph, network)
+    if options.weights == "uniform" and limits.regular is None:
+        raise InputError(
+            "uniform weights need a regular graph, which these limits do not guarantee: choose other --weights"
+        )
+    if options.period is not None:
+        schedule = sequence_schedule(_sequence(limits, options, network, options.time_limit))
+    elif on_network and network is not None:
+        schedule = _on_network(limits, options, network)
+    elif options.learns_for_data and counts is not None:
+        schedule = _for_data(limits, options, counts)
+    else:
+        schedule, found = _one_graph(limits, options)
+        if (options.max_degree, options.edges, options.host_edges, graph, network) == (None,) * 5:
+            out.note("without a limit, the complete graph is best; for a sparse one, pass --max-degree or --edges")
     names = None if graph is None else [graph.nodes[node].get("label") for node in sorted(graph)]
     if names is None or None in names:
-        return schedule
-    return replace(schedule, provenance={**schedule.provenance, "labels": names})
+        return schedule, found
+    return replace(schedule, provenance={**schedule.provenance, "labels": names}), found
 
 
 def _check(options: DesignOptions, network: Network | None, one_graph: bool) -> None:
@@ -91,7 +98,7 @@ def _check(options: DesignOptions, network: Network | None, one_graph: bool) -> 
         (options.method and not one_graph, "--method", alone),
         (options.max_weight is not None, "--max-weight", no_limits),
         (options.no_self_loops, "--no-self-loops", no_limits),
-        (period and given, f"--{given.replace('_', '-')}", "it does not apply to a sequence of rounds: omit it"),
+        (period and given, flag(given), "it does not apply to a sequence of rounds: omit it"),
         (period and options.weights not in (None, *SEQUENCE_WEIGHTS), "--weights", own_weights),
         (
             period not in (None, "auto") and not re.fullmatch("[1-9][0-9]{0,5}", period or ""),
@@ -127,17 +134,17 @@ def _limits(nodes: int, options: DesignOptions, graph: Graph | None, network: Ne
         "host_edges": options.host_edges,
     }
     if network is not None:
-        limits = Limits.of_network(network, **given)
+        limits = FlagLimits.of_network(network, **given)
     else:
         per_host = options.network.nodes_per_host
         if per_host is not None and nodes % per_host:
             raise InputError(f"{nodes} nodes cannot be split into hosts of {per_host}; expected a divisor of {nodes}")
-        limits = Limits(nodes, hosts=None if per_host is None else np.arange(nodes) // per_host, **given)
+        limits = FlagLimits(nodes, hosts=None if per_host is None else np.arange(nodes) // per_host, **given)
     limits.require()
     return limits
 
 
-def _one_graph(limits: Limits, options: DesignOptions) -> Schedule:
+def _one_graph(limits: Limits, options: DesignOptions) -> tuple[Schedule, LearnedGraph]:
     """Search for the single graph that minimizes the objective."""
     # On regular graphs, uniform weights equal Metropolis-Hastings weights.
     suits = {name: name for name in OBJECTIVES} | {"auto": "fmmc", "sdp": "fdla", "uniform": "metropolis-hastings"}
@@ -155,7 +162,7 @@ def _one_graph(limits: Limits, options: DesignOptions) -> Schedule:
         workers=_workers(limits.nodes, options),
         progress=Ticker(),
     )
-    return graph_schedule(found, options.weights, weight_options=weighted)
+    return graph_schedule(found, options.weights, weight_options=weighted), found
 
 
 def _for_data(limits: Limits, options: DesignOptions, counts: LabelCounts) -> Schedule:

@@ -8,13 +8,12 @@ from functools import cached_property
 from typing import Any, Literal
 
 from topokit import sizes
-from topokit_cli.commands.plan.options import MAX_DEGREE, SCHEDULE_OUT, SYMMETRIC, PlanOptions, TaskOptions
+from topokit_cli.commands.plan.options import MAX_DEGREE, SYMMETRIC, PlanOptions, TaskOptions
+from topokit_cli.options.formats import ScheduleFormat
 from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import (
-    ALL,
     GRAPH,
     HEADER,
-    JSON,
     LABEL_COUNTS,
     LINK_FAILURES,
     NODE_FAILURES,
@@ -155,9 +154,7 @@ class DesignOptions:
 
     task: TaskOptions  # hidden: with --step-time, the command is `topokit plan`
 
-    out: str | None = SCHEDULE_OUT
-    everything: bool = ALL
-    json: bool = JSON
+    form: ScheduleFormat
 
     def spelled_out(self) -> DesignOptions:
         """Return the options with the argument, and any parameters in the topology's name, moved to their flags."""
@@ -229,7 +226,7 @@ class DesignOptions:
         self._check_needs()
         self._check_topology()
         self._check_active()
-        self._check_weights_and_output()
+        self._check_weights_and_direction()
         self._check_label_counts()
         self._check_network()
         self._check_places()
@@ -276,15 +273,13 @@ class DesignOptions:
         if self.iterations and self.active != "auto" and not self.task.step_time:
             refuse("--iterations", "it only applies with --active auto, or in `topokit plan`")
 
-    def _check_weights_and_output(self) -> None:
+    def _check_weights_and_direction(self) -> None:
         if self.weights and self.ranks:
             refuse("--weights", "weights require a graph: pass --topology or --graph")
         if "," in (self.weights or ""):
             refuse("--weights", "a schedule has one weighting; the commands compare, analyze and plot accept several")
         if self.directed and self.graph is None:
             refuse("--directed", "it only applies to a graph file: pass --graph")
-        if self.json and self.out == "-":
-            refuse("--json", "--json and -o - both write to standard output: pass only one of them")
 
     def _check_label_counts(self) -> None:
         if self.label_counts is None:

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from topokit.answers import pace
 from topokit.errors import InputError
 from topokit.tables import is_terminal
 from topokit_cli.commands.design.placement import placed_seconds
+from topokit_cli.commands.design.result import described
 from topokit_cli.printing.output import Ticker, out
-from topokit_cli.printing.schedules import COSTS, gap_of
+from topokit_cli.printing.result import Result
+from topokit_cli.printing.schedules import COSTS, gap_of, show_matrix
 
 if TYPE_CHECKING:
+    from topokit import Schedule
     from topokit.network import Network
     from topokit.ranking import Candidate, Recommendation
     from topokit_cli.commands.design.options import DesignOptions
@@ -21,6 +25,8 @@ if TYPE_CHECKING:
 LEADERS = 4  # rows of a ranking, not counting the baselines
 BASELINES = ("one-peer-exponential", "ring")
 NOT_THE_LOSS = "The fastest agreement need not give the lowest training loss."
+EQUAL_LINKS = "this ranking assumes that all links are equally fast; to plan training on your network"
+AVERAGING_ONLY = "this ranking covers averaging only; to rank complete training plans by time"
 DRIFT = "Drift: how far lost messages move the mean, relative to the initial error."
 
 
@@ -43,51 +49,71 @@ def ranked(nodes: int, options: DesignOptions, network: Network | None, pinned: 
         **options.failures,
     )
     if found.best is None:
-        if not options.json:
-            out.table(*found.table(), as_note=True, keys=2)
+        if not options.form.json:
+            with out.results_as_notes():
+                out.table(*found.table(), keys=2)
         raise InputError(found.sentence())
     return found
 
 
-def print_ranking(ranking: Recommendation, options: DesignOptions) -> None:
-    """Print the whole ranking, for a pipe or a file."""
-    if options.out is None and options.network.given is None:
-        out.note(
-            "this ranking assumes that all links are equally fast; to plan training on your network, run `topokit plan`"
-        )
-    elif options.out is None:
-        out.note("this ranking covers averaging only; to rank complete training plans by time, run `topokit plan`")
-    if not options.json:
-        out.table(*ranking.table(), as_note=options.out == "-", keys=2)
-        (out.note if options.out == "-" else out.text)(ranking.sentence())
+@dataclass(frozen=True)
+class RankingResult(Result):
+    """A ranking of topologies, and the schedule of the best."""
 
+    schedule: Schedule
+    ranking: Recommendation
+    options: DesignOptions
 
-def show_ranking(ranking: Recommendation, everything: bool) -> None:
-    """Print the best topology, its closest rivals and the usual baselines, for a terminal."""
-    fitting = [candidate for candidate in ranking.candidates if candidate.ranked]
-    best = fitting[0]
-    out.answer(f"Best for {ranking.nodes} nodes{ranking.condition}: {best.label}. It {_pace(best)}.\n")
-    shown = [each for place, each in enumerate(fitting) if place < LEADERS or each.name in BASELINES]
-    if everything:
-        headings, cells = ranking.table()
-        if best.failures is None:
-            gaps: list[Any] = ["spectral gap", *map(_gap, ranking.candidates)]
-            for line, gap in zip([headings, *cells], gaps, strict=True):
-                line.insert(2, gap)
-        out.table(headings, cells, keys=2)
-    else:
-        rows = [_row(candidate) for candidate in shown]
-        out.table(list(rows[0]), [list(row.values()) for row in rows])
-    out.text(f"\n{COSTS}")
-    if best.failures is not None:
-        out.text(DRIFT)
-    links = ", for equally fast links" if best.seconds is None else ""
-    more = "" if everything else f" See {len(ranking.candidates) - len(shown)} more with --all."
-    out.text(f"Ranked by {ranking.fewest} to agree{links}.{more}\n{NOT_THE_LOSS}")
-    if any(candidate.name == "complete" for candidate in (fitting if everything else shown)) and ranking.nodes > 3:
-        out.text("The complete graph comes last, because an all-reduce is cheaper.")
-    if ranking.all_reduce is not None:
-        out.text(f"A ring all-reduce takes {ranking.all_reduce:.4g} s. To rank training plans, run `topokit plan`.")
+    def print_json(self) -> None:
+        """Print the descriptions of the schedule and of all candidates."""
+        self._note_scope()
+        ranking = {
+            "best": self.ranking.candidates[0].name,
+            "why": self.ranking.sentence(),
+            "all_reduce_seconds": self.ranking.all_reduce,
+            "ranking": [candidate.to_dict() for candidate in self.ranking.candidates],
+        }
+        out.json(described(self.schedule, self.options.form.out) | ranking, indent=2)
+
+    def print_report(self) -> None:
+        """Print the whole ranking."""
+        self._note_scope()
+        out.table(*self.ranking.table(), keys=2)
+        out.text(self.ranking.sentence())
+
+    def print_answer(self, everything: bool) -> None:
+        """Print the best topology, its closest rivals and the usual baselines."""
+        ranking = self.ranking
+        fitting = [candidate for candidate in ranking.candidates if candidate.ranked]
+        best = fitting[0]
+        out.answer(f"Best for {ranking.nodes} nodes{ranking.condition}: {best.label}. It {_pace(best)}.\n")
+        shown = [each for place, each in enumerate(fitting) if place < LEADERS or each.name in BASELINES]
+        if everything:
+            headings, cells = ranking.table()
+            if best.failures is None:
+                gaps: list[Any] = ["spectral gap", *map(_gap, ranking.candidates)]
+                for line, gap in zip([headings, *cells], gaps, strict=True):
+                    line.insert(2, gap)
+            out.table(headings, cells, keys=2)
+        else:
+            rows = [_row(candidate) for candidate in shown]
+            out.table(list(rows[0]), [list(row.values()) for row in rows])
+        out.text(f"\n{COSTS}")
+        if best.failures is not None:
+            out.text(DRIFT)
+        links = ", for equally fast links" if best.seconds is None else ""
+        more = "" if everything else f" See {len(ranking.candidates) - len(shown)} more with --all."
+        out.text(f"Ranked by {ranking.fewest} to agree{links}.{more}\n{NOT_THE_LOSS}")
+        if any(candidate.name == "complete" for candidate in (fitting if everything else shown)) and ranking.nodes > 3:
+            out.text("The complete graph comes last, because an all-reduce is cheaper.")
+        if ranking.all_reduce is not None:
+            out.text(f"A ring all-reduce takes {ranking.all_reduce:.4g} s. To rank training plans, run `topokit plan`.")
+        if everything:
+            show_matrix(self.schedule)
+
+    def _note_scope(self) -> None:
+        if self.options.form.out is None:
+            out.note(f"{AVERAGING_ONLY if self.options.network.given else EQUAL_LINKS}, run `topokit plan`")
 
 
 def _pace(best: Candidate) -> str:

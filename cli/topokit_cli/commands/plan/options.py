@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from typing import Literal
 
 from topokit import sizes
+from topokit_cli.options.formats import ScheduleFormat
 from topokit_cli.options.network import NetworkOptions
-from topokit_cli.options.shared import ALL, JSON, SEED, option, refuse
+from topokit_cli.options.shared import SEED, option, refuse
 
 MAX_DEGREE = option(None, "--max-degree", "Maximum number of peers per node and round.", "K", "Limits", min=1)
 SYMMETRIC = option(False, "--undirected", "Allow only symmetric mixing matrices.")
-SCHEDULE_OUT = option(None, "--out -o", "File to write (.json, .json.gz, .npz); '-' for stdout.", "FILE", "Output")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,9 +89,7 @@ class PlanOptions:
     max_degree: int | None = MAX_DEGREE
     undirected: bool = SYMMETRIC
     seed: int = SEED
-    out: str | None = SCHEDULE_OUT
-    everything: bool = ALL
-    json: bool = JSON
+    form: ScheduleFormat
 
     def check(self) -> None:
         """Reject incompatible options before anything is read or computed."""
@@ -100,9 +98,7 @@ class PlanOptions:
             refuse(
                 "--step-time", "pass the time of a training step, such as 120ms; `topokit measure --model` measures it"
             )
-        if self.json and self.out == "-":
-            refuse("--json", "--json and -o - both write to standard output: pass only one of them")
-        if self.task.invite is not None and (self.out or self.task.train_options):
+        if self.task.invite is not None and (self.form.out or self.task.train_options):
             refuse("--invite", "sites run your own script and build their own trees: omit --out and --train-options")
         if self.task.invite is not None and not self.task.invite.strip():
             refuse("--invite", "pass the name or the address at which all sites reach the lighthouse")

@@ -18,18 +18,20 @@ from topokit.errors import InputError, count
 from topokit_cli.commands.train.run_sweep import Evaluations, check_all, settled, train_missing
 from topokit_cli.commands.train.sweep import Run, methods_of, plan
 from topokit_cli.exit_status import BAD_INPUT
+from topokit_cli.options.formats import Format, LatexFormat
 from topokit_cli.options.help import Command, show_all
-from topokit_cli.options.shared import ALL, FIGURE_WIDTH, JSON, LATEX, WEIGHTS, LinkOptions, argument, option, refuse
+from topokit_cli.options.shared import FIGURE_WIDTH, WEIGHTS, LinkOptions, argument, option, refuse
 from topokit_cli.options.sources import check_figure, write_figure
 from topokit_cli.options.training import settings_options
 from topokit_cli.printing.output import out
-from topokit_cli.printing.schedules import show_runs
+from topokit_cli.printing.result import Result
+from topokit_cli.printing.runs import RunsResult
 from topokit_trainer.runner.config import TYPES, TrainConfig
 from topokit_trainer.runner.config_file import COMMAND, SINGLE, is_settings_file, read_settings, require_schedule
 from topokit_trainer.runner.settings import flag
 
 if TYPE_CHECKING:
-    from topokit_trainer.runner.record.runs import Runs
+    from topokit_trainer.runner.record.runs import Record, Runs
 
 SWITCHES = [name for name, kind in TYPES.items() if kind is bool and name not in SINGLE]
 QUALITIES = ("loss", "accuracy", "perplexity")
@@ -207,9 +209,7 @@ def train(
     help_all: bool = option(
         False, "--help-all", "Show all options and exit.", heading="Output", callback=show_all, is_eager=True
     ),
-    json: bool = JSON,
-    latex: bool = LATEX,
-    everything: bool = ALL,
+    form: LatexFormat = ...,  # type: ignore[assignment]
 ) -> None:
     """Train a model with a decentralized algorithm, in one process or several.
 
@@ -236,8 +236,6 @@ def train(
     for name in ("metric", "against", "figure_width"):
         if curves.plot is None and _was_typed(context, name):
             refuse(flag(name), "it only applies with --plot")
-    if json and latex:
-        refuse("--latex", "pass only one of --json and --latex")
     curves.check()
     options = {"nodes": nodes, "weights": weights, **vars(links), **vars(settings)}
     given = {name: value for name, value in options.items() if _was_typed(context, name)}
@@ -245,12 +243,12 @@ def train(
     if not is_settings_file(schedules[0]):
         given["schedule"] = schedules
     runs = plan(methods_of(context.meta.get(FILE, {}), given), plotted=curves.plot is not None)
-    if runs[0].config.search_active and (curves.plot or latex):
+    if runs[0].config.search_active and (curves.plot or form.latex):
         refuse("--search-active", "it only supports --plot and --latex in a sweep, such as one over several seeds")
     if len(runs) == 1:
-        _train_one(runs[0], launch, curves, json, latex, everything)
+        _train_one(runs[0], launch, curves, form)
     else:
-        _train_several(runs, launch, curves, json, latex, everything)
+        _train_several(runs, launch, curves, form)
 
 
 def _was_typed(context: typer.Context, name: str) -> bool:
@@ -266,45 +264,33 @@ def _switch(word: str) -> str:
     return name
 
 
-def _train_one(run: Run, launch: Launch, curves: Curves, json: bool, latex: bool, everything: bool) -> None:
+def _train_one(run: Run, launch: Launch, curves: Curves, form: Format) -> None:
     from topokit_trainer.runner.record.runs import Record, Runs
 
     rows = launch.train(run)
     folder = run.config.out
-    if json:
-        out.json(rows[-1])
-    elif run.config.search_active:
-        _show_search(rows[-1], folder)
+    if run.config.search_active:
+        form.show(SearchedRun(rows[-1], folder))
     else:
-        _show_table(
-            Runs([Record("", run.config, None, rows)], [folder.name if folder else run.source]), latex, everything
-        )
+        table = Runs([Record("", run.config, None, rows)], [folder.name if folder else run.source])
+        form.show(RunsResult(table, rows[-1]))
     if curves.plot is not None:
-        curves.draw(Runs([Record(run.name, run.config, run.schedule, rows, method=run.method)]))
-    elif out.terminal and folder and not (json or latex):
+        curves.draw(Runs([_record(run, rows)]))
+    elif form.on_terminal and folder:
         out.advise("Plot the curves", shlex.join(["topokit", "compare-runs", str(folder), "--plot", "curves.png"]))
 
 
-def _train_several(
-    runs: Sequence[Run], launch: Launch, curves: Curves, json: bool, latex: bool, everything: bool
-) -> None:
-    from topokit_trainer.runner.record.runs import Record, Runs
+def _train_several(runs: Sequence[Run], launch: Launch, curves: Curves, form: Format) -> None:
+    from topokit_trainer.runner.record.runs import Runs
 
     check_all(runs, launch.check)
     done = train_missing(runs, partial(launch.train, brief=True))
-    table = Runs(
-        [
-            Record(run.name, settled(run), run.schedule, rows, method=run.method, search=run.search)
-            for run, rows in done.items()
-        ]
-    )
-    if json:
-        chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}
-        described = {run.name: _described(run) for run in done}
-        lines = [described[r.name] | {"chosen": (r.name, r.active) in chosen} | r.last() for r in table.records]
-        out.json(lines, indent=2)
-    elif done:
-        _show_table(table, latex, everything)
+    table = Runs([_record(run, rows) for run, rows in done.items()])
+    chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}
+    described = {run.name: _described(run) for run in done}
+    evaluations = [described[r.name] | {"chosen": (r.name, r.active) in chosen} | r.last() for r in table.records]
+    if done or form.json:
+        form.show(RunsResult(table, evaluations))
     for note in table.notes:
         out.note(note)
     curves.draw(table)
@@ -312,11 +298,10 @@ def _train_several(
         raise typer.Exit(BAD_INPUT)
 
 
-def _show_table(table: Runs, latex: bool, everything: bool) -> None:
-    if latex:
-        out.data(table.to_latex())
-    else:
-        show_runs(table, everything)
+def _record(run: Run, rows: Evaluations) -> Record:
+    from topokit_trainer.runner.record.runs import Record
+
+    return Record(run.name, settled(run), run.schedule, rows, method=run.method, search=run.search, label=run.label)
 
 
 def _described(run: Run) -> dict[str, Any]:
@@ -330,16 +315,28 @@ def _described(run: Run) -> dict[str, Any]:
     }
 
 
-def _show_search(found: dict[str, Any], folder: Path | None) -> None:
-    best = found["best"]
-    rows = []
-    for one in found["candidates"]:
-        active = f"{one['active']}{' *' if one['active'] == best else ''}"
-        rows.append([active, *(one[key] for key in ("validation_loss", "accuracy", "loss", "consensus_distance"))])
-    out.table(("active nodes", "validation loss", "accuracy", "loss", "consensus"), rows)
-    out.note(f"* best: {best} of {found['nodes']} nodes active, mixing by {found['inner']}")
-    if folder:
-        out.note(
-            f"{folder / 'schedule.json'} is the schedule with {best} active nodes; its model is averaged-model.pt in "
-            "the same folder"
-        )
+@dataclass(frozen=True)
+class SearchedRun(Result):
+    """The candidates of a run with --search-active."""
+
+    found: dict[str, Any]
+    folder: Path | None
+
+    def print_json(self) -> None:
+        """Print the contents of ``search.json``."""
+        out.json(self.found)
+
+    def print_report(self) -> None:
+        """Print the candidates, and where the best one is."""
+        best = self.found["best"]
+        rows = []
+        for one in self.found["candidates"]:
+            active = f"{one['active']}{' *' if one['active'] == best else ''}"
+            rows.append([active, *(one[key] for key in ("validation_loss", "accuracy", "loss", "consensus_distance"))])
+        out.table(("active nodes", "validation loss", "accuracy", "loss", "consensus"), rows)
+        out.note(f"* best: {best} of {self.found['nodes']} nodes active, mixing by {self.found['inner']}")
+        if self.folder:
+            out.note(
+                f"{self.folder / 'schedule.json'} is the schedule with {best} active nodes; its model is "
+                "averaged-model.pt in the same folder"
+            )

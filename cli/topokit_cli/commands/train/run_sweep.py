@@ -126,7 +126,7 @@ def _labelled(run: Run, position: int) -> Iterator[None]:
     finally:
         folder = run.config.out
         if folder is not None and (folder / "metrics.jsonl").exists():
-            write_method(folder, run.method, position, run.search)
+            write_method(folder, run.method, position, run.search, run.label)
 
 
 def _finished(run: Run) -> Evaluations | None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import topokit
 from topokit.errors import InputError, listed
+from topokit_cli.commands.train.row_names import row_label, row_name
 from topokit_cli.commands.train.sweep_values import values_of
 from topokit_cli.options.shared import TableOptions, refuse
 from topokit_cli.options.sources import Source, check_reading, is_name, noted
@@ -41,6 +42,7 @@ class Run:
     schedule: Schedule
     config: TrainConfig
     search: str = ""  # in a sweep, a key that the runs of a search for active nodes share
+    label: str = ""  # the method in words, for tables and legends
 
 
 @dataclass(frozen=True)
@@ -65,6 +67,13 @@ class MethodSweep:
     def varies(self, name: str) -> bool:
         """Return whether an option has several values."""
         return len(self.values.get(name, ())) > 1
+
+    def distinguishing(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the options that name a row: the swept ones, and without a label the schedule and the algorithm."""
+        names = {name for name in options if self.varies(name) and name not in LAST}
+        if not self.label:
+            names |= {"schedule"} if options.get("algorithm", "auto") == "auto" else {"schedule", "algorithm"}
+        return {name: value for name, value in options.items() if name in names}
 
 
 def methods_of(file: Mapping[str, Any], given: Mapping[str, Any]) -> list[MethodSweep]:
@@ -173,10 +182,11 @@ def plan(methods: Sequence[MethodSweep], *, plotted: bool = False) -> list[Run]:
         config = config_from_arguments(options | ({"validate": True} if validate else {}))
         if plotted and "eval_every" not in options:
             config = replace(config, eval_every=_interval_for_curves(config))
-        row = _row(method, options)
+        row = row_name(method.label, method.distinguishing(options))
         words = [row, f"lr{config.lr:g}"] if method.varies("lr") else [row]
         name = re.sub(r"[^\w.=+-]+", "-", "-".join([*words, f"seed{config.seed}"]))
-        run = Run(name, row, options["schedule"], schedules.of(options), config)
+        label = row_label(method.label, method.distinguishing(options))
+        run = Run(name, row, options["schedule"], schedules.of(options), config, label=label)
         earlier = runs.setdefault(name, run)  # combinations that differed only in an ignored option become one run
         if earlier.config != config or earlier.schedule is not run.schedule:
             raise InputError(f"two of the runs would have the same name, {name}: rename a file or a method")
@@ -239,7 +249,7 @@ def _distributed(combinations: Sequence[Combination], schedules: Schedules) -> l
             raise InputError("--alpha only applies to --partition dirichlet; other partitions would ignore it")
         for name in dropped:
             if options[name] != getattr(TrainConfig, name, None):
-                left_out.setdefault(name, {})[_row(method, kept)] = None
+                left_out.setdefault(name, {})[row_name(method.label, method.distinguishing(kept))] = None
         result.append((method, kept))
     for name, rows in left_out.items():
         out.note(f"note: {flag(name)} does not apply to {listed(list(rows))}")
@@ -286,28 +296,6 @@ def _read_by_algorithm(options: Mapping[str, Any], schedules: Schedules) -> set[
     if algorithm == "auto":
         algorithm = "teleportation" if options.get("search_active") else algorithm_for(schedules.of(options))
     return set(ALGORITHMS[algorithm].options if algorithm in ALGORITHMS else own_class(algorithm).options)
-
-
-def _row(method: MethodSweep, options: Mapping[str, Any]) -> str:
-    """Name a row of the results table: the method's label (or the schedule and algorithm), then the swept values."""
-    named = [name for name in options if method.varies(name) and name not in LAST]
-    if method.label:
-        return ", ".join([method.label, *(_word(name, options[name]) for name in named)])
-    always = ["schedule"] if options.get("algorithm", "auto") == "auto" else ["schedule", "algorithm"]
-    return "-".join(_word(name, options[name]) for name in options if name in always or name in named)
-
-
-def _word(name: str, value: Any) -> str:
-    key = name.replace("_", "-")
-    if name == "schedule":
-        return str(value) if is_name(value) else Path(value).stem
-    if name in ("weights", "algorithm"):
-        return str(value)
-    if name == "nodes":
-        return f"n={value}"
-    if isinstance(value, bool):
-        return key if value else f"no-{key}"
-    return f"{key}={value:g}" if isinstance(value, float) else f"{key}={value}"
 
 
 def _in_folders(runs: list[Run]) -> list[Run]:

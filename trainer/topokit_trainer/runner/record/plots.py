@@ -153,7 +153,7 @@ def plot_runs(
             x = np.mean([_places(seeds[0], some, against, network, step_time) for some in rows], axis=0).tolist()
             for axes, key in zip(panels, keys, strict=True):
                 y = np.array([column(some, key) for some in rows])
-                lines[label] = draw_mean(axes, x, y.T.tolist(), band, label=name, **style)
+                lines[label] = draw_mean(axes, x, y.T.tolist(), band, label=runs.labels[name], **style)
                 points[key] += [(x[i], *spread_of(y[:, i].tolist(), band)) for i in _under_way(rows[0], x)]
         for axes, key, before in zip(panels, keys, earlier, strict=True):
             _fit_axes(axes, key, against, last, np.reshape(points[key] + before, (-1, 4)))
@@ -184,11 +184,11 @@ def _metric_keys(metrics: str | Sequence[str], last: Sequence[Metrics], wide: bo
 
 
 def _labels(runs: Runs) -> list[str]:
-    """Return each method's name for the legend. A parent folder that all names share is removed."""
+    """Return each method's label for the legend. A parent folder that all names share is removed."""
     siblings = len({Path(name).parent for name in runs.methods}) == 1
     return [
-        (Path(name).name or name) if siblings and seeds[0].name.startswith(name) else name
-        for name, seeds in runs.methods.items()
+        (Path(label).name or label) if siblings and runs.methods[name][0].name.startswith(label) else label
+        for name, label in runs.labels.items()
     ]
 
 

@@ -49,7 +49,7 @@ class Record:
     given : dict or None
         The names of the data, model and functions that a script passed to the trainer.
     method : str
-        The label of the run's row in the comparison table. If it is empty, the run's name is used.
+        The name of the run's row in the comparison table. If it is empty, the run's name is used.
     position : int
         The position of the run in its sweep.
     designed : Schedule or None
@@ -58,6 +58,8 @@ class Record:
         For a run of a search for active nodes, a key that all runs of that search's schedules share.
     active : int or None
         For one candidate of such a run, its number of active nodes.
+    label : str
+        The method in words, such as "ring, mixed momentum". If it is empty, the name of the row is used.
     """
 
     name: str
@@ -71,6 +73,7 @@ class Record:
     designed: Schedule | None = None
     search: str = ""
     active: int | None = None
+    label: str = ""
 
     @property
     def topology(self) -> str:
@@ -125,12 +128,13 @@ def read_record(folder: Path, name: str | None = None) -> Record:
         row.get("position", 0),
         Schedule.load(folder / DESIGNED_FILE) if (folder / DESIGNED_FILE).exists() else None,
         row.get("search", ""),
+        label=row.get("label", ""),
     )
 
 
-def write_method(folder: Path, method: str, position: int, search: str = "") -> None:
-    """Store the name of a run's method, the run's position in its sweep and its search, for `compare_runs`."""
-    row = {"method": method, "position": position} | ({"search": search} if search else {})
+def write_method(folder: Path, method: str, position: int, search: str = "", label: str = "") -> None:
+    """Store the name and label of a run's method, its position in its sweep and its search, for `compare_runs`."""
+    row = {"method": method, "label": label, "position": position} | ({"search": search} if search else {})
     if _read_json(folder / METHOD_FILE) != row:
         write_text(folder / METHOD_FILE, json.dumps(row) + "\n")
 
@@ -151,6 +155,8 @@ class Runs:
         All runs that have an evaluation. A search for active nodes has one record for each candidate.
     methods : dict of str to list
         The rows of the table. Each name maps to runs that differ only in their seed.
+    labels : dict of str to str
+        The label of each row in legends, LaTeX, notebooks and on a terminal.
     notes : list of str
         How the learning rates were chosen, which runs were skipped, and which row has which label.
     """
@@ -166,10 +172,15 @@ class Runs:
         chosen = [self._best(choices) for choices in _by_method_and_choice(self.records)]
         folders = [folder for folder, _ in chosen]
         names = distinct([runs[0].method or folder for folder, runs in chosen], folders)
+        # A seed that was trained on its own has no label.
+        words = [max(run.label for run in runs) or name for name, (_, runs) in zip(names, chosen, strict=True)]
+        words = distinct(words, folders)
         if labels:
-            renamed = _labels_of_rows(names, folders, labels)
+            renamed = _labels_of_rows(names, [words, folders], labels)
             self.notes += [f"{name} is labelled {label}" for name, label in renamed.items()]
+            words = distinct([renamed.get(name, own) for name, own in zip(names, words, strict=True)], folders)
             names = distinct([renamed.get(name, name) for name in names], folders)
+        self.labels = dict(zip(names, words, strict=True))
         self.methods = {name: runs for name, (_, runs) in zip(names, chosen, strict=True)}
 
     def _best(self, choices: dict[Choice, list[Record]]) -> tuple[str, list[Record]]:
@@ -191,17 +202,20 @@ class Runs:
             )
         return folder, choices[best]
 
-    def table(self, columns: Sequence[str] | None = None) -> tuple[list[str], list[list[Any]]]:
+    def table(
+        self, columns: Sequence[str] | None = None, *, labelled: bool = False
+    ) -> tuple[list[str], list[list[Any]]]:
         """Return the headings and rows of the table. Cells show the mean ± the sample standard deviation over seeds.
 
-        Each of `columns` is a heading, the start of a heading, or the name of a metric in ``metrics.csv``.
+        Each of `columns` is a heading, the start of a heading, or the name of a metric in ``metrics.csv``. Rows start
+        with their names, or if `labelled` with their labels.
         """
-        headings, rows = self._cells(columns)
+        headings, rows = self._cells(columns, labelled=labelled)
         return headings, [[str(cell) if isinstance(cell, Mean) else cell for cell in row] for row in rows]
 
     def to_latex(self, columns: Sequence[str] | None = None) -> str:
         """Return the table as LaTeX, which needs the booktabs package. The default columns fit the width of a page."""
-        headings, rows = self._cells(columns or self._main_columns())
+        headings, rows = self._cells(columns or self._main_columns(), labelled=True)
         return to_latex([latex_text(heading.replace("_", " ")) for heading in headings], rows)
 
     def to_csv(self, columns: Sequence[str] | None = None) -> str:
@@ -250,7 +264,7 @@ class Runs:
         }
         return [key for key in shown if shown[key]]
 
-    def _cells(self, columns: Sequence[str] | None) -> tuple[list[str], list[list[Any]]]:
+    def _cells(self, columns: Sequence[str] | None, *, labelled: bool = False) -> tuple[list[str], list[list[Any]]]:
         usual = self._columns()
         metrics = [key for run in self.records for key, value in run.rows[-1].items() if is_number(value)]
         read = {key: partial(_last, key) for key in metrics} | usual
@@ -258,7 +272,7 @@ class Runs:
         keys = [key if key in read else find_column(key, dict(zip(usual, usual, strict=True))) for key in keys]
         keys = keys or [key for key in usual if key != "lr" or len({run.config.lr for run in self.records}) > 1]
         return ["run", *keys], [
-            [name, *(_over_seeds([read[key](run) for run in runs]) for key in keys)]
+            [self.labels[name] if labelled else name, *(_over_seeds([read[key](run) for run in runs]) for key in keys)]
             for name, runs in self.methods.items()
         ]
 
@@ -266,7 +280,7 @@ class Runs:
         return "\n".join(format_table(*self.table()))
 
     def _repr_html_(self) -> str:
-        return to_html(*self.table())
+        return to_html(*self.table(labelled=True))
 
 
 def _by_method_and_choice(records: Sequence[Record]) -> list[dict[Choice, list[Record]]]:
@@ -311,12 +325,12 @@ def _steps(run: Record) -> Any:
     return done if run.finished or not run.schedule else f"{done} of {run.config.steps}"
 
 
-def _labels_of_rows(names: Sequence[str], folders: Sequence[str], labels: Sequence[str]) -> dict[str, str]:
+def _labels_of_rows(names: Sequence[str], aliases: Sequence[Sequence[str]], labels: Sequence[str]) -> dict[str, str]:
     """Map row names to labels. Either all labels are ``NAME=LABEL``, or there is one per row, in order.
 
-    NAME may also be the name that the folders of a row share.
+    Each of `aliases` has another accepted NAME for each row, such as the name that its folders share.
     """
-    known = dict(zip([*folders, *names], [*names, *names], strict=True))
+    known = {alias: name for others in (*aliases, names) for alias, name in zip(others, names, strict=True)}
     rows = [_row_named_in(label, list(known)) for label in labels]
     listed = ", ".join(names)
     if not any(rows):

@@ -1,0 +1,111 @@
+"""How ``topokit design`` prints a schedule."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import topokit
+from topokit.answers import gap_sentence, pace
+from topokit.errors import count
+from topokit_cli.options.sources import weightings
+from topokit_cli.printing.output import out
+from topokit_cli.printing.result import Result
+from topokit_cli.printing.schedules import gap_of, note_negative_weights, numbered, show_matrix
+
+if TYPE_CHECKING:
+    from topokit import Schedule
+    from topokit.learned.graphs import LearnedGraph
+
+
+@dataclass(frozen=True)
+class ScheduleResult(Result):
+    """A designed schedule, with the search that found its graph, if there was one."""
+
+    schedule: Schedule
+    file: str | None
+    search: LearnedGraph | None
+
+    def print_json(self) -> None:
+        """Print the schedule's description."""
+        out.json(described(self.schedule, self.file), indent=2)
+
+    def print_report(self) -> None:
+        """Print what the schedule achieves, and how it was found."""
+        out.text(self.schedule.sentence())
+        for label, text in _details(self.schedule).items():
+            out.text(f"{label}: {text}")
+
+    def print_answer(self, everything: bool) -> None:
+        """Print how well the schedule mixes, what it consists of, and how it was found."""
+        from topokit.recommender import DRAWN, most_peers
+
+        schedule = self.schedule
+        out.status("computing the spectral gap")
+        out.answer(f"{self._sentence()}.\n")
+        when = f"in each of the first {DRAWN} rounds" if schedule.period is None else "and round"
+        facts = {
+            "peers": None if schedule.kind == "teleport" else f"at most {most_peers(schedule)} per node {when}",
+            "period": "none, the rounds are random" if schedule.period is None else count(schedule.period, "round"),
+            "weights": schedule.provenance.get("weights"),
+            "mixing": None if schedule.mixing == "doubly-stochastic" else schedule.mixing,
+            "copies": f"{schedule.copies} per node" if schedule.copies > 1 else None,
+            **(dict(topokit.analyze(schedule).lines()) if everything else {}),
+            **_details(schedule),
+            "node numbers": numbered(schedule.labels or ()),
+        }
+        if self.search is not None:
+            facts["learned"] = self.search.sentence(as_gap=self.search.objective in weightings())
+        out.facts((label, text) for label, text in facts.items() if text)
+        note_negative_weights([(schedule.name, schedule)])
+        if everything:
+            show_matrix(schedule)
+
+    def _sentence(self) -> str:
+        schedule = self.schedule
+        if schedule.trees is not None:
+            return schedule.sentence()
+        if schedule.claims.exact_averaging and schedule.period:
+            return f"{schedule.name} {pace(schedule.period, exact=True)} (spectral gap 1)"
+        gap = gap_of(schedule)
+        if gap is None:
+            return schedule.sentence()
+        sentence = gap_sentence(schedule.name, gap, schedule.period)
+        # The bound holds only for the weights that the search assumed.
+        if self.search and self.search.stopped == "bound" and self.search.objective == schedule.provenance["weights"]:
+            return f"{sentence}, the best of any {self.search.rival}"
+        return sentence
+
+
+def described(schedule: Schedule, file: str | None) -> dict[str, Any]:
+    """Return the description of a schedule that --json prints."""
+    from topokit.weights.optimal.recheck import summary
+
+    return {
+        "name": schedule.name,
+        "kind": schedule.kind,
+        "nodes": schedule.nodes,
+        "period": schedule.period,
+        "provenance": summary(schedule.provenance),
+        "claims": schedule.claims.to_dict(),
+        "hash": schedule.content_hash,
+        "file": file,
+    }
+
+
+def _details(schedule: Schedule) -> dict[str, str]:
+    """Return what is known about the optimization or the search that found the schedule, by label."""
+    from topokit.weights.optimal.recheck import check_optimality
+
+    details = {}
+    if schedule.trees is not None and (packing := schedule.provenance.get("packing")):
+        details["predicted"] = (
+            f"{packing['seconds']:.4g} s; the lower bound for any trees on this network is {packing['bound']:.4g} s"
+        )
+    proof = check_optimality(schedule)
+    told = schedule.provenance.get("optimality", {}).get("summary") if proof is None else proof.sentence()
+    if told:
+        details["optimal weights"] = told
+    if "summary" in (search := schedule.provenance.get("search", {})):
+        details["learned"] = search["summary"]
+    return details

@@ -1,0 +1,186 @@
+"""The lines for a script and the commands that run the best plan."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from topokit_cli.printing.schedules import numbered
+
+if TYPE_CHECKING:
+    from topokit import Schedule
+    from topokit.planner import Plan, Plans
+
+HOST_NAME = re.compile(r"[A-Za-z0-9][\w.-]*", re.ASCII)  # also matches an IPv4 address
+
+
+def cluster_instructions(plans: Plans, file: str | None, script: list[str], settings: list[str]) -> Iterator[str]:
+    """Yield the instructions for running the best plan: the code to add, and the commands for each host."""
+    from topokit.page.command import design_command
+
+    best = plans.best
+    hosts = ranks_by_host(plans)
+    design = None if file else design_command(best.schedule)
+    name = None if file else _topology_name(best.schedule)
+    command = train_command(best, file, settings)
+    if best is plans.alone:
+        yield f"run your script on {next(iter(hosts))}:"
+        yield f"  {shlex.join(['python', *script])}"
+    else:
+        yield from _script_lines(best, file or name)
+        yield from _launch_lines(best, hosts, shlex.join(script))
+        yield from _way_lines(best)
+        yield _settings_line(best, settings)
+    if command:
+        yield "or train without a script:"
+        yield from _indented(filter(None, (design, command)))
+    elif best.method.has_buckets:
+        yield from _best_without_script(plans, settings)
+    if file is None and not (name or (design and command)):
+        yield f"add -o {best.schedule.name}.json to write the schedule, and copy it to every host"
+
+
+def site_instructions(plans: Plans, invite: str, script: list[str]) -> Iterator[str]:
+    """Yield the instructions for an elastic run: the code to add, and the commands of the lighthouse and the sites."""
+    hosts = ranks_by_host(plans)
+    yield from _script_lines(plans.best, None)
+    yield "start the lighthouse, and copy invitation.txt to every site:"
+    yield f"  {lighthouse_command(invite)}"
+    for ranks in sorted(set(hosts.values())):
+        names = ", ".join(name for name, own in hosts.items() if own == ranks)
+        program = "python" if ranks == 1 else f"torchrun --standalone --nproc-per-node {ranks}"
+        yield f"launch it on {names}, replacing NAME with a different name on each:"
+        yield f"  TOPOKIT_INVITE=invitation.txt TOPOKIT_SITE=NAME {program} {shlex.join(script)}"
+    yield from _way_lines(plans.best)
+    yield _settings_line(plans.best, [])
+
+
+def ranks_by_host(plans: Plans) -> Counter[str]:
+    """Return the number of ranks that the best plan has on each of its hosts."""
+    return Counter(plans.network.hosts[plans.network.host_of[node]].name for node in plans.best.machines)
+
+
+def _indented(lines: Iterable[str]) -> list[str]:
+    return [f"  {line}" for line in lines]
+
+
+def _best_without_script(plans: Plans, settings: Sequence[str]) -> Iterator[str]:
+    """Yield the commands of the best plan that ``topokit train`` can run on the same machines, since it has no DDP."""
+    from topokit.page.command import design_command
+
+    for plan in plans.plans:
+        design = design_command(plan.schedule)
+        command = train_command(plan, None, settings)
+        if design and command and plan.checked and plan.machines == plans.best.machines:
+            yield f"or train without a script, by another plan with a speed-up of {plans.gain(plan):.3g}:"
+            yield from _indented((design, command))
+            return
+
+
+def lighthouse_command(invite: str) -> str:
+    """Return the command that starts the lighthouse of an elastic run."""
+    return shlex.join(["topokit", "lighthouse", "--invite", invite, "--invitation-file", "invitation.txt"])
+
+
+def _topology_name(schedule: Schedule) -> str | None:
+    """Return the name from which a mixer builds this schedule without a file, if there is one."""
+    from topokit.page.command import design_command
+
+    name = schedule.provenance.get("topology")
+    plain = f"topokit design --topology {name} --nodes {schedule.nodes} -o {schedule.name}.json"
+    return str(name) if design_command(schedule) == plain else None
+
+
+def _script_lines(plan: Plan, schedule: str | None) -> Iterator[str]:
+    """Yield the code to add to a plain training loop, and the alternative for the Hugging Face Trainer."""
+    yield "add to your training script:"
+    yield from _indented(plan.script_lines(schedule))
+    callback = plan.trainer_lines(schedule)
+    if callback:
+        slower = " (slower, because it cannot overlap messages with a step)" if plan.method.exchange == "hidden" else ""
+        yield f"or to a script with the Hugging Face Trainer{slower}:"
+        yield from _indented(callback)
+    elif not plan.sharded:
+        yield "the Hugging Face Trainer uses DDP by default, and needs no change"
+
+
+def _way_lines(plan: Plan) -> Iterator[str]:
+    """Yield the way that a split batch is expected to choose."""
+    from topokit.network.strategies import COMPRESSED, EXACT, LOCAL
+
+    ways = {
+        EXACT: "average exact gradients, which gives the result of one machine",
+        COMPRESSED: "average compressed gradients, which changes the result slightly",
+        LOCAL: f"average after about {plan.method.local_steps} local steps, which changes the result",
+    }
+    if plan.way is not None:
+        yield f"the run is expected to {ways[plan.way]}"
+
+
+def _settings_line(plan: Plan, settings: Sequence[str]) -> str:
+    """Return the settings that the plan assumes for the user's script."""
+    steps = _planned_steps(plan)
+    length = ""
+    if steps is not None:
+        length = f"train for {'at least ' if plan.seconds is None else ''}{steps} steps, and "
+    measured = f" ({shlex.join(settings)})" if settings else ""
+    if plan.shares:
+        return f"{length}keep the batch size and the learning rate of one machine{measured}"
+    rate = "use the learning rate that suits DDP on these machines"
+    if plan.algorithm == "dsgd":
+        rate += "; with Adam, gossip ends at a higher loss, so also try up to twice that rate"
+    elif plan.algorithm == "outer-auto" and plan.optimizer == "sgd":
+        rate += "; with SGD, start at half that rate"
+    return f"{length}keep the batch size per rank{measured}; {rate}"
+
+
+def _planned_steps(plan: Plan) -> int | None:
+    """Return the number of training steps, rounded to whole rounds; None if `topokit train`'s default is enough."""
+    from topokit.planner.steps import fewest_steps
+
+    if plan.planned_steps is not None:
+        return plan.planned_steps
+    if plan.method.extrapolated:  # the default --steps may give too few rounds
+        return fewest_steps(plan.method)
+    return None
+
+
+def train_command(plan: Plan, file: str | None, settings: Sequence[str]) -> str | None:
+    """Return the plan's command with its steps and the user's settings; None if the plan needs a script."""
+    steps = _planned_steps(plan)  # they depend on the optimizer
+    flags = {word.partition("=")[0] for word in settings}
+    if {"--optimizer", "--lr"} <= flags:
+        # The command of an SGD plan sets neither --optimizer nor --lr, so the user's values are not duplicated.
+        plan = replace(plan, task=plan.task._replace(optimizer="sgd"))
+    command = plan.command(file)
+    if command is None:
+        return None
+    if steps is not None:
+        command += f" --steps {steps}"
+    return " ".join([command, *map(shlex.quote, settings)])
+
+
+def _launch_lines(plan: Plan, hosts: Counter[str], program: str) -> Iterator[str]:
+    """Yield the torchrun command for each host; `hosts` has the number of ranks per host."""
+    first = next(iter(hosts))
+    equal = len(set(hosts.values())) == 1
+    names = [name if equal else f"{name} (G = {ranks})" for name, ranks in hosts.items()]
+    in_order = plan.machines == tuple(range(len(plan.machines)))
+    order = numbered(names, 8 if equal and in_order else len(names))
+    if HOST_NAME.fullmatch(first):
+        address = first
+        yield f"launch it on each host, replacing K with the host's number: {order}"
+    else:  # a label, such as the name of a cloud region
+        address = "ADDRESS"
+        yield (
+            f"launch it on each host, replacing ADDRESS with the address of {first}, and K with the host's number: "
+            f"{order}"
+        )
+    yield (
+        f"  torchrun --nnodes {len(hosts)} --nproc-per-node {hosts[first] if equal else 'G'} --node-rank K "
+        f"--rdzv-backend static --rdzv-endpoint {address}:29500 {program}"
+    )

@@ -1,0 +1,105 @@
+"""How ``topokit plan`` prints its plans."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from topokit_cli.commands.plan.instructions import (
+    cluster_instructions,
+    lighthouse_command,
+    site_instructions,
+    train_command,
+)
+from topokit_cli.commands.plan.options import TaskOptions
+from topokit_cli.printing.output import out
+from topokit_cli.printing.result import Result
+from topokit_cli.printing.terminal import COMMAND, width
+
+if TYPE_CHECKING:
+    from topokit.planner import Plans
+
+CODE_PIECE = re.compile(r'#.*|(?:"(?:\\.|[^"\\])*"|[^,#"])+(?:, )?')  # a comment, or code up to a comma outside strings
+TERMS = {
+    "allreduce": "is plain DDP",
+    "dsgd": "is gossip with neighbours",
+    "--order awc": "overlaps messages with the step",
+    "outer-auto": "takes local steps, and then an outer step with momentum",
+    "average": "takes local steps, and then averages the models",
+}
+
+
+@dataclass(frozen=True)
+class PlansResult(Result):
+    """The ranked plans, with the words of the user's script and settings for the commands that run the best."""
+
+    plans: Plans
+    task: TaskOptions
+    file: str | None
+    script: list[str]
+    settings: list[str]
+
+    def print_json(self) -> None:
+        """Print all plans. The best one has the same command as in the text."""
+        values = self.plans.to_dict(self.file)
+        values["plans"][0]["command"] = train_command(self.plans.best, self.file, self.settings)
+        if self.task.invite and self.plans.best.elastic:
+            values["lighthouse"] = lighthouse_command(self.task.invite)
+        out.json(values, indent=2)
+
+    def print_report(self) -> None:
+        """Print the table, the instructions, and the verdict."""
+        out.table(self.plans.columns, self.plans.rows())
+        lines = (*self._remarks(), *self._instructions(), self.plans.comparison(), self.plans.sentence())
+        out.text("\n".join(filter(None, lines)))
+
+    def print_answer(self, everything: bool) -> None:
+        """Print the verdict, a short table and the instructions, within the width of the terminal."""
+        out.answer(self.plans.sentence())
+        if comparison := self.plans.comparison():
+            out.text(comparison)
+        out.text()
+        rows = self.plans.rows(len(self.plans.plans) if everything else 2)
+        out.table(self.plans.columns, rows)
+        out.text(f"\n{_legend(str(label) for label, *_ in rows)}")
+        if remarks := self._remarks():
+            out.text("\n".join(["", *map(str.strip, remarks)]))  # indented lines would not wrap
+        for line in self._instructions():
+            if not line.startswith(" "):
+                out.text(f"\n{line}")
+            else:
+                out.text(line if COMMAND.match(line) else _wrapped_code(line, width()))
+
+    def _remarks(self) -> list[str]:
+        return [*(self.plans.explanation().splitlines() if self.task.explain else ()), *self.plans.caveats()]
+
+    def _instructions(self) -> Iterator[str]:
+        if self.task.invite and self.plans.best.elastic:
+            return site_instructions(self.plans, self.task.invite, self.script)
+        return cluster_instructions(self.plans, self.file, self.script, self.settings)
+
+
+def _legend(labels: Iterable[str]) -> str:
+    """Explain the table's columns, and the terms that occur in the labels of its plans."""
+    shown = f" {' '.join(labels)} "
+    meanings = [f"`{term}` {meaning}." for term, meaning in TERMS.items() if f" {term} " in shown]
+    return " ".join(["Steps and speed-up are relative to one machine.", *meanings, "See `topokit list algorithms`."])
+
+
+def _wrapped_code(line: str, columns: int) -> str:
+    """Break a long line of Python between its arguments, and move its comment above it."""
+    if len(line) <= columns:
+        return line
+    indent = " " * (len(line) - len(line.lstrip()))
+    pieces = CODE_PIECE.findall(line.lstrip())
+    comment = pieces.pop()[2:] if pieces[-1].startswith("#") else ""
+    lines = textwrap.wrap(comment, columns, initial_indent=f"{indent}# ", subsequent_indent=f"{indent}# ")
+    code = [indent + piece for piece in pieces[:1]]
+    for piece in pieces[1:]:
+        if len((code[-1] + piece).rstrip()) > columns and "(" in code[0]:
+            code.append(f"{indent}    ")
+        code[-1] += piece
+    return "\n".join(map(str.rstrip, lines + code))

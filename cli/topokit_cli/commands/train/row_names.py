@@ -1,0 +1,103 @@
+"""What the rows of a sweep are called: a name for folders and scripts, and a label that a paper can print."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from topokit.errors import count
+from topokit_cli.options.sources import is_name
+
+# The spellings of the papers. Other algorithms, optimizers, models, datasets and weightings keep their names.
+SPELLINGS = {
+    name.lower(): name
+    for name in (
+        *("AD-PSGD", "CHOCO-SGD", "SPARQ-SGD", "SQuARM-SGD", "TELEPORTATION"),
+        *("DiLoCo", "NoLoCo", "IsoLoCo", "SparseLoCo", "GASLoC"),
+        *("SGD", "Adam", "AdamW", "MLP", "CNN", "GPT", "MNIST", "Dirichlet", "ATC", "AWC", "CTA"),
+        *("Metropolis", "Metropolis-Hastings", "Laplacian", "SDP", "FDLA", "FMMC"),
+    )
+} | {
+    "allreduce": "all-reduce",
+    "async-diloco": "asynchronous DiLoCo",
+    "async-gossip": "asynchronous gossip",
+    "ceca": "DSGD-CECA",
+    "dsgd": "D-SGD",
+    "exact-diffusion": "exact diffusion",
+    "gossip-diloco": "gossip DiLoCo",
+    "gossip-isoloco": "gossip IsoLoCo",
+    "gradient-tracking": "gradient tracking",
+    "iid": "i.i.d.",
+    "local-sgd": "local SGD",
+    "power-gossip": "PowerGossip",
+    "relay-sgd": "RelaySGD",
+    "sparse-isoloco": "sparse IsoLoCo",
+}
+# Other options read well as their name and value, as in "batch size 16".
+PHRASES = {
+    **dict.fromkeys(("algorithm", "optimizer", "model", "data", "dtype", "compressor", "order"), "{}"),
+    "acid": "A²CiD²",
+    "correct_drift": "drift correction",
+    "low_rank": "rank {}",
+    "lr_schedule": "{} learning rate",
+    "message_dtype": "{} messages",
+    "momentum_mixing": "{} momentum",
+    "nesterov": "Nesterov momentum",
+    "partition": "{} data",
+    "weights": "{} weights",
+}
+COUNTED = ("nodes", "steps", "local_steps", "fragments", "power_iterations")
+
+
+def row_name(method: str, options: Mapping[str, Any]) -> str:
+    """Name a row by its method, if it has one, and the options that distinguish it.
+
+    Examples
+    --------
+    >>> row_name("", {"schedule": "ring", "momentum_mixing": "mixed"})
+    'ring-momentum-mixing=mixed'
+    """
+    words = [_word(name, value) for name, value in options.items()]
+    return ", ".join([method, *words]) if method else "-".join(words)
+
+
+def row_label(method: str, options: Mapping[str, Any]) -> str:
+    """Say the same as `row_name` in words.
+
+    Examples
+    --------
+    >>> row_label("", {"schedule": "ring", "momentum_mixing": "mixed", "correct_drift": True})
+    'ring, mixed momentum, drift correction'
+    """
+    phrases = [_phrase(name, value) for name, value in options.items()]
+    return ", ".join([method, *phrases] if method else phrases)
+
+
+def _word(name: str, value: Any) -> str:
+    key = name.replace("_", "-")
+    if name == "schedule":
+        return str(value) if is_name(value) else Path(value).stem
+    if name in ("weights", "algorithm"):
+        return str(value)
+    if name == "nodes":
+        return f"n={value}"
+    if isinstance(value, bool):
+        return key if value else f"no-{key}"
+    return f"{key}={value:g}" if isinstance(value, float) else f"{key}={value}"
+
+
+def _phrase(name: str, value: Any) -> str:
+    from topokit.names import name_in_words
+
+    words = name.replace("_", " ")
+    if name == "schedule":
+        return name_in_words(value) if is_name(value) else Path(value).stem
+    if name in COUNTED:
+        return count(value, words.removesuffix("s"))
+    if isinstance(value, bool):
+        return ("" if value else "no ") + PHRASES.get(name, words)
+    if value == "none":
+        return f"no {words}"
+    text = f"{value:g}" if isinstance(value, float) else str(value)
+    return PHRASES[name].format(SPELLINGS.get(text, text)) if name in PHRASES else f"{words} {text}"

@@ -1,0 +1,76 @@
+"""The options that choose the form in which a `Result` is printed."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from topokit_cli.options.shared import JSON, option, refuse
+from topokit_cli.printing.output import out
+from topokit_cli.printing.result import Result, TableResult
+
+
+@dataclass(frozen=True)
+class Format:
+    """The choice between JSON, the answer for a terminal, and the report for a pipe."""
+
+    everything: bool = option(False, "--all", "On a terminal, show all rows, columns and metrics.", heading="Output")
+    json: bool = JSON
+
+    def __post_init__(self) -> None:
+        if len(self._exports) > 1:
+            first, second = self._exports[:2]
+            refuse(first, f"{first} and {second} both write to standard output: pass only one of them")
+
+    @property
+    def _exports(self) -> list[str]:
+        """The passed options that print data instead of text, including those of subclasses."""
+        flags = [f"--{name}" for name in ("json", "csv", "latex") if vars(self).get(name)]
+        return [*flags, "-o -"] if vars(self).get("out") == "-" else flags
+
+    @property
+    def on_terminal(self) -> bool:
+        """Whether the answer for a terminal is printed."""
+        return out.terminal and not self._exports
+
+    @property
+    def is_brief(self) -> bool:
+        """Whether only the main rows, columns and metrics are printed."""
+        return self.on_terminal and not self.everything
+
+    def show(self, result: Result) -> None:
+        """Print a result in the chosen form."""
+        match self._exports:
+            case ["--json"]:
+                result.print_json()
+            case ["--csv"] if isinstance(result, TableResult):
+                result.print_csv()
+            case ["--latex"] if isinstance(result, TableResult):
+                result.print_latex()
+            case ["-o -"]:
+                with out.results_as_notes():
+                    result.print_report()
+            case _ if out.terminal:
+                result.print_answer(self.everything)
+            case _:
+                result.print_report()
+
+
+@dataclass(frozen=True)
+class LatexFormat(Format):
+    """The formats of a table for a paper."""
+
+    latex: bool = option(False, "--latex", "Print a LaTeX table (needs the booktabs package).")
+
+
+@dataclass(frozen=True)
+class TableFormat(LatexFormat):
+    """The formats of a table for a paper or a spreadsheet."""
+
+    csv: bool = option(False, "--csv", "Print results as CSV.")
+
+
+@dataclass(frozen=True)
+class ScheduleFormat(Format):
+    """The formats of a command that also writes a schedule."""
+
+    out: str | None = option(None, "--out -o", "Schedule file (.json, .json.gz, .npz); '-' for stdout.", "FILE")

@@ -1,0 +1,83 @@
+"""The table of training runs, for ``topokit train`` and ``topokit compare-runs``."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import isfinite
+from statistics import fmean, stdev
+from typing import TYPE_CHECKING, Any
+
+from topokit.answers import finite_means, winner
+from topokit.tables import is_number
+from topokit_cli.printing.output import out
+from topokit_cli.printing.result import TableResult
+
+if TYPE_CHECKING:
+    from topokit_trainer.runner.record.runs import Runs
+
+
+@dataclass(frozen=True)
+class RunsResult(TableResult):
+    """Training runs side by side."""
+
+    runs: Runs
+    evaluations: object  # the last evaluation of each run, with the keys that the command adds
+    columns: list[str] | None = None
+
+    def print_json(self) -> None:
+        """Print the evaluations. A single one takes one line, as in ``metrics.jsonl``."""
+        out.json(self.evaluations, indent=2 if isinstance(self.evaluations, list) else None)
+
+    def print_csv(self) -> None:
+        """Print the means and standard deviations."""
+        out.data(self.runs.to_csv(self.columns))
+
+    def print_latex(self) -> None:
+        """Print the main columns."""
+        out.data(self.runs.to_latex(self.columns))
+
+    def print_report(self) -> None:
+        """Print all columns. Rows have the names of their folders, by which scripts find them."""
+        out.table(*self.runs.table(self.columns))
+
+    def print_answer(self, everything: bool) -> None:
+        """Print the best run, and then the main columns."""
+        from topokit_trainer.runner.record.telemetry import quality_of
+
+        quality = quality_of(run.rows[-1] for run in self.runs.records)
+        headings, rows = self.runs.table(self.columns, labelled=True)
+        self._print_best(quality)
+        if everything or self.columns:
+            out.table(headings, rows)
+            return
+        hidden = {"nodes' mean", "loss", "consensus", "seconds"} - {quality}
+        main = [heading for heading in headings[1:] if heading not in hidden]
+        out.table(*self.runs.table(main, labelled=True))
+        out.text(f"\nSee {len(headings) - 1 - len(main)} more columns with --all.")
+
+    def _print_best(self, quality: str) -> None:
+        finals = {}
+        for name, label in self.runs.labels.items():
+            subject = f'"{label}"' if ", " in label else label
+            finals[subject] = [run.rows[-1].get(quality) for run in self.runs.methods[name]]
+        if scores := finite_means(finals):
+            best = winner(scores, f"test {quality}", "highest" if quality == "accuracy" else "lowest")
+            leaders = sorted(scores, key=scores.__getitem__, reverse=quality == "accuracy")[:2]
+            out.answer(f"{best}.{doubt_about_lead([finals[name] for name in leaders])}\n")
+
+
+def doubt_about_lead(leaders: list[list[Any]]) -> str:
+    """Return a sentence if the means of the two best methods differ by less than a standard deviation over seeds.
+
+    Examples
+    --------
+    >>> doubt_about_lead([[0.3, 0.4], [0.3, 0.38]])
+    ' The two best do not differ beyond their spread over the seeds.'
+    >>> doubt_about_lead([[0.8, 0.9], [0.3, 0.4]]), doubt_about_lead([[0.4], [0.39]])
+    ('', '')
+    """
+    seeds = [[value for value in values if is_number(value) and isfinite(value)] for values in leaders]
+    if len(seeds) < 2 or min(map(len, seeds)) < 2:
+        return ""
+    is_close = abs(fmean(seeds[0]) - fmean(seeds[1])) < max(map(stdev, seeds))
+    return " The two best do not differ beyond their spread over the seeds." if is_close else ""
