@@ -282,7 +282,7 @@ def iso(G: np.ndarray, halfway: bool = False) -> np.ndarray:
 
 
 def auto_direction(G: np.ndarray, V: np.ndarray) -> np.ndarray:
-    """The halfway form with equal columns and rows, in so far as these are orthogonal to those of the momentum V."""
+    """The halfway form with enlarged small columns and rows, in so far as these are orthogonal to the momentum V."""
     if G.shape[1] > G.shape[2]:
         return auto_direction(G.swapaxes(1, 2), V.swapaxes(1, 2)).swapaxes(1, 2)
 
@@ -293,7 +293,11 @@ def auto_direction(G: np.ndarray, V: np.ndarray) -> np.ndarray:
         cosines = (G / norm(G, axis) * V / norm(V, axis)).sum(axis, keepdims=True)
         return 1 - cosines ** np.where(cosines < 0, 2, 4)
 
-    scales = norm(G, 1) * norm(G / norm(G, 1), 2)
+    def capped(norms):
+        return np.minimum(norms, norms.mean((1, 2), keepdims=True) / 3)
+
+    columns = capped(norm(G, 1))
+    scales = columns * capped(norm(G / columns, 2))
     turned = norm(G, (1, 2)) * unit(scales * iso(G / scales, halfway=True))
     return G + weight(1) * weight(2) * (turned - G)
 

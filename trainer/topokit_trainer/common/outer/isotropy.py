@@ -32,6 +32,7 @@ from topokit_trainer.common.parameters.matrices import MatrixBatch, form_of, mat
 
 FLOOR = 1e-3
 LEAST_NORM = 1e-18  # of a row or column; the squares of smaller values underflow in float32
+SMALL = 1 / 3  # of the mean norm; rows and columns below this keep their scale
 THIN = 16  # rows; a CPU transposes such matrices faster than it loops over their short columns
 ROUNDING = 0.005  # the relative error that is accepted from eigenvalues in float32
 
@@ -100,7 +101,8 @@ def scaled_halfway_(G: Tensor, V: Tensor) -> Tensor:
     """Return the directions of ``auto`` for wide outer gradients G, which may be overwritten, and their momentum V.
 
     Isotropy alone would move the weights of a large input as far as those of a small one. So the halfway form is taken
-    after dividing the columns and then the rows by their norms, and is multiplied by the same numbers afterwards.
+    after enlarging the `SMALL` columns and then the small rows, and these are shrunk again afterwards. Scaling all rows
+    and columns would keep the largest ones large, which makes the outer momentum unstable with SGD.
 
     A row or column that points against its momentum corrects an overshoot, and turning it can make the momentum
     unstable. One that points along it is steady progress, which turning would slow down. The change of each entry is
@@ -122,7 +124,7 @@ def scaled_halfway_(G: Tensor, V: Tensor) -> Tensor:
         weights = (1 - torch.where(cosines < 0, cosines, cosines.square()).square_()).clamp_(min=0)
         row_weights, column_weights = weights.split_with_sizes(G.shape[1:], dim=2)
         columns = norms[..., G.shape[1] :]
-        P = _scaled_polar(G, columns.clamp(min=LEAST_NORM))
+        P = _scaled_polar(G, _scales(columns))
         change = _scale_(P.add_(G), torch.linalg.matrix_norm(columns, keepdim=True)).sub_(G)
         return G.addcmul_(change.mul_(row_weights.mT), column_weights)
 
@@ -133,11 +135,16 @@ def _line_products(A: Tensor, B: Tensor) -> Tensor:
     return torch.cat([products.sum(2), products.sum(1)], dim=1).unsqueeze(1)
 
 
+def _scales(norms: Tensor) -> Tensor:
+    """Return the divisors of rows or columns: its own norm for a small one, and the same number for all others."""
+    return torch.minimum(norms, norms.mean((1, 2), keepdim=True).mul_(SMALL)).clamp_(min=LEAST_NORM)
+
+
 def _scaled_polar(G: Tensor, columns: Tensor) -> Tensor:
-    """Write G as diag(rows) X diag(columns), where X has equal rows. Replace X by its polar factor of equal norm."""
-    rows = (G / columns).square_().sum(2, keepdim=True).sqrt_()
-    # Rows of zeros add nothing to the norm of X, which must be 1.
-    rows = rows.clamp(min=LEAST_NORM).mul_((rows > 0).sum(1, keepdim=True).to(G.dtype).sqrt_())
+    """Write G as diag(rows) X diag(columns), where X has no small rows. Replace X by its polar factor of equal norm."""
+    norms = (G / columns).square_().sum(2, keepdim=True).sqrt_()
+    rows = _scales(norms)
+    rows.mul_(torch.linalg.matrix_norm(norms.div_(rows), keepdim=True))  # the norm of X must be 1
     polar = partial(polar_by_eigenvalues, transposed=G.stride(1) == 1) if G.is_cpu else polar_by_newton_schulz
     P = polar((G / columns).div_(rows).nan_to_num_(0.0, 0.0, 0.0))
     P.mul_(torch.ne(G, 0, out=torch.empty_like(G)))  # on a CPU, this is much faster than a Boolean mask
