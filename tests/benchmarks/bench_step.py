@@ -9,7 +9,7 @@ Hosts are network namespaces (root is needed). They share no memory, and each ke
 
     fast    two hosts train a GPT of 4.8 million parameters, on links at which DDP takes about 1.3 steps
     slow    the same, at about 3.5 steps
-    sgd     the same with SGD instead of AdamW, for gossip with mixed momentum
+    sgd     the same with SGD instead of AdamW, for gossip with mixed momentum or drift correction
     eight   eight hosts at about 5 steps; they sleep in place of most computation, which hides the codecs' CPU time
     racks   the same hosts in two racks; the limited link is between the racks, and the hosts' own are ten times faster
     memory  the peak memory of the hook beyond DDP's, with 124 million parameters

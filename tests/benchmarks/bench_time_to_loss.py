@@ -10,7 +10,7 @@ the hosts sleep in place of most computation. The networks are:
 
 Counts and times are stored in tests/reproductions/results, and the manual's table is written from them::
 
-    make bench NAME=time-to-loss                               # about 30 minutes, on an idle machine
+    make bench NAME=time-to-loss                               # about 40 minutes, on an idle machine
     make bench NAME=time-to-loss OPTIONS="--networks distant"
     make bench NAME=time-to-loss OPTIONS=--count TEXT=FOLDER   # count the steps that are missing, and time nothing
 """
@@ -32,7 +32,7 @@ from topokit.errors import InputError
 from topokit.planner import Plan, Plans, plan
 from topokit.planner.methods import FP16_HOOK, POWER_SGD, SMALL_BUCKETS, TREE_HOOK
 
-from support.gossip.ways import OUTER, TOPOLOGY
+from support.gossip.ways import LATE, LOW_RANK, OUTER, TOPOLOGY
 
 TIMES = RESULTS_FOLDER / "step-seconds.json"
 NO_MESSAGES = "local"
@@ -40,21 +40,21 @@ ROWS = {
     NO_MESSAGES: "the limit: DDP's steps without messages",
     "ddp": "DDP",
     "fp16": "DDP, fp16 hook",
-    "powersgd": "PowerSGD of rank 4",
+    **dict.fromkeys(LOW_RANK, "PowerSGD at its best rank"),
     "hook-int4": "topokit's hook",
     "overlap-int8": "gossip",
     "momentum-int8": "gossip with mixed momentum",
+    "corrected-int8": "gossip with drift correction",
     "average-4": "`average`, every 4 steps",
     "outer-15": "`auto`, every 15",
     "outer": "`auto`, every 30",
-    "outer-overlap": "`auto`, every 30, overlapped",
 }
 # What the planner is told of each task. A Dirichlet split of ten classes with alpha 0.1 has a heterogeneity of 0.5.
 DESCRIBED = {"gpt": {"optimizer": "adamw"}, "cnn": {"optimizer": "sgd", "heterogeneity": 0.5}}
 PLANNED_AS = {
     "ddp": (SMALL_BUCKETS, {}),
     "fp16": (FP16_HOOK, {}),
-    "powersgd": (POWER_SGD, {}),
+    **{way: (POWER_SGD, {"rank": rank}) for way, (rank, _) in LOW_RANK.items() if not way.endswith(LATE)},
     "hook-int4": (TREE_HOOK, {"compressor": "int:4"}),
     "overlap-int8": ("dsgd", {"order": "awc", "message_dtype": "int8"}),
     **{way: outer_settings(way) for way in OUTER},
@@ -70,7 +70,13 @@ def counted(runs: Runs, task: str) -> dict[str, float]:
 
 
 def seconds_to_loss(steps: Mapping[str, float], step_seconds: Mapping[str, float]) -> dict[str, float]:
-    return {way: steps[way] * step_seconds[way] for way in steps}
+    """Return the seconds of each way. Before a late start, PowerSGD takes the steps of DDP with its best buckets."""
+    seconds = {}
+    for way, count in steps.items():
+        uncompressed = LOW_RANK[way][1] if way.endswith(LATE) else 0
+        compressed = (count - uncompressed) * step_seconds[way.removesuffix(LATE)]
+        seconds[way] = uncompressed * step_seconds["ddp"] + compressed
+    return seconds
 
 
 def fastest(seconds: Mapping[str, float]) -> str:
@@ -78,14 +84,23 @@ def fastest(seconds: Mapping[str, float]) -> str:
 
 
 def table(task: str, steps: Mapping[str, float], times: Times) -> Table:
-    """Return each way's steps, and its seconds to the loss on each network."""
-    columns = [[ROWS[way] for way in steps], [_number(count, LONGEST) for count in steps.values()]]
-    for step_seconds in times[task].values():
-        seconds = seconds_to_loss(steps, step_seconds)
-        cells = {way: _number(seconds[way], LONGEST * step_seconds[way]) for way in steps}
-        cells[fastest(seconds)] = f"**{cells[fastest(seconds)]}**"
-        columns.append(list(cells.values()))
-    return Table(["method", "steps", *(f"{network}, s" for network in times[task])], list(zip(*columns, strict=True)))
+    """Return each method's steps, and its seconds to the loss on each network. PowerSGD's settings share one row."""
+    rows = []
+    for label in dict.fromkeys(ROWS[way] for way in steps):
+        ways = [way for way in steps if ROWS[way] == label]
+        counts = sorted(steps[way] for way in ways)
+        span = " to ".join(dict.fromkeys(_number(count, LONGEST) for count in (counts[0], counts[-1])))
+        rows.append((label, span, *(_best_of(ways, steps, step_seconds) for step_seconds in times[task].values())))
+    return Table(["method", "steps", *(f"{network}, s" for network in times[task])], rows)
+
+
+def _best_of(ways: Sequence[str], steps: Mapping[str, float], step_seconds: Mapping[str, float]) -> str:
+    seconds = seconds_to_loss(steps, step_seconds)
+    way = min(ways, key=seconds.__getitem__)
+    cell = _number(seconds[way], LONGEST * step_seconds[way.removesuffix(LATE)])
+    if way in LOW_RANK:
+        cell += f" (rank {LOW_RANK[way][0]}{', late' if way.endswith(LATE) else ''})"
+    return f"**{cell}**" if way == fastest(seconds) else cell
 
 
 def _number(value: float, at_least: float) -> str:
@@ -119,7 +134,7 @@ def against_the_planner(setting: Setting, steps: Mapping[str, float], times: Tim
     for way, one in predictions(plans).items():
         if way in steps:
             counts = f"{one.steps * steps['ddp']:.0f} / {steps[way]:.0f} steps"
-            yield f"  {ROWS[way]}: predicted / measured {counts} of {one.step_seconds:.3f} / {step_seconds[way]:.3f} s"
+            yield f"  {way}: predicted / measured {counts} of {one.step_seconds:.3f} / {step_seconds[way]:.3f} s"
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -139,7 +154,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for network in options.networks:
             setting = Setting(task, network)
             if not options.count:
-                times[task][network] = measure(setting, list(steps[task]), options.keep_windows)
+                ways = [way for way in steps[task] if not way.endswith(LATE)]
+                times[task][network] = measure(setting, ways, options.keep_windows)
             print(*against_the_planner(setting, steps[task], times), sep="\n", flush=True)
         made = table(task, steps[task], times)
         print(f"\n{made.markdown}\n", flush=True)

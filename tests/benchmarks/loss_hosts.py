@@ -26,7 +26,7 @@ from steps_to_loss import NODES, TASKS
 from topokit.network import Host, Link, Network
 from topokit_trainer.runner.local.losses import cross_entropy
 
-from support.gossip.ways import OUTER, set_up
+from support.gossip.ways import LOW_RANK, OUTER, set_up
 from support.processes.hosts import Pair, keep_to_one_core
 
 NEAREST, FARTHEST = 0.02, 0.1  # seconds between distant hosts, one way
@@ -34,7 +34,7 @@ NEAREST, FARTHEST = 0.02, 0.1  # seconds between distant hosts, one way
 STEP_SECONDS = {"gpt": 1.0, "cnn": 0.25}
 CHARACTERS, CLASSES = 80, 10
 WARM_UP = 3  # steps; DDP sorts its buckets in the second, and PowerSGD compresses from the third on
-TIMED = {"ddp": 2, "fp16": 2, "powersgd": 6, "hook-int4": 6, "outer-15": 30, "outer": 30, "outer-overlap": 30}  # steps
+TIMED = {"ddp": 2, "fp16": 2, "hook-int4": 6, "outer-15": 30, "outer": 30} | dict.fromkeys(LOW_RANK, 4)  # steps
 TIMED_OTHERWISE = 12  # whole periods of the one-peer exponential graph, and whole rounds of four local steps
 
 

@@ -26,7 +26,7 @@ from support.processes.hosts import Uplink, keep_to_one_core
 from support.processes.socket_bytes import bytes_sent
 
 LOCAL = "local"
-NEED_SGD = ("momentum", "momentum-int8")
+NEED_SGD = ("momentum", "momentum-int8", "corrected-int8")
 DESIGNED = {"hook-designed": "hook", "hook-int4-designed": "hook-int4"}
 USUAL = ("ddp", "fp16", "powersgd", DECENT_DP, "mix", "overlap", "overlap-int8", "hook", "hook-int4")
 WAYS = (*USUAL, "split", *NEED_SGD, *DESIGNED)

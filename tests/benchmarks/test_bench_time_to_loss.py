@@ -71,6 +71,14 @@ def test_the_table_multiplies_steps_and_seconds_and_marks_the_fastest_method():
     assert [row[1:] for row in rows] == [("600", "600"), ("600", "1,800"), ("700", "**1,400**"), ("over 2,040",) * 2]
 
 
+def test_power_sgd_has_its_best_rank_and_start_on_each_network():
+    counts = {"ddp": 600, "powersgd": 900, "powersgd-16": 700, "powersgd-16-late": 660}
+    fast = {"ddp": 1, "powersgd": 1, "powersgd-16": 1.1}
+    slow = {"ddp": 20, "powersgd": 2, "powersgd-16": 4}
+    rows = bench.table("gpt", counts, {"gpt": {"fast": fast, "slow": slow}}).rows
+    assert rows[1][1:] == ("660 to 900", "720 (rank 16, late)", "**1,800 (rank 4)**")
+
+
 def test_the_manual_shows_the_stored_results(steps):
     tables = {f"time-to-loss-{task}": bench.table(task, steps[task], TIMES) for task in TASKS}
     assert [path.name for path, text in documented(tables).items() if path.read_text() != text] == []

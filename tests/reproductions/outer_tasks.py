@@ -35,7 +35,7 @@ COLUMNS = ("step", "loss", "accuracy", "bytes_sent_per_node")
 class Task:
     """Data from a folder, and a fresh model for these data."""
 
-    data: Callable[[Path], Data]
+    data: Callable[..., Data]
     model: Callable[[Data], nn.Module]
 
 
@@ -233,19 +233,22 @@ OPTIMIZERS = {"AdamW": adamw, "SGD": sgd}
 
 
 def perform(run: Run, folder: Path | None, optimizer: Callable[..., torch.optim.Optimizer] = adamw) -> Result:
-    """Train the task that `run.data` names. Gradients are clipped, unless `run.options` says otherwise."""
-    torch.set_num_threads(1)
+    """Train the task that `run.data` names."""
     task = TASKS[run.data]
-    data = task.data(folder)
+    return train_on(task.data(folder), task, run, optimizer)
+
+
+def train_on(data: Data, task: Task, run: Run, optimizer: Callable, columns: tuple[str, ...] = COLUMNS) -> Result:
+    """Train a task's model. Gradients are clipped, unless `run.options` says otherwise."""
+    torch.set_num_threads(1)
     config = TrainConfig(
         algorithm=run.algorithm,
         steps=run.steps,
         eval_every=run.every,
         batch_size=run.batch_size,
         seed=run.seed,
-        average_only=True,
         checkpoint_every=0,
-        **({"gradients": "loop", "clip": 1.0} | run.options),
+        **({"gradients": "loop", "clip": 1.0, "average_only": True} | run.options),
     )
     started = time.process_time()
     rows = train(
@@ -258,7 +261,7 @@ def perform(run: Run, folder: Path | None, optimizer: Callable[..., torch.optim.
     ).metrics
     return Result(
         run=json.loads(run.key),
-        columns={column: [rounded(row.get(column)) for row in rows] for column in COLUMNS},
+        columns={column: [rounded(row.get(column)) for row in rows] for column in columns},
         teams={},
         notes=[],
         seconds=round(time.process_time() - started, 2),

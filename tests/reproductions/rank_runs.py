@@ -21,7 +21,7 @@ from topokit.errors import InputError
 from topokit_trainer.runner.local.data import dirichlet_partition, labels_of
 from topokit_trainer.runner.local.losses import cross_entropy
 
-from support.gossip.ways import set_up
+from support.gossip.ways import LOW_RANK, set_up
 from support.processes.hosts import keep_to_one_core, namespaces_allowed, network_hosts
 from support.processes.ranks import run_ranks
 
@@ -32,7 +32,9 @@ def perform(run: Run, folder: Path) -> Result:
     """Train on this machine. With the option `mbit`, each rank is a host with one core and a link of that rate."""
     started = time.perf_counter()
     if "mbit" not in run.options:
-        rows = run_ranks(_train, run.nodes, run, folder, timeout=TIMEOUT)[0]
+        # DDP and PowerSGD are linear in the gradients, so one rank can take the batches of all nodes.
+        ranks = 1 if run.method in ("ddp", *LOW_RANK) else run.nodes
+        rows = run_ranks(_train, ranks, run, folder, timeout=TIMEOUT)[0]
     elif namespaces_allowed():
         os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # PyTorch warns that namespaces have no name server
         with network_hosts([1e6 * run.options["mbit"]] * run.nodes) as hosts:
@@ -88,11 +90,15 @@ def _train(run: Run, folder: Path) -> list[dict[str, float]]:
 
 def _batches(run: Run, samples: TensorDataset) -> torch.Tensor:
     """Return this rank's sample indices for each step: from all samples, or from its share of a Dirichlet split."""
-    own = torch.arange(len(samples))
+    shares = [torch.arange(len(samples))] * run.nodes
     if run.options.get("partition") == "dirichlet":
         shares = dirichlet_partition(labels_of(samples), run.nodes, run.options["alpha"], run.seed)
-        own = torch.from_numpy(shares[dist.get_rank()])
-    return own[torch.randint(len(own), (run.nodes, run.steps, run.batch_size))[dist.get_rank()]]
+    batches = []
+    for node in range(dist.get_rank(), run.nodes, dist.get_world_size()):
+        with torch.random.fork_rng():  # a node gets the same samples on any number of ranks
+            drawn = torch.randint(len(shares[node]), (run.nodes, run.steps, run.batch_size))[node]
+        batches.append(torch.as_tensor(shares[node])[drawn])
+    return torch.cat(batches, dim=1)
 
 
 @torch.no_grad()

@@ -1,6 +1,6 @@
 """What gossip, 8-bit messages and the 4-bit hook cost in held-out loss, and the loss against wall time on a slow link.
 
-    adam      gossip with AdamW, Decent-DP's AccumAdamW and MixedAdamW, on virtual nodes
+    adam      gossip with AdamW and with Decent-DP's AccumAdamW, on virtual nodes
     messages  int8 messages against float32 messages, on non-i.i.d. data and in a full fine-tuning
     hook      the 4-bit hook against DDP, on real ranks
     tasks     the same on eight small tasks of other kinds, which need no TEXT
@@ -25,7 +25,6 @@ import outer_tasks
 import rank_runs
 import varied_tasks
 from matplotlib.figure import Figure
-from mixed_adamw import MixedAdamW
 from results_page import FOLDERS, command, documented, folder_of
 from torch import nn, optim
 from training_runs import FIGURES, RESULTS_FOLDER, Result, Results, Run, Spread, Table
@@ -33,14 +32,15 @@ from training_runs import FIGURES, RESULTS_FOLDER, Result, Results, Run, Spread,
 from topokit.errors import InputError
 from topokit.pictures.style import line_styles, new_figure, save_figure, styled
 
-from support.gossip.ways import LABELS, TOPOLOGY, peers_folder, use_peers
+from support.gossip.ways import LABELS, LOW_RANK, TOPOLOGY, peers_folder, use_peers
 
 RESULTS = RESULTS_FOLDER / "ways.jsonl"
 FIGURE = FIGURES / "loss-against-time.png"
 MBIT = 200
 TIMED_SEEDS = 2
 # The timed ways, with their bucket sizes in MiB.
-TIMED = {"ddp": 0.5, "powersgd": None, "hook-int4": 1.0, "overlap-int8": None, "outer": None}
+TIMED = {"ddp": 0.5, "fp16": 0.5, "powersgd-16": None, "hook-int4": 1.0, "overlap-int8": None, "outer-15": None}
+OF_PYTORCH = ("ddp", "fp16", *LOW_RANK)
 
 
 @dataclass(frozen=True)
@@ -88,8 +88,6 @@ def accum_adamw(model: nn.Module, lr: float) -> optim.Optimizer:
 
 
 def optimizer_of(run: Run, model: nn.Module, lr: float) -> optim.Optimizer:
-    if run.method == "MixedAdamW":
-        return MixedAdamW(outer_tasks.trained(model), lr, run.nodes, **outer_tasks.ADAMW)
     return (outer_tasks.OPTIMIZERS | {"AccumAdamW": accum_adamw})[run.method](model, lr)
 
 
@@ -147,9 +145,7 @@ def tuned_ddp(runs: Runs, setup: Setup, nodes: int) -> Run:
 
 
 def overlapped(setup: Setup, optimizer: str, nodes: int, lr: float) -> Run:
-    """Return a run of overlapped gossip. MixedAdamW sends 8 bits; its rivals get exact messages."""
-    options = {"momentum_mixing": "mixed", "message_dtype": "int8"} if optimizer == "MixedAdamW" else {}
-    return replace(setup.virtual(optimizer, nodes, order="awc", **options), lr=lr)
+    return replace(setup.virtual(optimizer, nodes, order="awc"), lr=lr)
 
 
 def adam_row(runs: Runs, setup: Setup, nodes: int) -> list[str]:
@@ -158,7 +154,6 @@ def adam_row(runs: Runs, setup: Setup, nodes: int) -> list[str]:
     gossip = [
         runs.tuned(overlapped(setup, "AdamW", nodes, ddp.lr)),
         runs.tuned(overlapped(setup, "AccumAdamW", nodes, ddp.lr / 2)),
-        overlapped(setup, "MixedAdamW", nodes, ddp.lr),
     ]
     percents = [Spread([100 * (loss / reference.mean - 1) for loss in runs.loss(run, 3).values]) for run in gossip]
     return [setup.label, str(nodes), reference.text(3), *(each.text(1) for each in percents)]
@@ -167,7 +162,7 @@ def adam_row(runs: Runs, setup: Setup, nodes: int) -> list[str]:
 def adam_table(runs: Runs) -> Table:
     setups = GPT, SKEWED_CNN, ENCODER, MLP_MIXER
     rows = [adam_row(runs, setup, nodes) for setup in setups for nodes in (2, 8, 32) if nodes <= setup.batch]
-    return Table(["task", "nodes", "DDP's loss", "AdamW, %", "AccumAdamW, %", "experiment, %"], rows)
+    return Table(["task", "nodes", "DDP's loss", "AdamW, %", "AccumAdamW, %"], rows)
 
 
 def compared(label: str, nodes: int, reference: Spread, loss: Spread) -> list[str]:
@@ -215,7 +210,7 @@ def outer_table(runs: Runs, nodes: int = 4) -> Table:
 
 def tuning_table(runs: Runs) -> Table:
     rows = []
-    for way in TIMED:
+    for way in (way for way in TIMED if way != "fp16"):
         best = runs.tuned(GPT.on_ranks(way, 2))
         rows.append([LABELS[way], f"{best.lr:g}", *(runs.loss(scaled(best, by), 1).text(3) for by in (0.5, 1, 2))])
     return Table(["way", "best rate", "loss at half of it", "at the best rate", "at twice that"], rows)
@@ -225,8 +220,8 @@ def curves(runs: Runs) -> dict[str, np.ndarray]:
     """Return the seconds and the losses of each timed way's evaluations, as means over the seeds."""
     found = {}
     for way, bucket in TIMED.items():
-        best = runs.tuned(GPT.on_ranks(way, 2))
-        timed = replace(best, every=best.steps // 10, options={"mbit": MBIT, "bucket": bucket})
+        best = runs.tuned(GPT.on_ranks("ddp" if way == "fp16" else way, 2))  # half precision keeps DDP's rate
+        timed = replace(best, method=way, every=best.steps // 10, options={"mbit": MBIT, "bucket": bucket})
         columns = [(result.columns["seconds"], result.columns["loss"]) for result in runs.of(timed, TIMED_SEEDS)]
         found[way] = np.mean(columns, axis=0)
     return found
@@ -242,7 +237,7 @@ def time_figure(runs: Runs) -> Figure:
     axes = figure.subplots()
     for (way, (seconds, loss)), style in zip(curves(runs).items(), line_styles(len(TIMED)), strict=True):
         label = f"{LABELS[way]}: {loss[-1]:.3f} after {seconds[-1]:.0f} s"
-        axes.plot(seconds, loss, label=label, linestyle="--" if way in ("ddp", "powersgd") else "-", **style)
+        axes.plot(seconds, loss, label=label, linestyle="--" if way in OF_PYTORCH else "-", **style)
     title = f"{GPT.steps} steps of a GPT on two hosts, with one CPU core and {MBIT} Mbit/s each"
     axes.set(title=title, xlabel="training time, s", ylabel="held-out loss", xlim=(0, None))
     axes.legend()

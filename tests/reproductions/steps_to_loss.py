@@ -11,7 +11,7 @@ from math import inf
 from reproduce_ways import GPT, SKEWED_CNN, Runs, Setup
 from training_runs import Run
 
-from support.gossip.ways import OUTER
+from support.gossip.ways import LOW_RANK, OUTER
 
 NODES = 8
 GROWTH = 1.5
@@ -43,21 +43,22 @@ class Task:
         return NODES if self.setup.split else 2
 
 
-SHARED_WAYS = ("ddp", "fp16", "powersgd", "hook-int4", "overlap-int8")
+SHARED_WAYS = ("ddp", "fp16", "powersgd-2", "powersgd", "powersgd-8", "powersgd-16")
+GOSSIP = {"overlap-int8": {}, "momentum-int8": {"momentum_mixing": "mixed"}, "corrected-int8": {"correct_drift": True}}
 TASKS = {
     # DDP's seeds differ by 0.003, which is about 2 % in steps.
     "gpt": Task(
         setup=GPT,
         optimizer="AdamW",
-        seeds=1,
-        ways=(*SHARED_WAYS, *OUTER),
-        untuned=("hook-int4", "outer", "outer-overlap"),
+        seeds=2,
+        ways=(*SHARED_WAYS, "powersgd-16-late", "powersgd-32", "hook-int4", "overlap-int8", "outer-15", "outer"),
+        untuned=("hook-int4", "outer", *LOW_RANK),  # ranks 4 and 16 were tuned, and are best at DDP's rate
     ),
     "cnn": Task(
         setup=replace(SKEWED_CNN, lr=0.05),
         optimizer="SGD",
         seeds=3,
-        ways=(*SHARED_WAYS, "momentum-int8", "average-4", "outer-15"),
+        ways=(*SHARED_WAYS, "powersgd-2-late", "powersgd-late", "hook-int4", *GOSSIP, "average-4", "outer-15"),
         untuned=("hook-int4",),
         options={"clip": None},  # clipping each node's gradient would bias the mean, because their data differs
     ),
@@ -79,10 +80,10 @@ def first_run(runs: Runs, task: Task, way: str) -> Run:
 def _run_of(task: Task, way: str) -> Run:
     if way == "hook-int4":
         return task.on_ranks(way, NODES)
-    if way == "powersgd":  # it is linear in the gradients, so only their mean matters
+    if way in LOW_RANK:  # it is linear in the gradients, so only their mean matters
         return task.on_ranks(way, task.fewest_nodes)
-    if way == "momentum-int8":
-        return task.virtual(order="awc", message_dtype="int8", momentum_mixing="mixed")
+    if way in GOSSIP:
+        return task.virtual(order="awc", message_dtype="int8", **GOSSIP[way])
     algorithm, options = outer_settings(way)
     return replace(task.virtual(algorithm=algorithm, **options), topology="tree-packing")
 
@@ -91,8 +92,6 @@ def outer_settings(way: str) -> tuple[str, dict]:
     """Return the algorithm and the options that a way with outer steps has in `topokit train`, and in plans."""
     every, outer = OUTER[way]
     options = {"local_steps": every, "outer_compressor": "int:4"}
-    if outer.overlap:
-        options |= {"fragments": outer.fragments, "outer_overlap": outer.overlap}
     return "outer-auto" if outer.method == "auto" else outer.method, options
 
 

@@ -4,10 +4,7 @@ import json
 from dataclasses import replace
 from math import log2
 
-import numpy as np
 import pytest
-import torch
-from mixed_adamw import MixedAdamW
 from reproduce_ways import PARTS, RESULTS, SMALL_GPT, Runs, perform, time_figure
 from results_page import documented
 from training_runs import Result, Results
@@ -41,23 +38,9 @@ def test_tuning_lowers_a_rate_that_diverges(tmp_path):
     assert max(result.run["lr"] for result in runs.results.found.values()) == SMALL_GPT.lr
 
 
-def test_the_experimental_optimizer_follows_its_equations():
-    x = torch.ones(50, dtype=torch.float64)
-    optimizer = MixedAdamW([x], 0.1, nodes=8, betas=(0.9, 0.99), weight_decay=0.5)
-    expected, m, v = 1, 0, 0
-    for step, g in enumerate(np.random.default_rng(0).standard_cauchy((60, 50)), 1):
-        x.grad = torch.from_numpy(g)
-        optimizer.step()
-        m = 0.9 * m + 0.1 * g
-        mean = m / (1 - 0.9**step)
-        v = 0.99 * v + 0.01 * (g**2 + 70 * mean**2) / 8
-        expected = 0.95 * expected - 0.1 * mean / np.maximum(np.sqrt(v / (1 - 0.99**step)) + 1e-8, abs(mean))
-    np.testing.assert_allclose(x, expected, atol=1e-12)
-
-
 def test_the_picture_shows_the_mean_of_the_seeds_at_the_best_rate(tmp_path):
     lines = time_figure(with_best_rate(0.001, tmp_path)).axes[0].lines
-    assert [line.get_xydata().tolist() for line in lines] == [[[10.0, 0.5]]] * 5
+    assert [line.get_xydata().tolist() for line in lines] == [[[10.0, 0.5]]] * 6
 
 
 @pytest.mark.slow

@@ -21,7 +21,7 @@ from topokit.network.cost import RoundCost
 from topokit.network.names import of_nodes
 from topokit.network.tree_cost import cost_of_trees, handling_seconds
 from topokit.planner.machines import sampled_pairs
-from topokit.planner.methods import FP16_HOOK, POWER_SGD, POWER_SGD_RANK, REAL_SIZE, PlanMethod
+from topokit.planner.methods import FP16_HOOK, POWER_SGD, REAL_SIZE, PlanMethod
 from topokit.schedule import Schedule
 from topokit.trees.gather import gather_seconds, sparse_message_bytes
 
@@ -70,7 +70,7 @@ class Exchanges:
         if method.exchange == "hook":
             return self.along_trees(schedule, method._replace(options={**method.options, "fragments": buckets}))
         if method.algorithm == POWER_SGD:  # one all-reduce for the vectors, and one for each factor of the matrices
-            return 3 * self._rings(0, _low_rank_fraction(self.size) * self.size / 3)
+            return 3 * self._rings(0, _low_rank_fraction(self.size, method.options["rank"]) * self.size / 3)
         fraction = 0.5 if method.algorithm == FP16_HOOK else 1.0
         return buckets * self._rings(0, fraction * self.size / buckets)
 
@@ -190,11 +190,11 @@ class Exchanges:
         return 2 * max(cost.transfer, handling) + 3 * cost.latency
 
 
-def _low_rank_fraction(size: float) -> float:
+def _low_rank_fraction(size: float, rank: int) -> float:
     """Return the fraction that PowerSGD sends of a transformer with `size` bytes and the proportions of GPT-2."""
     width = 768 * float((size / REAL_SIZE) ** (1 / 3))
     # A block of width w has 12 w^2 weights in matrices with 16 w rows and columns in all, and 13 w in vectors.
-    return min(1.0, (16 * POWER_SGD_RANK + 13) / (12 * width))
+    return min(1.0, (16 * rank + 13) / (12 * width))
 
 
 def _with_handshake(cost: RoundCost) -> float:

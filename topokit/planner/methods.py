@@ -34,10 +34,8 @@ UNCHECKED = (SPARSE, "teleportation", "async-gossip", POWER_SGD)
 
 UNPACKED = 4  # fitted: compressed gossip leaves nodes as far apart as uncompressed gossip with this many local steps
 TRAINED = 32  # the most local steps in the runs that the predictions of steps are based on
-POWER_SGD_RANK = 4
-POWER_SGD_STEPS = (
-    1.2  # assumed: times the steps of DDP; a small GPT ended with a 4 % higher loss at DDP's learning rate
-)
+# For each rank, the steps as a multiple of DDP's. They lie between those of the tasks of `make bench NAME=time-to-loss`.
+POWER_SGD_STEPS = {4: 1.4, 8: 1.15, 16: 1.05, 32: 1.0}
 FRAGMENTS = 3  # the number of fragments in plans with overlap
 STATE = {"sgd": 3, "adamw": 4}  # model sizes: parameters, gradients, and the optimizer's state
 
@@ -181,7 +179,7 @@ METHODS = (
     ALL_REDUCE,
     PlanMethod(SMALL_BUCKETS, {}, "ddp"),
     PlanMethod(FP16_HOOK, {}, "ddp", kept=0.5),
-    PlanMethod(POWER_SGD, {}, "ddp", extra=POWER_SGD_STEPS, kept=2),
+    *(PlanMethod(POWER_SGD, {"rank": rank}, "ddp", extra=steps, kept=2) for rank, steps in POWER_SGD_STEPS.items()),
     PlanMethod(TREE_HOOK, {}, "hook", kept=1),
     PlanMethod(TREE_HOOK, {"compressor": COMPRESSOR}, "hook", kept=1.5),
     PlanMethod("dsgd", {}, "round"),

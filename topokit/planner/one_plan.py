@@ -229,7 +229,7 @@ class Plan:
         if self.schedule.nodes == 1:
             return "FSDP" if self.sharded else "alone"
         if self.method.has_buckets:
-            return ", ".join([DDP_LABELS[self.algorithm], *self.options.values()])
+            return ", ".join(filter(None, [DDP_LABELS[self.algorithm], self.options.get("compressor")]))
         if self.way == LOCAL:
             return f"split batch, {self.method.local_steps} local steps"
         if self.way is not None:

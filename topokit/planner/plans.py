@@ -13,6 +13,7 @@ from topokit.errors import InputError, count
 from topokit.network import Network, format_rate, format_seconds, format_size
 from topokit.planner.devices import device_named
 from topokit.planner.machines import GAP, sampled_pairs
+from topokit.planner.methods import POWER_SGD
 from topokit.planner.one_plan import DERIVED, HOOK_MARGIN, MARGIN, Plan
 from topokit.planner.steps import LOSS_RANGE, MOST_OUTER_NODES, PESSIMISTIC, Task
 from topokit.planner.timing import FORMULAS
@@ -65,7 +66,8 @@ class Plans:
         best: dict[str, Plan] = {}
         for one in self._serving:
             if one.memory <= self.memory:
-                best.setdefault(str((one.method, len(one.machines), one.team, bool(one.shares))), one)
+                method = POWER_SGD if one.algorithm == POWER_SGD else one.method  # only its best rank is listed
+                best.setdefault(str((method, len(one.machines), one.team, bool(one.shares))), one)
         return tuple(best.values())
 
     @cached_property

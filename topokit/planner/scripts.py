@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from math import ceil, floor, log10
 
-from topokit.planner.methods import AUTO, FP16_HOOK, POWER_SGD, POWER_SGD_RANK, TREE_HOOK, PlanMethod
+from topokit.planner.methods import AUTO, FP16_HOOK, POWER_SGD, TREE_HOOK, PlanMethod
 
 OUTER_NAMES = {AUTO: "auto", "local-sgd": "average"}  # where `outer=` differs from `topokit train --algorithm`
 OWN_ARGUMENT = {"teleportation": "optimizer=optimizer", "async-gossip": "acid=True"}
@@ -117,7 +117,7 @@ def hook_lines(method: PlanMethod, schedule: str, model: str = "model") -> list[
     if method.algorithm == POWER_SGD:
         return [
             f"from {HOOKS_MODULE} import powerSGD_hook",
-            f"state = powerSGD_hook.PowerSGDState(None, {POWER_SGD_RANK}, start_powerSGD_iter=2)",
+            f"state = powerSGD_hook.PowerSGDState(None, {method.options['rank']}, start_powerSGD_iter=2)",
             f"{model}.register_comm_hook(state, powerSGD_hook.powerSGD_hook)",
         ]
     return []

@@ -234,6 +234,6 @@ class Task(NamedTuple):
             f"a split batch needs the steps of one machine up to H = {SPLIT_STEPS}; a larger H costs as in auto",
             f"  with H > 1, and shares w with 1/sum(w^2) above {MOST_SPLIT_SITES:g}, the steps grow in proportion",
             "int:4, int8 and fp16 cost no steps, and an overlap counts twice in H",
-            f"PowerSGD multiplies the steps by {POWER_SGD_STEPS}",
+            "PowerSGD multiplies the steps by " + ", ".join(f"{by} at rank {r}" for r, by in POWER_SGD_STEPS.items()),
             f"a run of fewer than {FEWEST_ROUNDS} rounds is lengthened to {FEWEST_ROUNDS}",
         ]

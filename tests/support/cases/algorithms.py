@@ -78,6 +78,7 @@ CASES: dict[str, dict[str, Any]] = {
     "dsgd, cta": {"schedule": PERMUTATIONS, "order": "cta", "clip": 0.5},
     "dsgd, int8": {"schedule": PERMUTATIONS, "order": "awc", "local_steps": 2, "message_dtype": "int8"},
     "dsgd, int8 with mixed momentum": {"order": "cta", "momentum_mixing": "mixed", "message_dtype": "int8"},
+    "dsgd, drift correction": {"correct_drift": True},
     "dsgd, bfloat16": {"message_dtype": "bfloat16"},
     "dsgd, mixed momentum": {"momentum_mixing": "mixed"},
     "dsgd, awc with mixed momentum": {"order": "awc", "momentum_mixing": "mixed"},

@@ -10,9 +10,10 @@ import torch.distributed as dist
 from bench_step import join
 from torch import nn
 from torch.distributed.fsdp import fully_shard
-from torch.optim import SGD
+from torch.optim import SGD, AdamW
 from torch.optim.lr_scheduler import LambdaLR
 
+from topokit import design
 from topokit_trainer import Trainer
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks
 from topokit_trainer.gossip import GossipMixer, gossip
@@ -23,6 +24,7 @@ from support.gossip.overlapped import Loop, OwnSgd
 from support.gossip.workers import designed, mesh_of, rank, said, whole
 from support.mixer.launches import adapter
 from support.oracles.rounding import change
+from support.runner.workers import final_parameters
 
 RANKS = 4
 STEPS = 12
@@ -35,7 +37,10 @@ LATE = 4  # the step in which the bias is unfrozen
 
 
 class Case(NamedTuple):
-    """`special` is "hooks", "callback", "resumed", "masters", "FSDP2", "unfrozen" or "two optimizers"."""
+    """`special` is "hooks", "callback", "resumed", "masters", "FSDP2", "unfrozen" or "two optimizers".
+
+    `mixing` is a `momentum_mixing`, or "drift" for the drift correction, which alone uses the last three fields.
+    """
 
     mixing: str
     overlap: bool
@@ -44,6 +49,16 @@ class Case(NamedTuple):
     nesterov: bool = False
     decay: float = 0.0
     special: str = ""
+    adam: bool = False
+    topology: str = TOPOLOGY
+    weights: str | None = None
+
+    def schedule(self, nodes):
+        return design(self.topology, nodes, weights=self.weights)
+
+
+def option_of(mixing):
+    return {"correct_drift": True} if mixing == "drift" else {"momentum_mixing": mixing}
 
 
 def factor(step):
@@ -51,21 +66,34 @@ def factor(step):
     return min(step / 2, 0.9**step)
 
 
-def sgd_of(case, tensors, chosen=(0, 1)):
+def factors(case):
+    """For the drift correction, the bias has its own schedule, which falls to zero and rises again."""
+    return [factor, (lambda step: abs(step - 9) / 9) if case.mixing == "drift" else factor]
+
+
+def optimizer_of(case, tensors, chosen=(0, 1)):
     groups = [{"params": [x], "lr": lr, "momentum": beta} for x, lr, beta in zip(tensors, RATES, BETAS, strict=True)]
+    if case.adam:
+        return AdamW([groups[k] for k in chosen], weight_decay=case.decay)
     return OwnSgd([groups[k] for k in chosen], momentum=0.1, nesterov=case.nesterov, weight_decay=case.decay)
 
 
 def runner_of(case):
-    method = {"momentum_mixing": case.mixing, "order": "awc" if case.overlap else "atc", "local_steps": case.every}
+    method = option_of(case.mixing) | {"order": "awc" if case.overlap else "atc", "local_steps": case.every}
     return Trainer(
-        designed(TOPOLOGY, RANKS),
+        case.schedule(RANKS),
         settings(steps=STEPS, partition="sorted", message_dtype=case.dtype or "auto", **method),
         model=linear,
         data=blobs(),
-        optimizer=lambda model: sgd_of(case, model.parameters()),
-        scheduler=lambda optimizer: LambdaLR(optimizer, factor),
+        optimizer=lambda model: optimizer_of(case, model.parameters()),
+        scheduler=lambda optimizer: LambdaLR(optimizer, factors(case)),
     )
+
+
+def start_and_batches():
+    """Return the runner's initial model and batches."""
+    runner = runner_of(Case("mixed", False))
+    return final_parameters(runner)[0].copy(), [np.array(runner.nodes.batches.indices(step)) for step in range(STEPS)]
 
 
 def by_equations(case, start, batches):
@@ -114,7 +142,7 @@ class Run:
         weight, bias = torch.from_numpy(start).split(SIZES)
         self.model.load_state_dict({"weight": weight.view(CLASSES, FEATURES), "bias": bias})
         self.model.to(device).bias.requires_grad_(case.special != "unfrozen")
-        options = {"momentum_mixing": case.mixing, "every": case.every, "message_dtype": case.dtype}
+        options = option_of(case.mixing) | {"every": case.every, "message_dtype": case.dtype}
         if case.special == "FSDP2":
             mesh = mesh_of(device.type, (2, 2), mesh_dim_names=("gossip", "site"))
             fully_shard(self.model, mesh=mesh["site"])
@@ -123,16 +151,20 @@ class Run:
         if case.special == "masters":
             self.trained = options["master_weights"] = [p.detach().clone() for p in self.trained]
         division = [(0,), (1,)] if case.special == "two optimizers" else [(0, 1)]
-        self.optimizers = [sgd_of(case, self.trained, chosen) for chosen in division]
-        self.schedulers = [LambdaLR(optimizer, factor) for optimizer in self.optimizers]
+        self.optimizers = [optimizer_of(case, self.trained, chosen) for chosen in division]
+        self.schedulers = [
+            LambdaLR(optimizer, [factors(case)[k] for k in chosen])
+            for optimizer, chosen in zip(self.optimizers, division, strict=True)
+        ]
+        schedule = case.schedule(RANKS) if case.weights else case.topology
         if case.special == "hooks":
-            self.context = gossip(self.model, *self.optimizers, TOPOLOGY, overlap=case.overlap, **options)
+            self.context = gossip(self.model, *self.optimizers, schedule, overlap=case.overlap, **options)
         elif case.special == "callback":
             self.context = nullcontext(
-                FixedRanks(self.model, TOPOLOGY, options, lambda: {"": self.optimizers[0]}).mixer
+                FixedRanks(self.model, schedule, options, lambda: {"": self.optimizers[0]}).mixer
             )
         else:
-            self.context = nullcontext(GossipMixer(self.model, TOPOLOGY, optimizer=self.optimizers, **options))
+            self.context = nullcontext(GossipMixer(self.model, schedule, optimizer=self.optimizers, **options))
 
     def train(self, batches, steps, saved=()):
         """Load a checkpoint, take the steps, and return a new checkpoint."""
@@ -227,11 +259,11 @@ def with_sparse_gradients():
     return said(mixer.mix)
 
 
-def cost_of_a_step(mixing, tensors):
+def cost_of_a_step(mixing, tensors, adam=False):
     """Return the launches, the waits and the bytes of a usual step on an emulated GPU."""
     model = adapter(tensors, width=24).to("cuda" if dist.is_initialized() else join("cuda"))
-    optimizer = SGD(model.parameters(), 0.1, momentum=0.9, foreach=True)
-    mixer = GossipMixer(model, "ring", optimizer=optimizer, momentum_mixing=mixing)
+    optimizer = AdamW(model.parameters(), foreach=True) if adam else SGD(model.parameters(), 0.1, 0.9, foreach=True)
+    mixer = GossipMixer(model, "ring", optimizer=optimizer, **option_of(mixing))
     for parameter in model.parameters():
         parameter.grad = torch.full_like(parameter, rank())
     for _ in range(6):

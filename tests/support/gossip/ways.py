@@ -21,11 +21,21 @@ from topokit_trainer.gossip import GossipMixer, OuterStep
 PEERS = Path(__file__).parents[3] / ".venv-peers" / "decent-dp"
 TOPOLOGY, TREES = "one-peer-exponential", "tree-packing"
 ONE_BUCKET = 1e4  # MiB
+# PowerSGD's rank, and the steps before it compresses. The late start follows the learning rate's warm-up.
+LOW_RANK = {
+    "powersgd-2": (2, 2),
+    "powersgd": (4, 2),
+    "powersgd-8": (8, 2),
+    "powersgd-16": (16, 2),
+    "powersgd-32": (32, 2),
+}
+LATE = "-late"
+LOW_RANK |= {name + LATE: (rank, 60) for name, (rank, _) in LOW_RANK.items()}
 LABELS = {
     "local": "no messages",
     "ddp": "DDP",
     "fp16": "DDP, fp16 hook",
-    "powersgd": "DDP, PowerSGD of rank 4",
+    **{name: f"DDP, PowerSGD of rank {rank}" for name, (rank, _) in LOW_RANK.items() if not name.endswith(LATE)},
     "hook": "topokit's hook",
     "hook-int4": "topokit's hook, 4 bits",
     "mix": "blocking gossip",
@@ -33,9 +43,9 @@ LABELS = {
     "overlap-int8": "overlapped gossip, 8 bits",
     "momentum": "overlapped gossip, mixed momentum",
     "momentum-int8": "overlapped gossip, mixed momentum, 8 bits",
+    "corrected-int8": "overlapped gossip, drift correction, 8 bits",
     "outer": "outer steps, 4 bits",
     "outer-15": "outer steps every 15, 4 bits",
-    "outer-overlap": "overlapped outer steps, 4 bits",
     "average-4": "averaging every 4 steps, 4 bits",
     "average-15": "uncompressed averaging every 15 steps",
 }
@@ -44,7 +54,6 @@ OUTER = {
     "average-4": (4, OuterStep("average")),
     "outer-15": (15, OuterStep("auto")),
     "outer": (30, OuterStep("auto")),
-    "outer-overlap": (30, OuterStep("auto", fragments=3, overlap=3)),
 }
 
 
@@ -74,7 +83,7 @@ def set_up(
 ) -> Way:
     """Set up one of `LABELS` on this rank. `bucket` is DDP's bucket size in MiB, and `trees` the hook's schedule.
 
-    Mixed momentum needs the `optimizer`. Without `broadcast`, all ranks must already have the same weights.
+    Mixed momentum and the drift correction need the `optimizer`. Without `broadcast`, ranks must have equal weights.
     """
     mixer_on = partial(GossipMixer, model, broadcast=broadcast)
     message_dtype = "int8" if name.endswith("-int8") else None
@@ -90,6 +99,9 @@ def set_up(
             return _blocking(model, mixer_on(trees, every=every, outer=outer, compressor="int:4"))
         case "overlap":
             return _overlapped(model, mixer_on(TOPOLOGY, message_dtype=message_dtype))
+        case "corrected":
+            mixer = mixer_on(TOPOLOGY, message_dtype=message_dtype, optimizer=optimizer, correct_drift=True)
+            return _overlapped(model, mixer)
         case "momentum":
             mixer = mixer_on(TOPOLOGY, message_dtype=message_dtype, optimizer=optimizer, momentum_mixing="mixed")
             return _overlapped(model, mixer)
@@ -105,14 +117,15 @@ def _overlapped(model: nn.Module, mixer: GossipMixer) -> Way:
 
 
 def _wrapped_in_ddp(name: str, model: nn.Module, bucket: float | None, trees: str, broadcast: bool) -> nn.Module:
-    if name == "powersgd":  # it starts collectives from callbacks, which gloo does not order between buckets
+    if name in LOW_RANK:  # it starts collectives from callbacks, which gloo does not order between buckets
         bucket = ONE_BUCKET
     options = {} if broadcast else {"init_sync": False}  # PyTorch 2.6 lacks this argument
     wrapped = DistributedDataParallel(model, bucket_cap_mb=bucket, gradient_as_bucket_view=True, **options)
     if name == "fp16":
         wrapped.register_comm_hook(None, fp16_compress_hook)
-    elif name == "powersgd":
-        state = PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=2)
+    elif name in LOW_RANK:
+        rank, start = LOW_RANK[name]
+        state = PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=start)
         wrapped.register_comm_hook(state, powerSGD_hook)
     elif name != "ddp":
         register_hook(wrapped, trees, compressor={"hook": None, "hook-int4": "int:4"}[name])

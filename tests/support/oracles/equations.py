@@ -11,6 +11,7 @@ import torch
 from scipy.linalg import block_diag
 from torch import nn
 
+from topokit.convergence.drift import largest_gain
 from topokit_trainer import Trainer
 from topokit_trainer.common.compression.codec import drawn_seeds
 from topokit_trainer.common.seeding import keyed_generator
@@ -121,8 +122,22 @@ def local_sgd(run: ByHand) -> np.ndarray:
     return X
 
 
+def corrected(run: ByHand) -> np.ndarray:
+    """Y = u(X) + D, X = W Y, D = 0.98 D + gain (X - Y), where D falls with the learning rate."""
+    X, D = run.start, 0.0
+    gain = largest_gain(run.schedule.rule) / 2
+    for step in range(run.steps):
+        D *= run.lr(step) / run.lr(step - 1) if run.config.lr else 0
+        Y = run.descend(X, step) + D
+        X = run.matrix(step) @ Y
+        D = 0.98 * D + gain * (X - Y)
+    return X
+
+
 def dsgd(run: ByHand) -> np.ndarray:
     """X = W u(X) (atc), u(W X) (cta) or W X + u(X) - X (awc); momentum local, mixed, or that of the whole change."""
+    if run.config.correct_drift:
+        return corrected(run)
     X, order, mixing = run.start, run.config.order, run.config.momentum_mixing
     beta, quasi = run.config.momentum, np.zeros_like(X)
 

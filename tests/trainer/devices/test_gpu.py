@@ -122,6 +122,7 @@ VARIANTS = {
     "cta": {"algorithm": "dsgd", "order": "cta"},
     "mixed momentum": {"algorithm": "dsgd", "momentum_mixing": "mixed"},
     "quasi-global momentum": {"algorithm": "dsgd", "momentum_mixing": "quasi-global", "local_steps": 2},
+    "drift correction": {"algorithm": "dsgd", "correct_drift": True},
     "outer steps": {"algorithm": "dsgd", "outer_every": 4, "outer_momentum": 0.7},
     "outer steps of push-sum": {"algorithm": "push-sum", "outer_every": 4},
     "relay, local steps": {"algorithm": "relay-sgd", "local_steps": 3},

@@ -30,7 +30,7 @@ NODES = 8
 SCHEDULES = own_schedules(NODES, active=4)
 # Packing looks at values, which the device of this test does not have.
 WHOLE = [name for name in ALGORITHMS if name not in PACKED and not name.startswith("sparse")]
-COUNTED = ("tally", "scale")  # a few numbers of each node, worked out on the host from what was drawn there
+COUNTED = ("tally", "scale", "last rates")  # a few numbers of each node, which the host computes
 META = World(device=torch.device("meta"))
 VARIANTS = {
     **{name: {"algorithm": name} for name in WHOLE},
@@ -38,6 +38,7 @@ VARIANTS = {
     "cta": {"algorithm": "dsgd", "order": "cta"},
     "mixed momentum": {"algorithm": "dsgd", "momentum_mixing": "mixed"},
     "quasi-global momentum": {"algorithm": "dsgd", "momentum_mixing": "quasi-global"},
+    "drift correction": {"algorithm": "dsgd", "correct_drift": True},
     "outer steps": {"algorithm": "dsgd", "outer_every": 2},
     "clipped": {"algorithm": "gradient-tracking", "clip": 1.0},
     "reset": {"algorithm": "teleportation", "handover": "reset"},

@@ -12,7 +12,7 @@ from topokit_trainer.gossip import GossipMixer
 
 from support.devices.gpus import needs_emulator
 from support.gossip import momentum, overlapped
-from support.gossip.momentum import RANKS, STEPS, Case, by_equations, on_ranks, runner_of
+from support.gossip.momentum import RANKS, Case, by_equations, on_ranks, runner_of
 from support.gossip.workers import run_all
 from support.runner.workers import final_parameters
 
@@ -30,13 +30,6 @@ MORE += [Case(*way, dtype=dtype) for way in WAYS for dtype in ("int8", "bfloat16
 MORE += [Case(mixing, False, every=3, special="callback") for mixing in MIXINGS]
 
 
-@pytest.fixture(scope="module")
-def problem():
-    """The runner's initial model and batches."""
-    runner = runner_of(MAIN[0])
-    return final_parameters(runner)[0].copy(), [np.array(runner.nodes.batches.indices(step)) for step in range(STEPS)]
-
-
 @pytest.mark.dist
 @pytest.mark.parametrize(
     ("cases", "device"),
@@ -46,7 +39,8 @@ def problem():
         pytest.param([*MAIN, Case("mixed", True, dtype="int8")], "cuda", id="gpu", marks=pytest.mark.gpu),
     ],
 )
-def test_ranks_equal_the_equations_and_the_runner(problem, cases, device):
+def test_ranks_equal_the_equations_and_the_runner(cases, device):
+    problem = momentum.start_and_batches()
     calls = {case: (on_ranks, case, *problem, device) for case in cases}
     for case, found in run_all(RANKS, calls, gpus=RANKS if device == "cuda" else 0, timeout=300).items():
         np.testing.assert_allclose(found, by_equations(case, *problem), rtol=0, atol=1e-12, err_msg=str(case))

@@ -51,6 +51,8 @@ METHODS = {
     "local": {"momentum": 0.9},
     "mixed": {"momentum": 0.9, "momentum_mixing": "mixed"},
     "quasi-global": {"momentum": 0.9, "momentum_mixing": "quasi-global"},
+    "corrected": {"momentum": 0.9, "correct_drift": True},
+    "corrected-adamw": {"optimizer": "adamw", "correct_drift": True},
     "adamw": {"optimizer": "adamw"},
     "int8": {"momentum": 0.9, "momentum_mixing": "mixed", "message_dtype": "int8"},
 }

@@ -70,7 +70,8 @@ class FixedRanks(Driver[GossipMixer]):
             refuse_schedule_free(stateful().values())
         self._has_trigger = options.get("trigger") not in (None, "none")
         # Without the optimizers, the mixer refuses TELEPORTATION: a trainer has no inactive ranks.
-        needs_them = self._has_trigger or options.get("momentum_mixing", "local") != "local"
+        shares_momentum = options.get("momentum_mixing", "local") != "local"
+        needs_them = self._has_trigger or shares_momentum or options.get("correct_drift")
         optimizers = [each for each in stateful().values() if needs_them and isinstance(each, Optimizer)]
         mixer = GossipMixer(model, schedule, optimizer=optimizers, **fixed_rank_options(options))
         if mixer.is_asynchronous:

@@ -16,7 +16,7 @@ from topokit_trainer.compat import formats
 from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.mixer.group import Group
 from topokit_trainer.mixer.replica import Replica
-from topokit_trainer.mixer.settings import check_resumed
+from topokit_trainer.mixer.settings import UNLISTED, check_resumed
 
 
 class FixedGroup(Group):
@@ -127,7 +127,7 @@ class FixedGroup(Group):
             raise InputError("the state does not come from GossipMixer.state_dict()")
         state = formats.current_gossip_state(state)
         self._require_schedule(state)
-        check_resumed(state["settings"], self._given.values())
+        check_resumed(UNLISTED | state["settings"], UNLISTED | self._given.values())
         self._load_tensors(state)
         self._steps = state["steps"]
         self._rounds = state["rounds"]

@@ -19,7 +19,7 @@ from topokit_trainer.common.averaging.engine import RoundEngine, RoundUnderWay
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import consensus_distance, sampled_columns
 from topokit_trainer.common.mixing.finite import FiniteOnly
-from topokit_trainer.common.mixing.rounding import EXACT
+from topokit_trainer.common.mixing.rounding import EXACT, Rounding
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import version_of
@@ -53,7 +53,7 @@ class GossipGroup(FixedGroup):
         outer = self._settings.outer
         require_whole(world, tensors.parameters)
         common = {"broadcast": broadcast, "choice of the way to split the batch": self._settings.adapts}
-        common["scale_weights"] = self._settings.scale_weights
+        common |= {"scale_weights": self._settings.scale_weights, "correct_drift": self._settings.correct_drift}
         initial_sync.verify_across_ranks(world, schedule, replica, self._settings.values() | common)
         uses_links = outer is None or not outer.all_reduces or schedule.trees is not None
         if uses_links:
@@ -131,9 +131,12 @@ class GossipGroup(FixedGroup):
     def _mix_compressed(self, compressed: CompressedRounds, stacks: list[Tensor]) -> Tensor:
         return compressed.mix(stacks, self._rounds)
 
+    def _roundings(self) -> list[Rounding] | None:
+        return self._replica.roundings
+
     def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
         plan = self._scaled.plan(self._rounds, overlaps=keep)
-        roundings = self._replica.roundings
+        roundings = self._roundings()
         with self.coordinator.waiting(self._rounds + 1):
             if keep and self._saved_messages:
                 messages = [x.to(self._replica.device) for x in self._saved_messages]
@@ -149,8 +152,11 @@ class GossipGroup(FixedGroup):
         with self.coordinator.waiting(self._rounds + 1):
             under_way.wait()
         with under_way:
-            under_way.add_to(stacks, self._finite)
+            self._apply_round(under_way, stacks)
         self.replaced = self._finite.replaced
+
+    def _apply_round(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
+        under_way.add_to(stacks, self._finite)
 
     def _copy_followed_state(self) -> None:
         number = self._steps // self._settings.steps_per_round

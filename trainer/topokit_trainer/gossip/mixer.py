@@ -25,6 +25,7 @@ from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.asynchronous import AsynchronousGroup
 from topokit_trainer.gossip.counting import FixedGroup
+from topokit_trainer.gossip.drift import CorrectedGroup, SecondMoments
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.handover import optimizers_of
 from topokit_trainer.gossip.momentum import GROUPS, MomentumBuffers
@@ -33,7 +34,7 @@ from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.gossip.split_group import SplitGroup
 from topokit_trainer.gossip.state_format import StateFormat
 from topokit_trainer.gossip.teleportation import TeleportGroup
-from topokit_trainer.gossip.triggered import LearningRate, TriggeredGroup
+from topokit_trainer.gossip.triggered import TriggeredGroup, rates_for_trigger
 from topokit_trainer.mixer.checks.long_waits import report_long_waits
 from topokit_trainer.mixer.combinations import combine
 from topokit_trainer.mixer.core import Mixer, Round
@@ -102,9 +103,13 @@ class GossipMixer(Mixer[FixedGroup]):
         How plain gossip shares the momentum of `optimizer`, which must then be ``torch.optim.SGD``. ``"mixed"``
         averages it with the parameters, which doubles the bytes; `start` sends that of the previous step.
         ``"quasi-global"`` computes it from the change of this rank's model, and keeps two more float32 copies.
+    correct_drift : bool
+        Correct the drift between ranks with different data. This needs SGD, Adam or AdamW as `optimizer`, and keeps a
+        float32 copy of the model. With Adam, each message also has a byte per parameter for the second moment.
     scale_weights : bool
         Whether `start` scales the mixing weights towards the identity if their smallest eigenvalue is below -0.75, or
-        below -0.6 with mixed momentum. Such weights can make overlapped steps diverge. `mix` never scales them.
+        below -0.6 with mixed momentum. Such weights can make overlapped steps diverge. `mix` scales them only with
+        `correct_drift`, whose threshold is -1/3.
     master_weights : iterable of Tensor, dict or callable, optional
         The optimizer's own copies of the parameters, if it keeps any, such as float32 master weights. The mixer
         averages these copies, and writes the result to the model too. Pass a list in the order of the parameters, a
@@ -175,6 +180,7 @@ class GossipMixer(Mixer[FixedGroup]):
         acid: bool = False,
         optimizer: Optimizer | Sequence[Optimizer] | None = None,
         momentum_mixing: str = "local",
+        correct_drift: bool = False,
         scale_weights: bool = True,
         master_weights: MasterWeights | None = None,
         split_batch: bool = False,
@@ -189,6 +195,7 @@ class GossipMixer(Mixer[FixedGroup]):
             message_dtype=message_dtype,
             momentum_mixing=momentum_mixing,
             scale_weights=scale_weights,
+            correct_drift=correct_drift,
         )
         optimizers = optimizers_of(optimizer)
         tensors = ModelTensors(model)
@@ -209,14 +216,15 @@ class GossipMixer(Mixer[FixedGroup]):
         super().__init__(replica, group)
         self._format = StateFormat(replica, self.size)
         if self.size > 1:
-            uses_optimizers = isinstance(group, TeleportGroup | TriggeredGroup) or momentum_mixing in GROUPS
+            uses_optimizers = isinstance(group, (TeleportGroup, TriggeredGroup, CorrectedGroup, *GROUPS.values()))
             replica.training.begin(optimizers if uses_optimizers else ())
 
     def _group_for(self, world: World, replica: Replica, optimizers: list[Optimizer], **options: Any) -> FixedGroup:
         """Create the group of the method that the schedule and the settings select."""
         settings = replica.settings
-        lr = None if settings.trigger is None else LearningRate(optimizers)  # a single rank checks them too
+        lr = None if settings.trigger is None else rates_for_trigger(optimizers)  # a single rank checks them too
         buffers = MomentumBuffers(optimizers, replica) if settings.momentum_mixing in GROUPS else None
+        moments = SecondMoments(optimizers, replica) if settings.correct_drift else None
         if self.schedule is None:
             return FixedGroup(world, None, replica)
         if self.is_asynchronous:
@@ -225,6 +233,8 @@ class GossipMixer(Mixer[FixedGroup]):
             return TeleportGroup(world, self.schedule, replica, optimizers, **options)
         if buffers is not None:
             return GROUPS[settings.momentum_mixing](world, self.schedule, replica, buffers, **options)
+        if moments is not None:
+            return CorrectedGroup(world, self.schedule, replica, moments, **options)
         if lr is not None:
             return TriggeredGroup(world, self.schedule, replica, lr, **options)
         if settings.split_batch:
@@ -456,8 +466,8 @@ class GossipMixer(Mixer[FixedGroup]):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this rank's result of `state_dict`. Load the model after creating the mixer, before or after this.
 
-        This warns if another rank saved the state, or if ``every``, ``message_dtype``, ``momentum_mixing``, the
-        trigger, the outer learning rate, the outer momentum or the overlap differs from the saved run.
+        This warns if another rank saved the state, or if ``every``, ``message_dtype``, ``momentum_mixing``,
+        ``correct_drift``, the trigger, the outer learning rate, the outer momentum or the overlap has changed.
 
         Raises
         ------

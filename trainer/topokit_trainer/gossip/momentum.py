@@ -15,10 +15,11 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundUnderWay
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.momentum import BUFFER, update_quasi_global_
-from topokit_trainer.common.parameters.rows import StateRows, real_values
+from topokit_trainer.common.parameters.rows import StateRows
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import copy_each_, zero_each_
 from topokit_trainer.gossip.group import GossipGroup
+from topokit_trainer.gossip.optimizer_state import OptimizerBuffers
 from topokit_trainer.mixer.loaded_weights import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
@@ -26,15 +27,11 @@ from topokit_trainer.mixer.settings import check_resumed
 JUMP = 100  # with momentum 0.9, a learning rate that rises by this factor repeats a round's change ten times in a step
 
 
-class MomentumBuffers:
-    """Reads and writes the momentum in the optimizers' state. No other class knows which optimizers have any.
-
-    Groups and buffers are looked up in every call, because ``Optimizer.load_state_dict`` replaces them.
-    """
+class MomentumBuffers(OptimizerBuffers):
+    """The momentum in the optimizers' state. No other class knows which optimizers have any."""
 
     def __init__(self, optimizers: Sequence[Optimizer], replica: Replica) -> None:
-        self.optimizers = optimizers
-        self._replica = replica
+        super().__init__(optimizers, replica, BUFFER)
         if not optimizers:
             raise InputError("momentum_mixing= changes the optimizer's momentum; pass optimizer= too")
         for optimizer in optimizers:
@@ -51,19 +48,10 @@ class MomentumBuffers:
             )
 
     def groups(self) -> Iterator[tuple[tuple[int, int], dict[str, Any], dict[Tensor, Tensor]]]:
-        """Yield each parameter group that has momentum.
+        """Yield each parameter group that has momentum."""
+        return ((key, group, held) for key, group, held in super().groups() if group["momentum"])
 
-        Before the group come the indices of its optimizer and of itself. After it comes a dict from its mixed
-        parameters to the tensors that it holds for them, which may be master copies.
-        """
-        mixed = self._replica.mixed_parameters()
-        owners = {x: parameter for parameter in mixed for x in (parameter, self._replica.master_of(parameter))}
-        for number, optimizer in enumerate(self.optimizers):
-            for index, group in enumerate(optimizer.param_groups):
-                if group["momentum"]:
-                    yield (number, index), group, {owners[x]: x for x in group["params"] if x in owners}
-
-    def _states(self) -> dict[Tensor, dict[str, Any]]:
+    def states(self) -> dict[Tensor, dict[str, Any]]:
         """Return the state of each mixed parameter. One that has had no gradient on this rank gets a zero buffer."""
         states = {}
         for (number, _), _, held in self.groups():
@@ -80,21 +68,6 @@ class MomentumBuffers:
                     )
         return states
 
-    def read(self, rows: StateRows) -> None:
-        """Copy the buffers into `rows`. Where a parameter lives in its row, its buffer does so too from now on."""
-        states = self._states()
-        zero_each_([place for parameter, place in rows.places.items() if parameter not in states])
-        apart = {p: state for p, state in states.items() if state[BUFFER] is not rows.places[p]}
-        copy_each_([rows.places[p] for p in apart], [real_values(state[BUFFER]) for state in apart.values()])
-        for slot in rows.layout.slots:
-            if slot.parameter in apart and slot.parameter.data_ptr() == slot.address != 0:
-                apart[slot.parameter][BUFFER] = rows.places[slot.parameter]
-
-    def write(self, rows: StateRows) -> None:
-        """Copy `rows` into the buffers."""
-        apart = {p: state[BUFFER] for p, state in self._states().items() if state[BUFFER] is not rows.places[p]}
-        copy_each_([real_values(buffer) for buffer in apart.values()], [rows.places[p] for p in apart])
-
 
 class MixedMomentumGroup(GossipGroup):
     """One of several ranks that send their momentum with their parameters."""
@@ -108,7 +81,7 @@ class MixedMomentumGroup(GossipGroup):
 
     def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
         self._momentum.follow(self._replica.rows)
-        self._buffers.read(self._momentum)
+        zero_each_(self._buffers.read(self._momentum))
         return super()._start_gossip(stacks + self._momentum.stacks, keep=keep)
 
     def _finish_gossip(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:

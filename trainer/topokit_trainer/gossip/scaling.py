@@ -1,8 +1,9 @@
-"""Scale the weights of a mixer's overlapped rounds; `topokit.convergence.stability` explains why."""
+"""Scale the weights of a mixer's overlapped or corrected rounds; `topokit.convergence.stability` explains why."""
 
 from __future__ import annotations
 
-from topokit.convergence.stability import cause_of_divergence, overlap_scaling
+from topokit.convergence.drift import DriftRule, drift_rule
+from topokit.convergence.stability import Scaling, cause_of_divergence, overlap_scaling
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.messages import logger, warn
@@ -19,21 +20,28 @@ class ScaledRounds:
         self._settings = settings
         self._scale = None if settings.scale_weights else 1.0  # blocking loops never compute it
         self._has_explained = False
+        self.drift: DriftRule | None = None
+        if settings.correct_drift:
+            self.drift = drift_rule(schedule.rule, schedule.name, scale_weights=settings.scale_weights)
+            engine.scale_weights(self._announced(self.drift.scaling, "the drift correction"))
 
     def plan(self, round_number: int, *, overlaps: bool) -> RoundPlan:
         """Return this rank's plan for a round."""
-        self._engine.scale_weights(self._overlapped_scale() if overlaps else 1.0)
+        if self.drift is None:
+            self._engine.scale_weights(self._overlapped_scale() if overlaps else 1.0)
         return self._engine.plans(round_number)
 
     def _overlapped_scale(self) -> float:
         if self._scale is None:
             scaling = overlap_scaling(self._schedule.rule, mixed_momentum=self._settings.momentum_mixing == "mixed")
-            self._scale = scaling.scale
-            world = self._engine.world
-            if scaling.fault and world.global_rank(world.rank) == 0:
-                sentence = scaling.sentence(self._schedule.name, "overlapped steps")
-                logger.info(f"{sentence}; scale_weights=False turns this off")
+            self._scale = self._announced(scaling, "overlapped steps")
         return self._scale
+
+    def _announced(self, scaling: Scaling, method: str) -> float:
+        world = self._engine.world
+        if scaling.fault and world.global_rank(world.rank) == 0:
+            logger.info(f"{scaling.sentence(self._schedule.name, method)}; scale_weights=False turns this off")
+        return scaling.scale
 
     def explain_divergence(self) -> None:
         """Warn, once, if the weights are a likely reason why the parameters are not finite."""

@@ -21,7 +21,8 @@ OUTER_SETTINGS = ("outer lr", "outer momentum", "outer fragments", "outer overla
 PLAN = ("phase", "way", "first", "steps", "compressor", "every", "is_exact", "is_settled")
 BROADCAST = ("source", "receivers", "behind", "drifted")
 MEASURED = ("linked", "since", "latency", "transfer", "codec", "failures")
-OF_ONE_SHARD = ("outer", "compressed", "messages", "quasi-global", "offsets")  # a state without these fits all shards
+# A state without these fits all shards.
+OF_ONE_SHARD = ("outer", "compressed", "messages", "quasi-global", "offsets", "drift")
 
 
 class StateFormat:
@@ -51,7 +52,7 @@ class StateFormat:
         return packed(state, keys | self._keys_of_tensors(state), "version")
 
     def _keys_of_tensors(self, state: dict[str, Any]) -> dict[str, Keys]:
-        keys = _each(("parameters", "loaded") if "loaded" in state else (), MOVED)
+        keys = _each(("parameters", "loaded") if "loaded" in state and "drift" not in state else (), MOVED)
         if compressed := state["compressed"]:
             keys["compressed"] = {"gamma": KEPT, "replicas": self._rows(compressed["replicas"], self._stacks)}
         if outer := state["outer"]:

@@ -6,10 +6,8 @@ The local steps and the momentum are those of the user's optimizer.
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from copy import deepcopy
 from typing import Any
 
 import torch
@@ -24,51 +22,33 @@ from topokit_trainer.common.averaging.replicas import squared_norms
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.group import GossipGroup
+from topokit_trainer.gossip.optimizer_state import LearningRates
 from topokit_trainer.gossip.ranks import shard_groups, sum_over_shards
-from topokit_trainer.mixer.model_tensors import calls_step_hooks
 from topokit_trainer.mixer.replica import Replica
 
 LONG_SILENCE = 30  # a rank warns once if it has skipped all its messages in this many consecutive rounds,
 NEARLY_ALL = 0.9  # or in this fraction of all rounds. Recent rounds would not do: a run that converges skips as many
 
 
-class LearningRate:
-    """The learning rate of an optimizer's last step, even if a scheduler has changed it since.
-
-    As in ``topokit train``, it is that of the first parameter group.
-    """
-
-    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        if not optimizers:
-            raise InputError(
-                "the threshold of trigger= is multiplied by the squared learning rate, so the mixer needs the "
-                "optimizer; pass optimizer="
-            )
-        self._optimizer = optimizers[0]
-        if self._optimizer.param_groups[0].get("lr") is None:
-            raise InputError(
-                "the threshold of trigger= is multiplied by the squared learning rate, and the first parameter group "
-                f"of this {type(self._optimizer).__name__} has none; give the optimizer an lr"
-            )
-        # The hook refers only to this dict, so that the optimizer does not keep the mixer alive.
-        last: dict[str, Any] = {}
-        self._last = last
-
-        def remember(stepping: Optimizer, *_: Any) -> None:
-            last["lr"] = deepcopy(stepping.param_groups[0]["lr"])  # schedulers change a tensor in place
-
-        if calls_step_hooks(self._optimizer):
-            weakref.finalize(self, self._optimizer.register_step_pre_hook(remember).remove)
-
-    def of_last_step(self) -> float:
-        """Return the learning rate of the last step, or the current one if there was no step since the last call."""
-        return float(self._last.pop("lr", self._optimizer.param_groups[0]["lr"]))
+def rates_for_trigger(optimizers: Sequence[Optimizer]) -> LearningRates:
+    """Return the first optimizer's rates. As in ``topokit train``, the trigger uses that of its first group."""
+    if not optimizers:
+        raise InputError(
+            "the threshold of trigger= is multiplied by the squared learning rate, so the mixer needs the "
+            "optimizer; pass optimizer="
+        )
+    if optimizers[0].param_groups[0].get("lr") is None:
+        raise InputError(
+            "the threshold of trigger= is multiplied by the squared learning rate, and the first parameter group "
+            f"of this {type(optimizers[0]).__name__} has none; give the optimizer an lr"
+        )
+    return LearningRates(optimizers[0])
 
 
 class TriggeredGroup(GossipGroup):
     """One of several ranks that gossip with an event trigger. `GossipMixer` documents the arguments."""
 
-    def __init__(self, world: World, schedule: Schedule, replica: Replica, lr: LearningRate, **options: Any) -> None:
+    def __init__(self, world: World, schedule: Schedule, replica: Replica, lr: LearningRates, **options: Any) -> None:
         super().__init__(world, schedule, replica, **options)
         assert replica.settings.trigger is not None
         self._trigger = replica.settings.trigger

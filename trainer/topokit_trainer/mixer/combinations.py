@@ -28,7 +28,7 @@ MOST_NODES = 16_384  # a topology that exists for no smaller number of nodes is 
 TRIED_SIZES = 8  # the number of schedules that are built before a combination is refused
 NEEDS_PAIRS = "acid=True needs a pairwise schedule, such as 'pairwise:graph=ring,rate=1'"
 NEEDS_ROUNDS = (
-    "momentum_mixing= does not work on {}; remove it, or use a schedule in whose rounds all ranks gossip, such as "
+    "{} does not work on {}; remove it, or use a schedule in whose rounds all ranks gossip, such as "
     "'one-peer-exponential'"
 )
 ONLY_IN_A_LOOP = (
@@ -123,7 +123,9 @@ def combine(
                 f"'one-peer-exponential'; to send fewer bytes on {schedule.name}, {fewer}"
             )
         if settings.momentum_mixing != "local" and schedule.kind in ("pairwise", "teleport"):
-            raise InputError(NEEDS_ROUNDS.format(schedule.name))
+            raise InputError(NEEDS_ROUNDS.format("momentum_mixing=", schedule.name))
+        if settings.correct_drift:
+            _require_constant_mean(schedule)
         if schedule.kind == "pairwise":
             _require_asynchronous(settings, has_mesh=has_mesh)
         elif settings.acid:
@@ -154,6 +156,8 @@ def combine(
 def _way_on_ranks(settings: Settings, *, along_trees: bool) -> Way:
     if settings.acid and along_trees:
         raise InputError(NEEDS_PAIRS)
+    if settings.correct_drift:
+        _require_correctable(settings, along_trees=along_trees)
     if settings.momentum_mixing != "local":
         _require_shared_momentum(settings, along_trees=along_trees)
     if settings.message_dtype is not None:
@@ -171,6 +175,30 @@ def _way_on_ranks(settings: Settings, *, along_trees: bool) -> Way:
     return way
 
 
+def _require_correctable(settings: Settings, *, along_trees: bool) -> None:
+    """Refuse `correct_drift` with any method but plain gossip after every step."""
+    if along_trees:
+        raise InputError(NEEDS_ROUNDS.format("correct_drift=True", "trees"))
+    if settings.needs_state or settings.every > 1 or settings.trigger is not None:
+        raise InputError(
+            "correct_drift=True needs plain gossip after every step, without every=, outer=, compressor=, trigger= or "
+            "split_batch=True; to send fewer bytes, pass message_dtype='int8' instead"
+        )
+    if settings.momentum_mixing != "local":
+        raise InputError("correct_drift=True is an alternative to momentum_mixing=; pass only one of them")
+
+
+def _require_constant_mean(schedule: Schedule) -> None:
+    """Refuse schedules on which the drift corrections of all ranks would not sum to zero."""
+    if schedule.kind in ("pairwise", "teleport"):
+        raise InputError(NEEDS_ROUNDS.format("correct_drift=True", schedule.name))
+    if schedule.mixing != "doubly-stochastic":
+        raise InputError(
+            f"correct_drift=True needs rounds that preserve the mean, but {schedule.name} is {schedule.mixing}; use a "
+            "doubly stochastic schedule, or remove the option"
+        )
+
+
 def _require_shared_momentum(settings: Settings, *, along_trees: bool) -> None:
     """Refuse `momentum_mixing` with any method but plain gossip."""
     if settings.outer is not None:
@@ -179,7 +207,7 @@ def _require_shared_momentum(settings: Settings, *, along_trees: bool) -> None:
             "momentum, pass outer=OuterStep('gossip-diloco', mix_momentum=True)"
         )
     if along_trees:
-        raise InputError(NEEDS_ROUNDS.format("trees"))
+        raise InputError(NEEDS_ROUNDS.format("momentum_mixing=", "trees"))
     if settings.compressor is not None or settings.trigger is not None:
         raise InputError(
             "momentum_mixing= works with neither compressor= nor trigger=; to send fewer bytes, pass "

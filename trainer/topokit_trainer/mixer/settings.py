@@ -18,9 +18,10 @@ from topokit_trainer.mixer.agreement import plain
 
 LOCAL_STEPS = 30  # the default number of local steps between two outer steps
 EVERY = "number of local steps"
+UNLISTED = {"correct_drift": False}  # `Settings.values` omits this default, so that it equals the values in older files
 # A resumed run may change these settings, because the saved tensors keep their meaning.
 ADJUSTABLE = frozenset(
-    {EVERY, "outer lr", "outer momentum", "outer overlap", "trigger", "message_dtype", "momentum_mixing"}
+    {EVERY, "outer lr", "outer momentum", "outer overlap", "trigger", "message_dtype", "momentum_mixing", *UNLISTED}
 )
 MESSAGE_DTYPES = ("int8", "bfloat16")
 OTHER_SPELLINGS = {"bf16": "bfloat16", "auto": None, "none": None}  # those of compressors and of the command line
@@ -50,6 +51,7 @@ class Settings:
     message_dtype: str | None = None
     momentum_mixing: str = "local"
     scale_weights: bool = True
+    correct_drift: bool = False
     momentum_floor: float = field(default=0.0, compare=False)  # of short rounds; only a split batch's plan sets it
 
     def __post_init__(self) -> None:
@@ -67,8 +69,9 @@ class Settings:
             raise InputError(
                 f"momentum_mixing is {self.momentum_mixing!r}; it must be 'local', 'mixed' or 'quasi-global'"
             )
-        if self.scale_weights not in (True, False):  # the command line's "no" would count as true
-            raise InputError(f"scale_weights is {self.scale_weights!r}; it must be True or False")
+        for name in ("scale_weights", "correct_drift"):
+            if getattr(self, name) not in (True, False):  # the command line's "no" would count as true
+                raise InputError(f"{name} is {getattr(self, name)!r}; it must be True or False")
         if self.outer is not None:
             self.outer.check_pace(self.every)
             self.outer.check_compressor(self.compressor)
@@ -94,6 +97,7 @@ class Settings:
         message_dtype: object = None,
         momentum_mixing: str = "local",
         scale_weights: bool = True,
+        correct_drift: bool = False,
     ) -> Settings:
         """Return the settings for a user's arguments, or raise `InputError`."""
         adapts = bool(split_batch) and every is None and outer is None
@@ -108,7 +112,7 @@ class Settings:
         spelling = str(message_dtype).lower().removeprefix("torch.")
         dtype = OTHER_SPELLINGS.get(spelling, spelling)
         every = positive("every", every, "steps")
-        of_gossip = (parsed, bool(acid), dtype, momentum_mixing, scale_weights)
+        of_gossip = (parsed, bool(acid), dtype, momentum_mixing, scale_weights, correct_drift)
         return cls(every, step, compressor, bool(split_batch), adapts, *of_gossip)
 
     @property
@@ -134,6 +138,8 @@ class Settings:
         values["trigger"] = None if self.trigger is None else str(self.trigger)
         values["message_dtype"] = self.message_dtype
         values["momentum_mixing"] = self.momentum_mixing
+        if self.correct_drift:
+            values["correct_drift"] = True
         return {name: plain(value) for name, value in values.items()}
 
     def _normalized_compressor(self) -> str | None:

@@ -121,6 +121,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
             "local_steps",
             "order",
             "momentum_mixing",
+            "correct_drift",
             "outer_every",
             "outer_momentum",
             "outer_lr",
@@ -128,14 +129,14 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
             "message_dtype",
             "scale_weights",
         ),
-        memory="none; one model with quasi-global momentum or during a round of awc, two with outer steps",
+        memory="none; one model each for quasi-global momentum, --correct-drift and awc; two for outer steps",
         sent=1,
         traffic="one model per message; two with mixed momentum; each outer step adds an all-reduce",
         source="Lian et al. 2017; Ying et al. 2021 (mixed momentum); Lin et al. 2021 (quasi-global); Wang et al. "
         "2020 (outer steps: SlowMo)",
     ),
     "exact-diffusion": AlgorithmFacts(
-        home="exact_diffusion:ExactDiffusion",
+        home="drift:ExactDiffusion",
         summary="D2: uses the previous step to correct the bias of non-i.i.d. data, with the traffic of dsgd",
         needs="one symmetric doubly stochastic matrix, the same in every round; (I + W)/2 is used if W has an "
         "eigenvalue of -1/3 or less",

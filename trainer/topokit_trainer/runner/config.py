@@ -85,6 +85,20 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             self._check_slowmo()
         if self.algorithm in ALGORITHMS:  # a user-defined algorithm declares its own options
             self.refuse_ignored(ALGORITHMS[self.algorithm].options)
+        if self.correct_drift:
+            self._check_drift()
+
+    def _check_drift(self) -> None:
+        conflicts = {
+            "--local-steps": self.local_steps > 1,
+            "--order cta": self.order == "cta",
+            "--momentum-mixing": self.momentum_mixing != "local",
+            "--outer-every": self.outer_every > 0,
+            "--on-failure reweight": self.on_failure == "reweight",  # the corrections would no longer sum to zero
+        }
+        for other, is_set in conflicts.items():
+            if is_set:
+                raise InputError(f"--correct-drift does not work with {other}; omit one of them")
 
     def _check_diloco(self) -> None:
         if self.outer_every and self.local_steps not in (1, self.outer_every):

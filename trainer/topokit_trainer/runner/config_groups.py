@@ -179,6 +179,9 @@ class AlgorithmSettings:
         "'local' keeps each node's own momentum; 'mixed' averages it like the parameters; 'quasi-global' (dsgd only) "
         "builds it from the parameter change after mixing",
     )
+    correct_drift: bool = option(
+        False, "correct the drift between nodes with different data; with Adam, this also mixes the second moment"
+    )
     scale_weights: Literal["auto", "no"] = option(
         "auto",
         "'auto' scales the mixing weights towards the identity if their smallest eigenvalue is too low for --order awc "

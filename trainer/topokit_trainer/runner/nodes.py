@@ -15,7 +15,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.mixing.consensus import consensus_distance, row_norms, sum_type
-from topokit_trainer.common.mixing.rounding import Rounding
+from topokit_trainer.common.mixing.rounding import Rounding, roundings_of
 from topokit_trainer.common.ranks.world import PeerLostError, World
 from topokit_trainer.common.transport.broadcast import Branch, BroadcastTrees, pairs_of, receive_tensors_, send_tensors
 from topokit_trainer.common.transport.distributed import ring_bytes
@@ -121,6 +121,15 @@ class Nodes(RoundEngine):
         """The weight of each local node in the unweighted mean over all nodes."""
         return torch.full((self.stacks.rows,), 1 / self.living, dtype=torch.float64, device=self.world.device)
 
+    def optimizer_buffers(self, key: str) -> list[Tensor]:
+        """Return an elementwise optimizer's state `key` for each stack. The list is empty before the first step."""
+        states = [self.optimizer.optimizer.state.get(stack, {}) for stack in self.stacks.stacks]
+        return [state[key] for state in states if key in state]
+
+    def hyperparameter(self, name: str) -> list[float]:
+        """Return a hyperparameter of the optimizer for each stack, as the next step will use it."""
+        return [float(self.optimizer.optimizer.param_groups[group][name]) for group in self.stacks.group_of]
+
     # The gradient step
 
     def compute_gradients(self, step: int) -> None:
@@ -191,6 +200,12 @@ class Nodes(RoundEngine):
             gradient.mul_(scale.to(gradient.dtype).unsqueeze(1))
 
     # The communication step
+
+    def round_messages(self, message_dtype: str) -> None:
+        """Set `roundings` for a value of ``--message-dtype``."""
+        if message_dtype != "auto":
+            places = [(slot.stack, slot.columns) for slot in self.stacks.slots]
+            self.roundings = roundings_of(message_dtype, self.parameters, places)
 
     def mix(self, round_number: int, *others: Sequence[Tensor]) -> None:
         """Average with the neighbours of one round: X <- W X. The stacks in `others` are mixed in the same messages."""

@@ -52,8 +52,12 @@ class RoundUnderWay:
         self._messages.done()
 
     def add_to(self, targets: Sequence[Tensor], finite: FiniteOnly | None = None) -> None:
-        """Add the round's change to the tensors, which may have been updated since the round began."""
-        each = zip(self.plans, targets, self.wait(), self.start, self.roundings, strict=True)
+        """Add the round's change to the tensors, which may have been updated since the round began.
+
+        If there are fewer targets than messages, they get the changes of the first ones.
+        """
+        assert len(targets) <= len(self.plans)
+        each = zip(self.plans, targets, self.wait(), self.start, self.roundings, strict=False)
         for plan, target, rows, start, rounding in each:
             if finite is None:
                 rounding.mix_(plan, target, rows, start)
@@ -140,12 +144,15 @@ class RoundEngine:
     ) -> RoundUnderWay:
         """Like `start`, but send each tensor with its rounding, if there are any. Finish the round with `add_to`.
 
-        Further tensors, such as the momentum, may follow the parameters' stacks, and are rounded like them.
+        Further tensors, such as the momentum, may follow the parameters' stacks. Without roundings of their own, they
+        are rounded like those.
         """
         if roundings is None:
             return self.start((plan, tensors), keep=keep, mark=mark)
         roundings = list(roundings) * (len(tensors) // len(roundings))
         messages = [rounding.encode(x.detach()) for rounding, x in zip(roundings, tensors, strict=True)]
+        if keep:
+            messages = [x.clone() if rounding is EXACT else x for rounding, x in zip(roundings, messages, strict=True)]
         return self.start_encoded(plan, messages, roundings, mark=mark)
 
     def start_encoded(
@@ -154,7 +161,7 @@ class RoundEngine:
         """Like `start_rounded`, for messages that are encoded already, such as the `RoundUnderWay.start` of a round."""
         checked = [rounding.checked(message) for rounding, message in zip(roundings, messages, strict=True)]
         fine = mark_(checked, (), known=False) if mark else None
-        under_way = self.start((plan, messages))  # the messages are copies already
+        under_way = self.start((plan, messages))  # the messages need no further copy
         under_way.roundings = roundings
         under_way.fine = fine
         return under_way

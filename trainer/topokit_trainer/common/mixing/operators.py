@@ -13,7 +13,7 @@ are distributed over ranks.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from types import ModuleType
 from typing import Any
 
@@ -31,6 +31,7 @@ from topokit_trainer.common.mixing.consensus import sum_type
 # The number of values in a scratch tensor: small enough for a CPU's cache, and large enough to keep a GPU busy.
 SCRATCH, DEVICE_SCRATCH = 1 << 18, 1 << 24
 GPU_SCRATCH = 1 << 22  # the Triton kernel's scratch size: 16 MB of changes are still cached when they are added
+LEAST_SELF_WEIGHT = 0.25  # of `MixingOperator.convex`
 
 
 class MixingOperator:
@@ -59,6 +60,14 @@ class MixingOperator:
         out = torch.empty(x.shape, dtype=sum_type(x.dtype), device=x.device)
         self._apply(x.detach(), received, out, add=False)
         return out
+
+    @cached_property
+    def convex(self) -> MixingOperator:
+        """The operator on the same links with positive weights, in which each row keeps a part of its own value."""
+        row = np.repeat(np.arange(self.rows), self._degrees)
+        weight = np.abs(self._weight)
+        excess = np.bincount(row, weight, self.rows) / (1 - LEAST_SELF_WEIGHT)
+        return MixingOperator(self.rows, self._indptr, self._index, weight / np.maximum(excess, 1)[row])
 
     def neighbours(self) -> Iterator[tuple[int, NDArray[np.int64], NDArray[np.float32]]]:
         """Yield each row that has neighbours, with their indices and weights."""

@@ -26,6 +26,7 @@ from topokit_trainer.common.mixing.operators import GPU_SCRATCH, SCRATCH, Mixing
 from topokit_trainer.common.mixing.rounds import RoundPlan, Route
 
 LONGEST_BLOCK = 1 << 23  # values in one call of a compiled kernel
+MANTISSA_BITS = 23  # of float32
 
 
 class Rounding:
@@ -64,11 +65,57 @@ class Bfloat16(Rounding):
             plan.mix_(target, received, own)
             return
         dtype = sum_type(target.dtype)
-        width = _scratch_columns(target)
-        for start in range(0, target.shape[1], width):
-            columns = slice(start, start + width)
+        for columns in _column_blocks(target):
             others = None if received is None else received[:, columns].to(dtype)
             plan.mix_(target[:, columns], others, own[:, columns].to(dtype))
+
+
+class Exponents(Rounding):
+    """Rounds values that are not negative down to a power of two, and sends one byte for each: its float32 exponent.
+
+    This suits Adam's second moment, which spans many decades. Mixed values stay positive, because Q(x) is at most x,
+    and the weights are made convex. A message is viewed as float32, and begins with the row's sum, which shows NaN.
+
+    Examples
+    --------
+    >>> rounding = Exponents(columns=3)
+    >>> rounding.decode(rounding.encode(torch.tensor([[0.0, 0.3, 1000.0]]))).tolist()
+    [[0.0, 0.25, 512.0]]
+    """
+
+    def __init__(self, columns: int) -> None:
+        self._columns = columns
+
+    def _codes(self, messages: Tensor) -> Tensor:
+        return messages.view(torch.uint8)[:, 4 : 4 + self._columns]
+
+    def encode(self, x: Tensor) -> Tensor:
+        """Return the sum and the exponents of each row."""
+        messages = x.new_zeros((len(x), 1 + -(-self._columns // 4)), dtype=torch.float32)
+        messages[:, 0] = x.sum(1, dtype=torch.float32)
+        for columns in _column_blocks(x):
+            self._codes(messages)[:, columns] = x[:, columns].float().view(torch.int32) >> MANTISSA_BITS
+        return messages
+
+    def decode(self, messages: Tensor, columns: slice = slice(None)) -> Tensor:
+        """Return Q(x), or some of its columns, in float32."""
+        return self._codes(messages)[:, columns].int().bitwise_left_shift_(MANTISSA_BITS).view(torch.float32)
+
+    def checked(self, messages: Tensor) -> Tensor:
+        """Return the sums."""
+        return messages[:, :1]
+
+    def mix_(self, plan: RoundPlan, target: Tensor, received: Tensor | None, own: Tensor) -> None:
+        """Add (V - I) Q(x) to `target`, where V is the convex form of the round's matrix."""
+        dtype = sum_type(target.dtype)
+        for columns in _column_blocks(target):
+            others = None if received is None else self.decode(received, columns).to(dtype)
+            plan.operator.convex.mix_(target[:, columns], others, self.decode(own, columns).to(dtype))
+
+
+def _column_blocks(stack: Tensor) -> list[slice]:
+    width = _scratch_columns(stack)
+    return [slice(start, start + width) for start in range(0, stack.shape[1], width)]
 
 
 def _scratch_columns(stack: Tensor) -> int:

@@ -24,14 +24,15 @@ from typing import cast
 from topokit.convergence.stability import overlap_scaling
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.common.mixing.rounding import roundings_of
+from topokit_trainer.common.momentum import BUFFER
 from topokit_trainer.runner.algorithms.algorithm import (
     Algorithm,
     Configured,
     require_mean_preserving,
     require_one_state,
 )
-from topokit_trainer.runner.algorithms.momentum import QuasiGlobalMomentum, momentum_buffers, require_momentum
+from topokit_trainer.runner.algorithms.drift import CorrectedDsgd
+from topokit_trainer.runner.algorithms.momentum import QuasiGlobalMomentum, require_momentum
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes, Overlap
@@ -54,7 +55,9 @@ class Dsgd(Configured):
 
     @classmethod
     def of(cls, config: TrainConfig) -> Algorithm:
-        """Build D-SGD, with quasi-global momentum if that is configured."""
+        """Build D-SGD, with drift correction or quasi-global momentum if that is configured."""
+        if config.correct_drift:
+            return CorrectedDsgd(config)
         made = super().of(config)
         return cast(Algorithm, QuasiGlobalMomentum(made)) if config.momentum_mixing == "quasi-global" else made
 
@@ -71,9 +74,7 @@ class Dsgd(Configured):
         if self.order == "awc":
             scaling = overlap_scaling(nodes.schedule.rule, mixed_momentum=self.mixed)
             self._scale_weights(nodes, scaling, "overlapped steps")
-        if self.config.message_dtype != "auto":
-            places = [(slot.stack, slot.columns) for slot in nodes.stacks.slots]
-            nodes.roundings = roundings_of(self.config.message_dtype, nodes.parameters, places)
+        nodes.round_messages(self.config.message_dtype)
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Take a local step, and mix if a round is due.
@@ -81,7 +82,7 @@ class Dsgd(Configured):
         CTA mixes before the round's first local step, and ATC after its last. AWC communicates during the local steps.
         """
         if self.mixed and self.order == "awc":
-            nodes.descend_while_mixing(step, momentum_buffers(nodes))
+            nodes.descend_while_mixing(step, nodes.optimizer_buffers(BUFFER))
             return
         round_number = step // self.local_steps
         if step % self.local_steps == 0:
@@ -96,7 +97,7 @@ class Dsgd(Configured):
             self.finish()
 
     def _mix(self, nodes: Nodes, round_number: int) -> None:
-        nodes.mix(round_number, momentum_buffers(nodes) if self.mixed else ())
+        nodes.mix(round_number, nodes.optimizer_buffers(BUFFER) if self.mixed else ())
 
     def at_rest(self, steps: int) -> bool:
         """Return False between the local steps of an AWC round, while its messages are in flight."""

@@ -47,13 +47,13 @@ class QuasiGlobalMomentum(Wrapper):
         if self.start is None:
             self.start, self.rates = [x.clone() for x in nodes.parameters], [0.0] * len(self.momentum)
         # Before the first step there are no buffers yet; the optimizer then creates them as if they had been zero.
-        for buffer, m in zip(momentum_buffers(nodes), self.momentum, strict=False):
+        for buffer, m in zip(nodes.optimizer_buffers(BUFFER), self.momentum, strict=False):
             buffer.copy_(m)
-        rates = _setting(nodes, "lr")  # read first, because the scheduler changes the rates during the step
+        rates = nodes.hyperparameter("lr")  # read first, because the scheduler changes the rates during the step
         self.base.step(nodes, step)
         self.rates = [total + rate for total, rate in zip(self.rates, rates, strict=True)]
         if (step + 1) % self.local_steps == 0:
-            start, betas = self.start, _setting(nodes, "momentum")
+            start, betas = self.start, nodes.hyperparameter("momentum")
             for m, x, now, eta, beta in zip(self.momentum, start, nodes.parameters, self.rates, betas, strict=True):
                 update_quasi_global_([m], [x.sub_(now)], beta, eta)
             self.start = None
@@ -109,7 +109,7 @@ class OuterMomentum(Wrapper):
             for x0, mean in zip(self.anchor, means, strict=True):
                 x0.copy_(mean)
             nodes.count_all_reduce(sum(mean.nbytes for mean in means))
-        rates = _setting(nodes, "lr")  # read first, because the scheduler changes the rates during the step
+        rates = nodes.hyperparameter("lr")  # read first, because the scheduler changes the rates during the step
         self.base.step(nodes, step)
         if (step + 1) % self.every == 0:
             self._outer_step(nodes, rates)
@@ -130,17 +130,6 @@ class OuterMomentum(Wrapper):
             for rows, one in ((u, momentum), (x0, model), (x, model)):
                 rows.copy_(one)
         nodes.count_all_reduce()
-
-
-def momentum_buffers(nodes: Nodes) -> list[Tensor]:
-    """Return the optimizer's momentum buffer for each stack. The list is empty before the first step."""
-    states = [nodes.optimizer.optimizer.state.get(stack, {}) for stack in nodes.stacks.stacks]
-    return [state[BUFFER] for state in states if BUFFER in state]
-
-
-def _setting(nodes: Nodes, name: str) -> list[float]:
-    """Return a hyperparameter of the optimizer for each stack, as the next step will use it."""
-    return [float(nodes.optimizer.optimizer.param_groups[group][name]) for group in nodes.stacks.group_of]
 
 
 def require_momentum(optimizer: NodeOptimizer, mixing: str) -> None:

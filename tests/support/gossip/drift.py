@@ -1,0 +1,108 @@
+"""The drift correction as equations in NumPy, and unusual loops. `support.gossip.momentum` runs the usual ones."""
+
+import numpy as np
+import torch
+from torch import nn
+from torch.optim import SGD, AdamW
+
+from topokit.convergence.drift import drift_rule
+from topokit_trainer.gossip import GossipMixer, gossip
+
+from support.cases.problems import Softmax, blobs
+from support.gossip.momentum import BETAS, LATE, RANKS, RATES, SIZES, STEPS, factors
+from support.gossip.workers import own_vector, rank, said
+from support.oracles.rounding import change
+
+
+def mixed_moments(W, V):
+    C = abs(W - np.diag(W.diagonal()))
+    C /= np.maximum(1, C.sum(1, keepdims=True) / 0.75)
+    Q = np.where(V > 0, 2.0 ** (np.frexp(V.astype(np.float32))[1] - 1), 0)
+    return V + C @ Q - C.sum(1, keepdims=True) * Q
+
+
+def by_equations(case, start, batches):
+    nodes = RANKS // 2 if case.special == "FSDP2" else RANKS
+    schedule = case.schedule(nodes)
+    rule = drift_rule(schedule.rule, "")
+    gain = rule.limit / (6 if case.adam and case.overlap else 2)
+    problem = Softmax(blobs())
+    X = np.tile(start, (nodes, 1))
+    D, M, V = np.zeros((3, *X.shape))
+    beta = np.repeat(BETAS, SIZES)
+    previous = 0
+
+    def mix(W):
+        C = change(W, X, SIZES, case.dtype)
+        return X + C, 0.98 * D + gain * C, mixed_moments(W, V)
+
+    for step in range(STEPS):
+        W = np.eye(nodes) + rule.scaling.scale * (schedule.round(step).to_dense() - np.eye(nodes))
+        rate = np.repeat([lr * factor(step) for lr, factor in zip(RATES, factors(case), strict=True)], SIZES)
+        G = np.stack([problem.gradient(X[node], batches[step][node]) for node in range(nodes)])
+        if case.special == "unfrozen" and step < LATE:
+            G[:, SIZES[0] :] = 0
+        if case.overlap:
+            X, D, V = mix(W)
+        D = D * np.minimum(1, rate / (previous + 1e-300))
+        previous = rate
+        decay = case.decay * (X + D if case.overlap else X)
+        if case.adam:
+            M = 0.9 * M + 0.1 * G
+            V = 0.999 * V + 0.001 * G**2
+            direction = M / (1 - 0.9 ** (step + 1)) / (np.sqrt(V / (1 - 0.999 ** (step + 1))) + 1e-8) + decay
+        else:
+            direction = M = beta * M + G + decay
+        X = X + D - rate * direction
+        if not case.overlap:
+            X, D, V = mix(W)
+        np.testing.assert_allclose(D.sum(0), 0, atol=1e-12)
+    return np.repeat(X, RANKS // nodes, axis=0)
+
+
+def with_bad_batch(value, overlap):
+    """Rank 1 has one gradient of `value`, and only rank 0 uses a parameter. The model has bfloat16 weights."""
+    model = nn.Linear(4, 2)
+    model.rare = nn.Parameter(torch.ones(()))
+    optimizer = AdamW(model.bfloat16().parameters(), 0.01)
+
+    def run():
+        with gossip(model, optimizer, "ring", overlap=overlap, correct_drift=True):
+            for step in range(8):
+                optimizer.zero_grad()
+                y = model(torch.full((4,), rank(), dtype=torch.bfloat16))
+                (y if rank() else y * model.rare).square().mean().backward()
+                if (rank(), step) == (1, 2):
+                    model.bias.grad[1] = value
+                optimizer.step()
+
+    told = said(run)
+    tensors = [*model.parameters(), *(state["exp_avg_sq"] for state in optimizer.state.values())]
+    return told, torch.cat([x.flatten() for x in tensors]).tolist(), int(optimizer.state[model.bias]["step"])
+
+
+def after_a_load():
+    """Learn a correction, load equal weights, and return them after a step without a gradient."""
+    model = nn.ParameterDict({"x": own_vector()})
+    optimizer = SGD(model.parameters(), 0.1)
+    mixer = GossipMixer(model, "ring", optimizer=optimizer, correct_drift=True)
+    for step in range(4):
+        if step == 3:
+            model.load_state_dict({"x": torch.ones_like(model.x)})
+        model.x.grad = torch.full_like(model.x, rank() * (step < 3))
+        optimizer.step()
+        mixer.mix()
+    return model.x.tolist()
+
+
+def switched(before, after):
+    """Resume with another `correct_drift`, and return the warnings."""
+
+    def mixer_with(corrects):
+        x = own_vector()
+        return GossipMixer([x], "ring", optimizer=SGD([x], 0.1), correct_drift=corrects)
+
+    saved = mixer_with(before)
+    saved.mix()
+    resumed = mixer_with(after)
+    return said(lambda: (resumed.load_state_dict(saved.state_dict()), resumed.mix()))

@@ -1,0 +1,58 @@
+"""The drift correction, in `GossipMixer` and in ``topokit train``; `topokit.convergence.drift` has its equations.
+
+Nodes store d / gain, so that a round adds its change to the correction with the same kernels as to the parameters.
+A blocking step adds the correction before the round. An overlapped step adds it afterwards, with the optimizer's step.
+
+With Adam, nodes also mix the second moment. Otherwise they would scale their gradients differently, and their updates
+would cancel at a point where their gradients do not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torch import Tensor
+from torch.optim import SGD, Adam, AdamW, Optimizer
+
+from topokit.errors import InputError
+from topokit_trainer.common.mixing.rounding import EXACT, Exponents, Rounding
+
+SECOND_MOMENT = "exp_avg_sq"  # its key in the state of Adam and AdamW
+COST_WITH_ADAM = "the drift correction also mixes Adam's second moment, which adds a byte per parameter to each message"
+
+
+def has_second_moment(optimizer: Optimizer, option: str) -> bool:
+    """Return True for Adam and AdamW, and False for SGD. For other optimizers, raise `InputError` about `option`."""
+    if not isinstance(optimizer, SGD | Adam | AdamW):
+        raise InputError(
+            f"{option} needs SGD, Adam or AdamW from torch.optim, and got {type(optimizer).__name__}; use one of "
+            "these, or remove the option"
+        )
+    return not isinstance(optimizer, SGD)
+
+
+def shrinkage(rate: float, previous: float) -> float:
+    """Return the factor on the correction if the learning rate was `previous`, and is now `rate`.
+
+    The correction does not grow with a rising rate. A jump from nearly zero would amplify its noise without bound.
+
+    Examples
+    --------
+    >>> shrinkage(0.1, 0.4), shrinkage(0.4, 0.1), shrinkage(0.0, 0.0)
+    (0.25, 1.0, 0.0)
+    """
+    return rate / max(rate, previous) if rate > 0 else 0.0
+
+
+def correct_(x: Tensor, correction: Tensor, gain: float, leak: float, factor: float) -> None:
+    """Shrink the correction by `factor`, add it to the parameters, and apply the leak."""
+    x.add_(correction, alpha=gain * factor)
+    if leak or factor != 1:
+        correction.mul_((1 - leak) * factor)
+
+
+def with_second_moments(roundings: list[Rounding] | None, moments: Sequence[Tensor]) -> list[Rounding] | None:
+    """Return the roundings of the parameters' stacks, followed by those of their second `moments`, if there are any."""
+    if not moments:
+        return roundings
+    return [*(roundings or [EXACT] * len(moments)), *(Exponents(stack.shape[1]) for stack in moments)]

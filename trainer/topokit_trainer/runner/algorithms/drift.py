@@ -1,0 +1,163 @@
+"""D-SGD that corrects the drift between nodes with different data; `topokit.convergence.drift` has the equations.
+
+Exact diffusion, also known as D2, is the case with the gain 1 and no leak, for one symmetric matrix.
+
+x is the model of a node, u(x) the update of its optimizer (of any kind), V a symmetric mixing matrix. At step t:
+
+    psi_t = x_t - eta u(x_t),    phi_t = psi_t + x_t - psi_{t-1},    x_{t+1} = V phi_t
+
+with phi_0 = psi_0. For plain SGD with a constant learning rate, this is x_{t+1} = V (2 x_t - x_{t-1} - eta (g_t -
+g_{t-1})), the form of D2. The means obey mean(x_{t+1}) = mean(psi_t). A consensus point is a fixed point if the nodes'
+updates sum to zero, so non-i.i.d. data does not bias the result, as it does in D-SGD. (With Adam, the updates sum to
+zero at a fixed point, but the gradients need not.)
+
+Disagreement along an eigenvector of V with eigenvalue l follows z^2 = 2 l z - l, whose roots are inside the unit circle
+only for -1/3 < l < 1. So V is W, or (I + W)/2 if W has an eigenvalue of -1/3 or less.
+
+H. Tang et al., D2: decentralized training over decentralized data, ICML 2018.
+K. Yuan, B. Ying, X. Zhao, A. Sayed, Exact diffusion for distributed optimization and learning, Part I, IEEE TSP 67(3),
+2019.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from topokit.convergence.drift import LEAK, drift_rule
+from topokit.convergence.stability import scaling_for
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit.spectral import is_symmetric
+from topokit_trainer.common.averaging.engine import RoundUnderWay
+from topokit_trainer.common.drift import (
+    COST_WITH_ADAM,
+    SECOND_MOMENT,
+    correct_,
+    has_second_moment,
+    shrinkage,
+    with_second_moments,
+)
+from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving, require_one_matrix
+from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
+from topokit_trainer.runner.nodes import Nodes
+
+LIMIT = -1 / 3 + 1e-11  # even rings have exactly -1/3, which is not stable
+OPTION = "--correct-drift"
+
+
+class Corrected(Configured):
+    """The step of both methods. The defaults are those of exact diffusion."""
+
+    gain = 1.0
+    leak = 0.0
+    is_adaptive = False  # whether the second moment is mixed
+
+    def prepare(self, nodes: Nodes, step: int) -> None:
+        """Initialize the correction to zero."""
+        self.correction = nodes.keep_zeros("correction", wide=True)
+
+    def step(self, nodes: Nodes, step: int) -> None:
+        """Take a local step, add the correction, and mix. With AWC, mix while the gradient is computed."""
+        factors = self._follow_rates(nodes)  # first, because the scheduler changes the rates during the step
+        if self.config.order == "atc":
+            nodes.descend(step)
+            self._correct(nodes, factors)
+            self._finish_round(nodes, self._start_round(nodes, step))
+            return
+        under_way = self._start_round(nodes, step)
+        nodes.compute_gradients(step)
+        self._finish_round(nodes, under_way)
+        self._correct(nodes, factors)
+        nodes.apply_gradients()
+
+    def _follow_rates(self, nodes: Nodes) -> list[float]:
+        """Return the factor on each stack's correction in this step."""
+        return [1.0] * len(self.correction)
+
+    def _correct(self, nodes: Nodes, factors: Sequence[float]) -> None:
+        for x, correction, factor in zip(nodes.parameters, self.correction, factors, strict=True):
+            correct_(x, correction, self.gain, self.leak, factor)
+
+    def _moments(self, nodes: Nodes) -> list[Tensor]:
+        return nodes.optimizer_buffers(SECOND_MOMENT) if self.is_adaptive else []
+
+    def _start_round(self, nodes: Nodes, step: int) -> RoundUnderWay:
+        moments = self._moments(nodes)
+        roundings = with_second_moments(nodes.roundings, moments)
+        overlaps = self.config.order == "awc"
+        return nodes.start_rounded(nodes.plans(step), nodes.parameters + moments, roundings, keep=overlaps)
+
+    def _finish_round(self, nodes: Nodes, under_way: RoundUnderWay) -> None:
+        with under_way, nodes.measured():
+            under_way.add_to(self.correction)  # first, because the parameters may be the round's own messages
+            under_way.add_to(nodes.parameters + self._moments(nodes))
+
+
+class CorrectedDsgd(Corrected):
+    """D-SGD with ``--correct-drift``, on any doubly stochastic schedule."""
+
+    name = "D-SGD with drift correction"
+    leak = LEAK
+
+    def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
+        """Require rounds that preserve the mean, a stable gain, and SGD or Adam."""
+        if schedule.mixing != "doubly-stochastic":
+            raise InputError(
+                f"{OPTION} needs rounds that preserve the mean, but {schedule.name} is {schedule.mixing}; use a doubly "
+                "stochastic schedule, or omit the option"
+            )
+        require_mean_preserving(schedule, self.name)
+        self.is_adaptive = has_second_moment(optimizer.optimizer, OPTION)
+        if not isinstance(optimizer, StackedOptimizer):
+            raise InputError(f"{OPTION} needs an elementwise optimizer, such as SGD; this run has {optimizer.kind}")
+        self._rule = drift_rule(schedule.rule, schedule.name, scale_weights=self.config.scale_weights != "no")
+        self.gain = self._rule.gain(overlaps=self.config.order == "awc", adaptive=self.is_adaptive)
+
+    def prepare(self, nodes: Nodes, step: int) -> None:
+        """Initialize the correction, scale the weights, and set how the messages are rounded."""
+        super().prepare(nodes, step)
+        rates = torch.zeros(nodes.stacks.rows, len(self.correction), dtype=torch.float64, device="cpu")
+        (self._rates,) = nodes.keep("last rates", [rates])
+        self._scale_weights(nodes, self._rule.scaling, "the drift correction")
+        nodes.round_messages(self.config.message_dtype)
+
+    def notes(self) -> list[str]:
+        """Say whether the weights are scaled, and what Adam's second moment costs."""
+        return super().notes() + ([COST_WITH_ADAM] if self.is_adaptive else [])
+
+    def _follow_rates(self, nodes: Nodes) -> list[float]:
+        rates = nodes.hyperparameter("lr")
+        factors = list(map(shrinkage, rates, self._rates[0].tolist()))
+        self._rates.copy_(self._rates.new_tensor(rates))
+        return factors
+
+
+class ExactDiffusion(Corrected):
+    """Exact diffusion (D2) with one symmetric matrix.
+
+    The stored state is the correction d_t = x_t - psi_{t-1}, with phi_t = psi_t + d_t and
+    ``d_{t+1} = d_t + (V - I) phi_t``. The correction sums to zero over the nodes, and has about the size of one step.
+    Storing psi instead would accumulate the models' rounding errors into a permanent drift.
+    """
+
+    name = "exact diffusion (D2)"
+
+    def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
+        """Require the same symmetric, doubly stochastic matrix in every round."""
+        require_one_matrix(schedule, self.name)
+        if not is_symmetric(schedule.round(0)):
+            raise InputError(
+                f"{self.name} needs a symmetric matrix, but {schedule.name} is not symmetric; the algorithm "
+                "'gradient-tracking' has no such limit"
+            )
+
+    def prepare(self, nodes: Nodes, step: int) -> None:
+        """Initialize the correction term to zero, and decide whether the mixing matrix must be damped."""
+        super().prepare(nodes, step)
+        scaling = scaling_for(nodes.schedule.rule, threshold=LIMIT, target=0)
+        # As in the paper, halve the weights whatever the eigenvalue is. That raises it to at least 0.
+        self._scale_weights(nodes, replace(scaling, scale=0.5), self.name)
