@@ -34,7 +34,7 @@ UNCHECKED = (SPARSE, "teleportation", "async-gossip", POWER_SGD)
 
 UNPACKED = 4  # fitted: compressed gossip leaves nodes as far apart as uncompressed gossip with this many local steps
 TRAINED = 32  # the most local steps in the runs that the predictions of steps are based on
-# For each rank, the steps as a multiple of DDP's. They lie between those of the tasks of `make bench NAME=time-to-loss`.
+# For each rank, the steps as a multiple of DDP's: about the mean of the two tasks of `make bench NAME=time-to-loss`.
 POWER_SGD_STEPS = {4: 1.4, 8: 1.15, 16: 1.05, 32: 1.0}
 FRAGMENTS = 3  # the number of fragments in plans with overlap
 STATE = {"sgd": 3, "adamw": 4}  # model sizes: parameters, gradients, and the optimizer's state

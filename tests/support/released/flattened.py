@@ -49,17 +49,18 @@ OF_BOTH = {
     "hook,int4": {"compressor": "int:4"},
     "hook,top-k": {"compressor": "top-k:0.3"},
 }
-CASES = OF_BOTH | {
+OF_LAST = OF_BOTH | {
     "int8,start,under-way": {"message_dtype": "int8", "every": 4},
     "trees,start,under-way": TREES | {"every": 4},
     "mixed": {"momentum_mixing": "mixed"},
     "quasi-global": {"momentum_mixing": "quasi-global", "every": 3},
     "quasi-global,unfrozen": {"momentum_mixing": "quasi-global"},
 }
+CASES = OF_LAST | {"drift": {"correct_drift": True}, "drift,unfrozen": {"correct_drift": True}}
 
 
 def cases_of(release):
-    return OF_BOTH if release == RELEASES[0] else CASES
+    return OF_BOTH if release == RELEASES[0] else OF_LAST
 
 
 @contextmanager
