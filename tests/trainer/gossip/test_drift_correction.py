@@ -61,7 +61,7 @@ def test_ranks_equal_the_equations_and_the_runner(cases, device):
 def test_nodes_with_different_labels_stay_closer():
     spreads = []
     for corrects in BOTH:
-        config = settings(steps=100, partition="sorted", lr=0.02, batch_size=16, correct_drift=corrects)
+        config = settings(steps=100, partition="sorted", lr=0.02, batch_size=10, correct_drift=corrects)
         trainer = Trainer(design("ring", 12), config, model=linear, data=blobs())
         trainer.run()
         spreads.append(final_parameters(trainer).std(0).mean())
@@ -92,7 +92,7 @@ class TestUnusualLoops:
         calls |= {before: (drift.switched, before, not before) for before in BOTH}
         return run_all(3, calls | {"load": (drift.after_a_load,)})
 
-    @pytest.mark.parametrize("case", map(str, BAD_BATCHES))
+    @pytest.mark.parametrize("case", list(map(str, BAD_BATCHES)))
     def test_a_bad_gradient_reaches_no_peer_and_adam_counts_on(self, found, case):
         told, values, steps = zip(*found[case], strict=True)
         assert [len(each) for each in told] == [0, 1, 0]

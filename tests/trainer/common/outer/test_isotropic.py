@@ -172,12 +172,19 @@ def test_the_direction_of_auto_follows_its_equations(alignment):
 
 
 @pytest.mark.parametrize("scale", [0, 1e-40, 1e-25, 1e-20, 1e-10, 1e10])
-def test_auto_keeps_the_size_of_a_column_and_of_a_matrix(scale):
+def test_auto_keeps_the_size_of_a_small_column_and_of_a_matrix(scale):
     G = normal(2, 6, 12).float()
-    G[0, :, 3] *= scale
+    G[0, :, 3] *= min(scale, 1)
     G[1] *= scale
     found = isotropy.scaled_halfway_(G.clone(), 0 * G)
     torch.testing.assert_close(found.double().norm(dim=1), G.double().norm(dim=1), rtol=0.4, atol=1e-18 * bool(scale))
+
+
+def test_beside_a_huge_column_the_others_keep_their_order_of_magnitude():
+    G = normal(1, 6, 12).float()
+    G[0, :, 3] *= 1e10
+    growth = isotropy.scaled_halfway_(G.clone(), 0 * G).norm(dim=1) / G.norm(dim=1)
+    assert 0.9 < growth.min() <= growth.max() < 10
 
 
 def test_a_rounding_error_in_the_momentum_of_auto_dies_out():

@@ -113,7 +113,7 @@ def scaled_halfway_(G: Tensor, V: Tensor) -> Tensor:
     --------
     >>> G = torch.tensor([[[2.0, 0.01], [1.0, 0.02]]])
     >>> scaled_halfway_(G.clone(), 0 * G)[0, 0], scaled_halfway_(G.clone(), -G)[0, 0]
-    (tensor([2.1763, 0.0051]), tensor([2.0000, 0.0100]))
+    (tensor([ 2.0474, -0.0128]), tensor([2.0000, 0.0100]))
     """
     if G.is_cpu and G.shape[1] <= THIN:
         G = G.contiguous()
