@@ -43,7 +43,7 @@ class Task:
         return NODES if self.setup.split else 2
 
 
-SHARED_WAYS = ("ddp", "fp16", "powersgd-2", "powersgd", "powersgd-8", "powersgd-16")
+SHARED_WAYS = ("ddp", "fp16", "powersgd", "powersgd-8", "powersgd-16")
 GOSSIP = {"overlap-int8": {}, "momentum-int8": {"momentum_mixing": "mixed"}, "corrected-int8": {"correct_drift": True}}
 TASKS = {
     # DDP's seeds differ by 0.003, which is about 2 % in steps.
@@ -58,7 +58,16 @@ TASKS = {
         setup=replace(SKEWED_CNN, lr=0.05),
         optimizer="SGD",
         seeds=3,
-        ways=(*SHARED_WAYS, "powersgd-2-late", "powersgd-late", "hook-int4", *GOSSIP, "average-4", "outer-15"),
+        ways=(
+            *SHARED_WAYS,
+            "powersgd-2",
+            "powersgd-2-late",
+            "powersgd-late",
+            "hook-int4",
+            *GOSSIP,
+            "average-4",
+            "outer-15",
+        ),
         untuned=("hook-int4",),
         options={"clip": None},  # clipping each node's gradient would bias the mean, because their data differs
     ),

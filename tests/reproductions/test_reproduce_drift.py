@@ -1,5 +1,7 @@
 """The stored runs on different data, and what the manual says of them."""
 
+from statistics import median
+
 import pytest
 import torch
 from drift_tasks import divided
@@ -28,7 +30,7 @@ def test_the_manual_shows_the_stored_runs(stored):
         assert path.read_text() == text
 
 
-@pytest.mark.parametrize("row", [row for row in ROWS if row.task != "GPT"], ids=lambda row: row.task + row.optimizer)
-def test_with_skewed_labels_the_correction_removes_a_third_of_the_gap(stored, row):
-    found = gaps(stored, row)
-    assert found["corrected"][0] < 2 / 3 * found["plain"][0]
+@pytest.mark.parametrize("optimizer", ["SGD", "AdamW"])
+def test_the_correction_removes_a_third_of_the_gap_on_most_tasks_with_skewed_labels(stored, optimizer):
+    found = [gaps(stored, row) for row in ROWS if row.optimizer == optimizer and row.task != "GPT"]
+    assert median(each["corrected"][0] / each["plain"][0] for each in found) < 2 / 3

@@ -75,7 +75,11 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True) -> DriftRul
     scaling = scaling_for(rule, TARGET, TARGET) if scale_weights else Scaling()
     limit = largest_gain(rule, scaling.scale)
     if limit < LEAST_LIMIT:
-        advice = "use an undirected schedule or 'one-peer-exponential'" if scale_weights else "let it scale the weights"
+        advice = (
+            "use a fixed undirected graph or 'one-peer-exponential'"
+            if scale_weights
+            else "turn on the scaling of the weights"
+        )
         raise InputError(f"the drift correction is unstable on {name}, even with a small gain; {advice}")
     return DriftRule(scaling, limit)
 
@@ -100,7 +104,18 @@ def largest_gain(rule: Kind, scale: float = 1.0, leak: float = LEAK) -> float:
     changes = [scale * (rule.round(t).to_csr() - identity) for t in range(count)]
     halfway, last = _disagreements(changes * ceil(SIMULATED_STEPS / count), leak)
     is_stable = np.isfinite(last) & (last <= GROWTH * halfway + ROUNDING)
+    if rule.period is None:
+        is_stable &= _limit_with_pauses(changes) >= TRIED_GAINS
     return float(TRIED_GAINS[np.logical_and.accumulate(is_stable)].max(initial=0))
+
+
+def _limit_with_pauses(changes: Sequence[sparse.csr_array]) -> float:
+    """Return the limit in mean square for two nodes that average as rarely as the least active node.
+
+    A correction overshoots during a long random pause. Such pauses are too rare for the simulation to show them.
+    """
+    activity = np.mean([matrix.diagonal() != 0 for matrix in changes], axis=0).min()
+    return float(2 * activity / (2 - activity))
 
 
 def _disagreements(changes: Sequence[sparse.csr_array], leak: float) -> list[FloatArray]:

@@ -118,6 +118,8 @@ class Plans:
         if baseline is None or self.best is self.alone:
             return None
         name = baseline.label if baseline.method.has_buckets else "plain DDP"
+        if baseline.algorithm == POWER_SGD:
+            name += f" of rank {baseline.options['rank']}"
         if len(baseline.machines) != len(self.best.machines):
             name += f" on {self._counted(len(baseline.machines))}"
         if baseline is self.best:

@@ -1,5 +1,7 @@
 """The drift correction as equations in NumPy, and unusual loops. `support.gossip.momentum` runs the usual ones."""
 
+from copy import deepcopy
+
 import numpy as np
 import torch
 from torch import nn
@@ -82,17 +84,32 @@ def with_bad_batch(value, overlap):
 
 
 def after_a_load():
-    """Learn a correction, load equal weights, and return them after a step without a gradient."""
+    """The gradients of three ranks sum to zero, and rank 0 alone reloads its weights. Return their change."""
     model = nn.ParameterDict({"x": own_vector()})
     optimizer = SGD(model.parameters(), 0.1)
     mixer = GossipMixer(model, "ring", optimizer=optimizer, correct_drift=True)
-    for step in range(4):
-        if step == 3:
-            model.load_state_dict({"x": torch.ones_like(model.x)})
-        model.x.grad = torch.full_like(model.x, rank() * (step < 3))
+    start = model.x.detach().clone()
+    for step in range(8):
+        if (rank(), step) == (0, 3):
+            model.load_state_dict(deepcopy(model.state_dict()))
+        model.x.grad = torch.full_like(model.x, rank() - 1)
         optimizer.step()
         mixer.mix()
-    return model.x.tolist()
+    return (model.x - start).tolist()
+
+
+def with_rare_parameter(resumes):
+    """Only rank 0 has gradients, so the optimizers of the others have no second moment."""
+    x = own_vector()
+    optimizer = AdamW([x], 0.1)
+    mixer = GossipMixer([x], "ring", optimizer=optimizer, correct_drift=True)
+    for step in range(6):
+        if resumes and step == 3:
+            mixer.load_state_dict(mixer.state_dict())
+        x.grad = None if rank() else torch.ones_like(x)
+        optimizer.step()
+        mixer.mix()
+    return x.tolist()
 
 
 def switched(before, after):

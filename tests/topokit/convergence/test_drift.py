@@ -6,6 +6,7 @@ import pytest
 from topokit import as_schedule
 from topokit.convergence.drift import LEAK, MOST_LIMIT, drift_rule, largest_gain
 from topokit.errors import InputError
+from topokit.kinds import Matchings
 
 
 def is_stable(schedule, scale, gain):
@@ -18,7 +19,9 @@ def is_stable(schedule, scale, gain):
 
 
 @pytest.mark.parametrize("nodes", [8, 17, 24, 64])
-@pytest.mark.parametrize("name", ["ring", "star", "exponential", "one-peer-exponential", "base-2", "euclid", "matcha"])
+@pytest.mark.parametrize(
+    "name", ["ring", "star", "exponential", "one-peer-exponential", "base-2", "euclid", "random-matching"]
+)
 def test_the_limit_is_where_the_system_becomes_unstable(name, nodes):
     schedule = as_schedule(name, nodes)
     rule = drift_rule(schedule.rule, name)
@@ -34,6 +37,14 @@ def test_a_symmetric_matrix_has_a_formula_and_scaling_allows_more():
     unscaled = largest_gain(schedule.rule, leak=0)
     assert unscaled == pytest.approx(2 * (1 + smallest) / (1 - smallest), abs=1e-3)
     assert drift_rule(schedule.rule, "").limit > 5 * unscaled
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_with_rare_random_rounds_the_mean_square_is_stable(seed):
+    gain = drift_rule(Matchings(2, [[(0, 1)]], [0.2], 0.5, seed=seed), "").gain()
+    pause = np.array([[1, 1], [0, 1 - LEAK]])
+    meeting = np.array([[0, 0], [-gain, 1 - LEAK - gain]])
+    assert abs(np.linalg.eigvals(0.8 * np.kron(pause, pause) + 0.2 * np.kron(meeting, meeting))).max() < 1
 
 
 @pytest.mark.parametrize("nodes", [64, 300])

@@ -205,7 +205,7 @@ def test_power_sgd_gets_a_higher_rank_on_a_faster_network(rate, rank):
 
 def test_power_sgd_is_named_where_it_may_beat_every_plan():
     found = plan(4, network=Network.uniform(4, "200Mbit/s"), heterogeneity=1, pass_seconds=0, **TASK)
-    assert found.comparison().startswith("Also try DDP with PowerSGD (unchecked): it may be ")
+    assert found.comparison().startswith("Also try DDP with PowerSGD of rank 16 (unchecked): it may be ")
     assert [row[0] for row in found.rows()].count("DDP with PowerSGD (unchecked)") == 1
 
 

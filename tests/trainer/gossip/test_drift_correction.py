@@ -90,6 +90,7 @@ class TestUnusualLoops:
         calls = {str(case): (drift.with_bad_batch, *case) for case in BAD_BATCHES}
         calls |= {"resumed": (overlapped.interrupted, options), "uneven": (overlapped.uneven, options, True)}
         calls |= {before: (drift.switched, before, not before) for before in BOTH}
+        calls |= {("rare", resumes): (drift.with_rare_parameter, resumes) for resumes in BOTH}
         return run_all(3, calls | {"load": (drift.after_a_load,)})
 
     @pytest.mark.parametrize("case", list(map(str, BAD_BATCHES)))
@@ -106,8 +107,11 @@ class TestUnusualLoops:
     def test_ranks_without_data_take_part(self, found):
         assert [each[2] for each in found["uneven"]] == [11] * 3
 
-    def test_loaded_weights_get_no_old_correction(self, found):
-        np.testing.assert_array_equal(found["load"], 1)
+    def test_a_load_on_one_rank_does_not_move_the_mean(self, found):
+        np.testing.assert_allclose(found["load"], 0, atol=1e-9)
+
+    def test_a_parameter_that_one_rank_trains_resumes_exactly(self, found):
+        assert found["rare", True] == found["rare", False]
 
     @pytest.mark.parametrize("before", BOTH)
     def test_a_run_resumes_with_the_other_setting(self, found, before):

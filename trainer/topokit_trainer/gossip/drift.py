@@ -24,10 +24,11 @@ from topokit_trainer.common.messages import logger
 from topokit_trainer.common.mixing.rounding import Rounding
 from topokit_trainer.common.parameters.rows import StateRows, real_values
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.torch_private import copy_each_, scale_each_, zero_each_
+from topokit_trainer.common.torch_private import copy_each_, scale_each_
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.optimizer_state import LearningRates, OptimizerBuffers
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.settings import check_resumed
 
 OPTION = "correct_drift=True"
 
@@ -72,6 +73,19 @@ class SecondMoments(OptimizerBuffers):
                 stack.abs_()  # that mean may have negative weights
         self.write(self._rows)
 
+    def relayed(self) -> dict[int, Tensor]:
+        """Return the moments that no optimizer of this rank saves, by their position in the rows."""
+        states = self.states()
+        places = {} if self._rows is None else self._rows.places
+        return {k: x.to("cpu", copy=True) for k, (parameter, x) in enumerate(places.items()) if parameter not in states}
+
+    def load_relayed(self, saved: dict[int, Tensor]) -> None:
+        """Restore the result of `relayed`."""
+        if self.exist:
+            self._rows = StateRows(self._replica.rows)
+            places = list(self._rows.places.values())
+            copy_each_([places[k] for k in saved], list(saved.values()))
+
     def _restore_cleared(self, rows: StateRows) -> None:
         """Undo a reset of the moments after NaN. A new bias correction would inflate the peers' values for long."""
         for parameter, state in self.states().items():
@@ -82,7 +96,10 @@ class SecondMoments(OptimizerBuffers):
 
 
 class CorrectedGroup(GossipGroup):
-    """One of several ranks that correct their drift. `GossipMixer` documents the arguments."""
+    """One of several ranks that correct their drift. `GossipMixer` documents the arguments.
+
+    Loading weights keeps the correction. If only some ranks reset theirs, the others would move the mean of the models.
+    """
 
     def __init__(
         self, world: World, schedule: Schedule, replica: Replica, moments: SecondMoments, **options: Any
@@ -95,7 +112,6 @@ class CorrectedGroup(GossipGroup):
         self._step_rates = [LearningRates(optimizer) for optimizer in moments.optimizers]
         self._rates: dict[tuple[int, int], float] = {}  # of each parameter group, when the correction was last added
         self._overlaps = False
-        replica.watch_loads()
         if moments.exist and world.global_rank(world.rank) == 0:
             logger.info(COST_WITH_ADAM)
 
@@ -141,22 +157,19 @@ class CorrectedGroup(GossipGroup):
                 scale_each_([self._correction.places[p] for p in parameters], factor / common)
         return common
 
-    def _follow_loaded(self) -> None:
-        assert self._replica.loaded is not None
-        if self._replica.loaded.take() is not None:  # the correction belongs to the old weights
-            zero_each_(self._correction.stacks)
-
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state."""
         stacks = [x.to("cpu", copy=True) for x in self._correction.stacks]
         rates = [[*key, rate] for key, rate in self._rates.items()]
-        return super().state_dict() | {"drift": {"stacks": stacks, "rates": rates}}
+        return super().state_dict() | {"drift": {"stacks": stacks, "rates": rates, "relayed": self._moments.relayed()}}
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
-        super()._load_tensors({"parameters": None, "loaded": None} | state)  # a state of plain gossip may lack these
+        super()._load_tensors(state)
         self._correction = StateRows(self._replica.rows, wide=True)
         self._moments = SecondMoments(self._moments.optimizers, self._replica)
         self._rates = {}
         if saved := state.get("drift"):
+            check_resumed({"model": state["parameters"]}, {"model": self._memory.layout()})
             copy_each_(self._correction.stacks, saved["stacks"])
+            self._moments.load_relayed(saved["relayed"])
             self._rates = {(number, index): rate for number, index, rate in saved["rates"]}

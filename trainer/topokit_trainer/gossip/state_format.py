@@ -52,7 +52,7 @@ class StateFormat:
         return packed(state, keys | self._keys_of_tensors(state), "version")
 
     def _keys_of_tensors(self, state: dict[str, Any]) -> dict[str, Keys]:
-        keys = _each(("parameters", "loaded") if "loaded" in state and "drift" not in state else (), MOVED)
+        keys = _each(("parameters", "loaded") if "loaded" in state else (), MOVED)
         if compressed := state["compressed"]:
             keys["compressed"] = {"gamma": KEPT, "replicas": self._rows(compressed["replicas"], self._stacks)}
         if outer := state["outer"]:
