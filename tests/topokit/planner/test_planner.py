@@ -197,7 +197,7 @@ def test_the_baseline_is_the_best_of_ddp_and_its_hooks(rate, baseline, verdict):
     assert values["plans"][0]["speedup_over_baseline"] == found.baseline.time / found.best.time
 
 
-@pytest.mark.parametrize(("rate", "rank"), [("1Mbit/s", 4), ("100Mbit/s", 16), ("10Gbit/s", 32)])
+@pytest.mark.parametrize(("rate", "rank"), [("1Mbit/s", 4), ("100Mbit/s", 8), ("10Gbit/s", 32)])
 def test_power_sgd_gets_a_higher_rank_on_a_faster_network(rate, rank):
     found = plan(2, network=Network.uniform(2, rate), message_bytes="50MB", step_seconds=1)
     assert [one.options for one in found.plans if one.algorithm == POWER_SGD] == [{"rank": rank}]
@@ -205,7 +205,7 @@ def test_power_sgd_gets_a_higher_rank_on_a_faster_network(rate, rank):
 
 def test_power_sgd_is_named_where_it_may_beat_every_plan():
     found = plan(4, network=Network.uniform(4, "200Mbit/s"), heterogeneity=1, pass_seconds=0, **TASK)
-    assert found.comparison().startswith("Also try DDP with PowerSGD of rank 16 (unchecked): it may be ")
+    assert found.comparison().startswith("Also try DDP with PowerSGD of rank 4 (unchecked): it may be ")
     assert [row[0] for row in found.rows()].count("DDP with PowerSGD (unchecked)") == 1
 
 
