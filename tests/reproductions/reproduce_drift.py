@@ -50,6 +50,8 @@ class Row:
         setup = Setup(self.task, self.task, STEPS, self.batch, self.lr, {"partition": "dirichlet", "alpha": 0.1})
         if algorithm == "dsgd" and self.topology == ONE_PEER:
             options["order"] = "awc"
+        if self.task == "BatchNorm":  # vmap cannot update its buffers
+            options["gradients"] = "loop"
         # Clipping each node's gradient would bias the mean, because their data differs.
         run = setup.virtual(self.optimizer, self.nodes, algorithm, clip=None, average_only=False, **options)
         return replace(run, topology=self.topology)

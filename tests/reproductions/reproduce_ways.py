@@ -62,7 +62,8 @@ class Setup:
         )
 
     def virtual(self, optimizer: str, nodes: int, algorithm: str = "dsgd", **options) -> Run:
-        run = self.on_ranks(optimizer, nodes, gradients="vmap" if nodes > 2 else "loop", **self.split, **options)
+        options.setdefault("gradients", "vmap" if nodes > 2 else "loop")
+        run = self.on_ranks(optimizer, nodes, **self.split, **options)
         return replace(run, experiment="virtual", algorithm=algorithm, topology=TOPOLOGY)
 
 
