@@ -48,6 +48,7 @@ ROWS = {
     "average-4": "`average`, every 4 steps",
     "outer-15": "`auto`, every 15",
     "outer": "`auto`, every 30",
+    "outer-overlap": "`auto`, every 30, overlapped",
 }
 # What the planner is told of each task. A Dirichlet split of ten classes with alpha 0.1 has a heterogeneity of 0.5.
 DESCRIBED = {"gpt": {"optimizer": "adamw"}, "cnn": {"optimizer": "sgd", "heterogeneity": 0.5}}

@@ -66,11 +66,11 @@ def test_the_users_optimizer_options_do_not_change_the_planned_steps(run):
     assert f"--steps {steps} " in said
 
 
-@pytest.mark.parametrize(("optimizer", "halves"), [("sgd", True), ("adamw", False)])
-def test_auto_gets_half_the_learning_rate_with_sgd(run, optimizer, halves):
+@pytest.mark.parametrize(("optimizer", "lowers"), [("sgd", True), ("adamw", False)])
+def test_auto_gets_a_lower_learning_rate_with_sgd(run, optimizer, lowers):
     said = run("plan", "-n", 8, "--step-time", "1s", "--bandwidth", "80Mbit/s", "--optimizer", optimizer).stdout
     assert '"auto"' in said
-    assert ("half that rate" in said) == halves
+    assert ("a quarter of that rate" in said) == lowers
 
 
 @pytest.mark.parametrize(("rows", "warns"), [(("a,b", "b,c"), True), (("b,a", "b,c"), False)])

@@ -44,6 +44,7 @@ class Task:
 
 
 SHARED_WAYS = ("ddp", "fp16", "powersgd", "powersgd-8", "powersgd-16")
+LONG_ROUNDS = ("outer", "outer-overlap")
 GOSSIP = {"overlap-int8": {}, "momentum-int8": {"momentum_mixing": "mixed"}, "corrected-int8": {"correct_drift": True}}
 TASKS = {
     # DDP's seeds differ by 0.003, which is about 2 % in steps.
@@ -51,8 +52,8 @@ TASKS = {
         setup=GPT,
         optimizer="AdamW",
         seeds=2,
-        ways=(*SHARED_WAYS, "powersgd-16-late", "powersgd-32", "hook-int4", "overlap-int8", "outer-15", "outer"),
-        untuned=("hook-int4", "outer", *LOW_RANK),  # ranks 4 and 16 were tuned, and are best at DDP's rate
+        ways=(*SHARED_WAYS, "powersgd-16-late", "powersgd-32", "hook-int4", "overlap-int8", "outer-15", *LONG_ROUNDS),
+        untuned=("hook-int4", *LONG_ROUNDS, *LOW_RANK),  # ranks 4 and 16 were tuned, and are best at DDP's rate
     ),
     "cnn": Task(
         setup=replace(SKEWED_CNN, lr=0.05),
@@ -101,6 +102,8 @@ def outer_settings(way: str) -> tuple[str, dict]:
     """Return the algorithm and the options that a way with outer steps has in `topokit train`, and in plans."""
     every, outer = OUTER[way]
     options = {"local_steps": every, "outer_compressor": "int:4"}
+    if outer.overlap:
+        options |= {"fragments": outer.fragments, "outer_overlap": outer.overlap}
     return "outer-auto" if outer.method == "auto" else outer.method, options
 
 

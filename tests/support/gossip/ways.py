@@ -46,6 +46,7 @@ LABELS = {
     "corrected-int8": "overlapped gossip, drift correction, 8 bits",
     "outer": "outer steps, 4 bits",
     "outer-15": "outer steps every 15, 4 bits",
+    "outer-overlap": "overlapped outer steps, 4 bits",
     "average-4": "averaging every 4 steps, 4 bits",
     "average-15": "uncompressed averaging every 15 steps",
 }
@@ -54,6 +55,7 @@ OUTER = {
     "average-4": (4, OuterStep("average")),
     "outer-15": (15, OuterStep("auto")),
     "outer": (30, OuterStep("auto")),
+    "outer-overlap": (30, OuterStep("auto", fragments=3, overlap=3)),
 }
 
 

@@ -134,7 +134,7 @@ def _settings_line(plan: Plan, settings: Sequence[str]) -> str:
     if plan.algorithm == "dsgd":
         rate += "; with Adam, gossip ends at a higher loss, so also try up to twice that rate"
     elif plan.algorithm == "outer-auto" and plan.optimizer == "sgd":
-        rate += "; with SGD, start at half that rate"
+        rate += "; with SGD, start at a quarter of that rate"
     return f"{length}keep the batch size per rank{measured}; {rate}"
 
 

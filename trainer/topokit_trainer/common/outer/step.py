@@ -31,8 +31,8 @@ class OuterStep:
     ----------
     method : str
         ``"auto"`` is a partly isotropic outer step that sets its own momentum: keep the learning rate of DDP,
-        or halve it with SGD. ``"average"`` is plain averaging. The other dense methods are ``"diloco"``, ``"isoloco"``,
-        ``"gossip-diloco"``, ``"gossip-isoloco"``, ``"isotropic"``, ``"noloco"`` and ``"gasloc"``.
+        or a quarter of it with SGD. ``"average"`` is plain averaging. The other dense methods are ``"diloco"``,
+        ``"isoloco"``, ``"gossip-diloco"``, ``"gossip-isoloco"``, ``"isotropic"``, ``"noloco"`` and ``"gasloc"``.
         ``"sparseloco"`` and ``"sparse-isoloco"`` send 3.125 % of the entries in 2 bits each; pass
         ``compressor="sparse:DENSITY,BITS,DECAY"`` to the mixer to change that.
     lr, momentum : float, optional
