@@ -157,6 +157,7 @@ def test_packed_messages_are_as_many_as_rounds_ask_for_and_smaller_than_models(n
 VARIANTS = {  # options, models kept for each row, models in a message, all-reduces: as the words say
     "quasi-global": ("dsgd", {"momentum_mixing": "quasi-global", **MOMENTUM}, 1, 1, 0, "one model with quasi-global"),
     "mixed": ("dsgd", {"momentum_mixing": "mixed", **MOMENTUM}, 0, 2, 0, "two with mixed momentum"),
+    "corrected": ("dsgd", {"correct_drift": True}, 1, 1, 0, "--correct-drift"),
     "outer": ("dsgd", {"outer_every": 2}, 2, 1, 1 + STEPS // 2, "two with outer steps"),
     "outer push-sum": ("push-sum", {"outer_every": 3}, 3, 1, 1 + STEPS // 3, "two more with outer steps"),
     "push-sum as dsgd": ("push-sum", {"schedule": SCHEDULES["dsgd"]}, 0, 1, 0, "none on doubly stochastic rounds"),
@@ -270,6 +271,7 @@ def test_options_belong_to_algorithms_and_are_refused_by_others(option):
         "trigger": "constant:1",
         "message_dtype": "int8",
         "acid": True,
+        "correct_drift": True,
         "clock": "simulated",
         "on_failure": "reweight",
         "outer_step": "1,0.5",

@@ -92,6 +92,7 @@ ANYTHING = {
     **dict.fromkeys(("overwrite", "search_active", "acid", "tensorboard", "average_only", "validate"), st.booleans()),
     "loss": st.sampled_from(["bce", "own.module:name"]),
     "loader_workers": st.integers(0, 64),
+    "correct_drift": st.booleans(),
     "tf32": st.booleans(),
     "warmup": st.integers(0, 1),
     "split_eval": st.booleans(),

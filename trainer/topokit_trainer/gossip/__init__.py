@@ -8,6 +8,8 @@
 `advice`                                       what to pass if blocking rounds wait too long
 `averaged`, `followed`                         the mean of all models; copying the state that has no mean
 `momentum`                                     mixed and quasi-global momentum
+`drift`                                        the drift correction
+`optimizer_state`                              the optimizers' buffers and learning rates
 `scaling`                                      scaling unstable weights in overlapped rounds
 `state_format`                                 the keys of a saved state
 `triggered`                                    compressed gossip with an event trigger (SQuARM-SGD)

@@ -129,7 +129,10 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
             "message_dtype",
             "scale_weights",
         ),
-        memory="none; one model each for quasi-global momentum, --correct-drift and awc; two for outer steps",
+        memory=(
+            "none; one model with quasi-global momentum or --correct-drift, one during a round of awc, and two with "
+            "outer steps"
+        ),
         sent=1,
         traffic="one model per message; two with mixed momentum; each outer step adds an all-reduce",
         source="Lian et al. 2017; Ying et al. 2021 (mixed momentum); Lin et al. 2021 (quasi-global); Wang et al. "
