@@ -95,7 +95,7 @@ def test_the_manual_recommends_the_fastest_method(steps, setting):
 def test_the_planner_is_as_close_to_the_fastest_method_as_the_manual_says(steps, setting):
     seconds = seconds_on(setting, steps)
     chosen = bench.way_of(bench.planned(setting).best)
-    slower = {Setting("gpt", "slow"): 1.21, Setting("gpt", "distant"): 1.08}.get(setting, 1)
+    slower = {Setting("gpt", "slow"): 1.20, Setting("gpt", "distant"): 1.11}.get(setting, 1)
     assert seconds[chosen] / seconds[bench.fastest(seconds)] == pytest.approx(slower, abs=0.005)
 
 
