@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 __all__ = ["LEARNED", "Name", "ScheduleLike", "as_schedule", "is_name"]
 
+WITH_PARAMETERS = re.compile(r"([\w.:-]+):([\w-]+=\S+)")
 DRAWS = 4  # a function counts as deterministic if this many calls agree
 
 ScheduleLike: TypeAlias = "Schedule | str | Path | Graph | MatrixLike | Sequence[Any]"
@@ -179,8 +180,17 @@ def name_in_words(text: str) -> str:
     >>> name_in_words("random-regular:degree=4"), name_in_words("ours: k=4")
     ('random-regular (degree 4)', 'ours: k=4')
     """
-    found = re.fullmatch(r"([\w.:-]+):([\w-]+=\S+)", text)
-    if found is None:
-        return text
-    parameters = [each.replace("=", " ") for each in PARAMETERS.split(found[2])]
-    return f"{found[1]} ({', '.join(parameters)})"
+    found = WITH_PARAMETERS.fullmatch(text)
+    return f"{found[1]} ({parameters_in_words(text)})" if found else text
+
+
+def parameters_in_words(text: str) -> str:
+    """Return the parameters of a topology's name in words, or an empty string if it has none.
+
+    Examples
+    --------
+    >>> parameters_in_words("random-regular:degree=4"), parameters_in_words("ring")
+    ('degree 4', '')
+    """
+    found = WITH_PARAMETERS.fullmatch(text)
+    return ", ".join(each.replace("=", " ") for each in PARAMETERS.split(found[2])) if found else ""

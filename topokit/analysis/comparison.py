@@ -29,7 +29,7 @@ from topokit.graphs.times import RoundLength
 from topokit.kinds import Trees
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import is_matrix
-from topokit.names import Name, ScheduleLike, is_name
+from topokit.names import Name, ScheduleLike, is_name, name_in_words, parameters_in_words
 from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.allreduce import Algorithm, linked_allreduce_seconds
 from topokit.registry import WEIGHTS
@@ -179,9 +179,11 @@ def compare(
     made, left_out = _designed(families, weight_options, lambda k: search.say(f"designed {k} of {total} schedules"))
     schedules = [schedule for _, _, schedule in made]
     rows = []
-    for name, schedule in zip(_row_names(made, swept, len(rules) > 1), schedules, strict=True):
+    names = _row_names(made, swept, len(rules) > 1)
+    labels = _row_labels(made, swept, len(rules) > 1)
+    for name, label, schedule in zip(names, labels, schedules, strict=True):
         for probabilities in failures or [{}]:
-            rows.append(_analysed(name, schedule, probabilities, chosen, seed, network, size))
+            rows.append(replace(_analysed(name, schedule, probabilities, chosen, seed, network, size), label=label))
             search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
     left_out += _notes_on_gaps(rows, chosen)
@@ -243,6 +245,20 @@ def _row_names(made: Sequence[tuple[_Family, str | None, Schedule]], swept: bool
         return [family.label or family.name for family, _, _ in made]
     names = [family.label or schedule.name for family, _, schedule in made]
     return distinct(names, [rule if rule and several_weights else family.name for family, rule, _ in made])
+
+
+def _row_labels(made: Sequence[tuple[_Family, str | None, Schedule]], swept: bool, several_weights: bool) -> list[str]:
+    """Return the names for a paper: with parameters in words, and without a number of nodes that all rows share."""
+    if swept:
+        return [family.label or name_in_words(family.name) for family, _, _ in made]
+    sizes = {schedule.nodes for _, _, schedule in made}
+    suffix = f"-{sizes.pop()}" if len(sizes) == 1 else ""
+    labels = []
+    sources = []
+    for family, rule, schedule in made:
+        labels.append(family.label or name_in_words(schedule.name.removesuffix(suffix)))
+        sources.append(rule if rule and several_weights else parameters_in_words(family.name) or family.name)
+    return distinct(labels, sources)
 
 
 def _analysed(

@@ -11,7 +11,6 @@ from topokit.analysis.figures import Cell, Column
 from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.report import Report
 from topokit.errors import InputError
-from topokit.names import name_in_words
 from topokit.schedule import Schedule
 from topokit.tables import Mean, distinct, find_column, format_table, is_number, show, to_csv, to_html, to_latex
 
@@ -44,6 +43,7 @@ class Compared:
     schedule: Schedule | None = None
     # False hides a bound that is not comparable with the other rows, except in CSV and JSON.
     shows_transient: bool = True
+    label: str = ""  # replaces the name in LaTeX and in legends
 
     def cell(self, column: Column) -> Cell:
         """Return the value in a column, or None if there is no value."""
@@ -120,23 +120,12 @@ class Comparison:
     def _repr_html_(self) -> str:
         return to_html(*self.table())
 
-    def _names_for_paper(self) -> list[str]:
-        """Return the names of the rows without a number of nodes that all share: ``base-2`` for ``base-2-24``."""
-        sizes = {row.schedule.nodes for row in self.compared if row.schedule is not None}
-        names = []
-        for row in self.compared:
-            name = row.name
-            if len(sizes) == 1 and row.schedule is not None and name.partition(" (")[0] == row.schedule.name:
-                name = row.schedule.name.removesuffix(f"-{row.schedule.nodes}") + name.removeprefix(row.schedule.name)
-            names.append(name_in_words(name))
-        return names
-
     def _over_seeds(self, shown: Sequence[Column], *, latex: bool = False) -> tuple[list[str], list[list[Cell | Mean]]]:
         """Return the headings and rows of the table, with rows that differ only in their seed merged."""
         columns = [column for column in shown if column.key != "seed"]
         groups: dict[Any, list[dict[str, Cell]]] = {}
-        for place, (compared, name) in enumerate(zip(self.compared, self._names_for_paper(), strict=True)):
-            row = self.rows[place] | ({"name": name} if latex else {})
+        for place, compared in enumerate(self.compared):
+            row = self.rows[place] | ({"name": compared.label or compared.name} if latex else {})
             if not compared.shows_transient:
                 row = row | {column.key: None for column in columns if is_transient(column)}
             drawn = row.get("seed") is not None

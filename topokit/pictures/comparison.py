@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from topokit.analysis.figures import Column
 from topokit.analysis.table import FAILURES, VARIED, Comparison
 from topokit.errors import InputError
-from topokit.names import name_in_words
 from topokit.pictures.bands import Band, band_title, draw_mean
 from topokit.pictures.consensus import draw_consensus
 from topokit.pictures.figures import (
@@ -164,12 +163,13 @@ def _values_by_column(comparison: Comparison, across: Column, line_of_row: list[
 def _sweep_styles(comparison: Comparison, line_of_row: list[Line]) -> dict[Line, dict[str, Any]]:
     """Return each line's colour, marker, dashes and label. The label names the weighting if a topology has several."""
     schedules = {line: row.schedule for line, row in zip(line_of_row, comparison.compared, strict=True)}
+    labels = {row.name: row.label for row in comparison.compared}
     weightings = Counter((name, failures) for name, _, failures in schedules)
     colours = topology_styles(list(schedules.values()))
     styles: dict[Line, dict[str, Any]] = {}
     for k, line in enumerate(schedules):
         name, weights, failures = line
-        label = name_in_words(name) + (f", {weights}" if weightings[name, failures] > 1 else "")
+        label = (labels.get(name) or name) + (f", {weights}" if weightings[name, failures] > 1 else "")
         styles[line] = colours[k] | {"label": label + failures, "linestyle": DASHES[k % len(DASHES)]}
     return styles
 

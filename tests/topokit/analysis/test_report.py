@@ -299,3 +299,17 @@ def test_chi_belongs_to_edges_weighted_by_their_rates(name, degree):
     # All edges are alike, so by Foster's theorem each has the resistance (n - 1) / edges at unit weights.
     assert report.acid.chi2 == pytest.approx(degree * 15 / (8 * degree) / 2)
     assert dict(report.lines())["A2CiD2"].startswith("with edges weighted by their rates")
+
+
+@pytest.mark.parametrize(
+    ("what", "options", "labels"),
+    [
+        ({"ours:k=4": "ring", "b:x=$a=b$": "star"}, {}, ["ours:k=4", "b:x=$a=b$"]),
+        ({"ring-8": "ring", "ring": "star"}, {}, ["ring-8", "ring"]),
+        (["ring"], {"link_failures": [0, 0.1]}, ["ring", "ring"]),
+        ([f"random-regular:degree={k}" for k in (3, 4)], {}, [f"random-regular (degree {k})" for k in (3, 4)]),
+    ],
+)
+def test_latex_names_topologies_in_words_and_keeps_the_users_labels(what, options, labels):
+    lines = compare(what, 8, columns=["max_degree"], **options).to_latex().splitlines()
+    assert [line.partition(" & ")[0] for line in lines[4:-2]] == labels

@@ -92,7 +92,6 @@ ANYTHING = {
     **dict.fromkeys(("overwrite", "search_active", "acid", "tensorboard", "average_only", "validate"), st.booleans()),
     "loss": st.sampled_from(["bce", "own.module:name"]),
     "loader_workers": st.integers(0, 64),
-    "correct_drift": st.booleans(),
     "tf32": st.booleans(),
     "warmup": st.integers(0, 1),
     "split_eval": st.booleans(),
@@ -125,8 +124,8 @@ def test_command_lines_lead_back_to_the_configuration(values):
 
 def test_every_field_is_covered_by_the_round_trip():
     rest = {f.name for f in fields(TrainConfig)} - set(ANYTHING)
-    assert rest == {"algorithm", "momentum", "nesterov", "beta2", "scale_beta2", "autocast"}
-    adam = TrainConfig(optimizer="adam", beta2=0.9, scale_beta2=True, autocast=True)
+    assert rest == {"algorithm", "momentum", "nesterov", "beta2", "scale_beta2", "autocast", "correct_drift"}
+    adam = TrainConfig(optimizer="adam", beta2=0.9, scale_beta2=True, autocast=True, correct_drift=True)
     assert config_from_arguments(parser().parse_args(list(arguments_from_config(adam)))) == adam
     config = TrainConfig(algorithm="dsgd", order="awc", momentum=0.9, nesterov=True)
     assert config_from_arguments(parser().parse_args(arguments_from_config(config))) == config

@@ -64,6 +64,8 @@ class DesignOptions:
         "--directed",
         "Read a .csv graph as directed, from source to target. Other formats state whether the graph is directed.",
     )
+    header: str | None = HEADER
+    round_length: str | None = ROUND_LENGTH
     label_counts: str | None = LABEL_COUNTS
     seed: int = SEED
 
@@ -76,8 +78,6 @@ class DesignOptions:
         "otherwise 'messages'.",
         "WHAT",
     )
-    header: str | None = HEADER
-    round_length: str | None = ROUND_LENGTH
     link_failures: str | None = LINK_FAILURES
     node_failures: str | None = NODE_FAILURES
 

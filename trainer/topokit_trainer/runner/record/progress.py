@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import sys
 import time
 from datetime import timedelta
 
 from topokit.tables import is_terminal
-from topokit_trainer.runner.record.telemetry import Reporter
+from topokit_trainer.runner.record.telemetry import EvaluationLine, Reporter
 
 EVERY = 0.5  # seconds between two updates
 ROUTINE = ("step ", "gradients: ", "loss: ", "messages: ")  # how the lines that every run prints begin
-# The parts of an evaluation's line that a narrow terminal leaves out, in this order. metrics.csv has them all.
-OPTIONAL = (r" \(nodes [^)]*\)", r"  consensus \S+", r" +[\d.]+ s\b", r"  train loss .{8}")
 
 
 class ProgressLine:
@@ -53,7 +50,9 @@ class ProgressLine:
         """Clear the progress line and report a permanent line."""
         if self.report is not None and not (self.brief and line.startswith(ROUTINE)):
             self.close()
-            self.report(_shortened(line) if line.startswith("step ") and is_terminal(sys.stderr) else line)
+            if isinstance(line, EvaluationLine) and is_terminal(sys.stderr):
+                line = line.fitted(shutil.get_terminal_size().columns)
+            self.report(line)
 
     def close(self) -> None:
         """Clear the progress line."""
@@ -61,10 +60,3 @@ class ProgressLine:
             sys.stderr.write(f"\r{' ' * self._width}\r")
             sys.stderr.flush()
             self._width = 0
-
-
-def _shortened(line: str) -> str:
-    for part in OPTIONAL:
-        if len(line) > shutil.get_terminal_size().columns:
-            line = re.sub(part, "", line)
-    return line

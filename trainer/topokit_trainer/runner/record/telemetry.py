@@ -181,6 +181,20 @@ def quality_of(rows: Iterable[Metrics]) -> str:
     return "accuracy" if any(finite(row.get("accuracy")) is not None for row in rows) else "loss"
 
 
+class EvaluationLine(str):
+    """The log line of an evaluation, with its `parts` by name."""
+
+    parts: dict[str, str]
+
+    def fitted(self, columns: int) -> str:
+        """Leave out parts until the line fits a terminal. metrics.csv has them all."""
+        parts = dict(self.parts)
+        for optional in ("nodes", "consensus", "seconds", "train loss"):
+            if sum(map(len, parts.values())) > columns:
+                del parts[optional]
+        return "".join(parts.values())
+
+
 def describe(row: Metrics) -> str:
     """Format the main metrics of an evaluation as one log line. A tilde marks each estimate."""
     node_mark = "~" if row.get("estimated") else ""
@@ -193,10 +207,18 @@ def describe(row: Metrics) -> str:
     loss = "        " if row["step"] == 0 else f"{row['train_loss']:8.4f}"
     shown = "" if quality == "loss" else f"  {quality} {mark}{own:.4f}"
     test_loss = f"{mark}{row['loss']:.4f}"
-    return (
-        f"step {row['step']:>6}  train loss {loss}  test loss {test_loss:>8}{shown}{nodes}  "
-        f"consensus {row['consensus_distance']:.3e}  {row['seconds']:7.1f} s{best}{_skipped(row)}"
-    )
+    parts = {
+        "step": f"step {row['step']:>6}",
+        "train loss": f"  train loss {loss}",
+        "test": f"  test loss {test_loss:>8}{shown}",
+        "nodes": nodes,
+        "consensus": f"  consensus {row['consensus_distance']:.3e}",
+        "seconds": f"  {row['seconds']:7.1f} s",
+        "remarks": best + _skipped(row),
+    }
+    line = EvaluationLine("".join(parts.values()))
+    line.parts = parts
+    return line
 
 
 def _skipped(row: Metrics) -> str:
