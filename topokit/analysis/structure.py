@@ -177,9 +177,9 @@ class Structure:
 
     @cached_property
     def _counts(self) -> Counts:
-        if isinstance(self._rule, Failing) and (self._rule.base.period or 0) > DRAWN:
+        if isinstance(self._rule, Failing) and self._rule.base.period:
             self._note("peers and messages include those of failed links")
-            return counts_by_round(self._rule.base)  # the first rounds of a trace are not typical
+            return counts_by_round(self._rule.base)  # only whole periods give the exact mean
         if self._random:
             lost = ", including those of failed links" if isinstance(self._rule, Failing) else ""
             self._note(f"peers and messages are counted in rounds 0 to {DRAWN - 1}{lost}")
