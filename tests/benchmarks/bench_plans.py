@@ -195,12 +195,12 @@ class StandIn(nn.Sequential):
 
 def step_seconds(one: Plan | None, world: World, speed: float) -> float:
     """Time steps of a plan, over whole periods of its schedule; without a plan, of this rank alone."""
-    inputs = torch.randn(16, WIDTH, generator=torch.Generator().manual_seed(world.rank))
+    inputs = torch.randn(16, WIDTH, generator=torch.Generator().manual_seed(0))
     data = TensorDataset(inputs, torch.arange(16) % 10)
     StandIn.seconds, local = 0.0, one.method.local_steps if one else 1
     step: Callable[[int], object]
     if one and (one.team > 1 or one.method.has_buckets):
-        step = loop_of(one, StandIn(), inputs[:1])
+        step = loop_of(one, StandIn(), inputs[[world.rank % len(inputs)]])
     else:
         options = {"algorithm": one.algorithm, **one.options} if one else {}
         options |= {"consensus_step": "0.1"} if options.get("algorithm") == "choco-sgd" else {}  # spares the search

@@ -128,8 +128,9 @@ def test_the_last_line_is_the_reason_of_a_script_that_fails(tmp_path):
     script.write_text(
         "import os, topokit_trainer as t\n"
         "from topokit import design\n"
+        "calls = iter(range(10**6))\n"  # an error in the first call would be reported as bad input
         "def loss(outputs, targets):\n"
-        "    if os.environ['RANK'] == '1': raise ValueError('my loss became negative')\n"
+        "    if os.environ['RANK'] == '1' and next(calls) > 3: raise ValueError('my loss became negative')\n"
         "    return outputs.square().mean()\n"
         "t.train(design('ring', 2), t.TrainConfig(steps=5, device='cpu', gradients='loop'), loss=loss)\n"
     )
