@@ -26,7 +26,7 @@ SCALE_BASE = tl.constexpr(layout.SCALE_BASE)
 ROUNDER = tl.constexpr(fused.ROUNDER)
 WARPS = 8  # 16 values for each thread
 # With 128 registers per thread, two blocks fit on a multiprocessor. Only dtypes other than float32 then spill, by up
-# to 48 bytes. Triton has this option only for NVIDIA's GPUs.
+# to 48 bytes; with Triton 3.8, float32 spills 88 and bfloat16 200. Triton has this option only for NVIDIA's GPUs.
 REGISTERS = {} if torch.version.hip else {"maxnreg": 128}
 
 
