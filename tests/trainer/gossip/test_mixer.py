@@ -6,10 +6,11 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 
 from topokit import design
 from topokit.errors import InputError
-from topokit_trainer.gossip import GossipMixer, OuterStep
+from topokit_trainer.gossip import GossipMixer, OuterStep, gossip
 
 from support.devices.gpus import GPUS
 from support.devices.waits import fewer_steps, late_peer
@@ -130,6 +131,19 @@ def done():
 def test_hooks_do_what_calls_do(done, overlap):
     for by_calls, hooked in done["hooks", overlap]:
         np.testing.assert_array_equal(hooked, by_calls)
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_step_with_zero_gradients_counts_at_a_learning_rate_of_zero(overlap):
+    """Other ranks may have gradients in the first step of a warm-up, and would wait for this one."""
+    model = nn.Linear(2, 1)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.0)
+    with gossip(model, optimizer, "ring", overlap=overlap) as mixer:
+        get_optimizer_state_dict(model, optimizer)
+        assert mixer.rounds == 0
+        (0 * model(torch.ones(2))).backward()
+        optimizer.step()
+        assert mixer.rounds == 1
 
 
 @pytest.mark.dist

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from traceback import walk_stack
 from typing import Any
 from weakref import WeakSet
 
@@ -199,12 +200,12 @@ def _is_step(optimizer: Optimizer) -> bool:
     """Return whether the current optimizer step is a real training step.
 
     `torch.distributed.checkpoint` initializes the optimizer's state by a step with zero gradients and learning rates.
-    A rank that is not active has no gradients at all.
+    Only the caller tells it from a real step: at the start of a warm-up, one rank's gradients may be zero too.
     """
     if any(group.get("lr", 1.0) != 0 for group in optimizer.param_groups):
         return True
-    gradients = [p.grad for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
-    return not gradients or any(bool(gradient.any()) for gradient in gradients)
+    callers = (frame.f_globals.get("__name__") for frame, _ in walk_stack(None))
+    return "torch.distributed.checkpoint.state_dict" not in callers
 
 
 def _report_skipped_steps(steps: _TrainingSteps, scaler: GradScaler | None, hooks: ExitStack) -> None:
