@@ -24,6 +24,8 @@ with suppress(AttributeError, OSError):
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 gc.set_threshold(50_000)  # with the default of 700 objects, collections take 3 % of the time
+# A forked child would crash or hang if it collected the stores and servers of earlier tests, whose threads it lacks.
+os.register_at_fork(after_in_child=gc.freeze)
 atexit.register(gc.unfreeze)  # or Triton's bindings report what is frozen as leaked, in pages
 
 # Tests use no network, and transformers would download kernels for a model on a GPU.

@@ -5,12 +5,11 @@ Every reader produces the same list of edges between named nodes, which is valid
 
 from __future__ import annotations
 
-import gc
 import io
 import re
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import partial
@@ -27,6 +26,7 @@ from scipy import sparse
 from topokit.columns import IGNORED, summary
 from topokit.errors import GraphError, InputError, count, listed, located
 from topokit.files import MISSING, as_text, read_bytes, read_json, read_number
+from topokit.garbage import collector_paused
 from topokit.graphs import matrix_files
 from topokit.graphs.edge_rows import EdgeTable, attributes_in, is_directed
 from topokit.graphs.edge_tables import MEASURED, Reading, edge_table, is_matrix, table_with_header
@@ -105,23 +105,12 @@ def links_of_file(path: str | Path, data: bytes, how: Reading, *, is_edges: bool
     """Read the content of a graph file. If it `is_edges` for sure, an unknown suffix means a table."""
     read = READERS.get(matrix_files.suffix_of(path), _read_table) if is_edges else READERS[_graph_suffix(path)]
     draft = _Draft(how)
-    with located(str(path), GraphError), _collector_paused():
+    # The rows of a long table form no cycles, but the collector would search them again and again.
+    with located(str(path), GraphError), collector_paused():
         read(draft, matrix_files.unpacked(data))
         if read is not _read_table and how.directed not in (None, draft.directed):
             raise GraphError(f"a {_graph_suffix(path)} file already specifies whether it is directed; omit the option")
         return draft.finish()
-
-
-@contextmanager
-def _collector_paused() -> Iterator[None]:
-    """Keep the garbage collector from searching the rows of a long table again and again. They form no cycles."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 def links_of_matrix(found: Matrices) -> Links:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import gc
+import multiprocessing
 import os
 import signal
 import time
+import weakref
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -23,6 +26,7 @@ from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks import world as worlds
 from topokit_trainer.runner.launch.step_cost import measure_step
+from topokit_trainer.runner.local.samples import Request, Samples
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.ranks.measure import Measurement, MeasureSettings, run_measurement
 from topokit_trainer.runner.ranks.process_group import open_world
@@ -238,3 +242,25 @@ def train_on(
             break_off(trainer, stop)
         nodes = trainer.nodes
         return final_parameters(trainer), metrics, begun, nodes.bytes_per_node, nodes.exchange.bytes_sent
+
+
+class Collecting:
+    """A dataset that leaves garbage, and collects in each read."""
+
+    def __init__(self) -> None:
+        cycle = nn.Module()
+        cycle.itself = [cycle]
+        self.garbage = weakref.ref(cycle)
+        gc.collect()  # moves it to the oldest generation, which is rarely searched
+
+    def __getitem__(self, index: int) -> tuple[bool, bool]:
+        gc.collect()
+        return self.garbage() is not None, gc.isenabled()
+
+
+def load_beside_garbage() -> list[tuple[bool, bool]]:
+    """Return whether the garbage is kept and the collector is on, in two workers and then in their parent."""
+    multiprocessing.current_process().daemon = False  # a daemon may not start workers
+    dataset = Collecting()
+    batches = Samples(dataset, workers=2).load([Request([0]), Request([1])])
+    return [*((bool(is_kept), bool(is_on)) for is_kept, is_on in batches), dataset[0]]

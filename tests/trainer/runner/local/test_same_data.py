@@ -23,7 +23,7 @@ from topokit_trainer.runner.local.samples import Prefetcher, Request, Samples
 from support.cases.own_models import PAIRS, SIZE, Net, Noisy, Scaled, X, Y, calling
 from support.cases.problems import settings
 from support.processes.ranks import run_ranks
-from support.runner.workers import final_parameters, train_on_random_split
+from support.runner.workers import final_parameters, load_beside_garbage, train_on_random_split
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*is multi-threaded")
 
@@ -158,6 +158,15 @@ def test_random_augmentation_and_layers_resume_exactly(workers, topology, tmp_pa
     assert loss == expected
     assert np.array_equal(final_parameters(part), final_parameters(whole))
     assert set(multiprocessing.active_children()) <= children
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(sys.platform != "linux", reason="workers are forked only on Linux")
+def test_workers_do_not_collect_the_garbage_of_their_parent():
+    """Collecting a TCPStore would crash them. A rank runs this, because conftest.py protects the children of pytest."""
+    [(*workers, parent)] = run_ranks(load_beside_garbage, 1)
+    assert workers == [(True, True), (True, True)]
+    assert parent == (False, True)
 
 
 class Readers:

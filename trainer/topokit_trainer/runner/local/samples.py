@@ -6,6 +6,7 @@ resumed run repeats it.
 
 from __future__ import annotations
 
+import gc
 import signal
 import sys
 from collections import deque
@@ -19,6 +20,7 @@ from torch.utils import data as torch_data
 from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset, default_collate
 
 from topokit.errors import InputError
+from topokit.garbage import collector_paused
 from topokit.matrix import IntArray
 from topokit_trainer.common.seeding import CPU, keyed_generator, seeded
 from topokit_trainer.runner.local.calls import Batch, cloned
@@ -128,12 +130,14 @@ class Samples(Dataset[Any]):
             collate_fn=tuple,
             num_workers=self.workers,
             pin_memory=self.device.type == "cuda",
-            worker_init_fn=_ignore_interrupts,
+            worker_init_fn=_prepare_worker,
             # Ranks inherit the launcher's start method, which would have to pickle the dataset and its lambdas.
             multiprocessing_context="fork" if sys.platform == "linux" else None,
             generator=torch.Generator(),  # otherwise the loader draws from the global one
         )
-        return (self.signature.split(*batch) for batch in loader)
+        with collector_paused():  # forked workers must not collect before `_prepare_worker`
+            batches = iter(loader)
+        return (self.signature.split(*batch) for batch in batches)
 
 
 def is_plain(dataset: Any, kind: type[Any]) -> bool:
@@ -153,8 +157,12 @@ class _Batches(Dataset[Any]):
             return self.samples.collated(request.indices)
 
 
-def _ignore_interrupts(worker: int) -> None:
+def _prepare_worker(worker: int) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # after Ctrl-C, the run still needs the batches of its round
+    # A forked worker inherits garbage, but no threads. Destroying an object that joins its threads, such as a TCPStore,
+    # would crash or hang.
+    gc.freeze()
+    gc.enable()
 
 
 class Prefetcher:
