@@ -36,7 +36,6 @@ from support.devices.runtime import extent, host_view, library, use
 
 HAS_TRITON = find_spec("triton") is not None
 IS_OLD = HAS_TRITON and Version(version("triton")) < Version("3.7")
-IS_NEW = HAS_TRITON and Version(version("triton")) >= Version("3.8")
 MOST_INTERPRETED = 1 << 13
 ARCHITECTURES = (80, 90) if IS_OLD else (75, 80, 90)  # Triton 3.2 has no bfloat16 for sm_75
 # PTX instructions that round differently from PyTorch's separate operations on a CPU.

@@ -11,7 +11,7 @@ from topokit_trainer.common.compression import four_bits
 from topokit_trainer.common.compression.four_bits import cpu_kernels, layout, operations
 from topokit_trainer.common.compression.four_bits.layout import Batch, Run, message_bytes, tiles_of
 
-from support.devices.triton_kernels import ARCHITECTURES, IS_NEW, compiled, most, needs_triton
+from support.devices.triton_kernels import ARCHITECTURES, compiled, most, needs_triton
 from support.oracles.four_bits import rounded
 from support.processes.ranks import run_ranks
 
@@ -143,8 +143,4 @@ def test_the_kernels_compile_with_few_registers(dtype):
     (codes,) = run_ranks(compiled, 1, f"{four_bits.__name__}.gpu_kernels", trial)
     assert set(codes) == {(kernel, gpu) for kernel in ("_encode_tiles", "_decode_tiles") for gpu in ARCHITECTURES}
     assert most("registers", codes) <= 128
-    spilled = most("stack", codes)
-    allowed = 0 if dtype == torch.float32 else 64
-    if IS_NEW and spilled > allowed:
-        pytest.xfail(f"from Triton 3.8 on, the encoder spills {spilled} bytes per thread")
-    assert spilled <= allowed
+    assert most("stack", codes) == 0

@@ -25,8 +25,7 @@ SCALE_SHIFT = tl.constexpr(layout.SCALE_SHIFT)
 SCALE_BASE = tl.constexpr(layout.SCALE_BASE)
 ROUNDER = tl.constexpr(fused.ROUNDER)
 WARPS = 8  # 16 values for each thread
-# With 128 registers per thread, two blocks fit on a multiprocessor. Only dtypes other than float32 then spill, by up
-# to 48 bytes; with Triton 3.8, float32 spills 88 and bfloat16 200. Triton has this option only for NVIDIA's GPUs.
+# With 128 registers per thread, two blocks fit on a multiprocessor. Triton has this option only for NVIDIA's GPUs.
 REGISTERS = {} if torch.version.hip else {"maxnreg": 128}
 
 
@@ -118,6 +117,7 @@ def _encode_tiles(values, errors, messages, table, entries):
             x += _read(messages + source, height, width, 1.0)
     message = messages + tl.load(tile + POSITION)
     steps = _write_header(message, height, width, tl.abs(x))
+    places, inside, height, width = _locate(tile)  # keeping the indices until here would spill registers
     earlier = tl.load(errors + places, mask=inside, other=0.0)
     x += tl.where(tl.abs(earlier) > steps, 0.0, earlier)
     ratio = tl.div_rn(x, steps)
