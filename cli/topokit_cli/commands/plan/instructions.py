@@ -6,7 +6,6 @@ import re
 import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from topokit_cli.printing.schedules import numbered
@@ -151,17 +150,17 @@ def _planned_steps(plan: Plan) -> int | None:
 
 def train_command(plan: Plan, file: str | None, settings: Sequence[str]) -> str | None:
     """Return the plan's command with its steps and the user's settings; None if the plan needs a script."""
-    steps = _planned_steps(plan)  # they depend on the optimizer
-    flags = {word.partition("=")[0] for word in settings}
-    if {"--optimizer", "--lr"} <= flags:
-        # The command of an SGD plan sets neither --optimizer nor --lr, so the user's values are not duplicated.
-        plan = replace(plan, task=plan.task._replace(optimizer="sgd"))
     command = plan.command(file)
     if command is None:
         return None
-    if steps is not None:
-        command += f" --steps {steps}"
-    return " ".join([command, *map(shlex.quote, settings)])
+    words = shlex.split(command)
+    if (steps := _planned_steps(plan)) is not None:
+        words += ["--steps", str(steps)]
+    given = {word.partition("=")[0] for word in settings}
+    for option in given.intersection(("--optimizer", "--lr", "--steps"), words):  # the user's values replace the plan's
+        position = words.index(option)
+        del words[position : position + 2]
+    return shlex.join([*words, *settings])
 
 
 def _launch_lines(plan: Plan, hosts: Counter[str], program: str) -> Iterator[str]:
