@@ -317,6 +317,10 @@ def while_others_compute(shared: bool) -> int:
     return mixer.rounds
 
 
+def warnings_of_outer_step(outer: str, topology: str) -> list[str]:
+    return said(lambda: GossipMixer(Model(), topology, every=2, outer=outer))
+
+
 def held_up() -> int:
     """Rank 0 is late until those who do not hear it in this round are through with it."""
     mixer = GossipMixer([own_vector()], "one-peer-exponential", broadcast=False)

@@ -30,6 +30,7 @@ from support.gossip.workers import (
     start_of,
     train,
     unlike_numbers_of_mixers,
+    warnings_of_outer_step,
     watched,
     while_others_compute,
 )
@@ -117,13 +118,31 @@ def test_a_compiled_model_is_mixed_as_well():
     test_a_round_is_the_product_with_its_matrix(trained, "one peer")
 
 
+CAN_DIVERGE = {
+    ("gasloc", "exponential"): True,
+    ("noloco", "exponential"): True,
+    ("noloco", "ring"): False,
+    ("noloco", "one-peer-exponential"): False,
+    ("gossip-diloco", "exponential"): False,
+}
+
+
 @pytest.fixture(scope="module")
 def done():
     """What four ranks, started once, come to."""
     calls = {("hooks", overlap): (by_hooks, overlap) for overlap in (False, True)}
     calls |= {("stopped", step): (interrupted, step) for step in (3, 7)}
     calls |= {"watched": (watched,), "numbers": (unlike_numbers_of_mixers,), "held up": (held_up,)}
+    calls |= {case: (warnings_of_outer_step, *case) for case in CAN_DIVERGE}
     return run_all(4, calls)
+
+
+@pytest.mark.dist
+@pytest.mark.parametrize("case", CAN_DIVERGE, ids=" on ".join)
+def test_an_outer_momentum_that_can_be_unstable_gets_a_warning(done, case):
+    for warnings in done[case]:
+        assert len(warnings) == CAN_DIVERGE[case]
+        assert all("outer='gossip-diloco'" in warning for warning in warnings)
 
 
 @pytest.mark.dist

@@ -58,6 +58,9 @@ class GossipGroup(FixedGroup):
         uses_links = outer is None or not outer.all_reduces or schedule.trees is not None
         if uses_links:
             require_links(world, schedule)
+        if outer is not None:
+            for note in outer.notes_on_direction(schedule, "outer='gossip-diloco'"):
+                warn(note)
         self.coordinator = Coordinator(world)
         weakref.finalize(self, self.coordinator.close)
         self._overwritten = initial_sync.broadcast_model(world, replica) if broadcast else None

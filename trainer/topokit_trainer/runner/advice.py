@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from topokit.convergence.stability import cause_of_divergence
 from topokit.schedule import Schedule
-from topokit.spectral import is_symmetric
 from topokit_trainer.runner.algorithms.algorithm import Algorithm
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
@@ -28,16 +27,6 @@ def notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorith
     return [
         f"this run uses only the first {rounds} of the {schedule.period} rounds of {schedule.name}; "
         f"--steps {schedule.period * algorithm.local_steps} uses all of them"
-    ]
-
-
-def notes_on_direction(schedule: Schedule, config: TrainConfig) -> list[str]:
-    """Return a note if the outer momentum includes the mixing, which complex eigenvalues can make unstable."""
-    if config.algorithm not in ("gasloc", "noloco") or schedule.period != 1 or is_symmetric(schedule.round(0)):
-        return []
-    return [
-        f"{config.algorithm} can diverge on a fixed directed graph such as {schedule.name}; if it does, use an "
-        "undirected schedule, or --algorithm gossip-diloco"
     ]
 
 

@@ -24,7 +24,7 @@ from topokit_trainer.common.parameters.state_dicts import full_state_dict, write
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import seconds_when_done
-from topokit_trainer.runner.advice import notes_on_direction, notes_on_divergence, notes_on_rounds
+from topokit_trainer.runner.advice import notes_on_divergence, notes_on_rounds
 from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
 from topokit_trainer.runner.algorithms.algorithm import notes_on_baseline
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb
@@ -201,7 +201,6 @@ class Trainer:
         config, schedule = self.config, self.schedule
         self.nodes.unscaled = self.progress.unscaled
         self.algorithm.prepare(self.nodes, self.progress.step)
-        notes += notes_on_direction(schedule, config)
         notes += notes_on_rounds(schedule, config, self.algorithm)
         if schedule.trees is not None and not self.algorithm.uses_trees:
             notes.append(

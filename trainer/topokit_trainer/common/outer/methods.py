@@ -62,12 +62,15 @@ class OuterOptimizer(ABC):
         Whether `result` needs the message that this node sent.
     has_state : bool
         Whether the optimizer has state. If not, `kept` has no columns.
+    accumulates_mixing : bool
+        Whether the momentum includes the mixing, which complex eigenvalues can make unstable.
     """
 
     lr: float
     momentum: float
     needs_sent: ClassVar[bool] = False
     has_state: ClassVar[bool] = True
+    accumulates_mixing: ClassVar[bool] = False
 
     def reset_(self, slow: Tensor, kept: Tensor) -> None:
         """Reset the optimizer's state `kept` to its initial value, in place."""
@@ -120,6 +123,8 @@ class Descent(Nesterov):
 class NoLoCo(OuterOptimizer):
     """NoLoCo's rule: move the slow weights, with momentum, towards the average of the locally trained weights."""
 
+    accumulates_mixing = True
+
     def message(self, slow: Tensor, fast: Tensor, kept: Tensor) -> tuple[Tensor, Tensor]:
         """Return the weights unchanged."""
         return fast, kept
@@ -137,6 +142,7 @@ class GASLoC(OuterOptimizer):
     """
 
     needs_sent = True
+    accumulates_mixing = True
 
     def reset_(self, slow: Tensor, kept: Tensor) -> None:
         """Initialize the previous message to the slow weights."""

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
+from topokit.spectral import is_symmetric
 from topokit_trainer.common.averaging.all_reduce import AllReduce
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.gather import SparseGather
@@ -179,6 +180,16 @@ class OuterStep:
                 f"{self.method} does not support fragments, overlap or mixed momentum with this compressor; use the "
                 "compressor 'bf16', a schedule of trees, or the outer step 'diloco'"
             )
+
+    def notes_on_direction(self, schedule: Schedule, alternative: str) -> list[str]:
+        """Return a note if the momentum can be unstable on a schedule. `alternative` is the option to advise."""
+        is_at_risk = self.kind.optimizer.accumulates_mixing and self.momentum != 0 and schedule.period == 1
+        if not is_at_risk or is_symmetric(schedule.round(0)):
+            return []
+        return [
+            f"{self.method} can diverge on a fixed directed graph such as {schedule.name}; if it does, use an "
+            f"undirected schedule, or {alternative}"
+        ]
 
     def way_of_averaging(self, compressor: str | None, *, along_trees: bool) -> Way:
         """Return how nodes average with this compressor, on a schedule of trees or of rounds."""

@@ -88,7 +88,8 @@ class OuterGossip(Configured):
     def notes(self) -> list[str]:
         """Return the notes for the user, with a hint if `local_steps` is 1."""
         usual = [] if self.local_steps > 1 else ["every step is an outer step: --local-steps 30 or more is usual"]
-        return usual + (self.packed.notes() if self.packed is not None else [])
+        unstable = self.outer_step.notes_on_direction(self.nodes.schedule, "--algorithm gossip-diloco")
+        return unstable + usual + (self.packed.notes() if self.packed is not None else [])
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Take a local step, and any outer step that is due."""
