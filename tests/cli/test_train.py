@@ -176,6 +176,12 @@ def test_mistakes_in_settings_are_named(run, tmp_path):
     assert "mine:Mine,beta=0.1,mine:Mine,beta=0.3" in refused.stderr
 
 
+def test_a_single_run_has_a_label_in_latex_and_its_name_in_a_pipe(run):
+    asked = "train", "teleportation:active=2", "-n", 4, *OPTIONS
+    assert "teleportation (active 2) & " in run(*asked, "--latex").stdout
+    assert "teleportation:active=2 " in run(*asked).stdout
+
+
 def test_compare_runs_has_the_names_and_the_order_of_the_methods(run, tmp_path):
     methods = '"ring (ours)" = { schedule = "ring.json" }\n"D-SGD, star" = { schedule = "star.json" }\n'
     (tmp_path / "e.toml").write_text(f"[methods]\n{methods}")

@@ -272,7 +272,8 @@ def _train_one(run: Run, launch: Launch, curves: Curves, form: Format) -> None:
     if run.config.search_active:
         form.show(SearchedRun(rows[-1], folder))
     else:
-        table = Runs([Record("", run.config, None, rows)], [folder.name if folder else run.source])
+        name = folder.name if folder else run.source
+        table = Runs([Record(name, run.config, None, rows, method=name, label=run.label)])
         form.show(RunsResult(table, rows[-1]))
     if curves.plot is not None:
         curves.draw(Runs([_record(run, rows)]))
