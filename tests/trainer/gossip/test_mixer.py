@@ -159,6 +159,8 @@ def test_a_step_with_zero_gradients_counts_at_a_learning_rate_of_zero(overlap):
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.0)
     with gossip(model, optimizer, "ring", overlap=overlap) as mixer:
         get_optimizer_state_dict(model, optimizer)
+        with mixer.paused():
+            optimizer.step()
         assert mixer.rounds == 0
         (0 * model(torch.ones(2))).backward()
         optimizer.step()
