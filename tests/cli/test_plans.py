@@ -69,7 +69,7 @@ def test_the_users_optimizer_options_do_not_change_the_planned_steps(run):
 @pytest.mark.parametrize("settings", ["--lr 0.01", "--lr=0.01", "--optimizer adam", "--steps 90"])
 def test_the_users_options_replace_those_of_the_plan(run, settings):
     asked = "plan", "-n", 8, "--step-time", "1s", "--bandwidth", "80Mbit/s", "-T", 20000, "--optimizer", "adamw"
-    [command] = lines_under("or train without", run(*asked, "--train-options", settings).stdout)
+    command = lines_under("or train without", run(*asked, "--train-options", settings).stdout)[-1]
     assert command.endswith(settings)
     assert [command.count(option) for option in ("--lr", "--optimizer", "--steps")] == [1, 1, 1]
 

@@ -273,7 +273,8 @@ def _train_one(run: Run, launch: Launch, curves: Curves, form: Format) -> None:
         form.show(SearchedRun(rows[-1], folder))
     else:
         name = folder.name if folder else run.source
-        table = Runs([Record(name, run.config, None, rows, method=name, label=run.label)])
+        label = folder.name if folder else run.label
+        table = Runs([Record(name, run.config, None, rows, method=name, label=label)])
         form.show(RunsResult(table, rows[-1]))
     if curves.plot is not None:
         curves.draw(Runs([_record(run, rows)]))
