@@ -41,7 +41,7 @@ os.fsync = lambda _: None  # no test cuts the power, and runs would wait for the
 
 MARKS_WHOLE_FILE = re.compile(r"^pytestmark = [\[\s\w.,]*pytest\.mark\.integration\b", re.MULTILINE)
 # `make test` does not install these.
-LIBRARIES = re.compile("(?i)accelerate|bitsandbytes|lightning|pandas|peft|tensorboard|transformers|triton|trl")
+LIBRARIES = re.compile("(?i)accelerate|bitsandbytes|lightning|peft|tensorboard|transformers|triton|trl")
 
 
 def pytest_configure(config):

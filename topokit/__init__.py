@@ -12,11 +12,13 @@ Names are imported on first use, so importing the package is fast.
 
 from __future__ import annotations
 
-from pathlib import Path
+import sys
 from pkgutil import iter_modules
 from typing import TYPE_CHECKING
 
 import lazy_loader
+
+from topokit.compat.import_paths import MovedModules, former_submodules
 
 if TYPE_CHECKING:
     from topokit.analysis.analyzer import analyze, spectral_gap
@@ -42,11 +44,11 @@ if TYPE_CHECKING:
         TopokitError,
     )
     from topokit.failures import with_failures
-    from topokit.graphs.files import read_graph
     from topokit.matrix import MixingMatrix
     from topokit.names import as_schedule
     from topokit.pictures import plot_comparison, plot_consensus, plot_graph, plot_spectra, plot_sweep, plot_weights
     from topokit.planner import Plan, Plans, plan
+    from topokit.readers.files import read_graph
     from topokit.recommender import Recommendation, recommend
     from topokit.schedule import Claims, Schedule
     from topokit.topologies.active_nodes import optimal_active_nodes
@@ -113,7 +115,7 @@ _HOMES = {
     "designer": ("design", "design_graph", "design_matrix"),
     "errors": ("CheckError", "ConvergenceError", "GraphError", "InputError", "ScheduleError", "TopokitError"),
     "failures": ("with_failures",),
-    "graphs.files": ("read_graph",),
+    "readers.files": ("read_graph",),
     "matrix": ("MixingMatrix",),
     "names": ("as_schedule",),
     "pictures": ("plot_comparison", "plot_consensus", "plot_graph", "plot_spectra", "plot_sweep", "plot_weights"),
@@ -123,10 +125,12 @@ _HOMES = {
     "topologies.active_nodes": ("optimal_active_nodes",),
 }
 
-__path__.append(str(Path(__file__).parent / "compat" / "modules"))  # the released paths of modules that have moved
-__getattr__, _, _ = lazy_loader.attach(__name__, [module.name for module in iter_modules(__path__)], _HOMES)
+_SUBMODULES = [module.name for module in iter_modules(__path__)]
+
+sys.meta_path.insert(0, MovedModules())
+__getattr__, _, _ = lazy_loader.attach(__name__, _SUBMODULES + former_submodules(__name__), _HOMES)
 
 
 def __dir__() -> list[str]:
     # Without the superseded modules, which would warn when a tool inspects the package.
-    return sorted({*__all__, *(module.name for module in iter_modules(__path__[:1]))})
+    return sorted({*__all__, *_SUBMODULES})

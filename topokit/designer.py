@@ -18,7 +18,6 @@ from topokit.compat import moved_names
 from topokit.errors import GraphError, InputError, by_name, count
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.edge_weights import is_weighted, warn
-from topokit.graphs.files import relabel
 from topokit.graphs.links import Links
 from topokit.graphs.messages import require_connected
 from topokit.graphs.strays import advice_on_strays
@@ -26,10 +25,11 @@ from topokit.kinds import Cyclic, Kind, Mixing, Trees
 from topokit.kinds.faults import first_fault
 from topokit.matrix import MatrixLike, MixingMatrix
 from topokit.network import Network
+from topokit.readers.files import relabel
 from topokit.registry import WEIGHTS, Topology, Weighting
 from topokit.schedule import Schedule
 from topokit.schedule.given import read_input, require_table
-from topokit.search import in_words
+from topokit.system.search import in_words
 from topokit.topologies.own import find_topology, is_name
 from topokit.weights.by_round import weighted_rounds
 from topokit.weights.optimal.period import period_weights

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from topokit.designer import design, design_links, was_interrupted
 from topokit.errors import GraphError, InputError
 from topokit.graphs.links import Links
-from topokit.graphs.times import RoundLength
 from topokit.matrix import Graph, MatrixLike
 from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
 from topokit.schedule.given import read_input, require_table
+from topokit.text.times import RoundLength
 from topokit.topologies.own import LEARNED, find_topology, is_name, own_path
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from topokit.designer import design
 from topokit.errors import count
 from topokit.kinds.failing import failure_words
 from topokit.schedule import Schedule
-from topokit.tables import to_html
+from topokit.text.tables import to_html
 from topokit.topologies.tree_packing import TREE_PACKING
 
 Fewest = Literal["rounds", "messages", "seconds"]

@@ -31,10 +31,10 @@ from topokit.network.allreduce import linked_allreduce_seconds
 from topokit.ranking import FACTOR, LEARNED, Candidate, Fewest, Recommendation, cost_of
 from topokit.registry import TOPOLOGIES, Topology
 from topokit.schedule import Schedule
-from topokit.search import Search, Tell
-from topokit.sizes import RANKED_PERIOD, RANKING
 from topokit.spectral import DENSE_LIMIT, centred, iterative_norm
 from topokit.spectral.periods import squared_symbols
+from topokit.system.search import Search, Tell
+from topokit.system.sizes import RANKED_PERIOD, RANKING
 from topokit.topologies.tree_packing import TREE_PACKING
 
 __all__ = ["Candidate", "Fewest", "Recommendation", "recommend"]

@@ -22,7 +22,7 @@ from topokit.errors import GraphError, InputError, choices, did_you_mean, locate
 from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges
 from topokit.kinds.draws import check_seed
 from topokit.matrix import Graph, IntArray, MixingMatrix
-from topokit.sizes import PERIOD, SCHEDULE
+from topokit.system.sizes import PERIOD, SCHEDULE
 
 __all__ = [
     "Numbered",

@@ -10,7 +10,7 @@ import typer
 
 from topokit import __version__
 from topokit.errors import EdgeWeightsWarning
-from topokit.pipes import discard_output, ignoring_closed_pipes
+from topokit.system.pipes import discard_output, ignoring_closed_pipes
 from topokit_cli.commands.active_nodes.command import active_nodes
 from topokit_cli.commands.analyze import analyze
 from topokit_cli.commands.compare.command import compare

@@ -29,7 +29,7 @@ from topokit.designer import design
 from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network, allreduce_seconds, round_seconds
 from topokit.schedule import Schedule
-from topokit.tables import format_table
+from topokit.text.tables import format_table
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.ranks.measure import MeasureSettings, measure

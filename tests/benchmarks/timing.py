@@ -17,7 +17,7 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from topokit.tables import format_table
+from topokit.text.tables import format_table
 from topokit_trainer.common.ranks.world import World
 
 from support.processes.hosts import Hosts, namespaces_allowed, network_hosts

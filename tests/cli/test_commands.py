@@ -15,7 +15,7 @@ from topokit.network import Network
 from topokit.pictures import caption
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
-from topokit.tables import show
+from topokit.text.tables import show
 from topokit.topologies.active_nodes import optimal_active_nodes
 from topokit_trainer.runner.catalog import ALGORITHMS
 

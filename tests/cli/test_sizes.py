@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 import topokit
-from topokit import sizes
 from topokit.errors import InputError
 from topokit.learned import Limits
 from topokit.network import Network
 from topokit.registry import TOPOLOGIES
+from topokit.system import sizes
 
 NETWORK = "--bandwidth 1Gbit/s --model-size 1MB"
 LIMITS = [limit for limit in vars(sizes).values() if isinstance(limit, sizes.SizeLimit)]

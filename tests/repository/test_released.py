@@ -14,6 +14,7 @@ import pytest
 import torch
 
 from topokit import InputError, Plan, Plans, Schedule, __version__, analyze, design, designer, plan
+from topokit.compat.import_paths import MOVED
 from topokit.network import Network
 from topokit_cli.main import app
 from topokit_trainer import TrainConfig, train
@@ -98,14 +99,12 @@ def test_names_and_arguments(release, path):
 @pytest.mark.parametrize(
     ("old", "new"),
     [
-        ("topokit.averaging", "topokit.convergence.averaging"),
-        ("topokit.metrics.acid", "topokit.convergence.acid"),
-        ("topokit.metrics.active_nodes", "topokit.topologies.active_nodes"),
+        *((old, new) for old, new in MOVED.items() if old.startswith("topokit.")),
         ("topokit.optimal.weights", "topokit.weights.optimal.weights"),
     ],
 )
 def test_a_moved_module_warns_and_is_the_same_module(old, new, monkeypatch):
-    for name in (old, ".".join(old.split(".")[:2])):
+    for name in {old, "topokit.optimal"}:
         monkeypatch.delitem(sys.modules, name, raising=False)
     with pytest.warns(DeprecationWarning, match="is deprecated; use topokit") as caught:
         assert import_module(old) is import_module(new)

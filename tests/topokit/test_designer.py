@@ -6,8 +6,8 @@ import pytest
 
 from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import GraphError, InputError, ScheduleError
-from topokit.graphs.files import read_graph
 from topokit.matrix import MixingMatrix
+from topokit.readers.files import read_graph
 from topokit.registry import TOPOLOGIES, WEIGHTS, Topology, Weighting
 from topokit.schedule import Schedule
 

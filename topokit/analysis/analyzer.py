@@ -17,7 +17,6 @@ from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.failures import with_worst_case
 from topokit.errors import InputError, ScheduleError, located
 from topokit.graphs.edge_weights import warn
-from topokit.graphs.times import RoundLength
 from topokit.kinds import Cyclic
 from topokit.kinds.failing import Failing
 from topokit.kinds.faults import mixing_fault
@@ -27,7 +26,8 @@ from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
 from topokit.schedule.given import ONES_ARE_LINKS
 from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
-from topokit.threads import few_threads
+from topokit.system.threads import few_threads
+from topokit.text.times import RoundLength
 from topokit.trees.proof import prove_trees
 from topokit.weights.optimal.recheck import check_optimality
 

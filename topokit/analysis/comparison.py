@@ -25,7 +25,6 @@ from topokit.designer import design_links, finished
 from topokit.errors import GraphError, InputError, LinkError, count, located
 from topokit.failures import with_failures
 from topokit.graphs.links import Links
-from topokit.graphs.times import RoundLength
 from topokit.kinds import Trees
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import is_matrix
@@ -35,8 +34,9 @@ from topokit.network.allreduce import Algorithm, linked_allreduce_seconds
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
 from topokit.schedule.given import read_input, require_table
-from topokit.search import Search, Tell
-from topokit.tables import distinct
+from topokit.system.search import Search, Tell
+from topokit.text.tables import distinct
+from topokit.text.times import RoundLength
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit.trees import pack_trees
 

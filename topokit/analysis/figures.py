@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from math import isfinite
 from typing import Any, NamedTuple, TypeVar
 
-from topokit.tables import show
+from topokit.text.tables import show
 
 FACTOR = 1000  # the factor by which the consensus error must be reduced
 

@@ -16,7 +16,6 @@ from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
 from topokit.analysis.timeline import Timeline
-from topokit.answers import gap_sentence, gap_words, pace
 from topokit.convergence.acid import AcidConstants, Resistances
 from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.expectation import Expectation
@@ -28,7 +27,8 @@ from topokit.convergence.transient import MixingTime, Transient
 from topokit.network import Prediction
 from topokit.skew import DataDisagreement
 from topokit.spectral import Spectrum
-from topokit.tables import show, to_html
+from topokit.text.answers import gap_sentence, gap_words, pace
+from topokit.text.tables import show, to_html
 from topokit.trees.proof import TreeProof
 from topokit.weights.optimal.recheck import Optimality
 

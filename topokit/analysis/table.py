@@ -12,7 +12,7 @@ from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit.tables import Mean, distinct, find_column, format_table, is_number, show, to_csv, to_html, to_latex
+from topokit.text.tables import Mean, distinct, find_column, format_table, is_number, show, to_csv, to_html, to_latex
 
 NAME = Column("name", "schedule", "topology", of_row=True)
 VARIED = (  # the columns that can differ between schedules of the same topology

@@ -1,17 +1,12 @@
-"""Superseded import paths, names and keywords. They keep working, and give a `DeprecationWarning`.
-
-The folder ``modules/`` is part of the search path of `topokit`. It has one small module for each released import path.
-"""
+"""Superseded import paths, names and keywords. They keep working, and give a `DeprecationWarning`."""
 
 from __future__ import annotations
 
 import inspect
-import sys
 import warnings
 from collections.abc import Callable, Mapping
 from functools import wraps
 from importlib import import_module
-from pkgutil import iter_modules
 from typing import Any, TypeVar
 
 Class = TypeVar("Class", bound=type)
@@ -20,14 +15,6 @@ Class = TypeVar("Class", bound=type)
 def warn(old: str, new: str) -> None:
     """Warn that `old` is superseded. The warning names the line that called the caller of this function."""
     warnings.warn(f"{old} is deprecated; use {new}", DeprecationWarning, stacklevel=3)
-
-
-def redirect(old: str, new: str) -> None:
-    """Make the module `old`, which is being imported, another name for the module `new` and its submodules."""
-    warnings.warn(f"{old} is deprecated; use {new}", DeprecationWarning, stacklevel=3)
-    module = sys.modules[old] = import_module(new)
-    for submodule in iter_modules(getattr(module, "__path__", [])):
-        sys.modules[f"{old}.{submodule.name}"] = import_module(f"{new}.{submodule.name}")
 
 
 def moved_names(module: str, homes: Mapping[str, str]) -> Callable[[str], Any]:

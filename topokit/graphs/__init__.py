@@ -1,1 +1,1 @@
-"""Graphs as edge arrays and sparse matrices: graph files, Laplacians, and decompositions into matchings."""
+"""Graphs as edge arrays and sparse matrices: Laplacians, and decompositions into matchings."""

@@ -127,7 +127,7 @@ def _pattern_of_networkx(graph: Graph) -> sparse.csr_array:
     if set(graph.nodes) != set(range(nodes)):
         odd = next(node for node in graph.nodes if not isinstance(node, int) or not 0 <= node < nodes)
         raise GraphError(
-            f"nodes must be numbered 0 to {nodes - 1}, found {odd!r}; topokit.graphs.files.relabel numbers them"
+            f"nodes must be numbered 0 to {nodes - 1}, found {odd!r}; topokit.readers.files.relabel numbers them"
         )
     if graph.is_multigraph():
         pair = next(((u, v) for u, v in graph.edges() if graph.number_of_edges(u, v) > 1), None)

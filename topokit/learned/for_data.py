@@ -26,9 +26,9 @@ from topokit.learned.restarts import Found, Report, Restarts
 from topokit.learned.starts import random_start
 from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.schedule import Schedule
-from topokit.search import ENDINGS, News, Tell, deadline_of
 from topokit.skew import LabelCountsLike, as_label_counts
 from topokit.skew.disagreement import MEMORY, bias_products
+from topokit.system.search import ENDINGS, News, Tell, deadline_of
 
 SEARCHES = ((12, 4), (24, 2), (math.inf, 1))  # pairs of (maximum number of nodes, number of restarts)
 STEPS_PER_NODE, MOST_STEPS = 12, 400

@@ -24,7 +24,7 @@ from topokit.learned.objectives import SPECTRAL, Objective, objective_of
 from topokit.learned.restarts import Found, Report, Restarts
 from topokit.learned.starts import random_start
 from topokit.matrix import IntArray
-from topokit.search import ENDINGS, News, Stopped, Tell, deadline_of
+from topokit.system.search import ENDINGS, News, Stopped, Tell, deadline_of
 
 # Pairs of (maximum number of nodes, number of restarts), used if there is no time limit.
 SEARCHES = ((5, 16), (12, 48), (32, 16), (64, 8), (256, 4), (sys.maxsize, 2))

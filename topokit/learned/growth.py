@@ -29,8 +29,8 @@ from topokit.kinds.kind import edge_array
 from topokit.learned.limits import Limits
 from topokit.learned.moves import State
 from topokit.matrix import BoolArray, FloatArray, IntArray
-from topokit.search import Search, Stopped, Tell
-from topokit.threads import few_threads
+from topokit.system.search import Search, Stopped, Tell
+from topokit.system.threads import few_threads
 from topokit.weights.optimal.connectivity import ConnectivityProblem, path_of
 
 MOST_NODES, MOST_BOUNDED = 6000, 2000  # maximum number of nodes for greedy_edges, and for fiedler_upper_bound

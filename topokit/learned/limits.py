@@ -15,7 +15,7 @@ from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges, reached_from
 from topokit.matrix import BoolArray, IntArray
 from topokit.network.model import Network
-from topokit.sizes import SEARCH
+from topokit.system.sizes import SEARCH
 
 
 @dataclass(frozen=True)

@@ -22,8 +22,8 @@ from topokit.matrix import FloatArray
 from topokit.network.cost import card_rates, exchange_seconds, message_seconds, require_nodes
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
-from topokit.search import Search, Tell, deadline_of
 from topokit.spectral import slem
+from topokit.system.search import Search, Tell, deadline_of
 from topokit.weights import laplacian_weights
 from topokit.weights.optimal.on_network import rounds_to_shrink
 from topokit.weights.optimal.weights import optimal_weights

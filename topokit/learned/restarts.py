@@ -16,8 +16,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeAlias
 
 from topokit.errors import TopokitError
-from topokit.search import Search
-from topokit.threads import few_threads
+from topokit.system.search import Search
+from topokit.system.threads import few_threads
 
 DIGITS = 10  # significant digits for comparing costs, because renumbering a graph changes the rounding of its cost
 

@@ -6,12 +6,12 @@ import re
 from collections.abc import Sequence
 from difflib import get_close_matches
 
-from topokit import columns as roles
-from topokit.columns import IGNORED, Column, by_headings
 from topokit.errors import InputError
-from topokit.files import MISSING
 from topokit.network.parts import RESERVED
 from topokit.network.quantities import RATES, TIMES
+from topokit.text import columns as roles
+from topokit.text.columns import IGNORED, Column, by_headings
+from topokit.text.files import MISSING
 
 HOSTS = ("host", "nodes", "send", "receive", "both", "inside")
 SITES = ("site", "nodes", "send", "receive", "both", "latency")

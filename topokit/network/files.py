@@ -11,14 +11,14 @@ from typing import Any
 import numpy as np
 
 from topokit.errors import InputError, located
-from topokit.files import as_text
 from topokit.network.columns import FABRIC, HOSTS, LINKS, SITES
 from topokit.network.logs import is_log, read_log
 from topokit.network.measurements import Measurements, node_range
 from topokit.network.parts import WINDOW, End, Host, Link, LinkTable, Site, index_of
 from topokit.network.quantities import format_rate, format_seconds, format_size, parse_rate, parse_seconds, parse_window
 from topokit.network.tables import Rows, once, read_tables
-from topokit.sizes import LINKS_FILE, PAIRS
+from topokit.system.sizes import LINKS_FILE, PAIRS
+from topokit.text.files import as_text
 
 
 def format_tables(

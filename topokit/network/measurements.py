@@ -11,7 +11,7 @@ import networkx as nx
 from topokit.errors import InputError, count
 from topokit.network.columns import LINKS
 from topokit.network.parts import End, Link
-from topokit.sizes import LINKS_FILE
+from topokit.system.sizes import LINKS_FILE
 
 Pair = tuple[End, End]
 MIRRORED = "each pair is listed once: its values are used in both directions"

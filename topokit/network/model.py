@@ -12,12 +12,12 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from topokit.errors import InputError, located
-from topokit.files import read_bytes, write_text
 from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.network.files import format_tables, parse_network
 from topokit.network.parts import RESERVED, WINDOW, Duplex, Host, Link, LinkTable, Site, index_of
 from topokit.network.quantities import parse_rate, parse_seconds
-from topokit.sizes import NETWORK
+from topokit.system.sizes import NETWORK
+from topokit.text.files import read_bytes, write_text
 
 
 @dataclass(frozen=True)

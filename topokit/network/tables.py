@@ -6,22 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
-from topokit.columns import (
-    HEADINGS,
-    IGNORED,
-    LINKS,
-    Column,
-    as_option,
-    by_headings,
-    column_of,
-    filled,
-    rows_above,
-    with_roles,
-)
 from topokit.errors import InputError, located
-from topokit.files import Row, matrix_rows, read_number, read_table
-from topokit.graphs.edge_rows import is_on
-from topokit.graphs.table_extras import explained, is_total, refuse, totals_row, units_row
 from topokit.network.columns import (
     MEASURED,
     NO_MEASUREMENT,
@@ -37,6 +22,21 @@ from topokit.network.columns import (
 )
 from topokit.network.measurements import Measured, Measurements, read_end
 from topokit.network.quantities import TIMES, parse_rate, parse_seconds
+from topokit.readers.edge_rows import is_on
+from topokit.readers.table_extras import explained, is_total, refuse, totals_row, units_row
+from topokit.text.columns import (
+    HEADINGS,
+    IGNORED,
+    LINKS,
+    Column,
+    as_option,
+    by_headings,
+    column_of,
+    filled,
+    rows_above,
+    with_roles,
+)
+from topokit.text.files import Row, matrix_rows, read_number, read_table
 
 Rows: TypeAlias = list[tuple[int, dict[str, str]]]  # a table's rows: each row's line number and cells by column
 

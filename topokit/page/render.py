@@ -18,16 +18,16 @@ from topokit import __version__
 from topokit.analysis.comparison import incomparable
 from topokit.analysis.figures import FIGURES
 from topokit.analysis.report import Report, answer, key_figures, main_lines
-from topokit.answers import winner
 from topokit.errors import InputError, count
-from topokit.files import write_text
 from topokit.page.command import design_command
 from topokit.pictures import caption, plot_consensus, plot_graph, plot_spectra, plot_weights
 from topokit.pictures.figures import Analysed
 from topokit.pictures.round_panels import first_rounds, is_long_trace
 from topokit.pictures.style import figure_bytes
 from topokit.schedule import Schedule
-from topokit.tables import distinct, show
+from topokit.text.answers import winner
+from topokit.text.files import write_text
+from topokit.text.tables import distinct, show
 from topokit.weights.optimal.recheck import summary
 
 if TYPE_CHECKING:

@@ -27,7 +27,7 @@ from topokit.pictures.figures import (
 from topokit.pictures.spectra import draw_spectra, spectra_height, spectra_of
 from topokit.pictures.style import DASHES, new_figure, styled
 from topokit.schedule import Schedule
-from topokit.tables import is_number
+from topokit.text.tables import is_number
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -23,7 +23,7 @@ from topokit.names import ScheduleLike, as_schedule
 from topokit.pictures.style import COLOURS, line_styles, new_figure, styled
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
-from topokit.tables import distinct, split_math
+from topokit.text.tables import distinct, split_math
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError, how_to_install
-from topokit.files import write_bytes
+from topokit.text.files import write_bytes
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

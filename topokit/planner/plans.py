@@ -17,7 +17,7 @@ from topokit.planner.methods import POWER_SGD
 from topokit.planner.one_plan import DERIVED, HOOK_MARGIN, MARGIN, Plan
 from topokit.planner.steps import LOSS_RANGE, MOST_OUTER_NODES, PESSIMISTIC, Task
 from topokit.planner.timing import FORMULAS
-from topokit.tables import to_html
+from topokit.text.tables import to_html
 
 SHOWN = 5
 NOTICEABLE = 100  # a warning names the time of an averaged model that takes as long as this many steps

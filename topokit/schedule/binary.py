@@ -18,10 +18,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from topokit.errors import ScheduleError
-from topokit.files import read_json
 from topokit.kinds.kind import FIELDS, Encoder, round_definition, shortened
 from topokit.matrix import MixingMatrix
 from topokit.schedule.formats import ScheduleFile, parse
+from topokit.text.files import read_json
 
 # Returns a schedule's JSON values, using the given encoder for each round.
 Content: TypeAlias = Callable[[Encoder], dict[str, Any]]

@@ -18,12 +18,12 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import InputError
-from topokit.files import write_bytes
-from topokit.graphs.matrix_files import csv_header
 from topokit.kinds import Kind, Teleport
 from topokit.matrix import FloatArray, MixingMatrix
+from topokit.readers.matrix_files import csv_header
 from topokit.schedule.model import Schedule
-from topokit.sizes import DENSE
+from topokit.system.sizes import DENSE
+from topokit.text.files import write_bytes
 
 __all__ = [
     "FORMATS",

@@ -20,7 +20,6 @@ from typing import Any
 import numpy as np
 
 from topokit.errors import InputError, ScheduleError, located
-from topokit.files import as_text, read_json, write_bytes
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport, Tree, Trees
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import FIELDS, round_content, round_definition
@@ -40,6 +39,7 @@ from topokit.schedule.formats import (
     TreesFile,
     parse,
 )
+from topokit.text.files import as_text, read_json, write_bytes
 
 SUFFIXES = (".json", ".json.gz", ".npz")
 GZIP_MAGIC = b"\x1f\x8b"

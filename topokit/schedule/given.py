@@ -16,20 +16,20 @@ from scipy import sparse
 
 from topokit import __version__
 from topokit.errors import InputError, ScheduleError, by_name, count, located
-from topokit.files import as_text, read_bytes
-from topokit.graphs import matrix_files
 from topokit.graphs.adjacency import graph_of_edges
-from topokit.graphs.edge_tables import Reading, find_header, is_long_list, lists_edges, table_with_header
-from topokit.graphs.files import READERS, links_of_file, links_of_matrix
 from topokit.graphs.links import ROWS_SEND, Links, relabel
-from topokit.graphs.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
-from topokit.graphs.times import RoundLength
-from topokit.graphs.traces import links_of_graphs
 from topokit.kinds.faults import symmetry_fault
 from topokit.kinds.kind import is_matrix, rounds_of
 from topokit.kinds.rounding import mixing_of, unrounded
 from topokit.matrix import MixingMatrix
+from topokit.readers import matrix_files
+from topokit.readers.edge_tables import Reading, find_header, is_long_list, lists_edges, table_with_header
+from topokit.readers.files import READERS, links_of_file, links_of_matrix
+from topokit.readers.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
+from topokit.readers.traces import links_of_graphs
 from topokit.schedule.model import Schedule
+from topokit.text.files import as_text, read_bytes
+from topokit.text.times import RoundLength
 
 OTHER_FILES = (
     "expected a schedule, a matrix or an edge list; pass bandwidths and latencies with --links FILE, or name the "

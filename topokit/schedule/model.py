@@ -20,7 +20,6 @@ from topokit.convergence.averaging import contraction_words
 from topokit.convergence.messages import most_messages
 from topokit.convergence.proofs.exact import LONG
 from topokit.errors import InputError, ScheduleError, count, located
-from topokit.files import read_bytes
 from topokit.kinds import Cyclic, Kind, Mixing, Sampled, Teleport, Tree, Trees
 from topokit.kinds.failing import Failing, failure_words
 from topokit.kinds.faults import check_connected, mixing_fault
@@ -31,6 +30,7 @@ from topokit.matrix.trace import Trace, blocks_of
 from topokit.schedule.claims import Claims, check_claims, compute_claims
 from topokit.schedule.files import from_bytes, from_text, hash_of, hash_of_trace, to_text, write
 from topokit.schedule.formats import ScheduleFile
+from topokit.text.files import read_bytes
 
 
 @dataclass(frozen=True)

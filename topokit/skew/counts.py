@@ -16,11 +16,11 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from topokit.errors import InputError, count, listed, located
-from topokit.files import as_text, read_bytes, read_json, read_table
 from topokit.matrix import FloatArray
-from topokit.sizes import COUNTED_CLASSES, COUNTED_NODES, COUNTS_FILE
 from topokit.skew.extras import without_extras
 from topokit.skew.tables import Counted, by_class, node_column, table_counts
+from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES, COUNTS_FILE
+from topokit.text.files import as_text, read_bytes, read_json, read_table
 
 LabelCountsLike: TypeAlias = "LabelCounts | str | Path | ArrayLike | Mapping[Any, Any]"
 SHAPE = "expected one row per node and one column per class"

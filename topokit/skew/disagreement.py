@@ -24,7 +24,7 @@ from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
-from topokit.threads import few_threads
+from topokit.system.threads import few_threads
 
 MEMORY = 0.99
 OWN_BIAS = 0.02  # the squared length of a node's own bias; the label bias of a node with one class has nearly 1

@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from topokit.columns import HEADINGS
 from topokit.errors import InputError
-from topokit.graphs.table_extras import is_mean, is_total
 from topokit.matrix import FloatArray
+from topokit.readers.table_extras import is_mean, is_total
 from topokit.skew.tables import Counted
+from topokit.text.columns import HEADINGS
 
 DOUBTFUL, CERTAIN = 1, 2  # the evidence that leads to an error, and to leaving out
 NAMED = 4  # the evidence of a heading that cannot mean a class

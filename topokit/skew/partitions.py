@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from topokit.errors import InputError, count, located
-from topokit.files import as_text, read_bytes, read_json, read_number, read_table
 from topokit.matrix import FloatArray, IntArray
 from topokit.skew.counts import FEWEST_INDICES, LabelCounts, as_label_counts, in_node_order
+from topokit.text.files import as_text, read_bytes, read_json, read_number, read_table
 
 NPY, ZIP, PICKLE = b"\x93NUMPY", b"PK", b"\x80"  # the first bytes of these files
 FORMATS = "save it with json.dump as {node: [indices]}, or with np.savez as one array per node"

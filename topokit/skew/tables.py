@@ -8,7 +8,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from topokit.columns import (
+from topokit.errors import InputError, count
+from topokit.matrix import FloatArray
+from topokit.readers.table_extras import are_units, is_mean, is_total
+from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES
+from topokit.text.columns import (
     COUNTS,
     HEADINGS,
     IGNORED,
@@ -20,11 +24,7 @@ from topokit.columns import (
     summary,
     with_roles,
 )
-from topokit.errors import InputError, count
-from topokit.files import MISSING, Row, Table, read_number
-from topokit.graphs.table_extras import are_units, is_mean, is_total
-from topokit.matrix import FloatArray
-from topokit.sizes import COUNTED_CLASSES, COUNTED_NODES
+from topokit.text.files import MISSING, Row, Table, read_number
 
 HEADING = re.compile(r"(?i)(?!nan|null|none)[^\W\d]{3}")  # a word, unlike a missing value or a typo
 THOUSANDS = re.compile(r"[1-9][0-9]{0,2}([.,'\u2019\s])[0-9]{3}(\1[0-9]{3})*")

@@ -26,7 +26,7 @@ import numpy as np
 from topokit.errors import InputError, count
 from topokit.matrix import FloatArray, IntArray
 from topokit.registry import TOPOLOGIES
-from topokit.sizes import ACTIVE_NODES
+from topokit.system.sizes import ACTIVE_NODES
 from topokit.topologies.inner_mixing import inner_mixing
 from topokit.topologies.teleportation import search_plan
 

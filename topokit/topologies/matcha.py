@@ -22,7 +22,7 @@ from topokit.graphs.messages import require_connected
 from topokit.kinds import Matchings
 from topokit.matrix import FloatArray, Graph, IntArray
 from topokit.registry import Promise, topology
-from topokit.sizes import MATCHA
+from topokit.system.sizes import MATCHA
 from topokit.topologies.common import six_decimals
 from topokit.topologies.underlying import graph_obstacle, underlying_graph
 from topokit.weights.optimal.connectivity import ConnectivityProblem, connectivity_remark, maximal_connectivity

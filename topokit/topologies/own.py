@@ -11,13 +11,13 @@ from typing import Any, TypeGuard
 import networkx as nx
 
 from topokit.errors import GraphError, InputError
-from topokit.graphs.files import relabel
 from topokit.graphs.links import Links
 from topokit.kinds import Kind
-from topokit.own_code import import_object
+from topokit.readers.files import relabel
 from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
 from topokit.schedule.given import read_input
+from topokit.system.own_code import import_object
 
 LEARNED = "learned"  # the name for the best regular graph that a search finds
 PATH = re.compile(r"([^\W\d][\w.]*):([^\W\d]\w*)(?=$|[:,])")

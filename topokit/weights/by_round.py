@@ -12,7 +12,7 @@ from topokit.graphs.messages import Messages
 from topokit.matrix import IntArray, MixingMatrix
 from topokit.matrix.trace import Trace, member_rows
 from topokit.registry import WEIGHTS
-from topokit.sizes import TRACE_NODES
+from topokit.system.sizes import TRACE_NODES
 from topokit.weights.given import matrix_of_edges
 
 LOCAL = ("metropolis-hastings", "metropolis-boyd", "neighbour-mean", "push-sum")  # only an edge's ends set its weight

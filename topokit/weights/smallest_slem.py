@@ -16,7 +16,7 @@ from topokit.errors import ConvergenceError, GraphError, InputError, choices
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import MixingMatrix
 from topokit.registry import Optimised, weighting
-from topokit.search import in_words
+from topokit.system.search import in_words
 from topokit.weights.optimal import NetworkWeights, OptimalWeights, network_weights, optimal_weights
 
 WORTH = 1.01  # prefer nonnegative weights if they need at most this many times the rounds of unconstrained weights

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import lazy_loader
+
+from topokit.compat.import_paths import former_submodules
 
 if TYPE_CHECKING:
     from topokit_trainer.common.outer import OuterStep
@@ -44,10 +45,9 @@ _HOMES = {
     "runner.record.runs": ["Runs", "compare_runs"],
     "runner.record.telemetry": ["RunResult"],
 }
-__path__.append(str(Path(__file__).parent / "compat" / "modules"))  # the released paths of modules that have moved
-__getattr__, _, _ = lazy_loader.attach(__name__, ["config", "ddp"], _HOMES)
+__getattr__, _, _ = lazy_loader.attach(__name__, ["ddp", *former_submodules(__name__)], _HOMES)
 
 
 def __dir__() -> list[str]:
-    # Without the superseded module, which would warn when a tool inspects the package.
+    # Without the superseded modules, which would warn when a tool inspects the package.
     return sorted(__all__)

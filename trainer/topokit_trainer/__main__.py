@@ -7,7 +7,7 @@ import sys
 # out, which is normal for idle ranks.
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 try:
-    from topokit.pipes import ignoring_closed_pipes
+    from topokit.system.pipes import ignoring_closed_pipes
     from topokit_trainer.runner.launch.command import main
 
     with ignoring_closed_pipes():

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
-from topokit.tables import show
+from topokit.text.tables import show
 from topokit_cli.options.formats import Format
 from topokit_cli.options.shared import argument, refuse
 from topokit_cli.options.sources import topologies, weightings

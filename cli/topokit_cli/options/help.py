@@ -15,7 +15,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from topokit.tables import is_terminal
+from topokit.text.tables import is_terminal
 from topokit_cli.options.spellings import respelled
 from topokit_cli.printing.output import out, spinner
 

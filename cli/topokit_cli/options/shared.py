@@ -11,7 +11,7 @@ from typing import Any, NoReturn, get_type_hints
 import typer
 
 from topokit.errors import InputError
-from topokit.sizes import SCHEDULE, SWEEP
+from topokit.system.sizes import SCHEDULE, SWEEP
 
 
 def argument(text: str, metavar: str | None = None, default: Any = ..., **more: Any) -> Any:
@@ -124,7 +124,7 @@ def header_for(table: str, header: str | None) -> str | None:
     """Return the value of ``--header`` if its roles are those of the `table`: "edges", "links" or "label_counts"."""
     if header is None:
         return None
-    from topokit.columns import kind_of_table
+    from topokit.text.columns import kind_of_table
 
     return header if kind_of_table(header) == table else None
 

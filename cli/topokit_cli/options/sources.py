@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import topokit
 from topokit.errors import GraphError, InputError, count
-from topokit.tables import distinct
+from topokit.text.tables import distinct
 from topokit_cli.options.shared import (
     GRAPH,
     NODES,

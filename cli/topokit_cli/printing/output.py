@@ -8,12 +8,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TextIO
 
-from topokit.tables import format_table, is_terminal, show
+from topokit.text.tables import format_table, is_terminal, show
 from topokit_cli.printing.spinner import Spinner
 from topokit_cli.printing.terminal import bold, fitted_table, width, wrapped
 
 if TYPE_CHECKING:
-    from topokit.search import Progress
+    from topokit.system.search import Progress
 
 EVERY = 1.0  # seconds between two lines of progress in a log
 
@@ -127,7 +127,7 @@ class Ticker:
 
     def __call__(self, progress: Progress) -> None:
         """Show the progress."""
-        from topokit.search import News
+        from topokit.system.search import News
 
         if is_terminal(sys.stderr):
             out.status(

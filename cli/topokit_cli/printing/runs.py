@@ -7,8 +7,8 @@ from math import isfinite
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
-from topokit.answers import finite_means, winner
-from topokit.tables import is_number
+from topokit.text.answers import finite_means, winner
+from topokit.text.tables import is_number
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import TableResult
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 from typing import Any, TextIO
 
-from topokit.tables import is_number, show
+from topokit.text.tables import is_number, show
 
 GAP = 2  # spaces between two columns
 SHORT = 26  # cells up to this length stay on one line

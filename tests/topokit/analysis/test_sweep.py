@@ -14,7 +14,7 @@ from topokit.convergence.transient import effective_mixing_time
 from topokit.errors import GraphError, InputError
 from topokit.network import Network
 from topokit.pictures import plot_sweep
-from topokit.tables import show
+from topokit.text.tables import show
 
 FAMILIES = ["ring", "torus", "random-regular:degree=3", "one-peer-exponential"]
 

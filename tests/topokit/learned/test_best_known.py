@@ -22,7 +22,7 @@ from topokit import design
 from topokit.learned import Limits, learn
 from topokit.learned.lifts import Climb
 from topokit.learned.symmetry import SymmetryGroup, groups_of
-from topokit.search import Search
+from topokit.system.search import Search
 from topokit.weights.optimal import weight_problem
 from topokit.weights.optimal.methods import iterates
 

@@ -10,11 +10,11 @@ from scipy.spatial.distance import pdist
 from topokit import pictures
 from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import InputError
-from topokit.graphs.files import relabel
 from topokit.pictures import caption, plot_graph, plot_weights
 from topokit.pictures.edges import edges_of
 from topokit.pictures.layouts import LAYOUTS, lay_out
 from topokit.pictures.style import FAINT, INK
+from topokit.readers.files import relabel
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Place, Schedule
 

@@ -10,9 +10,9 @@ from scipy import sparse
 
 from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import InputError, ScheduleError
-from topokit.graphs.files import read_graph, relabel
 from topokit.kinds import Teleport
 from topokit.names import as_schedule
+from topokit.readers.files import read_graph, relabel
 from topokit.schedule import Schedule
 from topokit.schedule.export import (
     FORMATS,

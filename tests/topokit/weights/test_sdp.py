@@ -11,7 +11,7 @@ import pytest
 
 from topokit import Schedule, analyze, design
 from topokit.errors import ConvergenceError, InputError
-from topokit.search import Search
+from topokit.system.search import Search
 from topokit.weights.optimal import optimal_weights, sdp, weight_problem
 from topokit.weights.optimal.cliques import clique_tree, sparse_mean
 

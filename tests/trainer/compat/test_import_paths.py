@@ -3,11 +3,10 @@
 import pickle
 import sys
 from importlib import import_module
-from pathlib import Path
 
 import pytest
 
-from topokit_trainer import compat
+from topokit.compat import import_paths
 
 pytestmark = pytest.mark.integration
 
@@ -33,9 +32,8 @@ def not_imported_yet(path, monkeypatch):
 
 
 def test_all_released_paths_are_listed():
-    folder = Path(compat.__file__).parent / "modules"
-    files = [file.relative_to(folder).with_suffix("") for file in folder.rglob("[!_]*.py")]
-    assert {".".join(file.parts) for file in files} == set(MOVED)
+    listed = {path for path in import_paths.MOVED if path.startswith("topokit_trainer.")}
+    assert listed == {f"topokit_trainer.{path}" for path in MOVED}
 
 
 @pytest.mark.parametrize("path", PATHS)

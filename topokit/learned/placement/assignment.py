@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 
 from topokit.matrix import FloatArray, IntArray
-from topokit.search import Search, local_search, unless_worse
+from topokit.system.search import Search, local_search, unless_worse
 
 KICK = 8  # a restart perturbs the best permutation with one random swap per KICK nodes
 SAME = 1e-9  # values within this relative tolerance count as equal

@@ -12,9 +12,9 @@ from topokit.learned.placement.renumbering import checked_pins, renumbered, requ
 from topokit.learned.restarts import DIGITS
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
-from topokit.search import ENDINGS, Search, Tell, deadline_of, in_words
 from topokit.skew import LabelCountsLike, as_label_counts
 from topokit.skew.disagreement import bias_products, quadratic_form
+from topokit.system.search import ENDINGS, Search, Tell, deadline_of, in_words
 
 MOST_RESTARTS = 200
 WORK = 2**27  # restarts times nodes^3, since a descent takes about n swaps of n^2 operations

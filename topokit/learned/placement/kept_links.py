@@ -17,7 +17,7 @@ from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network
 from topokit.network.names import names_on_hosts
 from topokit.schedule import Schedule
-from topokit.search import Search
+from topokit.system.search import Search
 
 MOST_NODES = 512  # at this size, the search takes seconds
 RESTARTS = 40  # number of restarts for up to 64 nodes; larger schedules get fewer

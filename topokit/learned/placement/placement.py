@@ -18,8 +18,8 @@ from topokit.matrix.traffic import MessageList
 from topokit.network import Network, parse_size
 from topokit.network.cost import busy_seconds, least_seconds, message_seconds, pair_seconds, require_nodes
 from topokit.schedule import Place, Schedule
-from topokit.search import Search, Tell
-from topokit.sizes import PLACEMENT
+from topokit.system.search import Search, Tell
+from topokit.system.sizes import PLACEMENT
 
 POLISH = 8  # random swaps per node after each descent, judged by the predicted seconds
 

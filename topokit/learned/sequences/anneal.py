@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from topokit.learned.sequences.period_fit import error_norms, fit_weights, incidence, products, rounds_of
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
-from topokit.search import local_search
+from topokit.system.search import local_search
 
 Chains: TypeAlias = dict[str, NDArray[Any]]  # arrays with a row for each chain; "cost" is ln ||product - J||_2
 

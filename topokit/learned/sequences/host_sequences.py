@@ -31,7 +31,7 @@ from topokit.matrix import BoolArray, IntArray, MixingMatrix
 from topokit.network.cost import card_rates, exchange_seconds, message_seconds, round_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
-from topokit.search import Tell
+from topokit.system.search import Tell
 from topokit.weights.optimal.period import period_norm
 
 HOST_STEPS = 400  # default effort of the search over orderings of the hosts

@@ -17,7 +17,7 @@ from topokit.network.cost import round_seconds
 from topokit.network.model import Network
 from topokit.network.prediction import consensus_seconds
 from topokit.schedule import Schedule
-from topokit.search import ENDINGS, Search, Stopped
+from topokit.system.search import ENDINGS, Search, Stopped
 from topokit.weights.optimal.period import period_norm
 
 

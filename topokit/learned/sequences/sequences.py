@@ -21,7 +21,7 @@ from topokit.learned.sequences.sequence_search import STEPS, SequenceSearch, col
 from topokit.matrix import BoolArray
 from topokit.network.cost import require_nodes
 from topokit.network.model import Network
-from topokit.search import Tell
+from topokit.system.search import Tell
 
 
 def learn_sequence(

@@ -6,7 +6,7 @@
 `connectivity`, `period` and `on_network` solve other problems by the same interior-point method.
 """
 
-from topokit.search import Progress
+from topokit.system.search import Progress
 from topokit.weights.optimal.certificate import Certificate
 from topokit.weights.optimal.connectivity import Connectivity, fastest_mixing_process, optimal_rates
 from topokit.weights.optimal.on_network import NetworkWeights, network_weights

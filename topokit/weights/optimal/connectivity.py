@@ -22,8 +22,8 @@ from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import GraphLike, adjacency_of_edges
 from topokit.graphs.messages import messages_of, require_connected
 from topokit.matrix import EPS, FloatArray, IntArray
-from topokit.search import Search, deadline_of
-from topokit.threads import few_threads
+from topokit.system.search import Search, deadline_of
+from topokit.system.threads import few_threads
 from topokit.weights.optimal.affine import Laplacians, group_sums
 from topokit.weights.optimal.central_path import LinearLimits, Point, central_path
 from topokit.weights.optimal.problem import WeightProblem, numbers_of

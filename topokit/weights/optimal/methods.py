@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import TypeAlias
 
 from topokit.errors import InputError
-from topokit.search import Search
+from topokit.system.search import Search
 from topokit.weights.optimal.certificate import Iterate
 from topokit.weights.optimal.characters import cayley_shape, character_weights
 from topokit.weights.optimal.first_order import first_order

@@ -24,7 +24,7 @@ from topokit.matrix.traffic import MessageList
 from topokit.network.cost import RoundCost, busy_seconds, message_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
-from topokit.search import ENDINGS, Search, Stopped, TellValue, deadline_of
+from topokit.system.search import ENDINGS, Search, Stopped, TellValue, deadline_of
 from topokit.weights.optimal.certificate import UNUSED, Certificate
 from topokit.weights.optimal.interior_point import interior_point
 from topokit.weights.optimal.problem import WeightProblem, weight_problem

@@ -28,9 +28,9 @@ from topokit.kinds import Cyclic
 from topokit.kinds.kind import rounds_of
 from topokit.matrix import EPS, BoolArray, FloatArray, IntArray, MixingMatrix
 from topokit.schedule import Schedule
-from topokit.search import ENDINGS, Search, TellValue, deadline_of
 from topokit.spectral import period_product
-from topokit.threads import few_threads
+from topokit.system.search import ENDINGS, Search, TellValue, deadline_of
+from topokit.system.threads import few_threads
 from topokit.weights.optimal.affine import AffineNorm, group_sums
 from topokit.weights.optimal.central_path import LinearLimits, central_path
 from topokit.weights.optimal.problem import WeightProblem

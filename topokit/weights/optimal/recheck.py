@@ -13,9 +13,9 @@ from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.kinds import Cyclic
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.schedule import Schedule
-from topokit.search import ENDINGS
 from topokit.spectral import beta, is_symmetric
 from topokit.spectral.laplacians import off_diagonal
+from topokit.system.search import ENDINGS
 from topokit.weights.optimal.certificate import Certificate, width
 from topokit.weights.optimal.problem import WeightProblem
 

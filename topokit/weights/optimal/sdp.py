@@ -21,9 +21,9 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import ConvergenceError, GraphError, InputError, how_to_install
-from topokit.free_memory import free_memory
-from topokit.search import Search
-from topokit.sizes import SDP, SDP_EDGES, WITHOUT_CVXPY
+from topokit.system.free_memory import free_memory
+from topokit.system.search import Search
+from topokit.system.sizes import SDP, SDP_EDGES, WITHOUT_CVXPY
 from topokit.weights.optimal.certificate import Certificate, Iterate, compact
 from topokit.weights.optimal.cliques import Clique, clique_tree, sparse_mean
 from topokit.weights.optimal.problem import WeightProblem

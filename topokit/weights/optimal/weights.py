@@ -10,9 +10,9 @@ import numpy as np
 from topokit.errors import ConvergenceError, GraphError, InputError, choices
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
-from topokit.search import News, Search, Tell, deadline_of
 from topokit.spectral import beta
-from topokit.threads import few_threads
+from topokit.system.search import News, Search, Tell, deadline_of
+from topokit.system.threads import few_threads
 from topokit.weights.optimal.certificate import UNUSED, Certificate, Iterate, compact
 from topokit.weights.optimal.certificate import width as width_of
 from topokit.weights.optimal.interior_point import rebalanced

@@ -11,8 +11,8 @@ import torch
 from transformers import DefaultFlowCallback, Trainer, TrainerControl
 
 from topokit.errors import InputError
-from topokit.files import replacing
 from topokit.schedule import Schedule
+from topokit.text.files import replacing
 from topokit_trainer.callbacks import private_names
 from topokit_trainer.callbacks.driver import warn_on_first_rank
 from topokit_trainer.callbacks.elastic_site import ElasticSite

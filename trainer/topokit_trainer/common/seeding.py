@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from numpy.random.mtrand import get_bit_generator, set_bit_generator
 
-from topokit.own_code import import_object
+from topokit.system.own_code import import_object
 
 CPU = torch.device("cpu")
 # Swapping NumPy's global generator for a spare one is much faster than copying its state, or creating a generator.

@@ -19,8 +19,6 @@
 =============================================  =========================================================================
 """
 
-from pathlib import Path
-
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.gossip.hooks import gossip
 from topokit_trainer.gossip.mixer import GossipMixer
@@ -28,5 +26,3 @@ from topokit_trainer.gossip.ranks import init_process_group
 from topokit_trainer.mixer.core import Round
 
 __all__ = ["GossipMixer", "OuterStep", "Round", "gossip", "init_process_group"]
-
-__path__.append(str(Path(__file__).parents[1] / "compat" / "modules" / "gossip"))  # the callbacks' released paths

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from topokit.errors import InputError
-from topokit.files import read_bytes, write_bytes
+from topokit.text.files import read_bytes, write_bytes
 from topokit_trainer.runner.config import DILOCO_KIND, SLOWMO, TYPES, TrainConfig, stored_settings
 from topokit_trainer.runner.option_values import parse_outer_step
 from topokit_trainer.runner.settings import flag

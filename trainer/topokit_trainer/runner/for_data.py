@@ -15,7 +15,7 @@ from topokit.designer import was_interrupted
 from topokit.errors import InputError, located
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
-from topokit.sizes import COUNTED_CLASSES, COUNTED_NODES
+from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.local.data import labels_of, partition
 from topokit_trainer.runner.record.telemetry import DESIGNED_FILE

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
-from topokit.own_code import path_of
+from topokit.system.own_code import path_of
 
 if TYPE_CHECKING:
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import topokit
 from topokit.errors import InputError, count, listed
-from topokit.tables import Mean
+from topokit.text.tables import Mean
 from topokit_cli.commands.train.sweep import methods_of
 from topokit_cli.options.shared import refuse
 from topokit_cli.printing.output import out

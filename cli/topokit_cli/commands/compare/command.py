@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import topokit
-from topokit.sizes import SWEEP
-from topokit.tables import distinct, is_terminal
+from topokit.system.sizes import SWEEP
+from topokit.text.tables import distinct, is_terminal
 from topokit_cli.commands.compare.result import ComparisonResult
 from topokit_cli.options.formats import TableFormat
 from topokit_cli.options.network import NetworkOptions

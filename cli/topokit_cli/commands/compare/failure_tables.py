@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from topokit.errors import listed
 from topokit.kinds.failing import failure_words
-from topokit.tables import is_number, show
+from topokit.text.tables import is_number, show
 from topokit_cli.commands.compare.result import ComparisonResult
 from topokit_cli.printing.output import out
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from topokit.answers import finite_means, winner
+from topokit.text.answers import finite_means, winner
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import TableResult
 from topokit_cli.printing.schedules import COSTS, note_negative_weights

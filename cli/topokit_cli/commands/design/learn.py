@@ -18,9 +18,9 @@ from topokit.learned.schedules import graph_schedule, sequence_schedule
 from topokit.matrix import Graph
 from topokit.network import Network, allreduce_seconds, consensus_seconds
 from topokit.schedule import Schedule
-from topokit.search import deadline_of
 from topokit.skew import LabelCounts
-from topokit.threads import usable_cores
+from topokit.system.search import deadline_of
+from topokit.system.threads import usable_cores
 from topokit_cli.commands.design.options import NO_NETWORK, SEARCH_SHARE, DesignOptions
 from topokit_cli.options.shared import refuse
 from topokit_cli.options.sources import weightings

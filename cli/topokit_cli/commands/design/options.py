@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import Any, Literal
 
-from topokit import sizes
+from topokit.system import sizes
 from topokit_cli.commands.plan.options import MAX_DEGREE, SYMMETRIC, PlanOptions, TaskOptions
 from topokit_cli.options.formats import ScheduleFormat
 from topokit_cli.options.network import NetworkOptions

@@ -40,7 +40,7 @@ def placed_seconds(network: Network, options: DesignOptions, pinned: Sequence[in
     """Return a function that predicts the seconds of a schedule's round after a short search for its placement."""
     from topokit.learned import place
     from topokit.network import round_seconds
-    from topokit.search import deadline_of
+    from topokit.system.search import deadline_of
 
     size = options.network.model_size or ""
     deadline = deadline_of(options.shares[0])
@@ -67,7 +67,7 @@ def placed(
 ) -> tuple[Schedule, Placement]:
     """Renumber the nodes so that rounds take the least time. Also return the result of the search."""
     from topokit.learned import place
-    from topokit.search import deadline_of
+    from topokit.system.search import deadline_of
 
     found = place(
         schedule,

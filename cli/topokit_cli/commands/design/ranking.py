@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from topokit.answers import pace
 from topokit.errors import InputError
-from topokit.tables import is_terminal
+from topokit.text.answers import pace
+from topokit.text.tables import is_terminal
 from topokit_cli.commands.design.placement import placed_seconds
 from topokit_cli.commands.design.result import described
 from topokit_cli.printing.output import Ticker, out

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import topokit
-from topokit.answers import gap_sentence, pace
 from topokit.errors import count
+from topokit.text.answers import gap_sentence, pace
 from topokit_cli.options.sources import weightings
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from topokit import sizes
+from topokit.system import sizes
 from topokit_cli.options.formats import ScheduleFormat
 from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import SEED, option, refuse

@@ -5,7 +5,7 @@ import os
 import numpy as np
 import pytest
 
-from topokit import free_memory as limits
+from topokit.system import free_memory as limits
 from topokit_trainer.common.transport import shared_memory
 from topokit_trainer.common.transport.shared_memory import SharedBlock, _is_reserved, _length, _new_file, _open_file
 

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from topokit.files import replacing
+from topokit.text.files import replacing
 from topokit_trainer.common.messages import warn
 
 WRAPPERS = re.compile(r"^module\.|_orig_mod\.")  # what DDP and torch.compile add to the keys of a state dict

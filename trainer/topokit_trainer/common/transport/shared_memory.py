@@ -28,7 +28,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from topokit.free_memory import free_memory
+from topokit.system.free_memory import free_memory
 from topokit_trainer.common.ranks.world import PeerLostError, World
 
 try:

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from topokit.errors import InputError
-from topokit.files import as_text
+from topokit.text.files import as_text
 from topokit_trainer.elastic.connections.addresses import HOST, Address
 
 VARIABLE = "TOPOKIT_INVITE"

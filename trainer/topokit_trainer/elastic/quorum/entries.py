@@ -10,7 +10,7 @@ from pathlib import Path
 from pydantic import BaseModel, ValidationError
 
 from topokit.errors import InputError
-from topokit.files import read_bytes
+from topokit.text.files import read_bytes
 from topokit_trainer.elastic.quorum.reports import SiteReport
 from topokit_trainer.elastic.quorum.roles import Quorum, leader_of
 

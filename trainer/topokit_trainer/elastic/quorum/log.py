@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from topokit.errors import InputError
-from topokit.files import move, read_bytes, write_text
+from topokit.text.files import move, read_bytes, write_text
 from topokit_trainer.elastic.quorum.entries import NOTES, Entry, first_number, log_files, parse_entries, quorum_of
 
 EARLIER = "earlier"  # the subfolder for logs that a returning site cannot continue

@@ -7,8 +7,8 @@ from inspect import signature
 from typing import cast
 
 from topokit.errors import InputError
-from topokit.own_code import import_object
 from topokit.schedule import Schedule
+from topokit.system.own_code import import_object
 from topokit_trainer.common.seeding import import_seeded
 from topokit_trainer.runner.algorithms.algorithm import (
     Algorithm,

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from topokit.errors import InputError
-from topokit.files import replacing
+from topokit.text.files import replacing
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_as_saved
 from topokit_trainer.runner.record.checkpoint import read_header, read_state, require_same_settings
 from topokit_trainer.runner.record.telemetry import make_folder, refuse_search, write_json

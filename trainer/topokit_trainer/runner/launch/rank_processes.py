@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
-from topokit.threads import usable_cores
+from topokit.system.threads import usable_cores
 from topokit_trainer.common.ranks.error_file import FILE, read_reason
 from topokit_trainer.common.ranks.run_store import require_ranks
 from topokit_trainer.runner.launch.command import LAUNCHED

@@ -14,7 +14,7 @@ from torch.nn.functional import pad
 from torch.utils.data import TensorDataset
 
 from topokit.errors import InputError
-from topokit.files import read_bytes
+from topokit.text.files import read_bytes
 
 ARCHIVE = "cifar-10-binary.tar.gz"
 FOLDER = "cifar-10-batches-bin"

@@ -14,7 +14,7 @@ from urllib.request import urlopen
 from filelock import FileLock
 
 from topokit.errors import InputError
-from topokit.files import write_bytes
+from topokit.text.files import write_bytes
 
 TIMEOUT = 60.0  # seconds without an answer from the server
 MAX_BYTES = 1 << 28  # more than any published file; the checksum rejects a longer answer

@@ -20,8 +20,8 @@ from torch.utils import data as torch_data
 from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset, default_collate
 
 from topokit.errors import InputError
-from topokit.garbage import collector_paused
 from topokit.matrix import IntArray
+from topokit.system.garbage import collector_paused
 from topokit_trainer.common.seeding import CPU, keyed_generator, seeded
 from topokit_trainer.runner.local.calls import Batch, cloned
 from topokit_trainer.runner.local.forms import Signature

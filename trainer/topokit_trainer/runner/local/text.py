@@ -13,8 +13,8 @@ from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from topokit.errors import InputError
-from topokit.files import read_bytes
 from topokit.matrix import IntArray
+from topokit.text.files import read_bytes
 
 SUFFIXES = (".txt", ".md")
 UNKNOWN = "\ufffd"  # token 0, for characters that occur only in the test set

@@ -23,8 +23,8 @@ import torch
 from torch import Tensor, nn
 
 from topokit.errors import InputError
-from topokit.files import read_bytes, replacing
 from topokit.schedule import Schedule
+from topokit.text.files import read_bytes, replacing
 from topokit_trainer.common.averaging.engine import Counts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import World

@@ -15,7 +15,7 @@ from types import ModuleType
 from typing import Any
 
 from topokit.errors import InputError
-from topokit.files import read_bytes
+from topokit.text.files import read_bytes
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.option_values import PARTITIONS
 

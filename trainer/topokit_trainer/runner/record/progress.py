@@ -7,7 +7,7 @@ import sys
 import time
 from datetime import timedelta
 
-from topokit.tables import is_terminal
+from topokit.text.tables import is_terminal
 from topokit_trainer.runner.record.telemetry import EvaluationLine, Reporter
 
 EVERY = 0.5  # seconds between two updates

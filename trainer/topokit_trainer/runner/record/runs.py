@@ -19,10 +19,20 @@ from statistics import fmean, stdev
 from typing import Any, NamedTuple, cast
 
 from topokit.errors import InputError
-from topokit.files import read_bytes, write_text
 from topokit.kinds import Teleport
 from topokit.schedule import Schedule
-from topokit.tables import Mean, distinct, find_column, format_table, is_number, latex_text, to_csv, to_html, to_latex
+from topokit.text.files import read_bytes, write_text
+from topokit.text.tables import (
+    Mean,
+    distinct,
+    find_column,
+    format_table,
+    is_number,
+    latex_text,
+    to_csv,
+    to_html,
+    to_latex,
+)
 from topokit_trainer.runner.config import TrainConfig, config_from_arguments, stored_settings
 from topokit_trainer.runner.record.telemetry import DESIGNED_FILE, METHOD_FILE, Metrics, quality_of, read_metrics
 

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
-from topokit.files import read_bytes, write_text
 from topokit.schedule import Schedule
-from topokit.tables import to_csv
+from topokit.text.files import read_bytes, write_text
+from topokit.text.tables import to_csv
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_file import write_run
 from topokit_trainer.runner.record import code_hashes

@@ -1,0 +1,151 @@
+"""Matrices inside other programs' files, and the totals, units and text that people add to tables."""
+
+import json
+
+import numpy as np
+import pytest
+from scipy.io import savemat
+
+from topokit import InputError, as_schedule, design_graph, read_graph
+from topokit.network import Network
+from topokit.readers.matrix_files import read_matrices
+
+EYE = np.eye(4)
+W = 0.5 * EYE + 0.375 * np.roll(EYE, 1, 1) + 0.125 * np.roll(EYE, 2, 1)
+RING = (np.roll(EYE, 1, 1) + np.roll(EYE, -1, 1)).astype(int)
+ROUNDS = np.array([(k * EYE + np.roll(EYE, 1, 1)) / (k + 1) for k in range(1, 5)])
+
+
+@pytest.fixture
+def file(tmp_path):
+    def write(content, name="table.csv"):
+        text = content if isinstance(content, str) else "\n".join(",".join(map(str, row)) for row in content)
+        (tmp_path / name).write_text(text)
+        return tmp_path / name
+
+    return write
+
+
+@pytest.mark.parametrize(("text", "name"), [(json.dumps(W.tolist()), "w.json"), (str(W), "w.txt"), (repr(W), "w.txt")])
+def test_a_list_of_rows_is_a_matrix(file, text, name):
+    assert np.array_equal(as_schedule(file(text, name)).round(0).to_dense(), W)
+    assert np.array_equal(design_graph(read_graph(file(text, name)), "given").round(0).to_dense(), W)
+
+
+def test_printed_rows_may_wrap_but_must_be_complete(file):
+    wide = np.full((30, 30), 1 / 30)
+    np.testing.assert_allclose(as_schedule(file(str(wide))).round(0).to_dense(), wide)
+    with pytest.raises(InputError, match="shortened with"):
+        as_schedule(file(str(np.eye(40))))
+    with pytest.raises(InputError, match="brackets do not match"):
+        as_schedule(file(str(ROUNDS[:2])[:-1]))
+    with pytest.raises(InputError, match="matrix alone"):
+        as_schedule(file(json.dumps({"weights": W.tolist()}), "w.json"))
+
+
+@pytest.mark.parametrize("stack", [ROUNDS, np.dstack(ROUNDS)], ids=["first", "last"])
+def test_as_many_rounds_as_nodes_are_found_along_either_axis(tmp_path, stack):
+    np.save(tmp_path / "w.npy", stack)
+    found = read_matrices((tmp_path / "w.npy").read_bytes(), ".npy")
+    assert np.array_equal(found.rounds, ROUNDS)
+    assert ("first axis" if stack is ROUNDS else "last axis") in found.notes[0]
+
+
+CELLS = np.empty((2, 2), dtype=object)
+CELLS[0, 0], CELLS[1, 0], CELLS[0, 1], CELLS[1, 1] = ROUNDS
+
+
+@pytest.mark.slow  # each MATLAB file starts a process
+@pytest.mark.parametrize(
+    ("variables", "rounds"),
+    [
+        ({"Network": {"P": 4, "name": "ring", "Adj": W}}, [W]),
+        ({"W": W, "features": np.ones((4, 20)), "n": 4}, [W]),
+        ({"W": ROUNDS}, ROUNDS),
+        ({"W": np.dstack(ROUNDS)}, ROUNDS),
+        ({"W": CELLS}, ROUNDS),
+    ],
+    ids=["struct", "workspace", "first axis", "last axis", "cells down the columns"],
+)
+def test_matrices_are_found_in_matlab_files(tmp_path, variables, rounds):
+    savemat(tmp_path / "w.mat", variables)
+    assert np.array_equal(read_matrices((tmp_path / "w.mat").read_bytes(), ".mat").rounds, rounds)
+
+
+def test_ones_on_the_diagonal_are_dropped_with_a_note(file):
+    graph = read_graph(file(RING + EYE))
+    assert np.array_equal(design_graph(graph).round(0).to_dense(), (RING + EYE) / 3)
+    assert "4 self-loops dropped" in graph.graph["notes"][0]
+
+
+def with_extra(matrix, extra, named):
+    """Return the rows of a table with a matrix and something else."""
+    names = list("abcd")
+    rows, header = matrix.tolist(), ["", *names]
+    if extra in ("column of totals", "both totals"):
+        rows, header = [[*row, sum(row)] for row in rows], [*header, "Summe"]
+    if extra in ("row of totals", "both totals"):
+        rows, names = [*rows, np.sum(rows, axis=0).tolist()], [*names, "Summe"]
+    if extra == "text":
+        rows, header = [[*row, "eu"] for row in rows], [*header, "region"]
+    if not named:
+        return rows
+    return [header, *([name, *row] for name, row in zip(names, rows, strict=True))]
+
+
+CAUSES = {
+    "row of totals": "line [56] is a row of totals",
+    "column of totals": "the last column of numbers holds the totals",
+    "both totals": "the last row and the last column are the totals",
+    "text": "column [56] holds text, such as 'eu'",
+}
+
+
+@pytest.mark.parametrize("named", [False, True])
+@pytest.mark.parametrize(("extra", "cause"), CAUSES.items())
+def test_extras_beside_a_matrix_are_named(file, extra, cause, named):
+    for read, matrix in ((as_schedule, W), (read_graph, W), (read_graph, RING)):
+        with pytest.raises(InputError, match=cause):
+            read(file(with_extra(matrix, extra, named)))
+
+
+LINKS = "from,to,bandwidth [Mbit/s]\n{}a,b,10\nb,a,20\n{}"
+
+
+@pytest.mark.parametrize(
+    ("read", "text", "cause"),
+    [
+        (as_schedule, ",a,b\n,[-],[-]\na,0.5,0.5\nb,0.5,0.5", "line 2 is a row of units"),
+        (as_schedule, "0,0.5,0.5,0\n1,0.5,0,0.5\n2,0,0.5,0.5", "the first column numbers the rows"),
+        (read_graph, "source,target,weight\n-,-,%\na,b,5", "line 2 is a row of units"),
+        (read_graph, "source,target,weight\n0,1,5\n1,2,4\nTotal,2,9", r"line 4 is a row of totals \(Total\)"),
+        (read_graph, "source,target,weight\n0,1,5\n1,2,4\nSum,,9", r"line 4 is a row of totals \(Sum\)"),
+        (read_graph, "source,target,weight\n,,-\na,b,5", "line 2 is a row of units"),
+        (read_graph, "0,1,fibre\n1,2,copper", "column 3 holds text, such as 'fibre'"),
+        (Network.load, LINKS.format(",,Mbit/s\n", ""), "line 2 is a row of units"),
+        (Network.load, LINKS.format("", "Total,all,30"), "line 4: this is a row of totals"),
+        (Network.load, "Mbit/s,a,b\na,,10\nb,20,\nAverage,20,10", "line 4: this is a row of totals"),
+        (Network.load, "Mbit/s,a,b,Total\na,,10,10\nb,20,,20", "the column Total holds totals"),
+        (Network.load, "Mbit/s,a,b,All\na,,10,10\nb,20,,20\nAll,20,10,30", "line 4 is a row of totals"),
+        (Network.load, "Mbit/s,a,b,remark\na,,10,new\nb,20,,old", "see 'remark'"),
+    ],
+)
+def test_extras_in_matrices_edges_and_links_are_named(file, read, text, cause):
+    with pytest.raises(InputError, match=cause):
+        read(file(text))
+
+
+def test_a_node_may_be_called_sum(file):
+    assert read_graph(file("source,target\na,sum\nsum,b")).number_of_nodes() == 3
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "nodes"),
+    [
+        ("edges.json", '[["a", "host 1"], ["b", "host 1"], ["b", "host 2"]]', ["a", "b", "host 1", "host 2"]),
+        ("edges.csv", "a,b\nb,c\nc,a\nall,a", ["a", "all", "b", "c"]),
+    ],
+)
+def test_names_with_spaces_and_names_like_totals_are_nodes(tmp_path, name, text, nodes):
+    (tmp_path / name).write_text(text)
+    assert sorted(label for _, label in read_graph(tmp_path / name).nodes(data="label")) == nodes

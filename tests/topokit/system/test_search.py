@@ -1,0 +1,77 @@
+"""What all searches share: time limits and Ctrl-C keep the best so far; the loop of local search."""
+
+import math
+import time
+from typing import NamedTuple
+
+import networkx as nx
+import numpy as np
+import pytest
+
+from topokit.designer import design
+from topokit.graphs.edge_colouring import decompose
+from topokit.learned import Limits, greedy_edges, host_sequence, learn, learn_on_network, learn_sequence, place
+from topokit.learned.placement.renumbering import renumbered
+from topokit.network import Network
+from topokit.system.search import local_search, unless_worse
+from topokit.weights.optimal import network_weights, optimal_weights, period_weights
+
+HOSTS = Network.uniform(8, 100.0, nodes_per_host=2)
+RING = np.array(nx.cycle_graph(20).edges)
+TORUS = renumbered(design("torus", 16), np.random.default_rng(0).permutation(16))
+MATCHINGS = decompose(nx.random_regular_graph(4, 16, seed=1))
+
+# A search, its arguments, and the figure that it reports.
+SEARCHES = {
+    "weights": (optimal_weights, [nx.karate_club_graph()], lambda found: found.slem),
+    "network weights": (network_weights, [nx.wheel_graph(8), HOSTS, 100.0], lambda found: found.seconds),
+    "period weights": (period_weights, [MATCHINGS], lambda found: found.norm),
+    "graph": (learn, [Limits(12, edges=18)], lambda found: found.value),
+    "network graph": (lambda **given: learn_on_network(HOSTS, 100.0, **given).graph, [], lambda found: found.value),
+    "edges": (greedy_edges, [RING, 20, 5], lambda found: found.fiedler),
+    "placement": (place, [TORUS, Network.uniform(16, 1.0, nodes_per_host=4), 1.0], lambda found: found.seconds),
+    "exact sequence": (learn_sequence, [13], lambda found: found.period),
+    "sequence": (lambda **given: learn_sequence(7, period=3, **given), [], lambda found: found.contraction),
+    "directed": (lambda **given: learn_sequence(7, period=2, directed=True, **given), [], lambda found: found.period),
+    "hosts": (host_sequence, [HOSTS, 100.0], lambda found: found.seconds),
+}
+BY_DEADLINE = ("edges", "placement", "exact sequence", "sequence", "directed", "hosts")
+
+
+@pytest.mark.parametrize("name", SEARCHES)
+def test_ctrl_c_keeps_the_best_so_far(name):
+    (search, arguments, figure), told = SEARCHES[name], []
+
+    def interrupt(progress, seconds=None):
+        told.append(progress)
+        raise KeyboardInterrupt
+
+    found = search(*arguments, **{"tell" if name in BY_DEADLINE else "progress": interrupt})
+    assert found.stopped == "interrupt"
+    if name in ("network weights", "period weights"):
+        assert figure(found) == pytest.approx(told[-1])
+    elif name in ("graph", "edges", "placement", "hosts"):
+        assert f"{figure(found):.{dict(placement=3, hosts=4).get(name, 6)}g}" in told[-1].sentence()
+    assert 0 < figure(found) < math.inf
+
+
+@pytest.mark.parametrize("name", SEARCHES)
+def test_without_time_there_is_still_an_answer(name):
+    search, arguments, figure = SEARCHES[name]
+    found = search(*arguments, **({"deadline": time.monotonic() - 1} if name in BY_DEADLINE else {"time_limit": 1e-9}))
+    assert found.stopped == "time"
+    assert name != "exact sequence" or found.exact
+    assert 0 < figure(found) < math.inf
+
+
+class State(NamedTuple):
+    name: str
+    cost: int
+
+
+def test_local_search_crosses_plateaus_and_ends_without_a_move():
+    moves = [State("worse", 3), State("equal", 2), State("better", 1), None]
+    for steps, names in ((9, ["start", "start", "equal", "better"]), (2, ["start", "start", "equal"])):
+        left = iter(moves)
+        states = local_search(State("start", 2), lambda _, left=left: next(left), unless_worse, steps, math.inf)
+        assert [state.name for state in states] == names

@@ -1,0 +1,30 @@
+"""Cores that a process may use."""
+
+import os
+
+import pytest
+
+from topokit.system import threads
+from topokit.system.threads import usable_cores
+
+V1 = ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")
+
+
+@pytest.mark.parametrize(
+    ("files", "cores"),
+    [
+        ({}, 8),
+        ({"cpu.max": "max 100000"}, 8),
+        ({"cpu.max": "150000 100000"}, 2),
+        ({"cpu.max": "10000 100000"}, 1),
+        (dict(zip(V1, ("250000", "100000"), strict=True)), 3),
+        (dict(zip(V1, ("-1", "100000"), strict=True)), 8),
+    ],
+)
+def test_quotas_and_affinity_count(monkeypatch, tmp_path, files, cores):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda process: set(range(8)), raising=False)
+    monkeypatch.setattr(threads, "GROUPS", tmp_path)
+    (tmp_path / "cpu").mkdir()
+    for name, content in files.items():
+        (tmp_path / name).write_text(f"{content}\n")
+    assert usable_cores() == cores

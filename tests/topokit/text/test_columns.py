@@ -1,0 +1,263 @@
+"""Every column has one role: tables are read rightly, or refused with a value of --header that reads them rightly."""
+
+import re
+from datetime import timedelta
+from itertools import combinations
+from random import Random
+
+import pytest
+
+import topokit
+from topokit import InputError
+from topokit.network import Network
+from topokit.schedule.given import read_input
+from topokit.skew import as_label_counts
+
+PAIRS = list(combinations(range(6), 2))
+RING = {pair for pair in PAIRS if pair[1] - pair[0] in (1, 5)}
+
+
+@pytest.fixture
+def file(tmp_path):
+    def write(*lines, name="table.csv"):
+        (tmp_path / name).write_text("\n".join(lines))
+        return tmp_path / name
+
+    return write
+
+
+def rounds(links):
+    return [{tuple(sorted(edge[:2])) for edge in edges} for edges in links.rounds]
+
+
+def suggested(read, path, option="--header", **options):
+    with pytest.raises(InputError, match=option) as refusal:
+        read(path, **options)
+    return re.search(rf"{option}[ =](\S+)", str(refusal.value))[1]
+
+
+@pytest.mark.parametrize(
+    ("header", "on", "off", "asks"),
+    [
+        ("source,target,weight", "1", "0", False),
+        ("source,target,value", "0.{}1", "0.0", False),
+        ("source,target,connected", "True", "False", False),
+        ("", "1", "0", False),
+        ("", "TRUE", "FALSE", True),
+        ("source,target,weight", "0.5", "", True),
+        ("source,target,link", "x", "", True),
+        ("source,target,status", "up", "down", True),
+        ("source,target,packets", "1{}", "0", True),
+        ("source,target,distance", "1{}", "inf", True),
+        ("left,right,ok", "yes", "no", True),
+    ],
+)
+@pytest.mark.parametrize("weights", [None, "metropolis"])
+def test_a_table_of_all_pairs_is_the_ring(file, header, on, off, asks, weights):
+    path = file(header, *(f"{u},{v},{on.format(u) if (u, v) in RING else off}" for u, v in PAIRS))
+    roles = suggested(read_input, path, weights=weights) if asks else None
+    assert set(read_input(path, header=roles, weights=weights).graph.edges) == RING
+
+
+@pytest.mark.parametrize(
+    ("header", "row", "asks"),
+    [
+        ("date,time,source,target", "2024-03-01,09:{k:02}:00,{u},{v}", False),
+        ("day,time,source,target", "3,9:{k:02} PM,{u},{v}", False),
+        ("start_time,source,target", "2024-03-01 09:{k:02}:00,{u},{v}", False),
+        ("Source,Target,Time", "{u},{v},3/13/2024 9:{k:02}", False),
+        ("time;src_id;dst_id", "01.03.2024 09:{k:02};{u};{v}", False),
+        (",time_ms,i,j,room", "{k},{s}000,{u},{v},hall", False),
+        ("when,source,target", "2024-03-01T09:{k:02}Z,{u},{v}", True),
+        ("Datum,time,source,target", "2024-03-01,09:{k:02},{u},{v}", True),
+        ("source,target,sec", "{u},{v},{s}", True),
+        ("Zeit,von,nach", "{s},{u},{v}", True),
+        ("", "{s} {u} {v}", True),
+        ("% sym\n% 15 6 6", "{u} {v} 1 {s}", True),
+        ("", "{s}\t{u}\t{v}\tMED\tADM", True),
+        ("", "{u}\t{v}\t{s}\t{s}.5\t1\t0", True),
+        ("", "{s} CONN {u} {v} up\n{s} C M1 0 1 5\n{s}.5 CONN {v} {u} down", False),
+    ],
+)
+def test_meetings_one_after_another_stay_so(file, header, row, asks):
+    lines = (row.format(k=k, s=100 + 60 * k, u=u, v=v) for k, (u, v) in enumerate(PAIRS))
+    path = file(header, *lines, name="contacts.log")
+    roles = suggested(read_input, path) if asks else None
+    assert rounds(read_input(path, header=roles, round_length="1min")) == [{pair} for pair in PAIRS]
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("role", ["end", "duration", "state"])
+def test_a_round_has_the_links_that_exist_at_any_moment(file, role, seed):
+    random = Random(seed)
+    contacts = []  # in tenths of a second, which floats do not divide exactly
+    for pair in PAIRS:
+        ticks = sorted(random.sample(range(3, 60), 4))
+        contacts += [(pair, *ticks[:2]), (pair, *ticks[2:])]
+    row = {"end": "{0},{1},{2},{3}", "duration": "{0},{1},{2},{4}", "state": "{0},{1},{2},up {1},{0},{3},down"}[role]
+    lines = [line for pair, a, b in contacts for line in row.format(*pair, a / 10, b / 10, (b - a) / 10).split()]
+    random.shuffle(lines)
+    length = random.randint(1, 7)
+    starts = range(min(a for _, a, _ in contacts), max(b for *_, b in contacts), length)
+    expected = [{pair for pair, a, b in contacts if set(range(a, b)) & set(range(t, t + length))} for t in starts]
+    assert rounds(read_input(file(f"source,target,time,{role}", *lines), round_length=length / 10)) == expected
+
+
+def test_links_without_an_end_last_and_silent_rounds_count(file):
+    plan = file("src,dst,start,end,delay", "0,1,30,-1,0.1", "1,2,0,10,0.2", "1,2,40,40,0.2")
+    assert rounds(read_input(plan, round_length=10)) == [{(1, 2)}, set(), set(), {(0, 1)}, {(0, 1), (1, 2)}]
+    assert set(topokit.read_graph(plan).edges) == {(0, 1), (1, 2)}
+    events = file("round,source,target,state", "0,0,1,up", "1,1,2,up", "2,0,1,down", "3,0,2,up")
+    assert rounds(read_input(events)) == [{(0, 1)}, {(0, 1), (1, 2)}, {(1, 2)}, {(1, 2), (0, 2)}]
+
+
+@pytest.mark.parametrize(
+    ("text", "header", "length", "contacts"),
+    [
+        ("1,2,3,4 2,3,4,6", "source,target,start,end", 1, [1, 1, 1]),
+        ("day,time,source,target 1,100,a,b 2,500,b,c 3,300,c,a", "asks", "1d", [1, 1, 1]),
+        ("day,time,source,target 1,100,a,b 2,86900,b,c", None, "1d", [1, 1]),
+        ("start,bis,source,target 1,4,a,b 2,3,b,c", "asks", 1, [1, 2, 1]),
+        ("time,source,target,duration_minutes 0,a,b,3 60,b,c,1", "asks", 60, [1, 2, 1]),
+        ("hour,source,target 1,a,b 3,b,c", "time,source,target", "1h", [1, 0, 1]),
+        ("source,target,start_date,end_date b,c,20240201, a,b,20240131,20240202", None, "1d", [1, 2]),
+        ("source,target,day,end a,b,0,1 b,c,0,2", None, "1d", [2, 1]),
+        ("date,time,source,target 2024-01-01T09:00,09:00,a,b 2024-01-01T10:00,10:00,b,c", None, "1h", [1, 1]),
+        ("date,time_ms,source,target 1,5,a,b 1,86405,b,c 2,5,c,a", "date,time,source,target", None, [1, 1, 1]),
+    ],
+)
+def test_all_parts_of_a_time_count_once(file, text, header, length, contacts):
+    path = file(*text.split())
+    roles = suggested(read_input, path, round_length=length) if header == "asks" else header
+    assert list(map(len, read_input(path, header=roles, round_length=length).rounds)) == contacts
+
+
+def test_a_row_that_may_number_the_columns_is_not_skipped_silently(file):
+    links = read_input(file("0,1,2,3", "1,2,4,6"), header="source,target,-,-")
+    assert "line 1 was read as the header" in links.notes[0]
+
+
+def test_all_pairs_of_a_one_way_ring_need_a_direction(file):
+    path = file("source,target,weight", *(f"{u},{v},{int(v == (u + 1) % 6)}" for u in range(6) for v in range(6)))
+    with pytest.raises(InputError, match="reverse link is listed as absent"):
+        read_input(path)
+    assert set(read_input(path, directed=True).graph.edges) == {(u, (u + 1) % 6) for u in range(6)}
+    assert set(read_input(path, directed=False).graph.edges) == RING
+
+
+def test_measured_links_are_neither_lost_nor_invented():
+    with pytest.raises(InputError, match="rtt"):  # the unit is missing, and is not minutes
+        Network.loads("a,b,rtt_min\nx,y,12", header="source,target,rtt", bandwidth="1Gbit/s")
+    assert Network.loads("x,y,1Gbit/s\nz,w,2Gbit/s\nw,z,3Gbit/s", header="source,target,bandwidth").nodes == 4
+    assert len(Network.loads("from,to,Mbit/s,connected\na,b,8,1\nb,a,8,0").links) == 1
+
+
+def test_label_counts_are_neither_swapped_nor_invented(file):
+    path = file("hospital,count,label", "a,30,0", "a,10,1", "b,5,0", "b,7,1")
+    assert as_label_counts(path).counts.tolist() == [[30, 10], [5, 7]]
+    with pytest.raises(InputError, match="line 2 has 3 cells"):
+        as_label_counts(file("a 3 4 5", "b 4 9"), header="node,count,count,count")
+
+
+def test_whole_weights_that_resemble_nodes_stay_weights(file):
+    assert read_input(file("0 1 2", "0 2 3", "0 3 4", "0 4 1")).graph.edges[0, 3]["weight"] == 4
+
+
+def test_the_clock_and_the_columns_survive_saving(file):
+    path = file("a,b,c,d", "1970-01-02 00:00,x,y,7", "1970-01-02 02:30,y,z,0")
+    reading = {"header": "time,source,target,-", "round_length": timedelta(hours=1)}
+    saved = topokit.Schedule.loads(topokit.as_schedule(path, **reading).dumps())
+    assert saved.provenance["trace"].items() >= {"round_seconds": 3600, "start": 86400, "dated": True}.items()
+    assert "columns used: a as time, b as source, c as target; ignored: d" in saved.notes
+    assert topokit.analyze(path, **reading).period == 3
+
+
+@pytest.mark.parametrize("limit", ["TRACE", "TRACE_NODES", "TRACE_CONTACTS"])
+def test_a_trace_past_a_limit_is_told_a_length_that_fits(file, monkeypatch, limit):
+    monkeypatch.setattr(f"topokit.readers.traces.{limit}", topokit.system.sizes.TRACE._replace(most=100))
+    path = file("start,end,source,target", "0,7200,a,b", "0,7200,b,c")
+    assert suggested(read_input, path, "--round-length", round_length=1) == "5min"
+    assert len(read_input(path, round_length="5min").rounds) == 24
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "message"),
+    [
+        ("time,target 0,a 1,b", {}, "does not name the two node columns"),
+        (",source,target 2024-01-01,a,b 2024-01-02,b,c", {}, "--header date,source,target"),
+        ("time,source,target 9,a,b 9,5,b,c", {}, "line 3 has 4 cells"),
+        ("time;source;target 900;a;b 1.050;b;c", {}, "may mark thousands"),
+        ("time,source,target 45363.4,a,b 45363.5,b,c", {"round_length": "1h"}, "if they count days"),
+        ("time,source,target,Art 1,a,b,up 2,a,b,down 3,a,c,slow", {}, "'Art' may say which links exist"),
+        ("source,target,status a,b,active b,c,inactive", {}, "'status' may say which links exist"),
+        ("sender,receiver", {}, "no edges"),
+        ("time,source,target,state 0,a,b,up 1,a,b,down", {}, "up and down events need the length"),
+        ("time,source,target,connected 0,a,b,1 1,a,b,0", {}, "write state for connected"),
+        ("time,source,target,Art 0,a,b,auf 1,a,b,ab", {}, "'Art' may say when links go up and down"),
+        ("epoch,step,source,target 0,0,a,b 0,1,b,c 1,0,a,c 1,1,c,d", {}, "'epoch' may say when"),
+        ("source,target,frame a,b,7 b,c,3 a,b,5", {"weights": "metropolis"}, "repeat with different values in 'frame'"),
+        ("source,target,weight a,b,0 b,c,3 c,d,5", {}, "a 0 in 'weight'"),
+        ("source,target 1,a,b 2,b,c 3,c,d 4,d,a", {}, "--header=-,source,target"),
+        ("time,source,target 23:59,a,b 00:01,b,c", {}, "line 3: the times seem to pass midnight"),
+        ("start,end,source,target 5,3,a,b", {"round_length": 1}, "line 2: the link ends before it starts"),
+        ("0,a,b", {"header": "source,target"}, "names 2 columns, but the table has 3"),
+        ("0,a,b", {"header": "tmie,source,target"}, "did you mean 'time'"),
+        ("0,a,b", {"header": "time,source,source"}, "role source to several columns"),
+        ("0,a,b", {"header": "time,source,-"}, "needs the roles source and target"),
+        ("time,source,target 0,a,b", {"round_length": 0}, "must be a positive time"),
+        ("source,target a,b", {"round_length": 1}, "needs an edge list with times"),
+    ],
+)
+def test_an_unclear_table_is_refused_with_its_cause(file, text, options, message):
+    with pytest.raises(InputError, match=message):
+        topokit.as_schedule(file(*text.split()), **options)
+
+
+@pytest.mark.parametrize("header", ["", "von,nach,Ort,Tempo"])
+def test_links_and_label_counts_take_roles(file, header):
+    network = Network.load(file(header, "a,b,x,8", "b,a,y,16"), header="source,target,-,bandwidth_mbps")
+    assert network == Network.loads("from,to,bandwidth\na,b,1MB/s\nb,a,2MB/s")
+    path = file(header, "a,eu,5,1", "b,eu,2,7")
+    counts = as_label_counts(path, header=suggested(as_label_counts, path))
+    assert (counts.names, counts.counts.tolist()) == (("a", "b"), [[5, 1], [2, 7]])
+
+
+def test_a_measured_link_that_may_be_down_is_not_used_silently(file):
+    path = file("from,to,Mbit/s,alive", "a,b,8,True", "b,a,8,False")
+    assert len(Network.load(path, header=suggested(Network.load, path)).links) == 2
+    assert len(Network.load(path, header="from,to,bandwidth,success").links) == 1
+
+
+@pytest.mark.parametrize("text", ["source,target\na,b", "from,to,weight\na,b,1", "0,1\n1,2\n2,0", "a,b,1\nb,c,1"])
+def test_an_edge_list_is_told_that_it_is_no_links_file(text):
+    with pytest.raises(InputError, match="pass an edge list in place of the topology"):
+        Network.loads(text)
+
+
+@pytest.mark.parametrize("cases", [300, pytest.param(5000, marks=pytest.mark.slow)])
+def test_any_cells_and_roles_are_read_or_refused_in_one_line(file, cases):
+    random = Random(0)
+    numbers = ["0", "1", "2", "7"]
+    cells = dict.fromkeys(("round", "weight", "duration", "time", "-", "count", "rtt_ms", "node", "label"), numbers)
+    cells |= {"end": ["9", "-1"], "date": ["2024-01-31", "1/13/2024"], "state": ["up", "down"], "connected": "01"}
+    odd = ["", "9:30", "1e300", "1e-300", "-5", "nan", "9" * 400, "{", "²", '"a\nb"', "0001-01-01", "1/3", "CONN"]
+    refusals = []
+    for _ in range(cases):
+        roles = random.choice([["source", "target"], ["time", "source", "target"], ["count"]])
+        roles += random.sample(list(cells), random.randrange(3))
+        rows = [[random.choice(cells.get(role, "abcd")) for role in roles] for _ in range(random.randrange(8))]
+        rows = [roles] * random.randrange(2) + rows
+        path = file(*(",".join(random.choice(odd) if random.random() < 0.05 else c for c in row) for row in rows))
+        read = as_label_counts if "count" in roles else Network.load if "rtt_ms" in roles else read_input
+        options = {"round_length": random.choice([None, "1d"])} if read is read_input else {}
+        try:
+            read(path, header=random.choice([None, ",".join(roles)]), **options)
+        except InputError as error:
+            refusals.append(str(error))
+    assert 0 < len(refusals) < 0.9 * cases
+    assert [message for message in refusals if "\n" in message] == []
+
+
+def test_ascending_times_with_three_decimals_are_not_taken_for_thousands(file):
+    links = read_input(file("time,source,target", "1,a,b", "1.125,b,c", "2,a,c"))
+    assert rounds(links) == [{(0, 1)}, {(1, 2)}, {(0, 2)}]

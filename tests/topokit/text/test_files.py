@@ -1,0 +1,78 @@
+"""Text as people save it, and files that are written whole or not at all."""
+
+import os
+
+import pytest
+
+import topokit.text.files
+from topokit.errors import InputError
+from topokit.text.files import read_bytes, read_table, replacing, write_bytes, write_text
+
+
+def test_a_table_tells_where_quotes_do_not_match():
+    with pytest.raises(InputError, match="line 2: the file is not CSV"):
+        read_table('a,b\n"c,d\n')
+
+
+def test_a_failing_write_leaves_the_old_file(tmp_path, monkeypatch):
+    path = tmp_path / "s.json"
+    write_text(path, "old")
+
+    def fail_halfway():
+        with replacing(path) as file:
+            file.write(b"new")
+            raise KeyError
+
+    def refuse(*_):
+        raise PermissionError(13, "Permission denied")
+
+    def no_space(_):
+        raise OSError(28, "No space left on device")
+
+    with pytest.raises(KeyError):
+        fail_halfway()
+    for name, failure, words in (
+        ("replace", refuse, "permission denied"),
+        ("fsync", no_space, "No space left on device"),
+    ):
+        monkeypatch.setattr(topokit.text.files.os, name, failure)
+        with pytest.raises(InputError, match=rf"cannot write .*s\.json: {words}"):
+            write_bytes(path, b"new")
+    assert path.read_text() == "old"
+    assert os.listdir(tmp_path) == ["s.json"]
+
+
+def test_on_windows_a_write_waits_for_a_reader_to_close_the_file(tmp_path, monkeypatch):
+    replace = os.replace
+
+    def refuse_once(*_):
+        monkeypatch.setattr(os, "replace", replace)
+        raise PermissionError(13, "Access is denied")
+
+    monkeypatch.setattr(topokit.text.files, "MOVE_RETRIES", 1)
+    monkeypatch.setattr(os, "replace", refuse_once)
+    write_text(tmp_path / "log", "new")
+    assert (tmp_path / "log").read_text() == "new"
+
+
+def test_links_are_followed_devices_written_and_the_umask_kept(tmp_path):
+    (tmp_path / "link.txt").symlink_to("real.txt")
+    old = os.umask(0o027)
+    try:
+        write_text(tmp_path / "link.txt", "new")
+    finally:
+        os.umask(old)
+    assert (tmp_path / "link.txt").is_symlink()
+    assert (tmp_path / "real.txt").read_text() == "new"
+    assert (tmp_path / "real.txt").stat().st_mode & 0o777 == 0o640
+    write_text("/dev/null", "gone")
+
+
+def test_places_that_are_no_files(tmp_path):
+    (tmp_path / "file").write_text("")
+    for name, message in ((".", "it is a folder"), ("file/a", "a part of the path is a file"), ("no/a", "not exist")):
+        with pytest.raises(InputError, match=f"cannot write .*{message}"):
+            write_text(tmp_path / name, "x")
+    for path, message in ((tmp_path, "it is a folder, not a file"), ("a\0b.json", "null")):
+        with pytest.raises(InputError, match=f"cannot read .*{message}"):
+            read_bytes(path)

@@ -1,0 +1,1 @@
+"""Read users' graphs, matrices and traces."""

@@ -1,0 +1,79 @@
+"""Recognise the counts of nodes and edges that many formats put above a list of edges."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from topokit.errors import GraphError, count
+from topokit.text.files import Row
+
+COUNT = re.compile(r"[0-9]{1,15}(\.[0-9]+)?([eE]\+0[0-9])?")
+SETTLE = "if it holds counts, delete it; if it is an edge, add a header with the columns source and target"
+
+
+def without_counts(rows: list[Row], notes: list[str]) -> list[Row]:
+    """Remove a first line such as ``nodes``, ``nodes edges`` or ``nodes nodes edges``, and add a note on it.
+
+    A line that may equally well be an edge is kept with a note, or refused if it would add a node.
+
+    Examples
+    --------
+    >>> without_counts([(1, ["3", "2"]), (2, ["a", "b"]), (3, ["b", "c"])], notes=[])
+    [(2, ['a', 'b']), (3, ['b', 'c'])]
+    """
+    (line, cells), *edges = rows
+    if not edges or len(cells) > 3 or not all(map(_is_count, cells)):
+        return rows
+    numbers = [int(float(cell)) for cell in cells]
+    names = {name for _, row in edges for name in _ends(row)}
+    if len(numbers) == 1:  # as DecentralizePy writes it
+        if numbers[0] != len(names):
+            raise GraphError(f"line {line}: {cells[0]} is not an edge, nor the number of nodes, which is {len(names)}")
+        return edges
+    counts = numbers[1:] if len(numbers) == 3 and numbers[0] == numbers[1] else numbers[:2]
+    distinct = len({frozenset(_ends(row)) for _, row in edges})  # a file may list both directions of an edge
+    sizes = (len(edges), distinct)
+    fits = any(sorted(counts) == sorted((len(names), size)) for size in sizes)
+    if fits and _cannot_be_edge(cells, edges, names):
+        notes.append(
+            f"line {line} was read as the counts of {count(len(names), 'node')} and "
+            f"{count(sum(counts) - len(names), 'edge')}, not as an edge; if it is an edge, add a header with the "
+            "columns source and target"
+        )
+        return edges
+    if fits and not names.issuperset(_ends(cells)):  # the two readings differ even in the number of nodes
+        raise GraphError(f"line {line}: {' '.join(cells)} may count the nodes and edges, or be an edge; {SETTLE}")
+    _refuse_size_of_matrix(line, numbers, edges)
+    if fits or _nearly_fit(counts, len(names), sizes):
+        notes.append(f"line {line}: {' '.join(cells)} was read as an edge, but may count the nodes and edges; {SETTLE}")
+    return rows
+
+
+def _refuse_size_of_matrix(line: int, numbers: list[int], rows: list[Row]) -> None:
+    if numbers == [len(rows)] * 2 and len(rows) > 2 and all(len(row) == len(rows) for _, row in rows):
+        raise GraphError(f"line {line} gives the size of the matrix below it; delete that line")
+
+
+def _nearly_fit(counts: list[int], nodes: int, sizes: tuple[int, int]) -> bool:
+    """Return whether the counts would fit, but for nodes without edges, or edges that were added or deleted since."""
+    return (counts[0] == nodes <= counts[1] + 1) or (counts[1] in sizes and counts[0] > nodes)
+
+
+def _is_count(cell: str) -> bool:
+    """Return whether a cell is a whole number. Spreadsheets and NumPy write 5 as 5.0 or 5.0e+00."""
+    return bool(COUNT.fullmatch(cell)) and float(cell).is_integer()
+
+
+def _ends(cells: Sequence[str]) -> list[str]:
+    """Return the two nodes of an edge, with one spelling for each number."""
+    return [str(int(float(cell))) if _is_count(cell) else cell for cell in cells[:2]]
+
+
+def _cannot_be_edge(cells: Sequence[str], edges: list[Row], names: set[str]) -> bool:
+    """Return whether a row differs from all edges in its width or as a loop, or leaves a gap in the nodes' numbers."""
+    u, v = _ends(cells)
+    if all(len(row) != len(cells) for _, row in edges) or (u == v and all(len(set(row[:2])) > 1 for _, row in edges)):
+        return True
+    new = {u, v} - names
+    return len(new) == 2 or any(str(int(name) - 1) not in names for name in new)

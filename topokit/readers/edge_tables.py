@@ -1,0 +1,280 @@
+"""Tell a table of edges from a matrix, and find its header."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from itertools import dropwhile
+from typing import NamedTuple
+
+import numpy as np
+
+from topokit.errors import GraphError, count
+from topokit.readers import matrix_files
+from topokit.readers.counts_line import without_counts
+from topokit.readers.edge_rows import CLOCKS, EVENTS, EdgeTable, is_on
+from topokit.readers.unclear_columns import node_columns, require_clear, unclear
+from topokit.text.columns import EDGES, IGNORED, TITLES, Column, by_headings, counts_up, filled, rows_above, with_roles
+from topokit.text.files import Row, Table, read_number
+from topokit.text.times import RoundLength, form_of
+
+ENDS = ("source", "target")
+SURE = {"source", "from", "src"}  # any other heading may also be the name of a node
+PAIRS = [("host", "peer"), ("node1", "node2"), ("u", "v"), ("i", "j")]  # these are headings only together
+MEASURED = {"bandwidth", "capacity", "delay", "latency", "rtt"}  # edge attributes that are not mixing weights
+ONE_MESSAGES = {"C", "S", "DE", "A", "DR", "R"}  # the ONE simulator's events that concern messages, not links
+CHOOSE = "for edges, pass --header source,target,weight; for a matrix, name its rows and columns, or save it as .npy"
+
+
+class Reading(NamedTuple):
+    """How the user asked to read a file; see `topokit.as_schedule`."""
+
+    directed: bool | None = None
+    header: str | None = None
+    round_length: RoundLength | None = None
+    is_graph: bool = False  # whether the user passed it as a graph, or with a rule for its weights
+    merges: bool = False  # whether only the union of all rounds is needed
+
+
+def find_header(rows: list[Row]) -> tuple[int, list[Column]]:
+    """Return the number of rows up to a header that names the nodes' columns, and its columns; or 0 and none.
+
+    Examples
+    --------
+    >>> [column.role for column in find_header([(1, ["Step", "receiver", "sender"]), (2, ["0", "a", "b"])])[1]]
+    ['round', 'target', 'source']
+    """
+    for first, (_, cells) in enumerate(rows[: TITLES + 1], 1):
+        columns = by_headings(cells, EDGES)
+        ends = _ends(columns)
+        names = {cells[k] for k in ends}
+        if ends and (SURE & {*map(str.lower, names)} or sum(not names.isdisjoint(row) for _, row in rows) == 1):
+            roles = dict(zip(ends, ENDS, strict=True))
+            columns = [Column(each.heading) if each.role in ENDS else each for each in columns]
+            return first, [column._replace(role=roles.get(k, column.role)) for k, column in enumerate(columns)]
+    return 0, []
+
+
+def _ends(columns: list[Column]) -> list[int]:
+    """Return the places of the source and the target, or nothing if the row is not a header."""
+    roles = [column.role for column in columns]
+    names = [column.heading.lower() for column in columns]
+    pairs = [[*map(names.index, pair)] for pair in PAIRS if set(pair) <= set(names)]
+    if set(ENDS) <= set(roles):
+        return [] if pairs and "from" in names else [*map(roles.index, ENDS)]  # from and to may also be times
+    others = [k for k, role in enumerate(roles) if role not in CLOCKS]
+    if len(columns) == 3 and others in ([0, 1], [1, 2]):  # t,a,b, but not s,t,w
+        pairs += [others] if all(roles[k] in (IGNORED, *ENDS) for k in others) else []
+    return pairs[0] if pairs and not any(map(form_of, names)) else []
+
+
+def table_with_header(text: str) -> Table:
+    """Read a table. NumPy writes a header as a comment, which counts if it names rounds or a direction."""
+    table = matrix_files.table_of(text)
+    if text.startswith("% "):  # the comments of KONECT
+        return table._replace(rows=list(dropwhile(lambda row: row[1][0].startswith("%"), table.rows)))
+    if not text.startswith("#") or not table.rows or find_header(table.rows)[0]:
+        return table
+    names = re.findall(r"\w+", text.partition("\n")[0])
+    rows = [(1, names), *table.rows]
+    columns = find_header(rows)[1]
+    # A title such as "# round robin pairs" also has three words, so the nodes' columns need known names.
+    is_known = any(name.lower() in (*SURE, "sender", "i", "u") for name in names)
+    if (_has_clock(columns) or _is_one_way(columns)) and is_known and len(names) == len(table.rows[0][1]):
+        return table._replace(rows=rows)
+    return table
+
+
+def _has_clock(columns: list[Column]) -> bool:
+    return any(column.role in CLOCKS for column in columns)
+
+
+def _is_one_way(columns: list[Column]) -> bool:
+    return any(column.role == "source" and "sender" in column.heading.lower() for column in columns)
+
+
+def _is_one_event(row: Row) -> bool:
+    return row[1][1:2] == ["CONN"] and "".join(row[1][4:5]).lower() in EVENTS
+
+
+def edge_table(table: Table, how: Reading, notes: list[str]) -> EdgeTable:
+    """Give the columns their roles. Raise `GraphError`, with a value for ``--header``, if they are unclear."""
+    rows = without_counts(table.rows, notes) if how.header is None else table.rows
+    first, columns = find_header(rows)
+    has_ends = first > 0
+    if not has_ends and (above := rows_above(rows)):
+        headed = by_headings(rows[above - 1][1], EDGES)
+        if how.header is not None or len(headed) > 2 or any(column.role != IGNORED for column in headed):
+            first = above
+            columns = headed
+    header_line, headings = rows[first - 1]
+    if first > 1:
+        notes.append(f"the lines above the header in line {header_line} were skipped")
+    elif first and counts_up(headings):
+        notes.append(f"line {header_line} was read as the header, because it counts up; if it is a link, add a header")
+    rows = rows[first:]
+    if not rows:
+        raise GraphError("the file contains no edges")
+    if is_one := any(map(_is_one_event, rows[:1000])):
+        rows = _without_messages(rows, notes)
+    # networkx writes the attributes of an edge as a Python dict.
+    plain = [(row[0], row[1][:2]) if len(row[1]) > 2 and row[1][2][:1] == "{" else row for row in rows]
+    columns = filled(columns, plain)
+    if how.header is not None or is_one:
+        header = how.header or "time,-,source,target,state" + ",-" * (len(columns) - 5)
+        return _given(rows, columns, header)
+    if not first:
+        columns = _without_header(rows, columns, table.separator, notes)
+        if len(columns) > 2 and columns[2].role == IGNORED and "-1" in columns[2].cells:
+            return EdgeTable(rows, columns, has_header=False)  # CAIDA's relationships, of which 0 is also a link
+    elif not has_ends:
+        raise unclear(rows, columns, f"line {header_line} does not name the two node columns")
+    elif _has_clock(columns) and len(columns) > len(headings):
+        line, cells = next(row for row in rows if len(row[1]) > len(headings))
+        raise unclear(rows, filled([], rows), f"line {line} has {len(cells)} cells, but the header has {len(headings)}")
+    found = EdgeTable(rows, columns, has_header=first > 0, one_way=_is_one_way(columns))
+    found = replace(found, columns=[each._replace(role=_role_in(found, each, how)) for each in columns])
+    require_clear(found, notes, is_graph=how.is_graph, needs_times=how.round_length is not None)
+    return found
+
+
+def _without_messages(rows: list[Row], notes: list[str]) -> list[Row]:
+    kept = [row for row in rows if ONE_MESSAGES.isdisjoint(row[1][1:2])]
+    if len(kept) < len(rows):
+        notes.append(f"{count(len(rows) - len(kept), 'line')} about the ONE simulator's messages skipped")
+    return kept
+
+
+def _given(rows: list[Row], columns: list[Column], header: str) -> EdgeTable:
+    given = with_roles(columns, header, EDGES)
+    roles = {column.role for column in given}
+    if not roles >= set(ENDS):
+        raise unclear(rows, columns, "--header needs the roles source and target")
+    if roles.isdisjoint({"time", "date"}) and (span := roles & {"end", "duration"}):
+        raise GraphError(f"--header has the role {min(span)}, so it also needs the role start")
+    if (
+        roles >= {"end", "duration"}
+        or ("round" in roles and roles & {"time", "date"})
+        or ("state" in roles and roles & {"end", "duration"})
+    ):
+        raise GraphError("--header may name either rounds or times, and only one of end, duration and state")
+    if not _has_clock(given):
+        given = [column._replace(role="connected") if column.role == "state" else column for column in given]
+    return EdgeTable(rows, given, has_header=True, is_given=True, one_way="sender" in header.lower())
+
+
+def _without_header(rows: list[Row], columns: list[Column], separator: str, notes: list[str]) -> list[Column]:
+    line, cells = rows[0]
+    if len(columns) < 2:
+        raise GraphError(f"line {line}: an edge needs source,target, found {cells[0][:40]!r}")
+    if len(columns) == 2 and rows_above(rows):
+        names = " and ".join(cells)
+        notes.append(f"line {line}: if {names} are column headers and not nodes, pass --header source,target")
+    if separator != "|" and len(columns) > 3 and len(cells) > 3:
+        raise unclear(rows, columns, f"line {line}: {len(cells)} columns without a header")
+    roles = dict(enumerate(ENDS if separator == "|" else (*ENDS, "weight")))
+    return [column._replace(role=roles.get(k, IGNORED)) for k, column in enumerate(columns)]
+
+
+def _role_in(table: EdgeTable, column: Column, how: Reading) -> str:
+    """Return the role of a heading if its cells and the other columns agree with it. Otherwise, ignore the column."""
+    times = [role for role in CLOCKS[1:] if role in table.used and any(map(form_of, table.used[role].cells))]
+    has_rounds = "round" in table.used and any(map(form_of, table.used["round"].cells))
+    if has_rounds and how.round_length is None:
+        times = []
+    match column.role:
+        case "round":
+            fits = has_rounds and not times
+        case "date" if "time" in times:
+            fits = any(column.cells) and form_of(table.used["time"].cells[0]) == "time of day"
+        case "date" | "time":
+            fits = column.role in times
+        case "end" | "duration":
+            fits = bool(times) and (column.role == "end" or "end" not in table.used)
+        case "state" if times or has_rounds:
+            words = set(map(str.lower, table.values(column)))
+            fits = len(words) > 1 and words <= EVENTS.keys() and not table.used.keys() & {"end", "duration"}
+        case "connected":  # at several times, true and false may also be events
+            meanings = set(map(is_on, table.values(column)))
+            fits = None not in meanings and (not (times or has_rounds) or table.lists_all_pairs)
+        case "weight":
+            fits = column.heading.lower() != "value" or any(map(form_of, column.cells))
+        case _:
+            fits = column.role != "state"
+    return column.role if fits else IGNORED
+
+
+def is_long_list(rows: list[Row]) -> bool:
+    """Return whether a table has two columns of nodes, and too many rows for a matrix, or is the ONE simulator's."""
+    rows = rows[rows_above(rows) :][:1000]
+    width = max((len(cells) for _, cells in rows), default=0)
+    # Stacked adjacency matrices have zeros on their diagonals.
+    diagonals = ("".join(row[k % width :][:1]) for k, (_, row) in enumerate(rows))
+    may_be_matrices = len(rows) <= width + 1 or all(read_number(cell) == 0 for cell in diagonals)
+    return any(map(_is_one_event, rows)) or (not may_be_matrices and node_columns(filled([], rows)) is not None)
+
+
+def lists_edges(rows: list[Row]) -> bool:
+    """Return whether the first rows of a table can only be edges, and neither matrices nor measured links."""
+    if matrix_files.named_rows(rows):
+        return False
+    first, columns = find_header(rows)
+    if first and not _may_be_weights(rows[first:], columns):
+        return _has_clock(columns) or not MEASURED & {column.heading.lower() for column in columns}
+    if is_long_list(rows) and not _has_unusual_weights(rows):
+        return True
+    body = matrix_files.split_header(rows)[1] or rows
+    is_narrow = all(len(cells) <= 3 or cells[2].startswith("{") for _, cells in body)
+    # With no other nodes than 0 and 1, the rows may be small matrices.
+    ends = {read_number(cell) for _, cells in body for cell in cells[:2]}
+    return is_narrow and not ends <= {0, 1} and not _begins_with_weights(body) and not _has_unusual_weights(body)
+
+
+def _has_unusual_weights(rows: list[Row]) -> bool:
+    """Return whether the first two columns hold percentages, or negative numbers in rows that sum to 1."""
+    ends = [cell for _, cells in rows for cell in cells[:2]]
+    if any(cell.endswith("%") for cell in ends):
+        return True
+    sums = (sum(read_number(cell) or 0 for cell in cells) for _, cells in rows)
+    return any(cell.startswith("-") for cell in ends) and all(0.98 < total < 1.02 for total in sums)
+
+
+def _may_be_weights(rows: list[Row], columns: list[Column]) -> bool:
+    """Return whether the columns of nodes hold weights, as in a matrix whose nodes are named u and v."""
+    if SURE & {column.heading.lower() for column in columns}:
+        return False
+    ends = [k for k, column in enumerate(columns) if column.role in ENDS]
+    return _begins_with_weights([(line, [cells[k] for k in ends if k < len(cells)]) for line, cells in rows[:1000]])
+
+
+def is_matrix(table: Table) -> bool:
+    """Return whether a table is a matrix and not a list of edges. Raise `GraphError` if it could be either."""
+    if matrix_files.named_rows(table.rows):
+        return True
+    first, columns = find_header(table.rows)
+    if (_has_clock(columns) and not _may_be_weights(table.rows[first:], columns)) or is_long_list(table.rows):
+        return False
+    above, rows = matrix_files.split_header(table.rows)
+    if not rows or any(SURE & {cell.lower() for cell in cells} for _, cells in above):
+        return False
+    return _begins_with_weights(rows) or _is_adjacency_matrix(rows, has_header=bool(above))
+
+
+def _begins_with_weights(rows: list[Row]) -> bool:
+    """Return whether the first two columns hold weights, where a list of edges has the names of nodes."""
+    ends = [read_number(cell) for cell in {cell for _, cells in rows for cell in cells[:2]}]
+    numbers = [end for end in ends if end is not None]
+    return any(0 < end < 1 for end in numbers) and 2 * len(numbers) > len(ends)
+
+
+def _is_adjacency_matrix(rows: list[Row], has_header: bool) -> bool:
+    """Return whether the rows are an adjacency matrix. Raise `GraphError` if they could also be three edges."""
+    if len(rows) < 3 or any(len(cells) != len(rows) for _, cells in rows):
+        return False
+    matrix = np.array([[read_number(cell) for cell in cells] for _, cells in rows], dtype=np.float64)
+    symmetric, hollow = (matrix == matrix.T).all(), not matrix.diagonal().any()
+    if not (symmetric or hollow or np.isin(matrix, (0, 1)).all()) or (has_header and len(rows) == 3 and not hollow):
+        return False
+    if len(rows) == 3 and not (symmetric and hollow):
+        raise GraphError(f"these numbers could be a 3 x 3 matrix or three edges; {CHOOSE}")
+    return True

@@ -1,0 +1,338 @@
+"""Read square matrices from text, and from the files of NumPy, SciPy, MatrixMarket and MATLAB. Nothing is unpickled."""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import io
+import re
+import subprocess
+import sys
+import zipfile
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from math import prod
+from pathlib import Path
+from string import digits
+from typing import Any, NamedTuple
+
+import numpy as np
+from scipy import sparse
+
+from topokit.errors import InputError, count, listed
+from topokit.readers.table_extras import beside_matrix, explained, margins, refuse, totals_row, units_row
+from topokit.system.sizes import DENSE, PERIOD, SCHEDULE, UNPACKED
+from topokit.text.files import Row, Table, as_text, matrix_rows, read_number, read_table
+from topokit.text.tables import csv_text
+
+NUMBER = re.compile(r"[-+0-9.,/eE]+")
+TITLES = 3  # the most lines that are skipped above a matrix
+TRY_MAT = "import io, sys, scipy.io; scipy.io.loadmat(io.BytesIO(sys.stdin.buffer.read()))"
+TEXT = (".csv", ".tsv", ".txt", ".dat")
+NESTED = re.compile(r"\s*(\w+\()?\[\s*\[")  # the start of a list of rows: in JSON, or as NumPy and PyTorch print it
+CELL = re.compile(r"""'[^']*'|"[^"]*"|[^\s,"']+""")  # in a list of rows; a name in quotes may contain spaces
+ALONE = "save the matrix alone, as .npy or CSV"
+
+
+class Matrices(NamedTuple):
+    """The square matrices in a file, dense or sparse, with the names of their rows and notes on how they were read."""
+
+    rounds: Sequence[Any]
+    names: Sequence[str] | None = None
+    notes: Sequence[str] = ()
+
+
+def suffix_of(path: str | Path) -> str:
+    """Return the suffix that names a file's format, in lower case and without ``.gz``."""
+    return Path(Path(path).name.lower().removesuffix(".gz")).suffix
+
+
+def unpacked(data: bytes) -> bytes:
+    """Decompress the data if it is compressed with gzip."""
+    if not data.startswith(b"\x1f\x8b"):
+        return data
+    UNPACKED.check(int.from_bytes(data[-4:], "little") if len(data) * 1100 > UNPACKED.most else 0)
+    try:
+        data = gzip.GzipFile(fileobj=io.BytesIO(data)).read(UNPACKED.most + 1)
+    except (OSError, EOFError, zlib.error) as error:
+        raise InputError(f"not a readable gzip file: {error}") from None
+    UNPACKED.check(len(data))
+    return data
+
+
+def holds_matrices(path: str | Path, data: bytes) -> bool:
+    """Return whether a file is one for `read_matrices`. An ``.npz`` archive with a header is a schedule file."""
+    if suffix_of(path) == ".json":
+        return bool(NESTED.match(data[:1000].decode("utf-8-sig", errors="ignore")))
+    if suffix_of(path) != ".npz":
+        return suffix_of(path) in (*TEXT, *BINARY) and not data.lstrip().startswith(b"{")
+    with suppress(Exception):  # zipfile raises many different exceptions on damaged data
+        return not {"header.npy", "offsets.npy"} & set(zipfile.ZipFile(io.BytesIO(data)).namelist())
+    return False
+
+
+def read_matrices(data: bytes, suffix: str) -> Matrices:
+    r"""Read one or more square matrices in the format that `suffix` names.
+
+    Examples
+    --------
+    >>> read_matrices(b"0,75;0,25\n0,25;0,75\n", ".csv").rounds[0].tolist()
+    [[0.75, 0.25], [0.25, 0.75]]
+    """
+    if suffix not in BINARY:
+        text = as_text(data)
+        lines = text.strip().split("\n")
+        DENSE.check(len(lines) * len(re.findall(r"[^\s,;|]+", lines[-1])))  # before millions of cells are split
+        table = table_of(text)
+        with explained(table.rows, units_row, totals_row, beside_matrix):
+            found = table_matrices(table)
+        names = [_unescaped(name) for name in found.names or ()]
+        return found._replace(names=names) if names and lines[0].rstrip() == csv_header(names) else found
+    what, read = BINARY[suffix]
+    try:
+        return _chosen(read(io.BytesIO(data)), is_matlab=suffix == ".mat")
+    except InputError:
+        raise
+    except Exception as error:  # these readers raise many different exceptions on damaged files
+        reason = " ".join(str(error).split())[:200] or type(error).__name__
+        raise InputError(f"the file is not {what}: {reason}") from None
+
+
+def csv_header(names: Sequence[str]) -> str:
+    """Return a row of node names, of which none looks like a weight or a formula. `read_matrices` restores them.
+
+    Examples
+    --------
+    >>> print(csv_header(["a", "17"]), csv_header(["a", "node 17"]))
+    "a","node 17" a,node 17
+    """
+    cells = [_escaped(name) for name in names]
+    # Only a fully quoted row is restored, so names that merely look escaped stay as they are.
+    is_reversible = list(map(_unescaped, cells)) == list(names)
+    text = io.StringIO()
+    csv.writer(text, quoting=csv.QUOTE_ALL if is_reversible else csv.QUOTE_MINIMAL).writerow(cells)
+    return text.getvalue().removesuffix("\r\n")
+
+
+def _escaped(name: str) -> str:
+    return str(csv_text(name)) if read_number(name) is None else f"node {name}"
+
+
+def _unescaped(cell: str) -> str:
+    name = re.sub("^(node |')", "", cell)
+    return name if _escaped(name) == cell else cell
+
+
+def table_of(text: str) -> Table:
+    r"""Read a table, or a list of rows in brackets.
+
+    Examples
+    --------
+    >>> table_of("[[0.5 0.5]\n [0.5 0.5]]").rows
+    [(1, ['0.5', '0.5']), (2, ['0.5', '0.5'])]
+    """
+    if not NESTED.match(text):
+        return read_table(text)
+    if "..." in text:
+        raise InputError(f"the printed matrix is shortened with '...'; {ALONE}")
+    if text.count("[") != text.count("]"):
+        raise InputError("the list of rows is incomplete: its brackets do not match")
+    rows, line, position = [], 1, 0
+    for row in re.finditer(r"\[([^\[\]]*)\]", text):
+        line, position = line + text.count("\n", position, row.start()), row.start()
+        if cells := [cell.strip("'\"") for cell in CELL.findall(row[1])]:
+            rows.append((line, cells))
+    return Table(rows, ",", [])
+
+
+def named_rows(rows: list[Row]) -> list[Row]:
+    """Return the rows of a matrix with names for its rows and columns, or an empty list if the table is none."""
+    for first in range(min(TITLES + 1, len(rows) - 1)):
+        line, header = rows[first]
+        below = rows[first + 1 :]
+        if all(len(cells) == len(header) + 1 for _, cells in below):  # R writes no cell above the rows' names
+            header = ["", *header]
+        weights = any(0 < (read_number(cell) or 0) < 1 for cell in header)  # a first row of numbers has no names
+        if not weights and len(named := matrix_rows([(line, header), *below])) == len(below):
+            return named
+        if len(rows[first][1]) > 1:  # only titles may be above the header
+            break
+    return []
+
+
+def table_matrices(table: Table) -> Matrices:
+    """Read a table as a matrix, with or without names, or as several matrices one below the other."""
+    if named := named_rows(table.rows):
+        matrix = named_numbers(named)
+        refuse(margins(matrix) or totals_row(named))
+        return Matrices([matrix], [cells[0] for _, cells in named], table.notes)
+    above, rows = split_header(table.rows)
+    if not rows:
+        raise InputError("the file has no row of numbers")
+    if all(read_number(cells[0]) is None for _, cells in rows):
+        raise InputError(f"line {rows[0][0]}: the rows have names, so the line above must name the columns the same")
+    size = len(rows[0][1])
+    for line, cells in rows:
+        if len(cells) != size:
+            raise InputError(f"line {line} has {count(len(cells), 'cell')}, but line {rows[0][0]} has {size}")
+    numbers = np.array([_row(line, cells) for line, cells in rows])
+    if len(rows) % size:
+        raise InputError(f"a matrix must be square, but there are {count(len(rows), 'row')} of {count(size, 'number')}")
+    if len(rows) == size:
+        refuse(margins(numbers))
+    header = above[-1][1] if above else []
+    names = header if len(set(header)) == len(header) == size else None
+    notes = [f"line {line} was skipped as a title" for line, _ in (above[:-1] if names else above)]
+    return Matrices(list(numbers.reshape(-1, size, size)), names, [*table.notes, *notes])
+
+
+def split_header(rows: list[Row]) -> tuple[list[Row], list[Row]]:
+    """Split a table into its titles and column names, and the rows below them."""
+    first = 0
+    while first < min(TITLES + 1, len(rows)) and all(read_number(cell) is None for cell in rows[first][1]):
+        first += 1
+    if first < len(rows):
+        cells = rows[first][1]
+        numbered = cells in ([str(k + start) for k in range(len(cells))] for start in (0, 1))
+        first += numbered and len(rows) - first == len(cells) + 1  # pandas numbers the columns
+    return rows[:first], rows[first:]
+
+
+def named_numbers(rows: list[Row]) -> Any:
+    """Return the matrix of the numbers that follow the name in each row. Empty cells are 0."""
+    matrix = []
+    for line, (name, *cells) in rows:
+        if len(cells) > len(rows):
+            raise InputError(f"line {line}: a matrix must have {len(rows)} numbers beside {name}, not {len(cells)}")
+        matrix.append(_row(line, [cell or "0" for cell in cells] + ["0"] * (len(rows) - len(cells))))
+    return np.array(matrix)
+
+
+def _row(line: int, cells: Sequence[str]) -> Any:
+    with suppress(ValueError):  # the fast way, for plain numbers
+        if np.isfinite(values := np.array(cells, dtype=np.float64)).all():
+            return values
+    numbers = [read_number(cell) for cell in cells]
+    if None in numbers:
+        raise InputError(f"line {line}: the weight {cells[numbers.index(None)][:40]!r} is not a finite number")
+    return np.array(numbers)
+
+
+def _chosen(arrays: dict[str, Any], is_matlab: bool) -> Matrices:
+    """Choose the matrices among a file's variables: the only square one, or those that are numbered like W1, W2."""
+    large = {name: array for name, array in arrays.items() if array.ndim > 1 and min(array.shape[-2:]) > 1} or arrays
+    square = [name for name, array in large.items() if len(set(array.shape)) < array.ndim] or list(large)
+    stems = {name.rstrip(digits) for name in square}
+    if len(stems) != 1:
+        raise InputError(
+            f"expected one matrix, or numbered rounds such as W1 and W2, but the file has the variables {square}; "
+            f"{ALONE}"
+        )
+    names = sorted((name for name in large if name.rstrip(digits) in stems), key=lambda name: (len(name), name))
+    notes = [f"the rounds were read in the order {', '.join(names)}"] if names[1:] else []
+    if skipped := [name for name in large if name not in names]:
+        notes.append(f"{listed(names, most=4)} was read, and not {listed(skipped, most=4)}")
+    rounds = [matrix for name in names for matrix in _square(_rounds_first(large[name], is_matlab, notes))]
+    return Matrices(rounds, notes=notes)
+
+
+def _rounds_first(array: Any, is_matlab: bool, notes: list[str]) -> Any:
+    """Give stacked rounds the shape (rounds, n, n). NumPy users write W[t], and MATLAB users W(:, :, t)."""
+    if array.ndim != 3 or array.shape[0] != array.shape[1] or array.dtype.kind not in "bifu":
+        return array
+    if array.shape[1] != array.shape[2]:
+        return np.moveaxis(array, -1, 0)
+    # With n rounds on n nodes, the sums decide: they are 1 along a round's rows or columns, and seldom across rounds.
+    first, last = (np.allclose(array.sum(axis=axis), 1, atol=0.02) for axis in (0, 2))
+    is_last = is_matlab if first == last else first
+    taken = "last axis, as in W(:, :, t)" if is_last else "first axis, as in W[t]"
+    notes.append(f"there are as many rounds as nodes; the rounds were read along the {taken}")
+    return np.moveaxis(array, -1, 0) if is_last else array
+
+
+def _square(array: Any) -> list[Any]:
+    if array.ndim not in (2, 3) or array.shape[-1] != array.shape[-2] or 0 in array.shape:
+        raise InputError(f"a matrix must be square, got shape {array.shape}; several rounds have shape (rounds, n, n)")
+    if array.dtype.kind not in "bifu":
+        raise InputError(f"a matrix must contain real numbers, got {array.dtype}")
+    SCHEDULE.check(array.shape[-1])
+    if hasattr(array, "check_format"):
+        array.check_format()  # indices out of range would crash SciPy
+    return list(array) if array.ndim == 3 else [array]
+
+
+def _npy(file: Any) -> dict[str, Any]:
+    formats: Any = np.lib.format
+    read_header = formats.read_array_header_1_0 if formats.read_magic(file) == (1, 0) else formats.read_array_header_2_0
+    shape, _, dtype = read_header(file)
+    if dtype.hasobject:
+        raise InputError("the array holds pickled objects, which are not loaded; save it as an array of floats")
+    DENSE.check(prod(shape))
+    file.seek(0)
+    return {"": formats.read_array(file, allow_pickle=False)}
+
+
+def _npz(file: io.BytesIO) -> dict[str, Any]:
+    with zipfile.ZipFile(file) as archive:
+        UNPACKED.check(sum(member.file_size for member in archive.infolist()))
+        if {"format.npy", "shape.npy"} <= set(archive.namelist()):
+            return {"": sparse.load_npz(io.BytesIO(file.getvalue()))}
+        return {name.removesuffix(".npy"): _npy(archive.open(name))[""] for name in archive.namelist()}
+
+
+def _mtx(file: io.BytesIO) -> dict[str, Any]:
+    from scipy.io import mmread
+
+    # SciPy allocates what the line of sizes declares, and can crash on a last line without an end.
+    text = as_text(file.getvalue()) + "\n"
+    if sizes := re.search(r"(?m)^[ \t]*([0-9]+)[ \t]+([0-9]+)(?:[ \t]+([0-9]+))?", text):
+        rows, columns, entries = sizes.groups()
+        SCHEDULE.check(int(rows))
+        if entries is None:
+            DENSE.check(int(rows) * int(columns))
+        else:
+            PERIOD.check(int(entries))
+        if int(rows) != int(columns) or not int(rows):
+            raise InputError(f"a matrix must be square, got shape ({rows}, {columns})")
+    return {"": mmread(io.BytesIO(text.encode()))}
+
+
+def _mat(file: Any) -> dict[str, Any]:
+    from scipy.io import loadmat, whosmat
+
+    if file.getvalue().startswith((b"MATLAB 7.3", b"# Created by Octave")):
+        raise InputError("this version of the .mat format cannot be read; save the matrix with the option -v7")
+    for _, shape, kind in whosmat(file):
+        if kind != "sparse":
+            DENSE.check(prod(shape))
+    # Some damaged files crash SciPy's reader, so another process tries first. An exception recurs below.
+    trial = subprocess.run(
+        [sys.executable, "-P", "-c", TRY_MAT], input=file.getvalue(), capture_output=True, check=False
+    )
+    if trial.returncode not in (0, 1):
+        raise InputError("the MATLAB file is damaged")
+    variables = {name: value for name, value in loadmat(file).items() if not name.startswith("__")}
+    return dict(pair for name, value in variables.items() for pair in _arrays_in(name, value))
+
+
+def _arrays_in(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the arrays in a MATLAB variable, with names for the fields of structs and the cells of cell arrays."""
+    if value.dtype.names:
+        for field in value.dtype.names:
+            yield from _arrays_in(f"{name}.{field}", value[field])
+    elif value.dtype != object:
+        yield name, value
+    else:
+        # MATLAB counts cells down the columns, so that W2 is its W{2}.
+        for k, cell in enumerate(value.ravel(order="F"), 1):
+            if hasattr(cell, "dtype"):  # the fields of an empty struct are None
+                yield from _arrays_in(f"{name}{k}" if value.size > 1 else name, cell)
+
+
+BINARY: dict[str, tuple[str, Callable[[io.BytesIO], dict[str, Any]]]] = {
+    ".npy": ("an array saved by NumPy", _npy),
+    ".npz": ("an archive saved by NumPy or SciPy", _npz),
+    ".mtx": ("in MatrixMarket format", _mtx),
+    ".mat": ("a MATLAB file", _mat),
+}

@@ -1,0 +1,137 @@
+"""Recognise what people add to a table of numbers: totals, a row of units, and columns of text.
+
+The readers of matrices, graphs, links and label counts use this module to name such a part as the cause of an error.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+
+from topokit.errors import InputError
+from topokit.text.files import MISSING, Row, read_number
+
+TOTAL = re.compile(r"(grand |row |col(umn)? )?(totals?|sums?|all|overall|mean|average|avg)([ _]samples)?\W*")
+MEAN = re.compile(r"(grand |row |col(umn)? )?(mean|average|avg)\W*")
+UNIT = re.compile(
+    r"[\[(][^\d]*[\])]|%|units?:?|samples|images|counts?|weights?|[mu\N{MICRO SIGN}]?s(ec)?|[kmgt]?(bit|b)(/s|ps)"
+)
+ROUNDED = 0.01  # the relative error of a total of rounded numbers
+
+Finder = Callable[[Sequence[Row]], str | None]
+
+
+def is_total(cell: str) -> bool:
+    """Return whether a cell is a word such as "Total" or "Average", which labels a summary of the other rows."""
+    return bool(TOTAL.fullmatch(cell.casefold()))
+
+
+def is_mean(cell: str) -> bool:
+    """Return whether a cell is a word such as "Average". It may label a summary, or name a class of ratings."""
+    return bool(MEAN.fullmatch(cell.casefold()))
+
+
+def are_units(cells: Sequence[str]) -> bool:
+    """Return whether a row has only units, apart from its first cell.
+
+    Examples
+    --------
+    >>> are_units(["", "-", "Mbit/s", "[ms]"]), are_units(["oslo", "-", "-"]), are_units(["eu", "us"])
+    (True, False, False)
+    """
+    if set(cells) == {"", "-"}:  # no column has a unit
+        return True
+    filled = [cell.casefold() for cell in cells[1:] if cell and cell.casefold() not in MISSING]
+    if cells[0] and set(filled) <= {"s", "us"}:  # these are also the names of nodes
+        return False
+    return bool(filled) and all(map(UNIT.fullmatch, filled)) and read_number(cells[0]) is None
+
+
+def units_row(rows: Sequence[Row]) -> str | None:
+    """Describe a row of units below a header, if there is one."""
+    for line, cells in rows[1:]:
+        if are_units(cells):
+            return f"line {line} is a row of units; remove it, or move the units into the header"
+    return None
+
+
+def totals_row(rows: Sequence[Row]) -> str | None:
+    """Describe a row that begins with a word such as "Total", unless other rows use that word as a node's name."""
+    for line, cells in rows[1:]:
+        name = cells[0] or next(filter(None, cells))
+        if name[0].isalpha() and is_total(name) and _uses(name, rows) == 1 and not _is_edge(cells, rows):
+            return f"line {line} is a row of totals ({name}); remove it"
+    return None
+
+
+def _uses(name: str, rows: Sequence[Row]) -> int:
+    """Count the rows that have a name in one of their first two cells."""
+    return sum(name in cells[:2] for _, cells in rows)
+
+
+def _is_edge(cells: Sequence[str], rows: Sequence[Row]) -> bool:
+    """Return whether the second cell of a row is a word that names a node in another row."""
+    if len(cells) < 2 or not cells[1][:1].isalpha() or cells[1].casefold() in MISSING:
+        return False
+    return bool(cells[0]) and _uses(cells[1], rows) > 1
+
+
+def margins(matrix: Any) -> str | None:
+    """Describe the totals of a square matrix whose last row and last column are the sums of the others."""
+    matrix = np.asarray(matrix, dtype=np.float64)  # it may hold fractions
+    # With two nodes, a row may equal the sum of the others by chance.
+    if len(matrix) > 3 and _ends_in_sums(matrix) and _ends_in_sums(matrix.T):
+        return "the last row and the last column are the totals of the others; remove them"
+    return None
+
+
+def beside_matrix(rows: Sequence[Row]) -> str | None:
+    """Describe a row or a column without which the numbers of a table would be a square matrix."""
+    body = [(line, cells) for line, cells in rows if any(read_number(cell) is not None for cell in cells)]
+    width = max((len(cells) for _, cells in body), default=0)
+    if len(body) < 3 or abs(width - len(body)) > 3:
+        return None
+    table = np.full((len(body), width), np.nan)
+    for k, (_, cells) in enumerate(body):
+        table[k, : len(cells)] = np.array(list(map(read_number, cells)), dtype=np.float64)
+    is_text = np.isnan(table).all(axis=0)
+    numbers = table[:, ~is_text]
+    surplus = numbers.shape[1] - len(numbers)
+    if surplus == 0 and is_text[1:].any():
+        column = 1 + int(is_text[1:].argmax())
+        example = next((cells[column] for _, cells in body if any(cells[column : column + 1])), "")
+        return f"column {column + 1} holds text, such as {example[:40]!r}; remove it"
+    if surplus == -1 and _ends_in_sums(numbers):
+        return f"line {body[-1][0]} is a row of totals; remove it"
+    if surplus == 1 and _ends_in_sums(numbers.T):
+        return "the last column of numbers holds the totals of the rows; remove it"
+    if surplus == 1 and (np.diff(numbers[:, 0]) == 1).all():
+        return "the first column numbers the rows; remove it, or put the same numbers above the columns"
+    return None
+
+
+def _ends_in_sums(numbers: Any) -> bool:
+    """Return whether the last row is the sum of the other rows."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        return bool(numbers[-1].any() and np.allclose(numbers[:-1].sum(axis=0), numbers[-1], rtol=ROUNDED))
+
+
+def refuse(cause: str | None) -> None:
+    """Raise `InputError` if a function of this module has found something."""
+    if cause is not None:
+        raise InputError(cause) from None
+
+
+@contextmanager
+def explained(rows: Sequence[Row], *finders: Finder) -> Iterator[None]:
+    """If the block raises `InputError`, replace its message by the first cause that a finder sees in the rows."""
+    try:
+        yield
+    except InputError:
+        for find in finders:
+            refuse(find(rows))
+        raise

@@ -1,0 +1,244 @@
+"""Ask for ``--header`` if another role for a column could change a graph, and guess its value from the cells."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+from topokit.errors import GraphError
+from topokit.readers.edge_rows import CLOCKS, EVENTS, SWITCHES, EdgeTable, is_on
+from topokit.text.columns import EDGES, IGNORED, Column, as_option, column_of, counts_up
+from topokit.text.files import MISSING, Row, read_number
+from topokit.text.times import form_of, read_times
+
+IDENTIFIER = re.compile(r"(?i)((edge|link|row)[ _]?)?(id|index|key|label|name)|unnamed: 0|column 1")
+START = re.compile("(?i)start|begin|onset")
+LASTS = re.compile("(?i)duration|until|finish|(?<![a-z])end(?![a-z])")
+
+
+class Doubt(NamedTuple):
+    """A reason to ask for ``--header``. It is `mild` if a note is enough when the user has asked for one graph."""
+
+    reason: str
+    mild: bool = False
+
+
+def unclear(rows: list[Row], columns: list[Column], reason: str) -> GraphError:
+    """Return the error for a table whose columns of nodes are unknown."""
+    row = " ".join(rows[0][1])[:60]
+    guess = suggestion(columns) if len(columns) > 1 else "--header source,target"
+    times = ", and for rounds of equal length, --round-length 5min or the like" if "time" in guess else ""
+    return GraphError(f"{reason}; name the role of each column: for {row!r}, probably {guess} (- ignores one){times}")
+
+
+def require_clear(table: EdgeTable, notes: list[str], *, is_graph: bool, needs_times: bool) -> None:
+    """Raise `GraphError` if another role for a column could change the answer."""
+    found = sorted(_doubts(table), key=lambda doubt: doubt.mild)
+    if needs_times and not table.has_header and len(table.columns) > 2:
+        found = [Doubt("no column is known to hold the times")]
+    if not found:
+        return
+    roles = [each.role for each in table.columns]
+    has_headings = table.columns[-1].heading != f"column {len(roles)}"
+    weight = table.used.get("weight")
+    is_weight = weight is not None and weight.heading in found[0].reason
+    kept = [role if has_headings and (role != "weight" or not is_weight) else IGNORED for role in roles]
+    guess = suggestion(
+        [each._replace(role=role) for each, role in zip(table.columns, kept, strict=True)], table.one_way
+    )
+    # As a weight, a 0 would remove its link, and a pair could have only one value.
+    if weight and is_weight and not (found[0].mild and all(map(read_number, weight.cells))):
+        roles[roles.index("weight")] = IGNORED
+    ignoring = as_option(roles, table.one_way)
+    message = f"{found[0].reason}; pass {guess} to use it, or {ignoring} to take every row as a link"
+    if guess == ignoring:
+        others = "give that column a role such as time, duration, connected or state"
+        message = f"{found[0].reason}; pass {ignoring} to take every row as a link, or {others}"
+    elif table.clocks and guess.count("connected") > ignoring.count("connected"):
+        message += "; if a link lasts until a later row ends it, write state for connected"
+    if not (found[0].mild and is_graph):
+        raise GraphError(message)
+    notes.append(message)
+
+
+def _doubts(table: EdgeTable) -> Iterator[Doubt]:
+    """Yield the reasons why the roles that were not given by the user may lead to a wrong answer."""
+    for column in table.columns:
+        if column.role == IGNORED:
+            if _may_end_links(table, column):
+                yield Doubt(f"{column.heading!r} may say how long the links last")
+            yield from _of_ignored(table, column)
+    if "weight" in table.used:
+        yield from _of_weights(table, table.used["weight"])
+    first, *others = table.columns
+    is_unnamed = others[-1].heading == f"column {len(table.columns)}" and first.role == "source"
+    if is_unnamed and others[1:] and _precedes_nodes(first.cells, others[0].cells, others[1].cells):
+        yield Doubt("column 1 may hold times or number the rows", mild=True)
+
+
+def _may_end_links(table: EdgeTable, column: Column) -> bool:
+    """Return whether a column may hold the ends or the durations that a table with times lacks."""
+    clock = table.used.get("time") or table.used.get("date")
+    if clock is None or table.used.keys() & {"end", "duration", "state"} or IDENTIFIER.fullmatch(column.heading):
+        return False
+    return bool(START.search(clock.heading) or LASTS.search(column.heading)) and any(map(form_of, column.cells))
+
+
+def _precedes_nodes(first: Sequence[str], second: Sequence[str], third: Sequence[str]) -> bool:
+    # Weights would seldom have the same values as nodes, and yet hardly ever equal the node beside them.
+    are_nodes = 2 * len(set(second) & set(third)) >= len(set(third)) > 2
+    has_loops = sum(map(str.__eq__, second, third)) > 0.01 * len(first)
+    is_apart = len(set(first)) > 3 and 2 * len(set(first) & {*second, *third}) < len(set(first))
+    return _has_times(first) or (are_nodes and (is_apart or (_ascends(first) and not has_loops)))
+
+
+def _of_ignored(table: EdgeTable, column: Column) -> Iterator[Doubt]:
+    values = table.values(column)
+    name = column.heading
+    is_clock = column_of(name, EDGES).role in (*CLOCKS, "end") or _has_times(column.cells)
+    if len(values) < 2 and not is_clock and values.isdisjoint(EVENTS):
+        return
+    keys = list(zip(table.pairs, *table.clocks, strict=True))
+    is_id = IDENTIFIER.fullmatch(name) and _are_distinct(column.cells)
+    if is_id and not is_clock and (_are_distinct(keys) or counts_up(column.cells)):
+        return
+    if is_clock:
+        if any(values) and not _adds_no_time(table, column):
+            yield Doubt(f"{name!r} may say when the links exist", mild=not table.clocks and _are_distinct(keys))
+    elif _are_switches(values) or _says_absent(values, column):
+        yield Doubt(f"{name!r} may say which links exist")
+    elif _varies(column, keys):
+        yield Doubt(f"pairs of nodes repeat with different values in {name!r}")
+    elif table.lists_all_pairs:
+        is_measured = len(values) > 2 and False not in map(is_on, values)
+        yield Doubt(f"all pairs of nodes are listed, so {name!r} may say which links exist", mild=is_measured)
+    elif len(values) == 2 and _varies(column, table.pairs):
+        yield Doubt(f"{name!r} may say when links go up and down")
+    elif column_of(name, EDGES).role in ("state", "connected"):
+        yield Doubt(f"{name!r} may say which links exist", mild=True)
+    elif not table.clocks and _ascends(column.cells):
+        yield Doubt(f"{name!r} ascends, so it may hold times", mild=True)
+
+
+def _says_absent(values: set[str], column: Column) -> bool:
+    has_zeros = 0 in map(read_number, values) and not counts_up(column.cells)
+    return has_zeros or not {"down", "false", "failed"}.isdisjoint(map(str.lower, values))
+
+
+def _of_weights(table: EdgeTable, column: Column) -> Iterator[Doubt]:
+    values = table.values(column)
+    if not table.has_header and (_ascends(column.cells) or _has_times(column.cells)):
+        yield Doubt("column 3 may hold times", mild=True)
+    if not table.has_header and _varies(column, table.pairs):
+        yield Doubt("pairs of nodes repeat with different values in column 3")
+    if not table.zeros and 0 in map(read_number, values):
+        yield Doubt(f"a 0 in {column.heading!r} may mean that there is no link", mild=True)
+    if values and all(cell[:1].isalpha() and cell.lower() not in MISSING for cell in values):
+        yield Doubt(f"{column.heading} holds text, such as {column.cells[0][:40]!r}")
+    elif len(values) > 1 and {"", "-1", "inf", *MISSING} & set(map(str.lower, values)) and table.lists_all_pairs:
+        yield Doubt(f"all pairs of nodes are listed, so {column.heading!r} may say which links exist")
+
+
+def _adds_no_time(table: EdgeTable, column: Column) -> bool:
+    """Return whether a second clock only repeats the one that is used, or subdivides its numbered rounds."""
+    if not table.clocks or form_of(table.clocks[0][0]) == "time of day":
+        return False
+    repeats = not _varies(column, list(zip(*table.clocks, strict=True)))
+    if "round" in table.used:
+        return repeats or not _varies(table.used["round"], column.cells)
+    try:
+        lines = [line for line, _ in table.rows]
+        times = (read_times(Column("", unit="s", cells=cells), lines) for cells in (table.clocks[0], column.cells))
+        others = [other for _, other in sorted(zip(*times, strict=True))]
+    except GraphError:  # such as the names of weekdays
+        return repeats
+    return repeats and others == sorted(others)  # times that start again on each day have another order
+
+
+def _varies(column: Column, keys: Sequence[object]) -> bool:
+    """Return whether rows with the same key differ in a column."""
+    return len(set(zip(keys, column.cells, strict=True))) > len(set(keys))
+
+
+def _are_distinct(cells: Sequence[object]) -> bool:
+    return len(set(cells)) == len(cells)
+
+
+def _are_switches(values: set[str]) -> bool:
+    return all(cell.lower() in SWITCHES or read_number(cell) in (0, 1) for cell in values)
+
+
+def _has_times(cells: Sequence[str]) -> bool:
+    """Return whether a column begins with dates, times of day, or seconds since 1970."""
+    first = cells[:5]
+    is_unix = len(set(first)) > 1 and all(re.fullmatch(r"1[0-9]{9}(\.[0-9]+)?", cell) for cell in first)
+    return is_unix or all(form_of(cell) in ("date", "time of day") for cell in first)
+
+
+def _ascends(cells: Sequence[str]) -> bool:
+    """Return whether a column holds ascending numbers that are not the fractions of sorted mixing weights."""
+    numbers = [number for number in map(read_number, cells) if number is not None]
+    return len(numbers) == len(cells) > 3 and numbers[0] < numbers[-1] >= 1 and numbers == sorted(numbers)
+
+
+def _overlap(one: Sequence[str], other: Sequence[str]) -> float:
+    return len(set(one) & set(other)) / len({*one, *other})
+
+
+def node_columns(columns: Sequence[Column]) -> int | None:
+    """Return the first of two adjacent columns that seem to hold nodes: they share names, but seldom within a row."""
+    found = []
+    for k, (one, other) in enumerate(pairwise(column.cells for column in columns)):
+        names = {*one, *other}
+        loops = sum(map(str.__eq__, one, other)) / len(one)
+        are_names = len(names) > 2 and not _has_times(one) and not any((read_number(name) or 0) % 1 for name in names)
+        if are_names and loops < 0.3 and _overlap(one, other) > 0.2:
+            found.append((loops > 0.02, len(names), k))
+    return min(found)[2] if found else None
+
+
+def suggestion(columns: Sequence[Column], one_way: bool = False) -> str:
+    """Guess the roles from the cells of the columns that have none, and return the option that names them."""
+    roles = [column.role for column in columns]
+    if not {"source", "target"} <= set(roles):
+        roles = [IGNORED if role in ("source", "target") else role for role in roles]
+        first = node_columns(columns)
+        if first is None:
+            first = int(len(roles) > 2 and bool(form_of(columns[0].cells[0])) and not form_of(columns[2].cells[0]))
+        roles[first : first + 2] = ["source", "target"]
+    pairs = list(zip(*(columns[roles.index(role)].cells for role in ("source", "target")), strict=True))
+    for k, column in enumerate(columns):
+        is_informative = len(set(column.cells)) > 1 or _has_times(column.cells)
+        is_index = k == 0 and counts_up(column.cells) and _are_distinct(pairs)
+        is_clock = column_of(column.heading, CLOCKS).role != IGNORED
+        if roles[k] == IGNORED and is_informative and (is_clock or not is_index):
+            start = columns[k - 1].cells if k and roles[k - 1] == "time" else None
+            role = _likely_role(column, start, pairs)
+            lacks_start = role in ("end", "duration") and {"time", "date"}.isdisjoint(roles)
+            roles[k] = IGNORED if role in roles or lacks_start else role
+    return as_option(roles, one_way)
+
+
+def _likely_role(column: Column, start: Sequence[str] | None, pairs: Sequence[object]) -> str:
+    """Guess the role of a column. `start` is the column before, if it has times."""
+    cells = column.cells
+    form = form_of(cells[0])
+    if set(map(str.lower, cells)) <= EVENTS.keys():
+        return "state"
+    if form and (lasts := LASTS.search(column.heading)):
+        return "duration" if lasts[0].lower() == "duration" else "end"
+    if (form == "date" and ":" not in cells[0] and start is None) or (form and column.heading.lower() == "day"):
+        return "date"
+    if (
+        start
+        and form
+        and all((read_number(a) or 0) <= (read_number(b) or 0) for a, b in zip(start, cells, strict=True))
+    ):
+        return "end"
+    if _ascends(cells) or _has_times(cells):
+        return "time"
+    if _are_switches(set(cells)) or (_are_distinct(pairs) and set(map(is_on, cells)) == {True, False}):
+        return "connected"
+    return ("weight" if _are_distinct(pairs) else "time") if form else IGNORED

@@ -1,0 +1,1 @@
+"""The process and its limits: cores, memory, pipes, sizes of requests, time limits of searches, and users' code."""

@@ -1,0 +1,148 @@
+"""Shared parts of all searches: time limit, best solution so far, Ctrl-C, progress, and the local search loop."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Generic, Literal, Protocol, TypeAlias, TypeVar
+
+from topokit.errors import InputError
+from topokit.system.threads import few_threads
+
+Stopped: TypeAlias = Literal["end", "bound", "time", "interrupt"]
+Tell: TypeAlias = "Callable[[Progress], None]"
+TellValue: TypeAlias = Callable[[float, float], None]  # called with each improved value and the seconds since the start
+T = TypeVar("T")
+
+ENDINGS = {"time": "; stopped at the time limit", "interrupt": "; interrupted"}
+
+
+class Progress(Protocol):
+    """The progress of a search."""
+
+    @property
+    def seconds(self) -> float:
+        """Seconds since the search began."""
+
+    def sentence(self) -> str:
+        """Describe the progress in one line."""
+
+
+@dataclass(frozen=True)
+class News:
+    """A progress report of a search: a message, and the seconds since the search began."""
+
+    seconds: float
+    text: str
+
+    def sentence(self) -> str:
+        """Describe the progress in one line."""
+        return f"{self.text} ({self.seconds:.1f} s)"
+
+
+def in_words(tell: Tell | None, words: str) -> TellValue | None:
+    """Return a progress callback that formats each new value with the template `words` and passes it to `tell`.
+
+    Return None if `tell` is None.
+    """
+    return None if tell is None else lambda value, seconds: tell(News(seconds, words.format(value)))
+
+
+def deadline_of(time_limit: float | None) -> float:
+    """Convert a time limit in seconds, starting now, to a `time.monotonic` deadline. None gives infinity."""
+    if time_limit is None:
+        return math.inf
+    if not (isinstance(time_limit, (int, float)) and time_limit > 0):
+        raise InputError(f"the time limit must be a positive number of seconds, got {time_limit!r}")
+    return time.monotonic() + time_limit
+
+
+@dataclass(eq=False)
+class Search(Generic[T]):
+    """A running search. It keeps the solution with the lowest cost; `cost` is None until the first solution."""
+
+    deadline: float = math.inf
+    tell: Tell | None = None
+    on_better: Callable[[T], None] | None = None
+    tell_cost: TellValue | None = None
+    best: T = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        self.begin = time.monotonic()
+        self.cost: Any = None
+        self.stopped: Stopped = "end"
+
+    @property
+    def seconds(self) -> float:
+        """Seconds since the search began."""
+        return time.monotonic() - self.begin
+
+    @property
+    def time_left(self) -> float | None:
+        """The seconds until the deadline, or None if there is none. Always positive, so it is a valid time limit."""
+        return None if self.deadline == math.inf else max(self.deadline - time.monotonic(), 1e-9)
+
+    @property
+    def timed_out(self) -> bool:
+        """Whether the deadline has passed."""
+        return time.monotonic() > self.deadline
+
+    def offer(self, solution: T, cost: Any) -> bool:
+        """Keep a solution if it is the best so far, and return whether it was kept. Costs may be tuples."""
+        if self.cost is not None and not cost < self.cost:
+            return False
+        self.best, self.cost = solution, cost
+        if self.on_better is not None:
+            self.on_better(solution)
+        if self.tell_cost is not None:
+            self.tell_cost(cost, self.seconds)
+        return True
+
+    def say(self, text: str) -> None:
+        """Pass a progress message to the `tell` callback, if there is one."""
+        if self.tell is not None:
+            self.tell(News(self.seconds, text))
+
+    @contextmanager
+    def running(self, order: int) -> Iterator[None]:
+        """Return a context manager to run the search in, which records why the search stopped.
+
+        Ctrl-C ends the search cleanly once there is a solution. BLAS threads are limited to suit matrices of size
+        `order` x `order`.
+        """
+        try:
+            with few_threads(order):
+                yield
+        except KeyboardInterrupt:
+            if self.cost is None:
+                raise
+            self.stopped = "interrupt"
+        if self.stopped == "end" and self.timed_out:
+            self.stopped = "time"
+
+
+def local_search(
+    state: T, move: Callable[[T], T | None], accept: Callable[[T, T, float], T], steps: int, deadline: float
+) -> Iterator[T]:
+    """Yield the initial state, and the state after each step.
+
+    `move` proposes a neighbour, or None to end the search. `accept` receives the state, the neighbour and the fraction
+    of completed steps, and returns the next state.
+    """
+    yield state
+    for step in range(steps):
+        if time.monotonic() > deadline or (neighbour := move(state)) is None:
+            return
+        state = accept(state, neighbour, step / steps)
+        yield state
+
+
+def unless_worse(state: Any, neighbour: Any, done: float) -> Any:
+    """Return the neighbour unless its `cost` is higher than the state's.
+
+    This is the acceptance rule of hill climbing.
+    """
+    return neighbour if neighbour.cost <= state.cost else state

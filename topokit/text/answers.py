@@ -1,0 +1,44 @@
+"""Phrases that reports, the terminal and the HTML page share. Importing this module does not load NumPy."""
+
+from __future__ import annotations
+
+from math import isclose, isfinite
+from typing import Any
+
+from topokit.errors import count, listed
+from topokit.text.tables import is_number
+
+GOAL = "reduce the consensus error 1000-fold"
+
+
+def pace(rounds: int, *, exact: bool, random: bool = False) -> str:
+    """Say what a schedule achieves in a number of rounds. The sentence lacks its subject."""
+    if exact:
+        return f"averages exactly in {count(rounds, 'round')}"
+    return f"needs {'about ' if random else ''}{count(rounds, 'round')} to {GOAL}"
+
+
+def gap_words(gap: float, period: int | None) -> str:
+    """Format a spectral gap, which is per round if a period has several."""
+    return f"{gap:.4g}{'' if period == 1 or gap == 1 else ' per round'}"
+
+
+def gap_sentence(name: str, gap: float, period: int | None) -> str:
+    """State a spectral gap, and what it means if it is not positive."""
+    sentence = f"{name} has a spectral gap of {gap_words(gap, period)}"
+    return sentence if gap > 0 else f"{sentence}: its nodes may never agree"
+
+
+def winner(values: dict[str, float], metric: str, superlative: str) -> str:
+    """Name those with the best value of a metric: the smallest if `superlative` is "lowest", else the largest."""
+    best = min(values.values()) if superlative == "lowest" else max(values.values())
+    names = [name for name, value in values.items() if isclose(value, best, rel_tol=1e-4)]  # as far as a table shows
+    if len(values) == 1:
+        return f"{names[0]} has a {metric} of {best:.4g}"
+    return f"{listed(names, most=3)} {'share' if names[1:] else 'has'} the {superlative} {metric}: {best:.4g}"
+
+
+def finite_means(values: dict[str, list[Any]]) -> dict[str, float]:
+    """Return the mean of each list. Lists with a missing or infinite value are left out."""
+    means = {name: sum(own) / len(own) for name, own in values.items() if all(map(is_number, own))}
+    return {name: mean for name, mean in means.items() if isfinite(mean)}

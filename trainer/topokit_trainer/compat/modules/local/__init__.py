@@ -1,1 +1,0 @@
-"""A released package, of which only these modules were documented."""

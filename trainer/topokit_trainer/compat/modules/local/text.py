@@ -1,5 +1,0 @@
-"""A released import path."""
-
-from topokit.compat import redirect
-
-redirect(__name__, "topokit_trainer.runner.local.text")
