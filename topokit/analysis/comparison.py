@@ -2,90 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import permutations, product
 from numbers import Integral, Real
-from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
-
-import networkx as nx
-from scipy import sparse
+from typing import Any, TypeAlias
 
 from topokit.analysis.analyzer import analyze
-from topokit.analysis.figures import Cell, Column
+from topokit.analysis.baselines import all_reduce_rows
+from topokit.analysis.families import design_all, family_of, read_items, row_labels, row_names, sizes_for
+from topokit.analysis.figures import Column
 from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.rates import LOWER_BOUND
 from topokit.analysis.report import Report
-from topokit.analysis.shortcuts import are_rounds
 from topokit.analysis.table import FAILURES, NAME, VARIED, Compared, Comparison, columns_named, is_transient
 from topokit.convergence.failures import under_failures
 from topokit.convergence.transient import transient_iterations
-from topokit.designer import design_links, finished
-from topokit.errors import GraphError, InputError, LinkError, count, located
+from topokit.errors import InputError, located
 from topokit.failures import with_failures
-from topokit.graphs.links import Links
-from topokit.kinds import Trees
 from topokit.kinds.failing import Failing
-from topokit.kinds.kind import is_matrix
-from topokit.names import Name, ScheduleLike, is_name, name_in_words, parameters_in_words
+from topokit.names import ScheduleLike
 from topokit.network import Network, bytes_per_node, parse_size, predict
-from topokit.network.allreduce import Algorithm, linked_allreduce_seconds
-from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
-from topokit.schedule.given import read_input, require_table
+from topokit.schedule.given import require_table
 from topokit.system.search import Search, Tell
-from topokit.text.tables import distinct
 from topokit.text.times import RoundLength
-from topokit.topologies.tree_packing import TREE_PACKING
-from topokit.trees import pack_trees
 
 UNDER_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "drift")  # the default columns
 
 Comparable: TypeAlias = ScheduleLike
-
-
-def _all_reduces(network: Network, size: float, sigma: float, zeta: float) -> Iterator[dict[str, Cell]]:
-    """Yield the table cells of a ring all-reduce and of a tree all-reduce. Seconds are None if a link is missing."""
-    n = network.nodes
-    share, transient = 2 * (n - 1) / n, transient_iterations(n, 1, noise=sigma, heterogeneity=zeta)
-    degrees: dict[Algorithm, int] = {"ring": 1, "tree": 3 if n > 4 else min(2, n - 1)}
-    for algorithm, degree in degrees.items():
-        seconds = linked_allreduce_seconds(network, size, algorithm)
-        yield {
-            "name": f"all-reduce ({algorithm})",
-            "max_degree": degree,
-            "period": 1,
-            "gap_per_round": 1.0,
-            "contraction": 0.0,
-            "exact_averaging": "proved",
-            "effective_neighbours": float(n),
-            "worst_case_rounds": 1,
-            "simulated_rounds": 1,
-            "messages_per_node_and_round": share,
-            "messages_to_shrink": share,
-            "bytes_per_node": share * size,
-            "seconds_per_round": seconds,
-            "seconds_to_shrink": seconds,
-            "transient_iid": transient.iid,
-            "transient_non_iid": transient.non_iid,
-        }
-
-
-def _packed_trees(network: Network, message_bytes: float, sigma: float, zeta: float) -> Compared:
-    """Return the row of the all-reduce along trees that are designed for the network."""
-    packing = pack_trees(network, message_bytes)
-    rule = Trees(packing.trees)
-    # Start from the ring's cells: most are equal for all all-reduces.
-    cells = next(_all_reduces(network, message_bytes, sigma, zeta))
-    cells |= {
-        "name": f"all-reduce ({TREE_PACKING})",
-        "max_degree": int(rule.traffic(0).out_degree.max()),
-        "messages_to_shrink": float(rule.vectors_sent().max()),
-        "seconds_per_round": packing.seconds,
-        "seconds_to_shrink": packing.seconds,
-    }
-    return Compared(str(cells["name"]), cells)
 
 
 def compare(
@@ -169,18 +114,18 @@ def compare(
     size = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
     on_network: dict[str, Any] = {} if network is None or size is None else {"network": network, "message_bytes": size}
     draws = range(seed, seed + seeds)
-    items = _read_items(what, rules[0], directed=directed, header=header, round_length=round_length)
+    items = read_items(what, rules[0], directed=directed, header=header, round_length=round_length)
     require_table((item.content for item in items), header, round_length)
-    sizes = _sizes_for(items, sizes)
-    families = [_family(item, sizes, rules, draws, on_network) for item in items]
+    sizes = sizes_for(items, sizes)
+    families = [family_of(item, sizes, rules, draws, on_network) for item in items]
     search: Search[None] = Search(tell=progress)
     total = sum(len(family.points) for family in families)
 
-    made, left_out = _designed(families, weight_options, lambda k: search.say(f"designed {k} of {total} schedules"))
+    made, left_out = design_all(families, weight_options, lambda k: search.say(f"designed {k} of {total} schedules"))
     schedules = [schedule for _, _, schedule in made]
     rows = []
-    names = _row_names(made, swept, len(rules) > 1)
-    labels = _row_labels(made, swept, len(rules) > 1)
+    names = row_names(made, swept, len(rules) > 1)
+    labels = row_labels(made, swept, len(rules) > 1)
     for name, label, schedule in zip(names, labels, schedules, strict=True):
         for probabilities in failures or [{}]:
             rows.append(replace(_analysed(name, schedule, probabilities, chosen, seed, network, size), label=label))
@@ -188,7 +133,7 @@ def compare(
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
     left_out += _notes_on_gaps(rows, chosen)
     if network is not None and size is not None and not failures:  # an all-reduce needs every message
-        rows += _competitors(schedules, network, size, sigma, zeta, left_out)
+        rows += all_reduce_rows(schedules, network, size, sigma, zeta, left_out)
     notes = (*_notes_on_input(rows), *_notes_on_failures(rows), *left_out)
     return Comparison(tuple(rows), _shown_columns(rows, schedules, chosen, swept), notes, bool(chosen))
 
@@ -218,47 +163,11 @@ def _failure_grid(link_failures: Any, node_failures: Any) -> list[dict[str, Any]
     return [dict(zip(given, values, strict=True)) for values in product(*given.values()) if values]
 
 
-def _labelled(what: Any) -> list[tuple[str | None, Comparable]]:
-    """Return the items to compare as (label, item) pairs. The label is None if the item's own name will do."""
-    if are_rounds(what):  # the user may have expected one row for each
-        return [(f"sequence of {count(len(what), 'graph')}", what)]
-    if isinstance(what, str | nx.Graph) or (not isinstance(what, Mapping) and is_matrix(what)):
-        return [(None, what)]
-    if isinstance(what, Mapping):
-        return list(what.items())
-    return [(None, item) for item in what]
-
-
 def _check_constants(chosen: Sequence[Column], sigma: float, zeta: float) -> None:
     """Reject values of sigma and zeta that are invalid or would have no effect."""
     if chosen and not any(map(is_transient, chosen)) and (sigma, zeta) != (1, 1):
         raise InputError("sigma and zeta affect only the transient iterations: add the column 'transient_non_iid'")
     transient_iterations(1, 1, noise=sigma, heterogeneity=zeta)
-
-
-def _row_names(made: Sequence[tuple[_Family, str | None, Schedule]], swept: bool, several_weights: bool) -> list[str]:
-    """Return the name of each table row.
-
-    In a sweep, all rows of a family share a name, because other columns distinguish them. Otherwise, names are unique.
-    """
-    if swept:
-        return [family.label or family.name for family, _, _ in made]
-    names = [family.label or schedule.name for family, _, schedule in made]
-    return distinct(names, [rule if rule and several_weights else family.name for family, rule, _ in made])
-
-
-def _row_labels(made: Sequence[tuple[_Family, str | None, Schedule]], swept: bool, several_weights: bool) -> list[str]:
-    """Return the names for a paper: with parameters in words, and without a number of nodes that all rows share."""
-    if swept:
-        return [family.label or name_in_words(family.name) for family, _, _ in made]
-    sizes = {schedule.nodes for _, _, schedule in made}
-    suffix = f"-{sizes.pop()}" if len(sizes) == 1 else ""
-    labels = []
-    sources = []
-    for family, rule, schedule in made:
-        labels.append(family.label or name_in_words(schedule.name.removesuffix(suffix)))
-        sources.append(rule if rule and several_weights else parameters_in_words(family.name) or family.name)
-    return distinct(labels, sources)
 
 
 def _analysed(
@@ -369,24 +278,6 @@ def _is_underrated(one: Report, other: Report) -> bool:
     return one.worst_case_rounds < (other.worst_case_rounds or 0)
 
 
-def _competitors(
-    schedules: Sequence[Schedule], network: Network, size: float, sigma: float, zeta: float, left_out: list[str]
-) -> list[Compared]:
-    """Return the table rows of the all-reduce baselines. Add a note to `left_out` for each that cannot run."""
-    rows = []
-    for cells in _all_reduces(network, size, sigma, zeta):
-        if cells["seconds_per_round"] is None:
-            left_out.append(f"{cells['name']} left out: it needs a link that the network does not have")
-        else:
-            rows.append(Compared(str(cells["name"]), cells))
-    if all(schedule.trees is None for schedule in schedules):
-        try:
-            rows.append(_packed_trees(network, size, sigma, zeta))
-        except (GraphError, LinkError) as error:
-            left_out.append(f"all-reduce ({TREE_PACKING}) left out: {error}")
-    return rows
-
-
 def _shown_columns(
     rows: Sequence[Compared], schedules: Sequence[Schedule], chosen: Sequence[Column], swept: bool
 ) -> tuple[Column, ...]:
@@ -410,101 +301,3 @@ def incomparable(reports: Iterable[tuple[str, Report | None]]) -> list[str]:
     times = [(name, report.mixing_time) for name, report in reports if report and report.transient]
     several = [name for name, found in times if found and found.period > 1]
     return list(dict.fromkeys(several)) if len(several) < len(times) else []
-
-
-class _Item(NamedTuple):
-    """One of the things to compare, after it was read."""
-
-    label: str | None
-    name: str  # tells it from items whose schedules have the same name
-    content: str | Schedule | Links  # a string names a topology
-    is_file: bool = False
-
-
-def _read_items(what: Any, weights: str | None, **reading: Any) -> list[_Item]:
-    items = []
-    for label, given in _labelled(what):
-        if is_name(given):
-            items.append(_Item(label, given, given))
-            continue
-        # As in `design_graph`, a sparse adjacency matrix may have any values.
-        rule = weights or ("balanced" if sparse.issparse(given) else None)
-        found = read_input(given, weights=rule, **reading)
-        is_file = isinstance(given, str | Path)
-        items.append(_Item(label, Path(str(given)).name if is_file else found.name, found, is_file))
-    names = [item.name for item in items]
-    for k, item in enumerate(items):
-        if names.count(item.name) > 1 and not (item.is_file or isinstance(item.content, str)):
-            items[k] = item._replace(name=f"item {k + 1}")
-    return items
-
-
-def _sizes_for(items: Sequence[_Item], sizes: list[int]) -> list[int]:
-    """Check the numbers of nodes against the files. Without any, return that of the first graph or schedule."""
-    for _, name, content, is_file in items:
-        if is_file and isinstance(content, Schedule) and len(sizes) == 1 and content.nodes != sizes[0]:
-            raise InputError(f"{name} has {content.nodes} nodes, but --nodes asks for {sizes[0]}")
-    return sizes or [item.content.nodes for item in items if not isinstance(item.content, str)][:1]
-
-
-class _Family(NamedTuple):
-    """The schedules that are compared under one name."""
-
-    label: str | None  # the user's label for these schedules, if any
-    name: str
-    make: Callable[..., Schedule]  # make(nodes, seed, weights=name, weight_options=options)
-    points: Sequence[tuple[int, str | None, int]]  # the (nodes, weights, seed) of each schedule
-
-
-def _family(
-    item: _Item,
-    sizes: Sequence[int],
-    rules: Sequence[str | None],
-    seeds: Sequence[int],
-    on_network: Mapping[str, Any],
-) -> _Family:
-    if not isinstance(item.content, str):
-        return _own_family(item, item.content, rules)
-    named = Name.read(item.content)
-    if not sizes:
-        raise InputError(f"{item.name} is a topology: specify the number of nodes")
-    if named.topology == TREE_PACKING:
-        named = replace(named, parameters={**on_network, **named.parameters})
-    if len(seeds) > 1:
-        named.require_repeatable(max(sizes))
-    drawn = "seed" in named.entry.parameters and not named.learned
-    points = product(sizes, rules if named.entry.leaves_weights else [None], seeds if drawn else seeds[:1])
-    return _Family(item.label, item.name, named.schedule, list(points))
-
-
-def _own_family(item: _Item, found: Schedule | Links, rules: Sequence[str | None]) -> _Family:
-    """Return a user's schedule as it is, or a user's links with each rule for the weights."""
-    if isinstance(found, Schedule):
-        return _Family(item.label, item.name, lambda *_, **__: found, [(found.nodes, None, 0)])
-    points = [(found.nodes, rule, 0) for rule in rules]
-    return _Family(item.label, item.name, lambda *_, **how: finished(design_links(found, **how)), points)
-
-
-def _designed(
-    families: Sequence[_Family], weight_options: Mapping[str, Any] | None, tell: Callable[[int], None]
-) -> tuple[list[tuple[_Family, str | None, Schedule]], list[str]]:
-    """Design all schedules that exist, and list those that do not. Raise an error if a family has none at all."""
-    made: list[tuple[_Family, str | None, Schedule]] = []
-    left_out = []
-    for family in families:
-        refused = []
-        for nodes, rule, seed in family.points:
-            optimal = rule is not None and WEIGHTS[rule].optimise is not None
-            try:
-                schedule = family.make(nodes, seed, weights=rule, weight_options=weight_options if optimal else None)
-            except GraphError as error:
-                refused.append(error)
-                continue
-            made.append((family, rule, schedule))
-            tell(len(made))
-        if len(refused) == len(family.points):
-            raise refused[0]
-        if refused:
-            number = count(len(family.points), "schedule")
-            left_out.append(f"{family.name}: {len(refused)} of {number} left out: {refused[0]}")
-    return made, left_out

@@ -104,9 +104,7 @@ def analyze(
     if (most := max(schedule.nodes for schedule in schedules)) > LARGE:
         out.note(f"analysing {most} nodes, which may take minutes")
     named = labelled(schedules, origins)
-    networks = {size: linked or network.read(size) for size in {schedule.nodes for schedule in schedules}}
-    if network.model_size is not None and network.given is None:
-        refuse("--model-size", "it requires a network: pass --bandwidth or --links")
+    networks = _networks(schedules, network, linked)
     reports = []
     for (label, schedule), (_, loss) in zip(named.items(), outcomes, strict=True):
         report = _report(schedule, label, given.seed, counts, is_short=form.is_brief and not html)
@@ -117,13 +115,7 @@ def analyze(
             report = report.having(prediction=predict(schedule, hosts, network.model_size or "", report=report))
         reports.append(with_loss(report, loss))
     form.show(ReportsResult(reports, schedules))
-    if plot is not None:
-        write_figure(topokit.plot_spectra(named), plot)
-    if html is not None:
-        from topokit.page import PageEntry, save_page
-
-        save_page(html, list(map(PageEntry, schedules, reports)))
-        out.note(f"wrote {html}")
+    _save(named, reports, plot, html)
     _check(reports, require, min_gap, max_contraction)
     if form.on_terminal and not (plot or html or "-" in given.sources):
         _advise_plot(reports)
@@ -147,6 +139,19 @@ def _report(
             out.status(f"analysing {label}: {figure.label} ({k} of {len(figures)})")
             figure.text(report)
     return report
+
+
+def _save(
+    named: dict[str, topokit.Schedule], reports: list[topokit.Report], plot: str | None, html: str | None
+) -> None:
+    """Write the figure and the page, if they were requested."""
+    if plot is not None:
+        write_figure(topokit.plot_spectra(named), plot)
+    if html is not None:
+        from topokit.page import PageEntry, save_page
+
+        save_page(html, list(map(PageEntry, named.values(), reports)))
+        out.note(f"wrote {html}")
 
 
 def _check_options(
@@ -176,6 +181,16 @@ def _nodes_from_files(
     # With --without, the links file would describe only the survivors.
     linked = network.read(None) if network.links and without is None else None
     return None if linked is None else linked.nodes, linked
+
+
+def _networks(
+    schedules: list[topokit.Schedule], network: NetworkOptions, linked: Network | None
+) -> dict[int, Network | None]:
+    """Return the network for each number of nodes. `linked` is the network if it was already read."""
+    networks = {size: linked or network.read(size) for size in {schedule.nodes for schedule in schedules}}
+    if network.model_size is not None and network.given is None:
+        refuse("--model-size", "it requires a network: pass --bandwidth or --links")
+    return networks
 
 
 def _advise_plot(reports: list[topokit.Report]) -> None:

@@ -156,20 +156,25 @@ def compare(
         zeta=zeta,
         progress=Ticker() if swept or is_terminal(sys.stderr) else None,
     )
+    _show(table, form, swept=swept, has_failures=bool(links.failures), eigenvalues=eigenvalues)
+    if form.is_brief and not table.selected and plot is None and "-" not in names:
+        out.advise("Plot it", f"{out.command} --plot comparison.png")
+    if plot is not None:
+        write_figure(_figure(table, swept or bool(links.failures), figure_width, seed, band, shorten=not labels), plot)
+
+
+def _show(table: Comparison, form: TableFormat, *, swept: bool, has_failures: bool, eigenvalues: bool) -> None:
+    """Print the table and its notes."""
     from topokit.analysis.comparison import transient_note
     from topokit.analysis.table import EIGENVALUES
     from topokit_cli.commands.compare.failure_tables import FailuresResult
 
     shown = replace(table, columns=(*table.columns, EIGENVALUES)) if eigenvalues else table
-    form.show(FailuresResult(shown, swept=True) if links.failures else ComparisonResult(shown, swept))
+    form.show(FailuresResult(shown, swept=True) if has_failures else ComparisonResult(shown, swept))
     brief = form.is_brief and not table.selected
     for note in table.left_out:
         if not (brief and note == transient_note(table.compared, asked=False)):  # the short table has no such column
             out.note(note)
-    if brief and plot is None and "-" not in names:
-        out.advise("Plot it", f"{out.command} --plot comparison.png")
-    if plot is not None:
-        write_figure(_figure(table, swept or bool(links.failures), figure_width, seed, band, shorten=not labels), plot)
 
 
 def _items(names: list[str], graph: str | None, sizes: list[int], links: LinkOptions) -> list[Any]:
