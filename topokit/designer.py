@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard
 
 import networkx as nx
 import numpy as np
@@ -23,7 +23,9 @@ from topokit.graphs.messages import require_connected
 from topokit.graphs.strays import advice_on_strays
 from topokit.kinds import Cyclic, Kind, Mixing, Trees
 from topokit.kinds.faults import first_fault
-from topokit.matrix import MatrixLike, MixingMatrix
+from topokit.kinds.kind import rounds_of
+from topokit.kinds.rounding import mixing_of, notes_on_sums
+from topokit.matrix import Graph, MatrixLike, MixingMatrix
 from topokit.network import Network
 from topokit.readers.files import relabel
 from topokit.registry import WEIGHTS, Topology, Weighting
@@ -38,6 +40,11 @@ from topokit.weights.smallest_slem import check_option_names, refuse_unknown_opt
 __all__ = ["ScheduleLike", "as_schedule", "design", "design_graph", "design_matrix"]  # noqa: F822
 
 Seed = int | np.random.Generator
+
+TWO_WAY = (
+    "all links go both ways, but the graph is directed and so got balanced weights; for the default of undirected "
+    'graphs, pass --weights metropolis (in Python, weights="metropolis")'
+)
 
 __getattr__ = moved_names(__name__, {"ScheduleLike": "topokit.names", "as_schedule": "topokit.names"})
 
@@ -203,7 +210,7 @@ def _design_rounds(links: Links, weights: str | None, options: Mapping[str, Any]
         raise InputError(f"{next(iter(options))} applies only to optimal weights ('fdla', 'fmmc'), not to {rule}")
     if rule != "given" and any(weight not in (None, 1) for edges in links.rounds for _, _, weight in edges):
         provenance |= _ignored(links.graph, provenance["weights"], is_chosen=chosen is not None)
-    return Schedule.cyclic(kind.rounds, mixing=kind.mixing, provenance=_signed(provenance))
+    return _repeated(kind.rounds, kind.mixing, provenance)
 
 
 def _rule_and_rounds(links: Links, chosen: Weighting | None) -> tuple[str, Sequence[MixingMatrix]]:
@@ -289,6 +296,8 @@ def _weighted(
 ) -> Schedule:
     """Apply a weighting to a graph, and return the schedule. An optimality proof is stored in the provenance."""
     provenance["weights"] = rule.name
+    if rule.name != "given" and _is_two_way(graph):
+        graph = nx.Graph(graph)
     if not rule.sparse and not isinstance(graph, nx.Graph):
         graph = nx.from_scipy_sparse_array(graph, create_using=nx.DiGraph if Links(graph).directed else nx.Graph)
     check_option_names(options or {})
@@ -305,7 +314,7 @@ def _weighted(
             provenance["optimality"] = found.provenance()
     except GraphError as error:
         raise GraphError(by_name(str(error), provenance.get("labels"))) from None
-    schedule = Schedule.cyclic([matrix], mixing=_mixing(rule.name, [matrix]), provenance=_signed(provenance))
+    schedule = _repeated([matrix], _mixing(rule.name, [matrix]), provenance)
     if schedule.claims.symmetric and (schedule.claims.period_contraction or 0) > 1 + 1e-9:
         raise GraphError(
             f"with the weights {rule.name}, every round multiplies errors by "
@@ -321,22 +330,28 @@ def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
     Parameters
     ----------
     matrix : MixingMatrix, ndarray or SciPy sparse array, shape (n, n)
-        Rows and columns sum to one; W[i, j] is the weight node i gives to what it receives from j.
+        Its rows, its columns or both sum to 1; W[i, j] is the weight node i gives to what it receives from j.
 
     Raises
     ------
     InputError
         If the matrix is not square or not finite.
     ScheduleError
-        If it is not doubly stochastic or not connected.
+        If neither its rows nor its columns sum to 1, or it is not connected.
 
     Examples
     --------
     >>> design_matrix(np.full((4, 4), 0.25)).claims.exact_averaging
     True
     """
-    provenance = _signed({"topology": name, "weights": "given"})
-    return Schedule.cyclic([matrix], provenance=provenance)
+    return _repeated([matrix], _mixing("given", rounds_of([matrix])), {"topology": name, "weights": "given"})
+
+
+def _repeated(rounds: Sequence[MatrixLike], mixing: Mixing, provenance: dict[str, Any]) -> Schedule:
+    """Create the schedule that repeats weighted rounds."""
+    if provenance["weights"] == "given" and (notes := notes_on_sums(mixing)):
+        provenance["notes"] = notes
+    return Schedule.cyclic(rounds, mixing=mixing, provenance=_signed(provenance))
 
 
 def was_interrupted(schedule: Schedule) -> bool:
@@ -353,6 +368,8 @@ def finished(schedule: Schedule) -> Schedule:
 
 def _mixing(rule: str, rounds: Sequence[MixingMatrix]) -> Mixing:
     """Return which sums are 1. On regular graphs, a rule for the rows also preserves the mean."""
+    if rule == "given":
+        return mixing_of(rounds) or "doubly-stochastic"  # the schedule then names a wrong sum
     mixing = WEIGHTS[rule].mixing
     if mixing == "row-stochastic" and first_fault(rounds, "doubly_stochastic") is None:
         return "doubly-stochastic"
@@ -369,10 +386,18 @@ def _labels(graph: object) -> dict[str, Any]:
 
 
 def _notes(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:
-    """Return a provenance entry if `rule` replaces a graph's edge weights. Also warn, unless the caller chose it."""
-    if rule == "given" or not is_weighted(graph):
-        return {}
-    return _ignored(graph, rule, is_chosen=is_chosen)
+    """Return the notes on a rule that the user may not expect, as a provenance entry."""
+    entry = _ignored(graph, rule, is_chosen=is_chosen) if rule != "given" and is_weighted(graph) else {}
+    if rule == "balanced" and not is_chosen and _is_two_way(graph):
+        entry.setdefault("notes", []).append(TWO_WAY)
+    return entry
+
+
+def _is_two_way(graph: object) -> TypeGuard[Graph]:
+    """Return whether a graph is directed in form only."""
+    if not isinstance(graph, nx.DiGraph) or graph.is_multigraph():
+        return False
+    return all(graph.has_edge(v, u) for u, v in graph.edges)
 
 
 def _ignored(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:

@@ -41,6 +41,13 @@ def mixing_of(rounds: Sequence[MixingMatrix]) -> Mixing | None:
     return next(exactly if all(W.is_exact for W in rounds) else nearly, None)
 
 
+def notes_on_sums(mixing: Mixing) -> list[str]:
+    """Return the note for a user's weights of which only the rows or only the columns sum to 1."""
+    if mixing == "doubly-stochastic":
+        return []
+    return [f"only the {mixing.partition('-')[0]}s sum to 1, so the weights were read as {mixing}"]
+
+
 def repaired(W: MixingMatrix, mixing: Mixing) -> MixingMatrix:
     """Return W with its sums repaired if they are off by rounding, and otherwise W itself."""
     return W if mixing not in AXES or mixing_fault(W, mixing) is None else unrounded(W, mixing)

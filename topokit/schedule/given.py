@@ -20,7 +20,7 @@ from topokit.graphs.adjacency import graph_of_edges
 from topokit.graphs.links import ROWS_SEND, Links, relabel
 from topokit.kinds.faults import symmetry_fault
 from topokit.kinds.kind import is_matrix, rounds_of
-from topokit.kinds.rounding import mixing_of, unrounded
+from topokit.kinds.rounding import mixing_of, notes_on_sums, unrounded
 from topokit.matrix import MixingMatrix
 from topokit.readers import matrix_files
 from topokit.readers.edge_tables import Reading, find_header, is_long_list, lists_edges, table_with_header
@@ -207,8 +207,7 @@ def _schedule_of_weights(
     """Create the schedule that repeats one matrix or several. Their sums decide which kind of mixing it is."""
     sums = mixing_of(rounds)
     mixing = sums or "doubly-stochastic"
-    if mixing != "doubly-stochastic":
-        notes = [*notes, f"only the {mixing.partition('-')[0]}s sum to 1, so the weights were read as {mixing}"]
+    notes = [*notes, *notes_on_sums(mixing)]
     provenance: dict[str, Any] = {"topology": name, "weights": "given", "topokit": __version__}
     provenance |= {key: list(value) for key, value in (("labels", labels), ("notes", notes)) if value}
     try:

@@ -14,9 +14,11 @@ from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.links import Edges
 from topokit.graphs.messages import messages_of
 from topokit.kinds.kind import matrix_of_entries
-from topokit.kinds.rounding import repaired
+from topokit.kinds.rounding import mixing_of, repaired
 from topokit.matrix import MixingMatrix
 from topokit.registry import weighting
+
+Entries = dict[tuple[int, int], Fraction | float]  # weights by receiver and sender
 
 FLOAT_TOLERANCE = 1e-9  # tolerance for the row and column sums of float weights
 DYADIC = 1 << 20  # floats that are multiples of 1 / DYADIC are treated as exact
@@ -39,10 +41,11 @@ def _number(value: Any, source: int, target: int) -> Fraction | float:
     sparse=True,
 )
 def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
-    """Read the weights from an edge attribute and check that they are doubly stochastic.
+    """Read the weights from an edge attribute and check their sums.
 
     A self-loop holds the self weight. For a node without a self-loop, the self weight fills the row up to 1. Sums
-    that are off by rounding are repaired, and the `note` of the result says so.
+    that are off by rounding are repaired, and the `note` of the result says so. If only the columns sum to 1, as in
+    push-sum, or only the rows, the graph must include its self weights.
 
     Parameters
     ----------
@@ -60,7 +63,7 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
     Raises
     ------
     GraphError
-        If a weight is missing, not a number or not finite; if a row or column does not sum to 1; or if the graph is not
+        If a weight is missing, not a number or not finite; if the weights do not sum to 1; or if the graph is not
         connected or not simple. Also if the graph is a sparse matrix: pass that to `topokit.design_matrix` instead.
 
     Examples
@@ -81,7 +84,7 @@ def given_weights(graph: GraphLike, attribute: str = "weight") -> MixingMatrix:
 
 def matrix_of_edges(nodes: int, edges: Edges, directed: bool, attribute: str = "weight") -> MixingMatrix:
     """Build the matrix of `given_weights` from edges that need not connect the nodes."""
-    entries: dict[tuple[int, int], Fraction | float] = {}
+    entries: Entries = {}
     for u, v, value in edges:
         if value is None:
             raise GraphError(f"the edge from node {u} to node {v} has no {attribute!r}; every edge needs one")
@@ -94,26 +97,41 @@ def matrix_of_edges(nodes: int, edges: Edges, directed: bool, attribute: str = "
     tolerance = 0 if exact else FLOAT_TOLERANCE
     if not exact:
         entries = {key: float(w) for key, w in entries.items()}
-    for i, total in enumerate(_sums(nodes, entries, axis=0)):
-        if abs(float(1 - total)) > tolerance:
-            entries.setdefault((i, i), 1 - total)
-    matrix = matrix_of_entries(nodes, {key: w for key, w in entries.items() if w != 0})
+    rests = {(i, i): 1 - total for i, total in enumerate(_sums(nodes, entries, axis=0)) if abs(1 - total) > tolerance}
+    filled = rests | entries
+    matrix = _matrix(nodes, filled)
     if (better := repaired(matrix, "doubly-stochastic")) is not matrix:
         return better
-    _check_sums(nodes, entries, tolerance)
-    return matrix
+    if (fault := _wrong_sum(nodes, filled, tolerance)) is None:
+        return matrix
+    if not directed:
+        raise GraphError(fault)
+    if (one_sided := _one_sided(nodes, entries)) is None:
+        raise GraphError(f"{fault}; if only the columns should (push-sum) or only the rows, list all self weights too")
+    return one_sided
 
 
-def _check_sums(nodes: int, entries: dict[tuple[int, int], Fraction | float], tolerance: float) -> None:
+def _one_sided(nodes: int, entries: Entries) -> MixingMatrix | None:
+    """Return the matrix if its rows or its columns sum to 1. Filling up the rows would make any values pass."""
+    idle = set(range(nodes)).difference(*entries)
+    matrix = _matrix(nodes, entries | {(i, i): Fraction(1) for i in idle})
+    mixing = mixing_of([matrix])
+    return None if mixing is None else repaired(matrix, mixing)
+
+
+def _matrix(nodes: int, entries: Entries) -> MixingMatrix:
+    return matrix_of_entries(nodes, {key: w for key, w in entries.items() if w != 0})
+
+
+def _wrong_sum(nodes: int, entries: Entries, tolerance: float) -> str | None:
     for axis, (line, whose) in enumerate((("row", "what it receives"), ("column", "what it sends"))):
         for i, total in enumerate(_sums(nodes, entries, axis)):
             if abs(float(total - 1)) > tolerance:
-                raise GraphError(
-                    f"the {line} of node {i} ({whose}) sums to {total}; every row and column must sum to 1"
-                )
+                return f"the {line} of node {i} ({whose}) sums to {total}; every row and column must sum to 1"
+    return None
 
 
-def _sums(nodes: int, entries: dict[tuple[int, int], Fraction | float], axis: int) -> list[Fraction | float]:
+def _sums(nodes: int, entries: Entries, axis: int) -> list[Fraction | float]:
     """Sum the entries of every row (axis 0) or column (axis 1)."""
     sums: list[Fraction | float] = [Fraction(0)] * nodes
     for key, w in entries.items():
