@@ -18,7 +18,8 @@ nav:
       - Train on a cluster: tutorials/cluster.md
       - Fine-tune across sites: tutorials/sites.md
   - Design topologies:
-      - Built-in topologies: topologies.md
+      - Gallery: gallery.md
+      - Choose a topology: topologies.md
       - Your own topology: own-topology.md
       - Analysis and plots: analysis.md
       - Mixing weights: weights.md
@@ -40,18 +41,23 @@ nav:
       - Your own model: own-model.md
       - Algorithms: algorithms.md
       - Five papers: papers.md
+  - Notebooks:
+      - Weights for your hosts: notebooks/hosts.md
+      - The figures of a paper: notebooks/paper.md
   - Reference:
       - Results: results.md
       - Command line: cli.md
       - Python API:
           - Modules: python.md
           - topokit: api/topokit.md
+          - topokit.convergence: api/topokit.convergence.md
           - topokit.kinds: api/topokit.kinds.md
           - topokit.learned: api/topokit.learned.md
           - topokit.network: api/topokit.network.md
           - topokit.pictures: api/topokit.pictures.md
           - topokit.registry: api/topokit.registry.md
           - topokit.skew: api/topokit.skew.md
+          - topokit.topologies: api/topokit.topologies.md
           - topokit.trees: api/topokit.trees.md
           - topokit.weights.optimal: api/topokit.weights.optimal.md
           - topokit_trainer: api/topokit_trainer.md
@@ -81,7 +87,7 @@ plugins:
             separate_signature: true
             show_root_heading: true
             show_root_full_path: false
-            show_source: false
+            show_source: true
             show_symbol_type_heading: true
             show_symbol_type_toc: true
 markdown_extensions:

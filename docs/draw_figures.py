@@ -5,9 +5,12 @@
 
 from pathlib import Path
 
+import generate_gallery
+
 from topokit import design
 from topokit.pictures import plot_consensus, plot_graph, plot_spectra, save_figure
 from topokit.pictures.style import SCREEN_DPI
+from topokit.registry import TOPOLOGIES
 
 FIGURES = Path(__file__).parent / "figures"
 
@@ -20,6 +23,8 @@ def main() -> None:
     names = ("ring", "torus", "exponential", "one-peer-exponential")
     save_figure(plot_consensus({name: design(name, 64) for name in names}), FIGURES / "consensus.png", SCREEN_DPI)
     save_figure(plot_graph(design("base-3", 12)), FIGURES / "tutorial-rounds.png", SCREEN_DPI)
+    for name in TOPOLOGIES:
+        generate_gallery.draw(name)
 
 
 if __name__ == "__main__":

@@ -28,6 +28,14 @@ def run(cell, names):
     return None if last is None else eval(compile(last, "cell", "eval"), names)
 
 
+@pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*.ipynb")), ids=lambda path: path.stem)
+def test_the_site_shows_every_cell_and_the_figures(path):
+    page = (EXAMPLES.parent / "notebooks" / f"{path.stem}.md").read_text(encoding="utf-8")
+    for cell in json.loads(path.read_text(encoding="utf-8"))["cells"]:
+        assert "".join(cell["source"]) in page, "run python docs/render_notebooks.py"
+    assert f"]({path.stem}_" in page
+
+
 def test_from_hosts_to_a_table_and_a_picture(monkeypatch):
     monkeypatch.chdir(EXAMPLES)
     cells = json.loads((EXAMPLES / "hosts.ipynb").read_text(encoding="utf-8"))["cells"]

@@ -36,6 +36,7 @@ pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "topokit" / "schedule" / "draws.md", *sorted((ROOT / "docs").rglob("*.md"))]
+WITH_SNIPPETS = [page for page in PAGES if page.parent.name != "notebooks"]  # test_notebook runs these
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 # These pages show what a terminal of 80 columns gets; the others show piped output.
 ON_TERMINAL = ["README.md", "design.md", "learned.md"]
@@ -102,7 +103,7 @@ def terminal(monkeypatch):
 
 
 @pytest.mark.timeout(300)  # README's page starts many processes
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", WITH_SNIPPETS, ids=lambda page: page.name)
 def test_snippets(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TTY_COMPATIBLE", str(int(page.name in ON_TERMINAL)))
@@ -147,11 +148,6 @@ def test_links_lead_somewhere(page):
             there = page.parent / target if target else page
             assert there.exists(), f"{page.name} links to {target}"
             assert not anchor or anchor in anchors(there), f"{page.name} links to {target}#{anchor}"
-
-
-def test_the_manual_names_every_topology():
-    named = re.findall(r"`([\w-]+)`", (ROOT / "docs" / "topologies.md").read_text())
-    assert set(TOPOLOGIES) <= set(named)
 
 
 def anchors(page):
