@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from topokit_trainer.runner.config import TrainConfig
     from topokit_trainer.runner.local.data import Data
     from topokit_trainer.runner.loop import Trainer, train
+    from topokit_trainer.runner.problems.problem import Problem
     from topokit_trainer.runner.record.plots import plot_runs
     from topokit_trainer.runner.record.runs import Runs, compare_runs
     from topokit_trainer.runner.record.telemetry import RunResult
@@ -24,6 +25,7 @@ __all__ = [
     "ElasticMixer",
     "GossipMixer",
     "OuterStep",
+    "Problem",
     "RunResult",
     "Runs",
     "TrainConfig",
@@ -41,6 +43,7 @@ _HOMES = {
     "runner.config": ["TrainConfig"],
     "runner.local.data": ["Data"],
     "runner.loop": ["Trainer", "train"],
+    "runner.problems.problem": ["Problem"],
     "runner.record.plots": ["plot_runs"],
     "runner.record.runs": ["Runs", "compare_runs"],
     "runner.record.telemetry": ["RunResult"],

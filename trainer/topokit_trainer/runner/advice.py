@@ -32,6 +32,10 @@ def notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorith
 
 def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> list[str]:
     """Return notes if the last of the evaluations `rows` is the first to show that the run diverges."""
+    if config.problem:
+        if rows[-1]["gradient_norm"] is not None or (len(rows) > 1 and rows[-2]["gradient_norm"] is None):
+            return []
+        return [f"the run has diverged; {_likely_cause(nodes, config, algorithm) or 'a lower --lr may help'}"]
     *earlier, last = rows
     notes = []
     if last["loss"] is None and last["step"] == 0:

@@ -45,6 +45,10 @@ from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
 from topokit_trainer.runner.local.trial import try_model
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import PARTITIONS
+from topokit_trainer.runner.problem_specs import OWN
+from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
+from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, ProblemGradients
+from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
 from topokit_trainer.runner.record.telemetry import Observer
 
@@ -64,21 +68,28 @@ class Overrides:
     evaluate: EvaluationFunction | None = None
     on_evaluation: Observer | None = None
     on_step: Callable[[int], None] | None = None
+    problem: ProblemLike | None = None
 
 
 @dataclass(frozen=True)
 class Assembly:
     """The result of `assemble`: this rank's data, nodes and evaluator. All nodes start from the same model."""
 
-    data: Data
+    data: Data | None  # None for a problem
     nodes: Nodes
-    evaluator: Evaluator
+    evaluator: Evaluator | ProblemEvaluator
     engine_for: Callable[[str], tuple[GradientEngine, str]]  # returns a gradient engine by name, and why it was chosen
     reason: str
     notes: list[str]
     given: dict[str, str]  # names of the objects that the script passed
     schedule: Schedule  # with --for-data, this differs from the schedule that was passed
     fingerprint: Fingerprint  # empty if there is neither another rank nor a run folder to compare it with
+    loss_name: str
+
+
+def with_problem(config: TrainConfig, problem: ProblemLike | None) -> TrainConfig:
+    """Return the settings of a run to which a script has passed `problem`."""
+    return config if problem is None else replace(config, problem=problem if isinstance(problem, str) else OWN)
 
 
 def misplaced(schedule: Schedule, world: World) -> str | None:
@@ -115,6 +126,11 @@ def assemble(
 
     Pass `engine`, the name of a gradient engine, to override ``config.gradients``, as a resumed run does.
     """
+    config = with_problem(config, given.problem)
+    if config.problem:
+        return _assemble_problem(schedule, config, world, given, algorithm)
+    if config.target_distance is not None:
+        raise InputError("--target-distance needs a --problem, whose optimum is known")
     data = load_data(config) if given.data is None else given_data(given.data, config.seed)
     local = world.nodes_of(world.rank, schedule.nodes)
     dtype = getattr(torch, config.dtype)
@@ -151,9 +167,7 @@ def assemble(
         )
 
     chosen, reason = engine_for(engine or config.gradients)
-    # Lost ranks are detected by their broken connections, so runs that survive a lost rank cannot use shared memory.
-    sharing = None if config.on_failure == "reweight" else config.timeout_on(world.device.type)
-    nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, sharing)
+    nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, _sharing(config, world))
     evaluator = Evaluator(stacks, loss, readable.test, world, dtype)
     evaluator.own, evaluator.average_only = given.evaluate, config.average_only
     evaluator.is_random = traits.random
@@ -162,7 +176,47 @@ def assemble(
     notes += _notes(schedule, config, stacks) + _notes_on_samples(samples, config)
     names = _given_names(given, data=data.train, model=model, optimizer=template)
     checksums = fingerprint(readable) if config.out or world.size > 1 else {}
-    return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums)
+    return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name)
+
+
+def _assemble_problem(
+    schedule: Schedule, config: TrainConfig, world: World, given: Overrides, algorithm: Algorithm
+) -> Assembly:
+    """Build nodes whose gradients come from a problem."""
+    if given.data is not None or given.model is not None or given.loss is not cross_entropy:
+        raise InputError("a problem replaces data, model and loss; pass either the problem or those")
+    problem, notes = load_problem(config, schedule, given.problem)
+    notes = notes + check_failures(schedule, config)
+    if world.rank == 0:
+        _warn_about(schedule, world)
+    local = world.nodes_of(world.rank, schedule.nodes)
+    model = _fresh(partial(Point, problem.dimension), config, world.device)
+    make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
+    template = make_optimizer(model)
+    rows = algorithm.capacity(schedule, local)
+    stacks = NodeStacks(model, rows, group_names(model, template), copies=algorithm.copies(schedule))
+    optimizer = _node_optimizer(stacks, template, make_optimizer, config, given)
+    if optimizer.needs_closure:
+        raise InputError(f"{type(template).__name__} needs each node's loss, but a problem gives only gradients")
+    algorithm.check(schedule, optimizer)
+    engine = ProblemGradients(problem, stacks, schedule.nodes, config.seed)
+    batches = ProblemBatches(problem, local)
+    nodes = Nodes(stacks, engine, optimizer, batches, schedule, world, config.clip, _sharing(config, world))
+    evaluator = ProblemEvaluator(problem, stacks, schedule.nodes, world, config.target_distance)
+    evaluator.own = given.evaluate
+    reason = f"batches of {problem.batch}, with replacement" if problem.batch else "full gradients"
+    names = _given_names(given, optimizer=template)
+    if config.problem == OWN:
+        names["problem"] = _name(problem.gradients)
+    return Assembly(
+        None, nodes, evaluator, lambda _: (engine, reason), reason, notes, names, schedule, {}, str(config.problem)
+    )
+
+
+def _sharing(config: TrainConfig, world: World) -> float | None:
+    """Return the time-out of messages in shared memory, or None if the run cannot use it."""
+    # Lost ranks are detected by their broken connections.
+    return None if config.on_failure == "reweight" else config.timeout_on(world.device.type)
 
 
 def _readable(data: Data, model: nn.Module, config: TrainConfig, device: torch.device) -> Data:

@@ -18,6 +18,7 @@ from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.option_values import (
     parse_outer_step,
 )
+from topokit_trainer.runner.problem_specs import check_problem
 from topokit_trainer.runner.settings import NameOrCode, checked, flag
 
 __all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_arguments"]
@@ -27,6 +28,10 @@ DILOCO_KIND = tuple(name for name, facts in ALGORITHMS.items() if "outer_step" i
 WITH_NESTEROV = tuple(name for name, facts in ALGORITHMS.items() if facts.nesterov)
 SLOWMO = {"outer_lr": 1.0, "outer_momentum": 0.5}  # the defaults of the outer steps that --outer-every adds
 FEW = 5  # an option's help text names the algorithms that use it, if there are at most this many
+
+
+class _Automatic(str):
+    """The value that 'auto' stands for. `dataclasses.replace` chooses it again, unlike a value that was passed."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,6 +76,10 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             vars(self)["partition"] = str(self.partition)
         for f in fields(self):
             vars(self)[f.name] = checked(f, getattr(self, f.name), TYPES[f.name], CHOICES.get(f.name, ()))
+        if self.dtype == "auto" or isinstance(vars(self)["dtype"], _Automatic):
+            vars(self)["dtype"] = _Automatic("float64" if self.problem else "float32")
+        if self.problem:
+            check_problem({f.name: vars(self)[f.name] for f in fields(self) if vars(self)[f.name] != f.default})
         self._check_data()
         self._check_optimizer()
         if self.warmup > self.steps:
@@ -170,7 +179,7 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as plain JSON values."""
-        return {name: str(v) if isinstance(v, Path) else v for name, v in asdict(self).items()}
+        return {name: str(v) if isinstance(v, Path | _Automatic) else v for name, v in asdict(self).items()}
 
     def trajectory(self) -> dict[str, Any]:
         """Return the settings that determine the training results. A run can only resume if they are unchanged."""
@@ -231,6 +240,6 @@ def arguments_from_config(config: TrainConfig) -> Sequence[str]:
     words: list[str] = []
     for f in fields(config):
         value = getattr(config, f.name)
-        if value != f.default:
+        if value != f.default and not isinstance(value, _Automatic):
             words += [flag(f.name)] if value is True else [flag(f.name), str(value)]
     return words

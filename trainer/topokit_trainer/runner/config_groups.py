@@ -18,6 +18,7 @@ from topokit_trainer.runner.option_values import (
     parse_speeds,
     text_length,
 )
+from topokit_trainer.runner.problem_specs import parse_problem
 from topokit_trainer.runner.settings import NameOrCode, option
 
 
@@ -67,7 +68,18 @@ class DataSettings:
         group="Data and model",
         everyday=True,
     )
-    data_path: Path | None = option(None, "folder with the dataset's files: images or text", everyday=True)
+    data_path: Path | None = option(None, "folder with images or text, or a problem's LIBSVM file", everyday=True)
+    problem: str | None = option(
+        None,
+        "convex problem in place of the data and the model: 'quadratic', 'least-squares' or 'logistic', with settings "
+        "as in 'quadratic:dimension=50,sigma=3,zeta=3'; or 'package.module:name'",
+        read=parse_problem,
+        own="package.module:name",
+        everyday=True,
+    )
+    target_distance: float | None = option(
+        None, "stop when the nodes are this close to the problem's optimum, and report steps_to_target", above=0
+    )
     partition: str = option(
         "iid",
         "split of the training data: 'iid', 'dirichlet', 'sorted' (by label), or a file of label counts or indices",
@@ -100,7 +112,9 @@ class DataSettings:
     )
     batch_size: int = option(32, "number of samples per node and step", at_least=1, everyday=True)
     perturb: float = option(0.0, "standard deviation of the noise added to each node's initial model", at_least=0)
-    dtype: Literal["float32", "float64", "bfloat16"] = option("float32", "dtype of the parameters")
+    dtype: Literal["auto", "float32", "float64", "bfloat16"] = option(
+        "auto", "dtype of the parameters; 'auto' is float32, and float64 for a problem"
+    )
     autocast: bool = option(False, "run the training's forward passes in bfloat16; the parameters stay in float32")
 
     def _check_data(self) -> None:

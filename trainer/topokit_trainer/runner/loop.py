@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import asdict
-from math import inf, isfinite, sqrt
+from math import sqrt
 from typing import Any, TypeVar
 
 from torch import nn
@@ -27,7 +27,7 @@ from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.runner.advice import notes_on_divergence, notes_on_rounds
 from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
 from topokit_trainer.runner.algorithms.algorithm import notes_on_baseline
-from topokit_trainer.runner.assembly import Overrides, assemble, perturb
+from topokit_trainer.runner.assembly import Overrides, assemble, perturb, with_problem
 from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
 from topokit_trainer.runner.catalog import DATASETS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
@@ -39,6 +39,8 @@ from topokit_trainer.runner.local.optimizers import OptimizerFactory, SchedulerF
 from topokit_trainer.runner.local.pace import pace_of
 from topokit_trainer.runner.local.stacks import LossFunction
 from topokit_trainer.runner.nodes import Losses
+from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
+from topokit_trainer.runner.problems.loading import ProblemLike
 from topokit_trainer.runner.ranks.process_group import open_world
 from topokit_trainer.runner.ranks.recovery import Recovery, require_recoverable
 from topokit_trainer.runner.ranks.signals import stop_request
@@ -80,7 +82,7 @@ def train(
     >>> result.final["accuracy"] > 0.5
     True
     """
-    config = config or TrainConfig()
+    config = with_problem(config or TrainConfig(), parts.get("problem"))
     schedule = as_schedule(schedule, nodes)
     if nodes not in (None, schedule.nodes):
         raise InputError(f"{schedule.name} has {schedule.nodes} nodes, but nodes={nodes} was passed")
@@ -107,6 +109,8 @@ class Trainer:
         The training and test sets. Replaces the configured dataset.
     model : callable, optional
         Returns a new model. Replaces the configured model.
+    problem : Problem, str, or callable that takes the number of nodes and returns a Problem, optional
+        Replaces the data, the model and the loss.
     optimizer : callable, optional
         ``optimizer(model)`` returns a torch optimizer, as in a single-model script.
     scheduler : callable, optional
@@ -144,12 +148,13 @@ class Trainer:
         on_evaluation: Observer | None = None,
         on_step: Callable[[int], None] | None = None,
         report: Reporter | None = None,
+        problem: ProblemLike | None = None,
     ) -> None:
         if config.search_active:
             raise InputError(
                 "search_active needs several runs: use topokit_trainer.runner.search.search_active, or topokit train"
             )
-        config = with_algorithm(config, schedule)
+        config = with_algorithm(with_problem(config, problem), schedule)
         schedule = schedule_to_resume(schedule, config)
         self.schedule, self.config, self.world = schedule, config, world or World()
         self._passed = schedule  # it identifies the run, even if --for-data replaces `self.schedule`
@@ -159,12 +164,13 @@ class Trainer:
         self.recovery: Recovery | None = None
         self.lost: list[dict[str, Any]] = []
         self._is_copy_due = False
+        self._last_step = config.steps  # a problem may end sooner
         self.folder = RunFolder(config.out if self.world.rank == 0 else None)
         with self.world.agreed():
             if config.on_failure == "reweight":
                 require_recoverable(config, self.world)
             self.observers = telemetry.observers(config, on_evaluation)
-            notes = self._set_up(Overrides(data, model, optimizer, scheduler, loss, evaluate))
+            notes = self._set_up(Overrides(data, model, optimizer, scheduler, loss, evaluate, problem=problem))
         with self.world.agreed():  # a separate block, because algorithms may communicate while they prepare
             self._prepare(notes)
         with self.world.agreed():
@@ -182,7 +188,9 @@ class Trainer:
         assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
         self._engine_for, self.given = assembly.engine_for, assembly.given
-        self.schedule = assembly.schedule
+        self.schedule, self._loss_name = assembly.schedule, assembly.loss_name
+        if isinstance(self.evaluator, ProblemEvaluator):
+            self.evaluator.outcomes = self.progress.outcomes
         if saved and config.out:
             require_same_as_saved(assembly.fingerprint, saved.data, config.out)
             if not saved.data and (callable(given.data) or config.data.partition(":")[0] not in DATASETS):
@@ -267,7 +275,7 @@ class Trainer:
         with stop_request(*signals) as stop, closing(self.nodes.batches):
             self._since = time.perf_counter()
             checkpoint_due = False  # stays true until no exchange is in flight, so that saving is possible
-            while self.progress.step < self.config.steps:
+            while self.progress.step < self._last_step:
                 self._step()
                 checkpoint_due = checkpoint_due or self._is_due(self.progress.step, self.config.checkpoint_every)
                 if (checkpoint_due or stop.is_set()) and self.algorithm.at_rest(self.progress.step):
@@ -291,11 +299,12 @@ class Trainer:
         self.folder.open(config, self._passed, self.progress.step, self.progress.engine, self.given, self.world.size)
         self.folder.store_designed(None if config.for_data == "no" else self.schedule)
         self.report(f"gradients: {self.engine_reason}")
-        self.report(f"loss: {self.evaluator.loss.name}")
+        self.report(f"loss: {self._loss_name}")
         if self.world.why:
             self.report(f"messages: {self.world.backend}, {self.world.why}")
-        if self.progress.step == config.steps:
-            self.report(f"the run is already finished, with {config.steps} steps")
+        self._collectively(self._check_end)
+        if 0 < self.progress.step == self._last_step:
+            self.report(f"the run is already finished, with {self._last_step} steps")
         elif self.progress.step:
             self.report(f"resuming after step {self.progress.step}")
         else:
@@ -310,12 +319,21 @@ class Trainer:
         self.progress.step += 1
         if self.on_step is not None and self.world.rank == 0:
             self.on_step(self.progress.step)
-        if self.progress.step == self.config.steps:
+        if self.config.target_distance or self._is_due(self.progress.step, self.config.eval_every):
+            self._collectively(self._check_end)
+        if self.progress.step == self._last_step:
             self.algorithm.finish()
         self._copy_followed_state()
         if self._is_due(self.progress.step, self.config.eval_every):
             with self._untimed():
                 self._evaluate()
+
+    def _check_end(self) -> None:
+        """Make this step the last, if the nodes of a problem have reached the target or have diverged."""
+        if isinstance(self.evaluator, ProblemEvaluator):
+            self._meet("check")
+            if self.evaluator.has_ended(self.algorithm.averages(self.nodes), self.progress.step):
+                self._last_step = self.progress.step
 
     def _copy_followed_state(self) -> None:
         """After each round, once its messages have arrived, give all nodes the first node's state that has no mean."""
@@ -336,10 +354,12 @@ class Trainer:
         self._since = seconds_when_done()
 
     def _is_due(self, step: int, every: int) -> bool:
-        return every > 0 and (step % every == 0 or step == self.config.steps)
+        return every > 0 and (step % every == 0 or step == self._last_step)
 
     def _measures(self, step: int) -> bool:
         """Return whether an evaluation follows this step's round, so that the round must measure its contraction."""
+        if self.config.problem:
+            return False  # the bound on the contraction would take longer than the whole run
         local = self.algorithm.local_steps
         return self._is_due(min((step // local + 1) * local, self.config.steps), self.config.eval_every)
 
@@ -363,8 +383,7 @@ class Trainer:
         averages = self.algorithm.averages(nodes)
         sizes = self.evaluator.sizes_at(step, self.config, sum(self.world.gather(nodes.stacks.rows)), len(averages))
         teams = self.evaluator(averages, sizes)
-        losses = {name: team.get("validation_loss", team["loss"]) for name, team in teams.items()}
-        best = min(losses, key=lambda name: losses[name] if isfinite(losses[name]) else inf)
+        best = min(teams, key=lambda name: telemetry.score(teams[name]))
         mine = {"loss": float(nodes.losses.total), "losses": nodes.losses.count, "wire": nodes.exchange.bytes_sent}
         everyone = self.world.gather(mine | asdict(nodes.counts))
         total = {what: sum(of_rank[what] for of_rank in everyone) for what in everyone[0]}
@@ -439,7 +458,7 @@ class Trainer:
         if (out := self.config.out) is not None and self.world.rank == 0:
             write_state_dict(out / "averaged-model.pt", full_state_dict(model))
             summary = {"finished": True, "engine": self.engine_reason, "ranks": self.world.size, **self.folder.rows[-1]}
-            summary["loss_function"] = self.evaluator.loss.name
+            summary["loss_function"] = self._loss_name
             if self.recovery is not None:
                 summary["lost"] = self.lost
             telemetry.write_json(out / "summary.json", summary)

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, replace
-from operator import attrgetter
+from dataclasses import asdict, dataclass, fields, replace
+from math import inf
 from typing import Any
 
 from topokit.designer import design
@@ -26,10 +26,11 @@ from topokit.schedule import Schedule
 from topokit.topologies.teleportation import search_plan
 from topokit.topologies.underlying import rounds_obstacle
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.assembly import with_problem
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.loop import Trainer
 from topokit_trainer.runner.record.runs import read_record, rows_of_teams, team_sizes
-from topokit_trainer.runner.record.telemetry import Metrics, write_json
+from topokit_trainer.runner.record.telemetry import Metrics, score, write_json
 
 __all__ = ["Candidate", "SearchPlan", "SearchResult", "plan_search", "search_active"]
 
@@ -42,7 +43,8 @@ class DivergenceError(TopokitError):
 class Candidate:
     """One candidate of the search: its number of active nodes, and the final metrics of its averaged model.
 
-    `loss` and `accuracy` are those on the test set. Metrics that are NaN or Inf are None.
+    `loss` and `accuracy` are those on the test set. Metrics that are NaN or Inf are None. A problem has the
+    last three metrics instead of the accuracy and the validation loss.
     """
 
     active: int
@@ -50,6 +52,9 @@ class Candidate:
     accuracy: float | None
     consensus_distance: float | None
     validation_loss: float | None = None
+    steps_to_target: int | None = None
+    distance_to_optimum: float | None = None
+    gradient_norm: float | None = None
 
 
 @dataclass(frozen=True)
@@ -157,10 +162,10 @@ def plan_search(schedule: Schedule, *, all_powers: bool = False) -> SearchPlan:
 
 
 def settings_of_runs(config: TrainConfig) -> TrainConfig:
-    """Return the settings with which the runs of a search train. They hold out validation data."""
+    """Return the settings with which the runs of a search train. Except for problems, they hold out data."""
     if config.algorithm not in ("auto", "teleportation"):
         raise InputError(f"--search-active only applies to teleportation; {config.algorithm} would ignore it")
-    return replace(config, search_active=False, algorithm="teleportation", validate=True)
+    return replace(config, search_active=False, algorithm="teleportation", validate=not config.problem)
 
 
 def search_active(
@@ -188,11 +193,12 @@ def search_active(
     -----
     The runs hold out validation data, as with ``validate=True``, and the best candidate is the one whose averaged model
     has the lowest loss on it. To choose a learning rate too, search with each, and compare ``best.validation_loss``.
+    With a problem, the fewest steps to the target win, or else the lowest distance to the optimum.
     """
     world = world or World()
     say = report if report and world.rank == 0 else lambda line: None
     with world.agreed():
-        settings = settings_of_runs(config)
+        settings = settings_of_runs(with_problem(config, parts.get("problem")))
         plan = plan_search(schedule, all_powers=all_powers)
         settings = _fitting_the_folder(settings, config)
     metrics: dict[str, list[Metrics]] = {}
@@ -204,11 +210,12 @@ def search_active(
     candidates = [_candidate(active, row) for active, row in finals.items()]
     for note in plan.notes:
         say(f"note: {note}")
-    loss = "validation_loss"
-    if not all(loss in row for row in finals.values()):
-        loss = "loss"
+    if not settings.problem and not all("validation_loss" in row for row in finals.values()):
+        finals = {active: {"loss": row["loss"]} for active, row in finals.items()}
         say("note: these runs have no validation loss, so the test loss decides; pass --overwrite to search again")
-    best = _best(candidates, loss)
+    best = min(candidates, key=lambda candidate: score(finals[candidate.active]))
+    if min(score(finals[best.active])) == inf:
+        raise DivergenceError("no candidate ended with a finite loss: a lower --lr or --clip may help")
     came_from = next(name for name, part in plan.runs.items() if best.active in team_sizes(part))
     result = SearchResult(candidates, best, plan.schedule(best.active), metrics[came_from])
     if config.out and world.rank == 0:
@@ -232,11 +239,4 @@ def _fitting_the_folder(settings: TrainConfig, config: TrainConfig) -> TrainConf
 
 
 def _candidate(active: int, row: Metrics) -> Candidate:
-    return Candidate(active, row["loss"], row["accuracy"], row["consensus_distance"], row.get("validation_loss"))
-
-
-def _best(candidates: list[Candidate], loss: str) -> Candidate:
-    finite = [candidate for candidate in candidates if getattr(candidate, loss) is not None]
-    if not finite:
-        raise DivergenceError("no candidate ended with a finite loss: a lower --lr or --clip may help")
-    return min(finite, key=attrgetter(loss))
+    return Candidate(active, *(row.get(metric.name) for metric in fields(Candidate)[1:]))

@@ -17,7 +17,7 @@ from topokit_trainer.runner.assembly import Assembly
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
 from topokit_trainer.runner.nodes import Losses
 from topokit_trainer.runner.record.checkpoint import load_node_states, state_of_node
-from topokit_trainer.runner.record.evaluation import MEASURED
+from topokit_trainer.runner.record.evaluation import MEASURED, Evaluator
 
 
 class Learner:
@@ -28,6 +28,7 @@ class Learner:
     """
 
     def __init__(self, assembly: Assembly, algorithm: AsyncGossip, interval: float) -> None:
+        assert isinstance(assembly.evaluator, Evaluator)  # problems have no real clock
         self.nodes, self.evaluator = assembly.nodes, assembly.evaluator
         self.outer_step, self.local_steps = algorithm.outer_step, algorithm.local_steps
         self.state = NodeState(self._fast, algorithm.dynamics, interval)

@@ -42,7 +42,9 @@ SNAPSHOT_TIMEOUT = 10.0  # seconds to wait for a slow rank's snapshot, before it
 def on_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool:
     """Return whether a run is asynchronous on a real clock, with one node per rank."""
     name = algorithm_for(schedule) if config.algorithm == "auto" else config.algorithm
-    return name in ASYNCHRONOUS and (config.clock == "real" or (config.clock == "auto" and ranks > 1))
+    return name in ASYNCHRONOUS and (
+        config.clock == "real" or (config.clock == "auto" and ranks > 1 and not config.problem)
+    )
 
 
 def check_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> Path:
@@ -91,7 +93,7 @@ class Worker:
         # The target number of averagings per gradient, for an average node.
         self.rate = 2.0 if self.late else 2 * float(sum(rule.rates)) / schedule.nodes / algorithm.local_steps
         epoch = assembly.nodes.batches.batches_per_epoch
-        self.recorder = Recorder(schedule, config, self.out, assembly.evaluator, epoch)
+        self.recorder = Recorder(schedule, config, self.out, self.learner.evaluator, epoch)
         self.snapshots = self.recorder.snapshots
         self.counts = [0] * world.size  # the number of gradients of each rank, including lost ranks
         self.step = -1  # the step of this rank's last snapshot

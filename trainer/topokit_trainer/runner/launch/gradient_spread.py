@@ -12,6 +12,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms.allreduce import GradientAllReduce
 from topokit_trainer.runner.assembly import Overrides, assemble
+from topokit_trainer.runner.problems.loading import load_problem
 from topokit_trainer.runner.record.runs import read_record
 
 
@@ -24,6 +25,11 @@ def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
     run = read_record(folder)
     if not run.finished or run.schedule is None or run.given:
         raise InputError(f"{folder} is not a finished run of `topokit train`; pass --sigma and --zeta instead")
+    if run.config.problem:
+        known = load_problem(run.config, run.schedule)[0].constants(run.schedule.nodes)
+        if not known.keys() >= {"noise", "heterogeneity"}:
+            raise InputError(f"the constants of the problem in {folder} are unknown; pass --sigma and --zeta instead")
+        return {"sigma": known["noise"], "zeta": known["heterogeneity"]}
     config = replace(run.config, gradients="loop", for_data="no")
     made = assemble(run.schedule, config, World(), Overrides(), GradientAllReduce(run.config))
     nodes, state = made.nodes, torch.load(folder / "averaged-model.pt", map_location="cpu")

@@ -47,6 +47,7 @@ class RunProgress:
     engine: str = ""  # the name of the gradient engine
     data: Fingerprint = field(default_factory=dict)  # empty in the checkpoints of topokit 0.6 and before
     unscaled: bool = False  # see `OuterSteps`; the checkpoints that need it lack this field
+    outcomes: dict[str, int | None] = field(default_factory=dict)  # see `ProblemEvaluator`
 
 
 class Checkpoints:

@@ -49,6 +49,22 @@ def figures(average: Tensor, nodes: Tensor) -> dict[str, float]:
     return found
 
 
+@torch.no_grad()
+def own_metrics(evaluate: EvaluationFunction | None, model: nn.Module, taken: Collection[str]) -> dict[str, float]:
+    """Call the user's function. Raise `InputError` if one of its metrics has a name in `taken`."""
+    if evaluate is None:
+        return {}
+    model.eval()
+    found = evaluate(model)
+    try:
+        own = {str(name): float(value) for name, value in found.items()}
+    except (AttributeError, TypeError, ValueError) as error:
+        raise InputError(f"evaluate must return a dictionary of numbers: {error}") from error
+    if clash := sorted(set(own) & set(taken)):
+        raise InputError(f"evaluate returns {clash[0]!r}, which is already a built-in metric; choose another name")
+    return own
+
+
 class Evaluator:
     """Evaluates the nodes on a test set."""
 
@@ -151,17 +167,7 @@ class Evaluator:
         if self.validation is not None:
             validated = self.measure([self.average], dataset=self.validation, size=sizes.average)
             held["validation_loss"] = float(validated[0, 0])
-        if self.own is None:
-            return held
-        self.average.eval()
-        found = self.own(self.average)
-        try:
-            own = {str(name): float(value) for name, value in found.items()}
-        except (AttributeError, TypeError, ValueError) as error:
-            raise InputError(f"evaluate must return a dictionary of numbers: {error}") from error
-        if clash := sorted(set(own) & {*taken, *held}):
-            raise InputError(f"evaluate returns {clash[0]!r}, which is already a built-in metric; choose another name")
-        return held | own
+        return held | own_metrics(self.own, self.average, {*taken, *held})
 
     @torch.no_grad()
     def measure(

@@ -97,6 +97,7 @@ class RunFolder:
     def __init__(self, path: Path | None) -> None:
         self.path = path
         self.rows: list[Metrics] = []
+        self._columns: list[str] = []  # of metrics.csv
 
     def open(
         self, config: TrainConfig, schedule: Schedule, step: int, engine: str, given: Mapping[str, str], ranks: int = 1
@@ -141,16 +142,28 @@ class RunFolder:
 
     def _write_table(self, path: Path) -> None:
         """Write the metrics as CSV. Nested dictionaries, such as the metrics of TELEPORTATION's teams, are left out."""
-        cells = [{name: value for name, value in row.items() if not isinstance(value, dict)} for row in self.rows]
+        cells = [_cells(row) for row in self.rows]
         columns = dict.fromkeys(name for row in cells for name in row)
-        write_text(path, to_csv(list(columns), [columns | row for row in cells]))
+        self._columns = list(columns)
+        write_text(path, to_csv(self._columns, [columns | row for row in cells]))
 
     def add(self, row: Metrics) -> None:
         """Append one evaluation. NaN and Inf become None, because JSON cannot represent them."""
         self.rows.append(finite(row))
-        if self.path is not None:
-            append_line(self.path / "metrics.jsonl", self.rows[-1])
+        if self.path is None:
+            return
+        append_line(self.path / "metrics.jsonl", self.rows[-1])
+        cells = _cells(self.rows[-1])
+        if list(cells) != self._columns:
             self._write_table(self.path / "metrics.csv")
+            return
+        heading = to_csv(self._columns, [])
+        with (self.path / "metrics.csv").open("ab") as file:  # rewriting would make long curves take quadratic time
+            file.write(to_csv(self._columns, [cells]).removeprefix(heading).encode())
+
+
+def _cells(row: Metrics) -> Metrics:
+    return {name: value for name, value in row.items() if not isinstance(value, dict)}
 
 
 def finite(value: Any) -> Any:
@@ -173,9 +186,29 @@ def read_metrics(folder: Path) -> list[Metrics]:
     return read_lines(path)
 
 
+def is_of_problem(row: Metrics) -> bool:
+    """Return whether an evaluation is that of a problem. A user's metrics of a model may have the same names."""
+    return "gradient_norm" in row and "accuracy" not in row
+
+
+def score(row: Metrics) -> tuple[float, float]:
+    """Return a key that sorts evaluations from the best: by the steps to the target, then by distance or loss."""
+    if is_of_problem(row):
+        steps = row.get("steps_to_target")
+        error = finite(row[quality_of([row])])
+    else:
+        steps = None
+        error = finite(row.get("validation_loss", row["loss"]))
+    return inf if steps is None else steps, inf if error is None else error
+
+
 def quality_of(rows: Iterable[Metrics]) -> str:
-    """Return the name of the main quality metric: perplexity if all rows have it, or else accuracy, or the loss."""
+    """Return the name of the main quality metric: a problem's, or else perplexity, accuracy or the loss."""
     rows = list(rows)
+    if rows and all(map(is_of_problem, rows)):
+        finished = [row for row in map(finite, rows) if row["gradient_norm"] is not None]
+        lacks_optimum = any(row["distance_to_optimum"] is None for row in finished)
+        return "gradient_norm" if lacks_optimum else "distance_to_optimum"
     if all("perplexity" in row for row in rows):
         return "perplexity"
     return "accuracy" if any(finite(row.get("accuracy")) is not None for row in rows) else "loss"
@@ -186,12 +219,27 @@ class EvaluationLine(str):
 
     parts: dict[str, str]
 
+    @classmethod
+    def of(cls, row: Metrics, measured: Mapping[str, str]) -> EvaluationLine:
+        """Join the parts in `measured` with those that all runs have."""
+        best = f"  best {row['best']}" if "best" in row else ""
+        parts = {
+            "step": f"step {row['step']:>6}",
+            **measured,
+            "consensus": f"  consensus {row['consensus_distance']:.3e}",
+            "seconds": f"  {row['seconds']:7.1f} s",
+            "remarks": best + _skipped(row),
+        }
+        line = cls("".join(parts.values()))
+        line.parts = parts
+        return line
+
     def fitted(self, columns: int) -> str:
         """Leave out parts until the line fits a terminal. metrics.csv has them all."""
         parts = dict(self.parts)
-        for optional in ("nodes", "consensus", "seconds", "train loss"):
+        for optional in ("nodes", "consensus", "seconds", "train loss", "excess loss"):
             if sum(map(len, parts.values())) > columns:
-                del parts[optional]
+                parts.pop(optional, None)
         return "".join(parts.values())
 
 
@@ -200,25 +248,22 @@ def describe(row: Metrics) -> str:
     node_mark = "~" if row.get("estimated") else ""
     mark = "~" if row.get("estimated") == "all" else ""
     quality, row = quality_of([row]), {name: nan if value is None else value for name, value in row.items()}
+    if is_of_problem(row):
+        names = {"distance_to_optimum": "distance", "excess_loss": "excess loss", "gradient_norm": "gradient"}
+        known = {name: row[key] for key, name in names.items() if key == quality or not isnan(row[key])}
+        return EvaluationLine.of(row, {name: f"  {name} {value:.3e}" for name, value in known.items()})
     own, mean, worst = row[quality], row[f"node_{quality}_mean"], row[f"node_{quality}_worst"]
     worst_node = "" if isnan(worst) else f", worst {node_mark}{worst:.4f}"
     nodes = "" if isnan(mean) else f" (nodes {node_mark}{mean:.4f}{worst_node})"
-    best = f"  best {row['best']}" if "best" in row else ""
     loss = "        " if row["step"] == 0 else f"{row['train_loss']:8.4f}"
     shown = "" if quality == "loss" else f"  {quality} {mark}{own:.4f}"
     test_loss = f"{mark}{row['loss']:.4f}"
     parts = {
-        "step": f"step {row['step']:>6}",
         "train loss": f"  train loss {loss}",
         "test": f"  test loss {test_loss:>8}{shown}",
         "nodes": nodes,
-        "consensus": f"  consensus {row['consensus_distance']:.3e}",
-        "seconds": f"  {row['seconds']:7.1f} s",
-        "remarks": best + _skipped(row),
     }
-    line = EvaluationLine("".join(parts.values()))
-    line.parts = parts
-    return line
+    return EvaluationLine.of(row, parts)
 
 
 def _skipped(row: Metrics) -> str:

@@ -1,0 +1,81 @@
+"""Parse ``--problem``, and refuse the settings that do not work with it, without loading PyTorch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from reprlib import repr as brief
+from typing import Any
+
+from topokit.errors import InputError, listed
+from topokit_trainer.runner.settings import flag
+
+OWN = "own"  # the stored value of --problem, if a script passed its own
+_LINEAR = ("dimension", "samples", "batch", "l2", "sigma", "zeta")
+PROBLEMS = {"quadratic": ("dimension", "smoothness", "sigma", "zeta"), "least-squares": _LINEAR, "logistic": _LINEAR}
+WHOLE = ("dimension", "samples", "batch")
+POSITIVE = (*WHOLE, "smoothness")
+LARGEST = 1e100  # the square of a setting must be finite
+UNUSED = {
+    **dict.fromkeys(("data", "model", "loss", "loader_workers", "for_data"), "it replaces the data and the model"),
+    **dict.fromkeys(("validate", "split_eval"), "it has no held-out data"),
+    **dict.fromkeys(("autocast", "gradients"), "its gradients come from a formula"),
+    "batch_size": "batches are one of its own settings, as in logistic:batch=8",
+    "weight_decay": "that would move the optimum; use a penalty, as in logistic:l2=0.01",
+}
+# These pass vectors through unchanged, so they would silently become other methods.
+FOR_MATRICES = {
+    "algorithm": ("power-gossip", "isotropic", "isoloco", "gossip-isoloco", "sparse-isoloco"),
+    "optimizer": ("muon",),
+    "compressor": ("low-rank",),
+    "outer_compressor": ("low-rank",),
+}
+
+
+def parse_problem(text: str) -> tuple[str, dict[str, Any]]:
+    """Return a problem's name and settings. The name of a user's problem is the whole text.
+
+    Examples
+    --------
+    >>> parse_problem("quadratic:dimension=5,sigma=3")
+    ('quadratic', {'dimension': 5, 'sigma': 3.0})
+    """
+    name, _, rest = text.partition(":")
+    if text == OWN or (name and name not in PROBLEMS and rest and "=" not in rest):
+        return text, {}
+    if name not in PROBLEMS:
+        raise InputError(f"--problem must be one of {', '.join(PROBLEMS)}, or package.module:name; got {brief(name)}")
+    settings: dict[str, Any] = {}
+    for word in rest.split(",") if rest else ():
+        key, _, value = map(str.strip, word.partition("="))
+        if key not in PROBLEMS[name] or key in settings:
+            raise InputError(
+                f"--problem {name} takes {listed(PROBLEMS[name])}, each at most once, as in "
+                f"{name}:dimension=10,sigma=1; got {brief(word)}"
+            )
+        settings[key] = _number(key, value)
+    return name, settings
+
+
+def check_problem(passed: Mapping[str, Any]) -> None:
+    """Raise `InputError` if one of the settings that differ from their defaults does not work with the problem."""
+    unused = UNUSED
+    if PROBLEMS.get(parse_problem(passed["problem"])[0]) is not _LINEAR:
+        unused = unused | dict.fromkeys(("data_path", "partition"), "only least-squares and logistic use it")
+    for name, value in passed.items():
+        if name in unused:
+            raise InputError(f"{flag(name)} does not apply to this --problem: {unused[name]}")
+        if name in FOR_MATRICES and value.partition(":")[0] in FOR_MATRICES[name]:
+            raise InputError(f"{flag(name)} {value} needs matrices, but a --problem has one vector of parameters")
+    if passed.get("clock") == "real":
+        raise InputError("a problem's gradients are too quick for --clock real; use --clock simulated")
+
+
+def _number(key: str, text: str) -> float:
+    with suppress(ValueError):
+        value = int(text) if key in WHOLE else float(text)
+        if 0 < value < LARGEST or (value == 0 and key not in POSITIVE):
+            return value
+    kind = "a whole number" if key in WHOLE else "a finite number"
+    bound = "above 0" if key in POSITIVE else "of at least 0"
+    raise InputError(f"--problem: {key} must be {kind} {bound}, got {brief(text)}")

@@ -1,0 +1,112 @@
+"""Measure how far the nodes are from a problem's optimum, and decide when a run can end."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from math import isfinite, nan, sqrt
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from topokit.errors import InputError
+from topokit.matrix import FloatArray
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.stacks import NodeStacks
+from topokit_trainer.runner.problems.gradients import as_array
+from topokit_trainer.runner.problems.problem import Problem
+from topokit_trainer.runner.record.estimates import EXACT, SampleSizes
+from topokit_trainer.runner.record.evaluation import Averages, EvaluationFunction, own_metrics
+from topokit_trainer.runner.record.telemetry import Metrics
+
+
+class ProblemEvaluator:
+    """The counterpart of `Evaluator` for a problem. All ranks must call its methods together.
+
+    Attributes
+    ----------
+    outcomes : dict
+        For each averaged model whose nodes have reached the target, the step; or None if they have diverged.
+    """
+
+    def __init__(self, problem: Problem, stacks: NodeStacks, nodes: int, world: World, target: float | None) -> None:
+        if target is not None and problem.optimum is None:
+            raise InputError("--target-distance needs the problem's optimum; pass Problem(..., optimum=...)")
+        self.problem = problem
+        self.stacks = stacks
+        self.world = world
+        self.average = stacks.copier.independent()
+        self.own: EvaluationFunction | None = None
+        self.outcomes: dict[str, int | None] = {}
+        self._nodes = nodes
+        self._target = target
+        self._minimum = nan if problem.optimum is None else problem.loss_and_gradient(problem.optimum, nodes)[0]
+
+    def sizes_at(self, step: int, config: TrainConfig, nodes: int, averages: int = 1) -> SampleSizes:
+        """Return that every evaluation is exact."""
+        return EXACT
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def __call__(self, averages: Averages, sizes: SampleSizes = EXACT) -> Mapping[str, Metrics]:
+        """Return the metrics of each averaged model."""
+        found: dict[str, Metrics] = {}
+        for name, weights in averages.items():
+            mean = self.load_average(weights)
+            loss, gradient = self.problem.loss_and_gradient(mean, self._nodes)
+            optimum = self.problem.optimum
+            found[name] = {
+                "loss": loss,
+                "distance_to_optimum": nan if optimum is None else self._distance(optimum, averages, name),
+                "excess_loss": max(loss - self._minimum, 0.0),  # rounding can make the difference negative
+                "gradient_norm": float(np.linalg.norm(gradient)),
+                "consensus_distance": self._distance(mean, averages, name),
+            }
+            if self.outcomes.get(name, 0) is None:  # the mean of diverged nodes can still look good
+                found[name] = dict.fromkeys(found[name], nan)
+            if self._target is not None:
+                found[name]["steps_to_target"] = self.outcomes.get(name)
+        return found
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def has_ended(self, averages: Averages, step: int) -> bool:
+        """Update `outcomes`, and return whether every averaged model has one."""
+        optimum = self.problem.optimum
+        for name in averages:
+            if name not in self.outcomes:
+                distance = self._distance(0.0 if optimum is None else optimum, averages, name)
+                if not isfinite(distance):
+                    self.outcomes[name] = None
+                elif self._target is not None and distance <= self._target:
+                    self.outcomes[name] = step
+        return len(self.outcomes) == len(averages)
+
+    def _distance(self, point: FloatArray | float, averages: Averages, name: str) -> float:
+        """Return the root mean square distance from a point, of all nodes or of one of several teams."""
+        rows = as_array(self.stacks.stacks[0])
+        if len(averages) > 1:
+            rows = rows[as_array(averages[name]) != 0]
+        errors = rows - point
+        squares, count = self._sum(np.array([np.einsum("nd,nd", errors, errors), len(rows)]))
+        return sqrt(squares / count)
+
+    def _sum(self, values: FloatArray) -> FloatArray:
+        if self.world.size == 1:
+            return values
+        return as_array(self.world.sum(torch.from_numpy(values).to(self.world.device)))
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def load_average(self, weights: Tensor) -> FloatArray:
+        """Load the weighted mean of all nodes into the averaged model, and return it."""
+        shares = as_array(weights)
+        members = slice(None) if shares.all() else shares != 0  # another team may have diverged
+        mean = self._sum(shares[members] @ as_array(self.stacks.stacks[0])[members])
+        self.average.get_parameter("x").detach().copy_(torch.from_numpy(mean))
+        return mean
+
+    def own_figures(self, taken: Collection[str], sizes: SampleSizes = EXACT) -> dict[str, float]:
+        """Return the metrics of the user's `evaluate` function."""
+        return own_metrics(self.own, self.average, taken)
+
+    def warn_of_misfit(self) -> None:
+        """Do nothing, since the model has no state besides its parameters."""

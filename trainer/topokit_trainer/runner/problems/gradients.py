@@ -1,0 +1,117 @@
+"""A problem as the runner's source of batches and gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import sqrt
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from topokit.matrix import FloatArray, IntArray
+from topokit_trainer.common.seeding import keyed_generator
+from topokit_trainer.runner.local.stacks import NodeStacks
+from topokit_trainer.runner.problems.problem import SIZE, Index, Problem
+
+GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # SplitMix64's increment, and its shifts and factors
+SCRAMBLE = ((np.uint64(30), np.uint64(0xBF58476D1CE4E5B9)), (np.uint64(27), np.uint64(0x94D049BB133111EB)))
+
+
+class Point(nn.Module):
+    """The model of a problem: the vector ``x``."""
+
+    def __init__(self, dimension: int) -> None:
+        super().__init__()
+        self.x = nn.Parameter(torch.zeros(dimension))
+
+
+def as_array(tensor: Tensor) -> FloatArray:
+    """Return a tensor's values in float64, without a copy if possible."""
+    return tensor.detach().cpu().double().numpy()
+
+
+class Streams:
+    """One stream of random numbers per node, from which each gradient takes `width`.
+
+    NumPy's generators would need a call for each node. SplitMix64 computes any position of a stream directly, so all
+    nodes draw at once, on any rank, and checkpoints need no state.
+    """
+
+    def __init__(self, seed: int, purpose: str, nodes: int, width: int) -> None:
+        SIZE.check(nodes * width)
+        self._seeds = keyed_generator(seed, purpose).integers(2**64, size=nodes, dtype=np.uint64)
+        self._offsets = np.arange(1, width + 1, dtype=np.uint64) * GOLDEN
+
+    def uniform(self, nodes: slice | IntArray, numbers: IntArray) -> FloatArray:
+        """Return a row in the open interval (-1, 1) for gradient ``numbers[k]`` of each node ``nodes[k]``."""
+        starts = self._seeds[nodes] + numbers.astype(np.uint64) * self._offsets[-1]
+        bits = starts[:, None] + self._offsets
+        for shift, factor in SCRAMBLE:
+            bits ^= bits >> shift
+            bits *= factor
+        # The generator's last shift is omitted, because it leaves the leading 31 bits unchanged.
+        return bits.view(np.int64) * ((1 - 2.0**-50) / 2**63)
+
+
+class ProblemBatches:
+    """The batches of a problem only say which nodes compute a gradient, and how many each has computed before."""
+
+    def __init__(self, problem: Problem, local: range) -> None:
+        self.local = local
+        samples = np.mean(np.asarray(problem.samples)) if problem.batch else 1
+        self.batches_per_epoch = float(samples / (problem.batch or 1))
+
+    def __call__(self, step: int) -> tuple[Any, Any]:
+        """Select all local nodes, by a slice, which copies no data."""
+        return slice(self.local.start, self.local.stop), np.array([step])
+
+    def of(self, nodes: Sequence[int], numbers: Sequence[int]) -> tuple[Any, Any]:
+        """Select gradient ``numbers[k]`` of each node ``nodes[k]``."""
+        return np.array(nodes), np.array(numbers)
+
+    def close(self) -> None:
+        """Do nothing, since there are no workers."""
+
+
+class ProblemGradients:
+    """Compute the gradients in NumPy, in float64. There are no training losses."""
+
+    name = "formula"
+
+    def __init__(self, problem: Problem, stacks: NodeStacks, nodes: int, seed: int) -> None:
+        self.problem = problem
+        self.stacks = stacks
+        self._nodes = np.arange(nodes)[:, None]
+        self._noise = Streams(seed, "gradient noise", nodes, problem.dimension)
+        self._batches = Streams(seed, "batches", nodes, problem.batch or 1)
+        self._no_losses = torch.empty(0)
+
+    def __call__(self, inputs: Any, targets: Any, step: int) -> Tensor:
+        """Store the gradients in the stacks."""
+        self._compute(self.stacks.stacks[0], inputs, targets, self.stacks.gradients[0])
+        return self._no_losses
+
+    def some(self, rows: Sequence[int], inputs: Any, targets: Any, numbers: Sequence[int]) -> Tensor:
+        """Store the gradients of the selected rows in the stacks."""
+        x = self.stacks.stacks[0].detach()[list(rows)]
+        self.stacks.gradients[0][list(rows)] = self._compute(x, inputs, targets, torch.empty_like(x))
+        return self._no_losses
+
+    @np.errstate(over="ignore", invalid="ignore")  # the run reports its divergence itself
+    def _compute(self, x: Tensor, nodes: slice | IntArray, numbers: IntArray, out: Tensor) -> Tensor:
+        problem = self.problem
+        gradients = problem.checked_gradients(as_array(x), self._index(nodes, numbers))
+        out.copy_(torch.from_numpy(np.require(gradients, requirements="CW")))
+        if problem.sigma:
+            noise = torch.from_numpy(self._noise.uniform(nodes, numbers)).erfinv_()  # Gaussian, with variance 1/2
+            out.add_(noise.to(out), alpha=problem.sigma * sqrt(2 / problem.dimension))
+        return out
+
+    def _index(self, nodes: slice | IntArray, numbers: IntArray) -> Index:
+        if not self.problem.batch:
+            return nodes
+        column = self._nodes[nodes]
+        sizes = np.broadcast_to(np.asarray(self.problem.samples), len(self._nodes))[column]
+        return column, (np.abs(self._batches.uniform(nodes, numbers)) * sizes).astype(np.int64)

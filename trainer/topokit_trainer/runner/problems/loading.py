@@ -1,0 +1,140 @@
+"""Build the problem that a run's settings name, from generated samples, a LIBSVM file or the user's code."""
+
+from __future__ import annotations
+
+import inspect
+import textwrap
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from scipy import sparse
+from scipy.special import expit
+from torch.utils.data import TensorDataset
+
+from topokit.errors import InputError
+from topokit.matrix import FloatArray, IntArray
+from topokit.schedule import Schedule
+from topokit_trainer.common.seeding import import_seeded, keyed_generator, keyed_seed, seeded
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.data import Data, partition
+from topokit_trainer.runner.local.own_split import own_split
+from topokit_trainer.runner.option_values import PARTITIONS
+from topokit_trainer.runner.problem_specs import OWN, PROBLEMS, parse_problem
+from topokit_trainer.runner.problems.linear import LOSSES, Linear
+from topokit_trainer.runner.problems.problem import SIZE, Problem
+from topokit_trainer.runner.problems.quadratic import Quadratic
+from topokit_trainer.runner.record.code_hashes import partition_hash
+
+ProblemLike = str | Problem | Callable[[int], Problem]
+TARGET_NOISE = 0.1  # the standard deviation of the generated targets of least squares around the true model
+DENSE_FROM = 0.25  # the share of nonzero features from which dense products are faster
+KEPT = 3  # the runs of a sweep share their problems, of which there is one for each seed
+_BUILT: dict[object, tuple[Problem, list[str]]] = {}
+
+
+def load_problem(
+    config: TrainConfig, schedule: Schedule, given: ProblemLike | None = None
+) -> tuple[Problem, list[str]]:
+    """Return the run's problem, and notes for the user."""
+    name, settings = parse_problem(config.problem or OWN)
+    if name not in PROBLEMS:
+        return _own(given if name == OWN else import_seeded(name, "--problem"), schedule.nodes, config.seed), []
+    if name == "quadratic":
+        return Quadratic(schedule.nodes, config.seed, **settings), []
+    split = schedule.nodes, schedule.labels, partition_hash(config), config.alpha
+    key = config.problem, config.seed, split, config.data_path and _version(config.data_path)
+    if key not in _BUILT:
+        if len(_BUILT) == KEPT:
+            del _BUILT[next(iter(_BUILT))]
+        _BUILT[key] = _linear(name, settings, config, schedule)
+    return _BUILT[key]
+
+
+def _own(made: Any, nodes: int, seed: int) -> Problem:
+    if _accepts(made, nodes):
+        with seeded(keyed_seed(seed, "data")):  # all ranks and every resumed run must draw the same problem
+            made = made(nodes)
+    if not isinstance(made, Problem):
+        raise InputError(
+            "your own problem must be a topokit_trainer.Problem(gradients, dimension), or a function of the number of "
+            f"nodes that returns one; got {type(made).__name__}"
+        )
+    if not _accepts(made.gradients, "x", "index"):
+        raise InputError("a problem's function must be gradients(x, index); data[index] belongs to the rows of x")
+    return made
+
+
+def _accepts(function: Any, *arguments: object) -> bool:
+    try:
+        inspect.signature(function).bind(*arguments)
+    except TypeError:
+        return False
+    return True
+
+
+def _linear(name: str, settings: dict[str, Any], config: TrainConfig, schedule: Schedule) -> tuple[Problem, list[str]]:
+    if "zeta" in settings and config.partition != "iid":
+        raise InputError("the problem's zeta and --partition both set how the nodes differ; omit one of them")
+    shape = {key: settings.pop(key) for key in ("dimension", "samples") if key in settings}
+    if config.data_path is None:
+        features, targets = _generate(name, schedule.nodes, config.seed, **shape)
+    elif shape:
+        raise InputError(f"--data-path determines the problem's {' and '.join(shape)}; omit one of them")
+    else:
+        features, targets = _read_libsvm(config.data_path)
+    SIZE.check(schedule.nodes * features.shape[1] * (1 if sparse.issparse(features) else settings.get("batch", 1)))
+    shares, notes = _split(targets, config, schedule)
+    if name == "logistic" and config.data_path is not None:
+        if (classes := len(np.unique(targets))) != 2:
+            raise InputError(f"--problem logistic needs two classes, but {config.data_path} has {classes}")
+        targets = np.where(targets == targets.max(), 1.0, -1.0)
+    return Linear(LOSSES[name], features, targets, shares, config.seed, **settings), notes
+
+
+def _generate(name: str, nodes: int, seed: int, dimension: int = 50, samples: int = 100) -> tuple[Any, FloatArray]:
+    """Draw standard normal features, and noisy targets from a standard normal model."""
+    SIZE.check(nodes * samples * dimension)
+    rng = keyed_generator(seed, "data")
+    model = rng.standard_normal(dimension)
+    features = rng.standard_normal((nodes * samples, dimension))
+    if name == "logistic":
+        return features, np.where(rng.random(len(features)) < expit(features @ model), 1.0, -1.0)
+    return features, features @ model + TARGET_NOISE * rng.standard_normal(len(features))
+
+
+def _version(path: Path) -> object:
+    """Return a value that changes when the file does."""
+    if not path.is_file():
+        raise InputError(f"with --problem, --data-path must be a file in LIBSVM format; {path} is not a file")
+    return path.resolve(), path.stat().st_mtime_ns, path.stat().st_size
+
+
+def _read_libsvm(path: Path) -> tuple[Any, FloatArray]:
+    from sklearn.datasets import load_svmlight_file  # imported late, because it takes a second
+
+    try:
+        features, targets = load_svmlight_file(str(path))
+    except (ValueError, OSError, EOFError, OverflowError) as error:
+        reason = textwrap.shorten(str(error), 100)
+        raise InputError(f"{path} is not in LIBSVM format, with lines such as '-1 3:0.5 7:1' ({reason})") from error
+    if not features.nnz or not (np.isfinite(features.data).all() and np.isfinite(targets).all()):
+        raise InputError(f"{path} must have features, and only finite numbers")
+    is_dense = features.nnz >= DENSE_FROM * features.shape[0] * features.shape[1]
+    return features.toarray() if is_dense else sparse.csr_array(features), targets
+
+
+def _split(targets: FloatArray, config: TrainConfig, schedule: Schedule) -> tuple[list[IntArray], list[str]]:
+    """Return each node's samples, and notes."""
+    labels = TensorDataset(torch.zeros(len(targets), 1), torch.from_numpy(targets))
+    if config.partition not in PARTITIONS:
+        any_size = replace(config, problem=None, batch_size=1)  # batches with replacement fit a share of any size
+        return own_split(Data(labels, labels), schedule, any_size)
+    if len(targets) < schedule.nodes:
+        raise InputError(f"{len(targets)} samples are too few for {schedule.nodes} nodes")
+    left = len(targets) % schedule.nodes
+    notes = [f"equal shares leave out {left} of the {len(targets)} samples, also from the optimum"] if left else []
+    return list(partition(labels, schedule.nodes, config)), notes

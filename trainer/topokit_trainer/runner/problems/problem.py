@@ -1,0 +1,109 @@
+"""`Problem`: the nodes' gradients as one NumPy function."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf, nan, sqrt
+from numbers import Integral
+from typing import Any
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from topokit.errors import InputError
+from topokit.matrix import FloatArray, IntArray
+from topokit.system.sizes import SizeLimit
+
+Index = slice | IntArray | tuple[IntArray, IntArray]  # nodes, or a column of nodes and a row of samples for each
+SIZE = SizeLimit("a problem", 250_000_000, "numbers in one array", "use fewer nodes, samples or dimensions")
+
+
+class Problem:
+    """The task of minimizing the mean of the nodes' losses. All nodes start at zero.
+
+    Parameters
+    ----------
+    gradients : callable
+        ``gradients(x, index)`` returns one gradient for each row of the NumPy array ``x``. The rows may belong to any
+        of the nodes: if ``data`` has one entry per node, ``data[index]`` has one per row of ``x``.
+    dimension : int
+        The number of parameters.
+    optimum : array, optional
+        The minimizer, for the metric ``distance_to_optimum``.
+    loss : callable, optional
+        ``loss(point)`` returns the mean of all nodes' losses at one point, for ``loss`` and ``excess_loss``.
+    sigma : float, default 0
+        Adds Gaussian noise to each gradient, whose expected squared norm is ``sigma**2``.
+    samples, batch : int, optional
+        In each step, each node draws `batch` of its `samples` with replacement. If ``data`` has the shape (nodes,
+        samples, ...), then ``data[index]`` has the shape (rows, batch, ...). Evaluations select all samples.
+
+    Examples
+    --------
+    >>> from topokit_trainer import TrainConfig, train
+    >>> points = np.arange(8.0).reshape(4, 2)
+    >>> mean = Problem(lambda x, index: x - points[index], 2, optimum=points.mean(axis=0))
+    >>> train("complete", TrainConfig(lr=0.5, target_distance=1e-3), nodes=4, problem=mean).final["steps_to_target"]
+    13
+    """
+
+    def __init__(
+        self,
+        gradients: Callable[[FloatArray, Any], ArrayLike],
+        dimension: int,
+        *,
+        optimum: ArrayLike | None = None,
+        loss: Callable[[FloatArray], float] | None = None,
+        sigma: float = 0.0,
+        samples: int | IntArray | None = None,
+        batch: int | None = None,
+    ) -> None:
+        if not isinstance(dimension, Integral) or dimension < 1:
+            raise InputError("a problem's dimension must be a whole number above 0")
+        if not 0 <= sigma < inf:
+            raise InputError(f"a problem's sigma must be a finite number of at least 0, got {sigma}")
+        if batch is not None and not (_is_count(batch) and _is_count(samples)):
+            raise InputError("for batches, pass both batch and samples (per node), as whole numbers above 0")
+        self.gradients = gradients
+        self.dimension = int(dimension)
+        self.optimum = None if optimum is None else np.array(optimum, dtype=np.float64).ravel()
+        self.loss = loss
+        self.sigma = sigma
+        self.samples = samples
+        self.batch = batch
+        if self.optimum is not None and not (len(self.optimum) == dimension and np.isfinite(self.optimum).all()):
+            raise InputError(f"the optimum must be {dimension} finite numbers; it has the shape {np.shape(optimum)}")
+
+    def checked_gradients(self, x: FloatArray, index: Index) -> FloatArray:
+        """Call `gradients`, and reject a result that would be broadcast silently."""
+        x = x.view()
+        x.flags.writeable = False  # these may be the nodes' own parameters
+        found = np.asarray(self.gradients(x, index), dtype=np.float64)
+        if found.shape != x.shape:
+            raise InputError(
+                f"the problem's gradients have the shape {found.shape}, but x has {x.shape}; return one row for each "
+                "row of x, and select the nodes' data as data[index]"
+            )
+        return found
+
+    def gradients_at(self, point: FloatArray, nodes: int) -> FloatArray:
+        """Return each node's full gradient at one point."""
+        return self.checked_gradients(np.tile(point, (nodes, 1)), slice(0, nodes))
+
+    def loss_and_gradient(self, point: FloatArray, nodes: int) -> tuple[float, FloatArray]:
+        """Return the mean loss, or NaN if it is unknown, and its gradient."""
+        loss = nan if self.loss is None else float(self.loss(point))
+        return loss, self.gradients_at(point, nodes).mean(axis=0)
+
+    def constants(self, nodes: int) -> dict[str, float]:
+        """Return the known constants of `topokit.optimal_active_nodes`. Those of the gradients hold at the optimum."""
+        known = {} if self.batch else {"noise": self.sigma}
+        if self.optimum is not None:
+            known["heterogeneity"] = sqrt(self.gradients_at(self.optimum, nodes).var(axis=0).sum())
+            if self.loss is not None:
+                known["initial_gap"] = float(self.loss(np.zeros(self.dimension)) - self.loss(self.optimum))
+        return known
+
+
+def _is_count(value: Any) -> bool:
+    return bool(np.asarray(value).dtype.kind in "iu" and np.min(value) > 0)
