@@ -1,6 +1,10 @@
 """The examples of CONTRIBUTING.md run, and compute what the page says."""
 
+import os
 import re
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -11,7 +15,7 @@ from topokit import analyze
 from topokit.designer import design, design_matrix
 from topokit.registry import TOPOLOGIES
 from topokit_trainer import Trainer
-from topokit_trainer.common.outer import OuterStep
+from topokit_trainer.common.outer import OuterStep, methods
 from topokit_trainer.common.outer.methods import METHODS
 
 from support.cases.problems import blobs, linear, settings
@@ -19,7 +23,10 @@ from support.runner.workers import final_parameters
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
-TOPOLOGY, ALGORITHM, OUTER_METHOD = re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
+BLOCKS = re.findall(r"^```python\n# (\S+)\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
+CODE = {Path(path).stem: code for path, code in BLOCKS}
+# The tests that can notice a new entry in a registry.
+READS_A_REGISTRY = re.compile(r"\b(TOPOLOGIES|WEIGHTS|ALGORITHMS|EQUATIONS|recommend|reproduce_topologies)\b")
 
 
 def remove_after_the_test(monkeypatch, registry, name):
@@ -35,13 +42,13 @@ def trained(schedule, algorithm):
 
 def test_the_topology_has_the_spectrum_of_a_prism(monkeypatch):
     remove_after_the_test(monkeypatch, TOPOLOGIES, "prism")
-    exec(TOPOLOGY, {})
+    exec(CODE["prism"], {})
     # W = (I + A) / 4, and the second largest eigenvalue of A is 2 cos(2 pi / 8) + 1.
     assert analyze(design("prism", 16, weights="uniform")).slem == pytest.approx((2 + np.sqrt(2)) / 4)
 
 
 def test_the_algorithm_is_dsgd_with_the_squared_matrix(tmp_path, monkeypatch):
-    (tmp_path / "mix_twice.py").write_text(ALGORITHM)
+    (tmp_path / "mix_twice.py").write_text(CODE["mix_twice"])
     monkeypatch.syspath_prepend(tmp_path)
     ring = design("ring", 6)
     W = ring.round(0).to_dense()
@@ -51,17 +58,55 @@ def test_the_algorithm_is_dsgd_with_the_squared_matrix(tmp_path, monkeypatch):
 
 def test_the_outer_method_is_sgd_with_momentum(monkeypatch):
     remove_after_the_test(monkeypatch, METHODS, "heavy-ball")
-    exec(OUTER_METHOD, {})
+    exec(CODE["methods"], dict(vars(methods)))
     rule = OuterStep("heavy-ball").optimizer(4, earlier_rounds=0, local_steps=30)
     slow = torch.ones(3, dtype=torch.float64)
     kept = torch.zeros_like(slow)
     expected = slow.clone()
-    sgd = torch.optim.SGD([expected], lr=0.7, momentum=0.9)
+    sgd = torch.optim.SGD([expected], lr=0.7, momentum=0.5)
     for gradient in torch.arange(12, dtype=torch.float64).view(4, 3):
         slow, kept = rule.message(slow, slow - gradient, kept)
         expected.grad = gradient.clone()
         sgd.step()
     torch.testing.assert_close(slow, expected)
+
+
+def follow_the_recipes(folder):
+    assert len(BLOCKS) == PAGE.count("```python")
+    for path, code in BLOCKS:
+        file = folder / path
+        before = file.read_text(encoding="utf-8") + "\n\n" if file.exists() else ""
+        file.write_text(before + code, encoding="utf-8")
+    package = folder / "topokit" / "topologies" / "__init__.py"
+    next_import = "from topokit.topologies.random_graphs"
+    text = package.read_text().replace(next_import, f"from topokit.topologies.prism import prism_graph\n{next_import}")
+    package.write_text(text.replace("__all__ = [", '__all__ = [\n    "prism_graph",'))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(2400)
+def test_the_recipes_pass_the_checks_of_make_test(tmp_path):
+    clone = tmp_path / "clone"
+    shutil.copytree(ROOT, clone, ignore=shutil.ignore_patterns(".*", "*.pyc", "build", "demo", "runs"))
+    follow_the_recipes(clone)
+    tests = [file for file in clone.glob("tests/**/test_*.py") if READS_A_REGISTRY.search(file.read_text("utf-8"))]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(str(clone / part) for part in (".", "trainer", "cli"))}
+    environment.pop("FORK_SERVER_FILE", None)  # that server's ranks would lack the new entries
+    commands = [
+        ["docs/generate_cli.py"],
+        ["docs/generate_algorithms.py"],
+        ["docs/generate_gallery.py"],
+        ["tests/reproductions/reproduce_topologies.py"],
+        ["-m", "ruff", "check", "."],
+        ["-m", "ruff", "format", "--check", "."],
+        [Path(sys.executable).with_name("lint-imports"), "--no-cache"],
+        ["-m", "pytest", "-q", "-m", "not slow and not integration", *tests],
+        ["-m", "mypy", "--exclude", "/callbacks/", "--no-warn-unused-configs"],
+    ]
+    for command in commands:
+        done = subprocess.run([sys.executable, *command], cwd=clone, env=environment, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+    assert "### prism" in (clone / "docs" / "gallery.md").read_text(encoding="utf-8")
 
 
 def test_links_and_paths_exist():

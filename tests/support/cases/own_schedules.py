@@ -6,6 +6,7 @@ import numpy as np
 from topokit.designer import design, design_graph
 from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
+from topokit_trainer.runner.catalog import ALGORITHMS
 
 # Options that algorithms cannot do without; on several ranks clocks are real, unless simulated ones are asked for.
 NEEDED = {
@@ -28,33 +29,20 @@ def directed(nodes: int) -> Schedule:
 
 def own_schedules(nodes: int, active: int) -> dict[str, Schedule]:
     """Give a schedule by name of the algorithm; ``active`` nodes of TELEPORTATION are so at once."""
-    return {
+    return {name: design("ring", nodes) for name in ALGORITHMS} | {
         "dsgd": design("one-peer-exponential", nodes),
         "gradient-tracking": design("exponential", nodes),
-        "exact-diffusion": design("ring", nodes),
         "push-sum": directed(nodes),
         "ceca": design("ceca-1p", nodes),
         "push-pull": design("tree-push-pull", nodes),
         "relay-sgd": design_graph(nx.full_rary_tree(2, nodes)),
-        "choco-sgd": design("ring", nodes),
-        "sparq-sgd": design("ring", nodes),
-        "squarm-sgd": design("ring", nodes),
-        "power-gossip": design("ring", nodes),
         "teleportation": design("teleportation", nodes, active=[active], inner="ring", seed=3),
         "async-gossip": design("pairwise", nodes),
         "ad-psgd": design("pairwise", nodes),
         "async-diloco": design("pairwise", nodes),
         "gossip-diloco": design("one-peer-exponential", nodes),
-        "diloco": design("ring", nodes),
         "noloco": design("one-peer-exponential", nodes),
         "isotropic": design("one-peer-exponential", nodes),
-        "isoloco": design("ring", nodes),
-        "outer-auto": design("ring", nodes),
-        "average": design("ring", nodes),
-        "sparseloco": design("ring", nodes),
-        "sparse-isoloco": design("ring", nodes),
         "gossip-isoloco": design("hyper-cuboid", nodes),
         "gasloc": design("one-peer-exponential", nodes),
-        "local-sgd": design("ring", nodes),
-        "allreduce": design("ring", nodes),
     }
