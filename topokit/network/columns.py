@@ -43,17 +43,16 @@ NUMBER_AND_UNIT = re.compile(r"([0-9.,]*[0-9](?:[eE][+-]?[0-9]+)?)\s*([^\W\d]\S*
 THOUSAND = re.compile(r"([1-9][0-9]{0,2})[.,]([0-9]{3})(?![0-9.,])(.*)")
 
 
-def header_of(cells: Sequence[str]) -> tuple[str, list[Column]] | None:
-    """Parse a row as a table header. Return the table's name and its columns, or None if the row is not a header."""
+def table_named(cells: Sequence[str]) -> str | None:
+    """Return the table whose headings the cells are, if any."""
     if cells[0] not in RESERVED and any(cell[:1].isdigit() for cell in cells[:3]):
         return None
     for table in ("from", "host", "fabric", "site"):
-        columns = by_headings(cells, TABLES[table])
-        found = {column.role for column in columns} - {IGNORED}
+        found = {column.role for column in by_headings(cells, TABLES[table])} - {IGNORED}
         # Without a measurement, "source" and "target" could be host names in a data row.
         is_links = {"source", "target"} <= found and not found.isdisjoint(MEASURED)
         if is_links or (cells[0] == table and table in RESERVED) or (table in map(str.lower, cells) and len(found) > 1):
-            return table, columns
+            return table
     return None
 
 
@@ -91,9 +90,10 @@ def _with_usual_unit(column: Column, notes: list[str]) -> Column:
     return column._replace(unit=unit)
 
 
-def looks_like_unit(text: str) -> bool:
-    """Return whether the text is a unit of rate or time, ignoring case."""
-    return is_rate(text) or text.lower() in ANY_CASE
+def unit_in(corner: str) -> str:
+    """Return the unit in the first cell of a matrix, or an empty string. In "min RTT (ms)", the unit is ms."""
+    units = [word for word in re.split(r"[\s()\[\]_]+", corner) if is_rate(word) or word.lower() in ANY_CASE]
+    return min(units, key=lambda unit: unit.lower() == "min", default="")
 
 
 def is_rate(unit: str) -> bool:

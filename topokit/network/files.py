@@ -18,7 +18,7 @@ from topokit.network.parts import WINDOW, End, Host, Link, LinkTable, Site, inde
 from topokit.network.quantities import format_rate, format_seconds, format_size, parse_rate, parse_seconds, parse_window
 from topokit.network.tables import Rows, once, read_tables
 from topokit.system.sizes import LINKS_FILE, PAIRS
-from topokit.text.files import as_text
+from topokit.text.files import as_text, read_table
 
 
 def format_tables(
@@ -93,7 +93,7 @@ def parse_network(
 
 def _read(text: str, measurements: Measurements, header: str | None) -> dict[str, Rows]:
     if header is not None or not is_log(text):
-        return read_tables(text, measurements, header)
+        return read_tables(read_table(text), measurements, header)
     read_log(text, measurements)
     return {"host": [], "site": [], "fabric": []}
 

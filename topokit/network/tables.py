@@ -13,11 +13,12 @@ from topokit.network.columns import (
     NOT_MEASURED,
     QUANTITIES,
     REQUIRED,
+    TABLES,
     checked_columns,
-    header_of,
     is_rate,
-    looks_like_unit,
     quantity,
+    table_named,
+    unit_in,
     usual_unit,
 )
 from topokit.network.measurements import Measured, Measurements, read_end
@@ -33,24 +34,24 @@ from topokit.text.columns import (
     by_headings,
     column_of,
     filled,
-    rows_above,
+    find_header,
     with_roles,
 )
-from topokit.text.files import Row, matrix_rows, read_number, read_table
+from topokit.text.files import Row, Table, matrix_rows, read_number
 
 Rows: TypeAlias = list[tuple[int, dict[str, str]]]  # a table's rows: each row's line number and cells by column
 
 SLOWEST = 1000  # bytes per second. If only a column's name implies bit/s, a lower rate suggests a different unit
 
 
-def read_tables(text: str, measurements: Measurements, header: str | None = None) -> dict[str, Rows]:
+def read_tables(table: Table, measurements: Measurements, header: str | None = None) -> dict[str, Rows]:
     """Return the rows of the tables of hosts, sites and the fabric, and add the links to `measurements`."""
-    rows, separator, _ = read_table(text)
+    rows, separator = table.rows, table.separator
     decimal_comma = separator == ";" or (
         separator == "\t" and any(re.search("[0-9],[0-9]", cell) for _, cells in rows for cell in cells)
     )
     reader = _Reader(rows, decimal_comma, measurements)
-    position = 0 if header is None else reader.name_columns(header)
+    position = 0 if header is None else reader.name_columns(table, header)
     with explained(rows, units_row):
         while position < len(rows):
             position += reader.read(position)
@@ -83,9 +84,11 @@ class _Reader:
         self.unnamed_times: list[tuple[Measured, float]] = []
         self.says_only_latency = False  # cloud providers also call a round trip "latency"
 
-    def name_columns(self, header: str) -> int:
+    def name_columns(self, table: Table, header: str) -> int:
         """Take the rows as one table of links, with the roles of ``--header``. Return the number of rows to skip."""
-        first = rows_above(self.rows)
+        first = find_header(table, lambda rows, k: table_named(rows[k][1]))
+        if first > 1:
+            self.notes.append(f"the lines above the header in line {self.rows[first - 1][0]} were skipped")
         own = by_headings(self.rows[first - 1][1], LINKS) if first else []
         columns = with_roles(filled(own, self.rows[first:]), header, LINKS)
         self.table = "from"
@@ -101,10 +104,10 @@ class _Reader:
             self._read_matrix(line, cells, matrix)
             return 1 + len(matrix)
         with located(f"line {line}"):
-            if (header := header_of(cells)) is not None:
-                self.table, columns = header
+            if table := table_named(cells):
+                self.table = table
                 once(self.headers, self.table, line, f"the table with the column {self.table}")
-                self.columns = checked_columns(self.table, columns, self.notes)
+                self.columns = checked_columns(table, by_headings(cells, TABLES[table]), self.notes)
             elif self._is_title(position):
                 self.notes.append(f"the title above the header in line {self.rows[position + 1][0]} was skipped")
             else:
@@ -138,7 +141,7 @@ class _Reader:
         # The fabric's row may have a single cell, like a title.
         if self.table == "fabric" and not self.tables["fabric"]:
             return False
-        return bool(header_of(self.rows[position + 1][1]) or matrix_rows(self.rows, position + 1))
+        return bool(table_named(self.rows[position + 1][1]) or matrix_rows(self.rows, position + 1))
 
     def _read_row(self, line: int, cells: Sequence[str]) -> None:
         name = next(filter(None, cells))
@@ -200,7 +203,7 @@ class _Reader:
         ends = [role for word in words if (role := column_of(word, LINKS[:2]).role) != IGNORED]
         transposed = ends == ["target", "source"]  # with "To \ From" in the corner, rows are receivers
         with located(f"line {line}"):
-            written = _unit_in(corner)
+            written = unit_in(corner)
             column = Column(corner, "", usual_unit(written, self.notes) or "")
         self.measurements.names = self.measurements.names or names
         self.table = ""
@@ -239,7 +242,7 @@ class _Reader:
     def _refuse_broken_matrix(self, position: int) -> None:
         """Raise `InputError` if the rows look like a matrix, but its row names differ from its column names."""
         corner, *above = self.rows[position][1]
-        if self.table == "from" and not is_rate(_unit_in(corner)):  # "us" may be a host name, not microseconds
+        if self.table == "from" and not is_rate(unit_in(corner)):  # "us" may be a host name, not microseconds
             return
         if (
             not self.table
@@ -252,7 +255,7 @@ class _Reader:
             )
         beside = [cells[0] for _, cells in self.rows[position + 1 : position + 1 + len(above)]]
         is_list = bool(corner) and not any(cell[:1].isalpha() for cell in above[1:])
-        if (_unit_in(corner) or not (self.table or is_list)) and len(above) > 1 and _share_names(above, beside):
+        if (unit_in(corner) or not (self.table or is_list)) and len(above) > 1 and _share_names(above, beside):
             odd = next((name for name in above + beside if not above.count(name) == beside.count(name) == 1), corner)
             if is_total(odd):
                 raise InputError(f"the column {odd} holds totals; remove it")
@@ -265,9 +268,3 @@ class _Reader:
 def _share_names(above: Sequence[str], beside: Sequence[str]) -> bool:
     """Return whether the cells `above` are names, some of which also start the rows below."""
     return bool({*above} & {*beside}) and not any(re.match(r"[0-9.]+\s*[a-zA-Z/]+$", cell) for cell in above)
-
-
-def _unit_in(corner: str) -> str:
-    """Return the unit in the first cell of a matrix, or an empty string. In "min RTT (ms)", the unit is ms."""
-    units = [word for word in re.split(r"[\s()\[\]_]+", corner) if looks_like_unit(word)]
-    return min(units, key=lambda unit: unit.lower() == "min", default="")

@@ -130,10 +130,15 @@ def _require_two_way(table: EdgeTable) -> None:
             )
 
 
+def has_attributes(cells: Sequence[str]) -> bool:
+    """Return whether a row has a Python dict after its nodes, as networkx writes the attributes of an edge."""
+    return len(cells) > 2 and cells[2].startswith("{")
+
+
 def attributes_in(table: EdgeTable, row: int, separator: str) -> dict[str, Any]:
     """Return the weight in a row and its ignored cells, or the Python dict that networkx writes in their place."""
     line, cells = table.rows[row]
-    if not (cells[2:] and cells[2].startswith("{")):
+    if not has_attributes(cells):
         ignored = [] if table.is_given else [pair for pair in enumerate(table.columns, 1) if pair[1].role == IGNORED]
         named = {f"column {k}" if each.heading.lower() == "weight" else each.heading: each for k, each in ignored}
         named |= {"weight": table.used["weight"]} if "weight" in table.used else {}

@@ -10,11 +10,11 @@ from typing import NamedTuple
 import numpy as np
 
 from topokit.errors import GraphError, count
-from topokit.readers import matrix_files
 from topokit.readers.counts_line import without_counts
-from topokit.readers.edge_rows import CLOCKS, EVENTS, EdgeTable, is_on
+from topokit.readers.edge_rows import CLOCKS, EVENTS, EdgeTable, has_attributes, is_on
+from topokit.readers.matrix_files import named_rows, numbers_columns, table_of
 from topokit.readers.unclear_columns import node_columns, require_clear, unclear
-from topokit.text.columns import EDGES, IGNORED, TITLES, Column, by_headings, counts_up, filled, rows_above, with_roles
+from topokit.text.columns import EDGES, IGNORED, Column, by_headings, counts_up, filled, find_header, with_roles
 from topokit.text.files import Row, Table, read_number
 from topokit.text.times import RoundLength, form_of
 
@@ -36,23 +36,19 @@ class Reading(NamedTuple):
     merges: bool = False  # whether only the union of all rounds is needed
 
 
-def find_header(rows: list[Row]) -> tuple[int, list[Column]]:
-    """Return the number of rows up to a header that names the nodes' columns, and its columns; or 0 and none.
+def edge_columns(table: Table) -> tuple[int, list[Column]]:
+    """Return the number of rows above the edges, and the header's columns if it names those of the two nodes."""
+    first = find_header(table, _names_ends)
+    columns = by_headings(table.rows[first - 1][1], EDGES) if first else []
+    roles = dict(zip(_ends(columns), ENDS, strict=False))
+    columns = [Column(each.heading) if each.role in ENDS else each for each in columns]
+    return first, [column._replace(role=roles.get(k, column.role)) for k, column in enumerate(columns) if roles]
 
-    Examples
-    --------
-    >>> [column.role for column in find_header([(1, ["Step", "receiver", "sender"]), (2, ["0", "a", "b"])])[1]]
-    ['round', 'target', 'source']
-    """
-    for first, (_, cells) in enumerate(rows[: TITLES + 1], 1):
-        columns = by_headings(cells, EDGES)
-        ends = _ends(columns)
-        names = {cells[k] for k in ends}
-        if ends and (SURE & {*map(str.lower, names)} or sum(not names.isdisjoint(row) for _, row in rows) == 1):
-            roles = dict(zip(ends, ENDS, strict=True))
-            columns = [Column(each.heading) if each.role in ENDS else each for each in columns]
-            return first, [column._replace(role=roles.get(k, column.role)) for k, column in enumerate(columns)]
-    return 0, []
+
+def _names_ends(rows: list[Row], k: int) -> bool:
+    cells = rows[k][1]
+    names = {cells[end] for end in _ends(by_headings(cells, EDGES))}
+    return bool(names and (SURE & {*map(str.lower, names)} or sum(not names.isdisjoint(row) for _, row in rows) == 1))
 
 
 def _ends(columns: list[Column]) -> list[int]:
@@ -70,19 +66,18 @@ def _ends(columns: list[Column]) -> list[int]:
 
 def table_with_header(text: str) -> Table:
     """Read a table. NumPy writes a header as a comment, which counts if it names rounds or a direction."""
-    table = matrix_files.table_of(text)
+    table = table_of(text)
     if text.startswith("% "):  # the comments of KONECT
         return table._replace(rows=list(dropwhile(lambda row: row[1][0].startswith("%"), table.rows)))
-    if not text.startswith("#") or not table.rows or find_header(table.rows)[0]:
+    if not text.startswith("#") or not table.rows or edge_columns(table)[1]:
         return table
     names = re.findall(r"\w+", text.partition("\n")[0])
-    rows = [(1, names), *table.rows]
-    columns = find_header(rows)[1]
+    headed = table._replace(rows=[(1, names), *table.rows])
+    columns = edge_columns(headed)[1]
     # A title such as "# round robin pairs" also has three words, so the nodes' columns need known names.
     is_known = any(name.lower() in (*SURE, "sender", "i", "u") for name in names)
-    if (_has_clock(columns) or _is_one_way(columns)) and is_known and len(names) == len(table.rows[0][1]):
-        return table._replace(rows=rows)
-    return table
+    matters = _has_clock(columns) or _is_one_way(columns)
+    return headed if matters and is_known and len(names) == len(table.rows[0][1]) else table
 
 
 def _has_clock(columns: list[Column]) -> bool:
@@ -99,50 +94,59 @@ def _is_one_event(row: Row) -> bool:
 
 def edge_table(table: Table, how: Reading, notes: list[str]) -> EdgeTable:
     """Give the columns their roles. Raise `GraphError`, with a value for ``--header``, if they are unclear."""
-    rows = without_counts(table.rows, notes) if how.header is None else table.rows
-    first, columns = find_header(rows)
-    has_ends = first > 0
-    if not has_ends and (above := rows_above(rows)):
-        headed = by_headings(rows[above - 1][1], EDGES)
-        if how.header is not None or len(headed) > 2 or any(column.role != IGNORED for column in headed):
-            first = above
-            columns = headed
-    header_line, headings = rows[first - 1]
-    if first > 1:
-        notes.append(f"the lines above the header in line {header_line} were skipped")
-    elif first and counts_up(headings):
-        notes.append(f"line {header_line} was read as the header, because it counts up; if it is a link, add a header")
-    rows = rows[first:]
+    if how.header is None and table.header_rows is None:
+        table = table._replace(rows=without_counts(table.rows, notes))
+    first, named = edge_columns(table)
+    header = named or _unknown_header(table, first, how, notes)
+    if header and first > 1:
+        notes.append(f"the lines above the header in line {table.rows[first - 1][0]} were skipped")
+    rows = table.rows[first:] if header else table.rows
     if not rows:
         raise GraphError("the file contains no edges")
-    if is_one := any(map(_is_one_event, rows[:1000])):
-        rows = _without_messages(rows, notes)
-    # networkx writes the attributes of an edge as a Python dict.
-    plain = [(row[0], row[1][:2]) if len(row[1]) > 2 and row[1][2][:1] == "{" else row for row in rows]
-    columns = filled(columns, plain)
-    if how.header is not None or is_one:
-        header = how.header or "time,-,source,target,state" + ",-" * (len(columns) - 5)
-        return _given(rows, columns, header)
-    if not first:
-        columns = _without_header(rows, columns, table.separator, notes)
-        if len(columns) > 2 and columns[2].role == IGNORED and "-1" in columns[2].cells:
-            return EdgeTable(rows, columns, has_header=False)  # CAIDA's relationships, of which 0 is also a link
-    elif not has_ends:
-        raise unclear(rows, columns, f"line {header_line} does not name the two node columns")
-    elif _has_clock(columns) and len(columns) > len(headings):
-        line, cells = next(row for row in rows if len(row[1]) > len(headings))
-        raise unclear(rows, filled([], rows), f"line {line} has {len(cells)} cells, but the header has {len(headings)}")
-    found = EdgeTable(rows, columns, has_header=first > 0, one_way=_is_one_way(columns))
-    found = replace(found, columns=[each._replace(role=_role_in(found, each, how)) for each in columns])
-    require_clear(found, notes, is_graph=how.is_graph, needs_times=how.round_length is not None)
-    return found
+    if any(map(_is_one_event, rows[:1000])):
+        return _of_one_simulator(rows, header, how, notes)
+    columns = filled(header, [(row[0], row[1][:2]) if has_attributes(row[1]) else row for row in rows])
+    if how.header is not None:
+        return _given(rows, columns, how.header)
+    if not header:
+        columns = _without_header(rows, columns, table.separator)
+    elif not named:
+        raise unclear(rows, columns, f"line {table.rows[first - 1][0]} does not name the two node columns")
+    elif _has_clock(columns) and len(columns) > len(header):
+        line, cells = next(row for row in rows if len(row[1]) > len(header))
+        raise unclear(rows, filled([], rows), f"line {line} has {len(cells)} cells, but the header has {len(header)}")
+    return _confirmed(EdgeTable(rows, columns, has_header=bool(header), one_way=_is_one_way(columns)), how, notes)
 
 
-def _without_messages(rows: list[Row], notes: list[str]) -> list[Row]:
+def _unknown_header(table: Table, first: int, how: Reading, notes: list[str]) -> list[Column]:
+    """Return the columns of a header that does not name the nodes' columns, unless it may as well be an edge."""
+    line, cells = table.rows[first - 1]
+    columns = by_headings(cells, EDGES) if first else []
+    if first == 1 and counts_up(cells):
+        notes.append(f"line {line} was read as the header, because it counts up; if it is a link, add a header")
+    if how.header is not None or table.header_rows or len(columns) > 2 or any(each.role != IGNORED for each in columns):
+        return columns
+    if first:
+        names = " and ".join(cells)
+        notes.append(f"line {line}: if {names} are column headers and not nodes, pass --header source,target")
+    return []
+
+
+def _confirmed(table: EdgeTable, how: Reading, notes: list[str]) -> EdgeTable:
+    """Check the roles against the cells."""
+    if not table.has_header and any(each.role == IGNORED and "-1" in each.cells for each in table.columns[2:3]):
+        return table  # CAIDA's relationships, of which 0 is also a link
+    table = replace(table, columns=[each._replace(role=_role_in(table, each, how)) for each in table.columns])
+    require_clear(table, notes, is_graph=how.is_graph, needs_times=how.round_length is not None)
+    return table
+
+
+def _of_one_simulator(rows: list[Row], header: list[Column], how: Reading, notes: list[str]) -> EdgeTable:
     kept = [row for row in rows if ONE_MESSAGES.isdisjoint(row[1][1:2])]
     if len(kept) < len(rows):
         notes.append(f"{count(len(rows) - len(kept), 'line')} about the ONE simulator's messages skipped")
-    return kept
+    columns = filled(header, kept)
+    return _given(kept, columns, how.header or "time,-,source,target,state" + ",-" * (len(columns) - 5))
 
 
 def _given(rows: list[Row], columns: list[Column], header: str) -> EdgeTable:
@@ -152,24 +156,17 @@ def _given(rows: list[Row], columns: list[Column], header: str) -> EdgeTable:
         raise unclear(rows, columns, "--header needs the roles source and target")
     if roles.isdisjoint({"time", "date"}) and (span := roles & {"end", "duration"}):
         raise GraphError(f"--header has the role {min(span)}, so it also needs the role start")
-    if (
-        roles >= {"end", "duration"}
-        or ("round" in roles and roles & {"time", "date"})
-        or ("state" in roles and roles & {"end", "duration"})
-    ):
+    if len(roles & {"end", "duration", "state"}) > 1 or ("round" in roles and roles & {"time", "date"}):
         raise GraphError("--header may name either rounds or times, and only one of end, duration and state")
     if not _has_clock(given):
         given = [column._replace(role="connected") if column.role == "state" else column for column in given]
     return EdgeTable(rows, given, has_header=True, is_given=True, one_way="sender" in header.lower())
 
 
-def _without_header(rows: list[Row], columns: list[Column], separator: str, notes: list[str]) -> list[Column]:
+def _without_header(rows: list[Row], columns: list[Column], separator: str) -> list[Column]:
     line, cells = rows[0]
     if len(columns) < 2:
         raise GraphError(f"line {line}: an edge needs source,target, found {cells[0][:40]!r}")
-    if len(columns) == 2 and rows_above(rows):
-        names = " and ".join(cells)
-        notes.append(f"line {line}: if {names} are column headers and not nodes, pass --header source,target")
     if separator != "|" and len(columns) > 3 and len(cells) > 3:
         raise unclear(rows, columns, f"line {line}: {len(cells)} columns without a header")
     roles = dict(enumerate(ENDS if separator == "|" else (*ENDS, "weight")))
@@ -204,9 +201,9 @@ def _role_in(table: EdgeTable, column: Column, how: Reading) -> str:
     return column.role if fits else IGNORED
 
 
-def is_long_list(rows: list[Row]) -> bool:
+def is_long_list(table: Table) -> bool:
     """Return whether a table has two columns of nodes, and too many rows for a matrix, or is the ONE simulator's."""
-    rows = rows[rows_above(rows) :][:1000]
+    rows = table.rows[find_header(table, _names_ends) :][:1000]
     width = max((len(cells) for _, cells in rows), default=0)
     # Stacked adjacency matrices have zeros on their diagonals.
     diagonals = ("".join(row[k % width :][:1]) for k, (_, row) in enumerate(rows))
@@ -214,17 +211,18 @@ def is_long_list(rows: list[Row]) -> bool:
     return any(map(_is_one_event, rows)) or (not may_be_matrices and node_columns(filled([], rows)) is not None)
 
 
-def lists_edges(rows: list[Row]) -> bool:
+def lists_edges(table: Table) -> bool:
     """Return whether the first rows of a table can only be edges, and neither matrices nor measured links."""
-    if matrix_files.named_rows(rows):
+    rows = table.rows
+    if named_rows(rows):
         return False
-    first, columns = find_header(rows)
-    if first and not _may_be_weights(rows[first:], columns):
+    first, columns = edge_columns(table)
+    if columns and not _may_be_weights(rows[first:], columns):
         return _has_clock(columns) or not MEASURED & {column.heading.lower() for column in columns}
-    if is_long_list(rows) and not _has_unusual_weights(rows):
+    if is_long_list(table) and not _has_unusual_weights(rows):
         return True
-    body = matrix_files.split_header(rows)[1] or rows
-    is_narrow = all(len(cells) <= 3 or cells[2].startswith("{") for _, cells in body)
+    body = rows[find_header(table, numbers_columns, of_numbers=True) :] or rows
+    is_narrow = all(len(cells) <= 3 or has_attributes(cells) for _, cells in body)
     # With no other nodes than 0 and 1, the rows may be small matrices.
     ends = {read_number(cell) for _, cells in body for cell in cells[:2]}
     return is_narrow and not ends <= {0, 1} and not _begins_with_weights(body) and not _has_unusual_weights(body)
@@ -249,12 +247,13 @@ def _may_be_weights(rows: list[Row], columns: list[Column]) -> bool:
 
 def is_matrix(table: Table) -> bool:
     """Return whether a table is a matrix and not a list of edges. Raise `GraphError` if it could be either."""
-    if matrix_files.named_rows(table.rows):
+    if named_rows(table.rows):
         return True
-    first, columns = find_header(table.rows)
-    if (_has_clock(columns) and not _may_be_weights(table.rows[first:], columns)) or is_long_list(table.rows):
+    first, columns = edge_columns(table)
+    if (_has_clock(columns) and not _may_be_weights(table.rows[first:], columns)) or is_long_list(table):
         return False
-    above, rows = matrix_files.split_header(table.rows)
+    first = find_header(table, numbers_columns, of_numbers=True)
+    above, rows = table.rows[:first], table.rows[first:]
     if not rows or any(SURE & {cell.lower() for cell in cells} for _, cells in above):
         return False
     return _begins_with_weights(rows) or _is_adjacency_matrix(rows, has_header=bool(above))

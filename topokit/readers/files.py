@@ -31,7 +31,7 @@ from topokit.readers.edge_rows import EdgeTable, attributes_in, is_directed
 from topokit.readers.edge_tables import MEASURED, Reading, edge_table, is_matrix, table_with_header
 from topokit.readers.matrix_files import NUMBER, Matrices, named_numbers
 from topokit.readers.pajek import Pajek
-from topokit.readers.table_extras import beside_matrix, explained, refuse, totals_row, units_row
+from topokit.readers.table_extras import explained, refuse, totals_row
 from topokit.readers.traces import LASTING, rounds_of_table
 from topokit.system.garbage import collector_paused
 from topokit.text.columns import IGNORED, summary
@@ -286,7 +286,7 @@ def _weight(value: Any, place: str) -> Fraction | float:
 
 def _read_table(draft: _Draft, data: bytes) -> None:
     table = table_with_header(as_text(data))
-    with explained(table.rows, units_row, totals_row, beside_matrix):
+    with explained(table.rows):
         if draft.how.header is None and is_matrix(table):
             draft.add_matrices(matrix_files.table_matrices(table))
             return
@@ -319,6 +319,10 @@ def _read_edges(draft: _Draft, table: EdgeTable, separator: str) -> None:
     else:
         for row in compress(range(len(table.rows)), table.linked):
             draft.add_edge(*table.pairs[row], f"line {table.rows[row][0]}", attributes_in(table, row, separator))
+    _note_columns(draft, table)
+
+
+def _note_columns(draft: _Draft, table: EdgeTable) -> None:
     if table.zeros:
         draft.notes.append("a weight of 0 was read as no link")
     if len(table.columns) > 2 or table.is_given:

@@ -21,13 +21,13 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import InputError, count, listed
-from topokit.readers.table_extras import beside_matrix, explained, margins, refuse, totals_row, units_row
+from topokit.readers.table_extras import explained, margins, refuse, totals_row
 from topokit.system.sizes import DENSE, PERIOD, SCHEDULE, UNPACKED
+from topokit.text.columns import TITLES, counts_up, find_header
 from topokit.text.files import Row, Table, as_text, matrix_rows, read_number, read_table
 from topokit.text.tables import csv_text
 
 NUMBER = re.compile(r"[-+0-9.,/eE]+")
-TITLES = 3  # the most lines that are skipped above a matrix
 TRY_MAT = "import io, sys, scipy.io; scipy.io.loadmat(io.BytesIO(sys.stdin.buffer.read()))"
 TEXT = (".csv", ".tsv", ".txt", ".dat")
 NESTED = re.compile(r"\s*(\w+\()?\[\s*\[")  # the start of a list of rows: in JSON, or as NumPy and PyTorch print it
@@ -85,7 +85,7 @@ def read_matrices(data: bytes, suffix: str) -> Matrices:
         lines = text.strip().split("\n")
         DENSE.check(len(lines) * len(re.findall(r"[^\s,;|]+", lines[-1])))  # before millions of cells are split
         table = table_of(text)
-        with explained(table.rows, units_row, totals_row, beside_matrix):
+        with explained(table.rows):
             found = table_matrices(table)
         names = [_unescaped(name) for name in found.names or ()]
         return found._replace(names=names) if names and lines[0].rstrip() == csv_header(names) else found
@@ -148,7 +148,7 @@ def table_of(text: str) -> Table:
 
 def named_rows(rows: list[Row]) -> list[Row]:
     """Return the rows of a matrix with names for its rows and columns, or an empty list if the table is none."""
-    for first in range(min(TITLES + 1, len(rows) - 1)):
+    for first in range(min(TITLES, len(rows) - 1)):
         line, header = rows[first]
         below = rows[first + 1 :]
         if all(len(cells) == len(header) + 1 for _, cells in below):  # R writes no cell above the rows' names
@@ -167,8 +167,9 @@ def table_matrices(table: Table) -> Matrices:
         matrix = named_numbers(named)
         refuse(margins(matrix) or totals_row(named))
         return Matrices([matrix], [cells[0] for _, cells in named], table.notes)
-    above, rows = split_header(table.rows)
-    if not rows:
+    first = find_header(table, numbers_columns, of_numbers=True)
+    above, rows = table.rows[:first], table.rows[first:]
+    if all(read_number(cell) is None for _, cells in rows for cell in cells):
         raise InputError("the file has no row of numbers")
     if all(read_number(cells[0]) is None for _, cells in rows):
         raise InputError(f"line {rows[0][0]}: the rows have names, so the line above must name the columns the same")
@@ -183,20 +184,13 @@ def table_matrices(table: Table) -> Matrices:
         refuse(margins(numbers))
     header = above[-1][1] if above else []
     names = header if len(set(header)) == len(header) == size else None
-    notes = [f"line {line} was skipped as a title" for line, _ in (above[:-1] if names else above)]
+    notes = [f"line {line} was skipped as a title" for line, _ in (above[:-1] if names else above)[:TITLES]]
     return Matrices(list(numbers.reshape(-1, size, size)), names, [*table.notes, *notes])
 
 
-def split_header(rows: list[Row]) -> tuple[list[Row], list[Row]]:
-    """Split a table into its titles and column names, and the rows below them."""
-    first = 0
-    while first < min(TITLES + 1, len(rows)) and all(read_number(cell) is None for cell in rows[first][1]):
-        first += 1
-    if first < len(rows):
-        cells = rows[first][1]
-        numbered = cells in ([str(k + start) for k in range(len(cells))] for start in (0, 1))
-        first += numbered and len(rows) - first == len(cells) + 1  # pandas numbers the columns
-    return rows[:first], rows[first:]
+def numbers_columns(rows: list[Row], k: int) -> bool:
+    """Return whether a row numbers the columns of the square matrix below it, as pandas does."""
+    return len(rows) - k - 1 == len(rows[k][1]) and rows[k][1][0].isdecimal() and counts_up(rows[k][1])
 
 
 def named_numbers(rows: list[Row]) -> Any:

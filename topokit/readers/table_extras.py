@@ -1,7 +1,4 @@
-"""Recognise what people add to a table of numbers: totals, a row of units, and columns of text.
-
-The readers of matrices, graphs, links and label counts use this module to name such a part as the cause of an error.
-"""
+"""Recognise totals, units and columns of text in a table of numbers, to name them as the cause of an error."""
 
 from __future__ import annotations
 
@@ -21,8 +18,6 @@ UNIT = re.compile(
     r"[\[(][^\d]*[\])]|%|units?:?|samples|images|counts?|weights?|[mu\N{MICRO SIGN}]?s(ec)?|[kmgt]?(bit|b)(/s|ps)"
 )
 ROUNDED = 0.01  # the relative error of a total of rounded numbers
-
-Finder = Callable[[Sequence[Row]], str | None]
 
 
 def is_total(cell: str) -> bool:
@@ -53,10 +48,8 @@ def are_units(cells: Sequence[str]) -> bool:
 
 def units_row(rows: Sequence[Row]) -> str | None:
     """Describe a row of units below a header, if there is one."""
-    for line, cells in rows[1:]:
-        if are_units(cells):
-            return f"line {line} is a row of units; remove it, or move the units into the header"
-    return None
+    line = next((line for line, cells in rows[1:] if are_units(cells)), None)
+    return f"line {line} is a row of units; remove it, or move the units into the header" if line else None
 
 
 def totals_row(rows: Sequence[Row]) -> str | None:
@@ -78,6 +71,15 @@ def _is_edge(cells: Sequence[str], rows: Sequence[Row]) -> bool:
     if len(cells) < 2 or not cells[1][:1].isalpha() or cells[1].casefold() in MISSING:
         return False
     return bool(cells[0]) and _uses(cells[1], rows) > 1
+
+
+def neighbour_lists(rows: Sequence[Row]) -> str | None:
+    """Describe a table in which each row begins with another node, and continues with nodes that begin other rows."""
+    nodes = {cells[0] for _, cells in rows}
+    are_nodes = all(len(nodes.intersection(cells)) == len(cells) for _, cells in rows)
+    if are_nodes and len(nodes) == len(rows) > 3 and any(len(cells) > 2 for _, cells in rows):
+        return "if each line lists a node and its neighbours, save it with spaces as .adjlist; otherwise, pass --header"
+    return None
 
 
 def margins(matrix: Any) -> str | None:
@@ -127,11 +129,11 @@ def refuse(cause: str | None) -> None:
 
 
 @contextmanager
-def explained(rows: Sequence[Row], *finders: Finder) -> Iterator[None]:
+def explained(rows: Sequence[Row], *finders: Callable[[Sequence[Row]], str | None]) -> Iterator[None]:
     """If the block raises `InputError`, replace its message by the first cause that a finder sees in the rows."""
     try:
         yield
     except InputError:
-        for find in finders:
+        for find in finders or (units_row, totals_row, neighbour_lists, beside_matrix):
             refuse(find(rows))
         raise

@@ -85,6 +85,18 @@ def rounds_of_table(
         raise GraphError(
             "all times fall into one round; if they count days, as in spreadsheets, name them date in --header"
         )
+    rounds = _rounds(table, trace, period, seconds, by_rank)
+    notes += _notes(table, trace, length, period)
+    if length is None:
+        return rounds, {}
+    is_dated = any(form_of(cells[0]) == "date" for cells in table.clocks)
+    clock = {"round_seconds": float(seconds), "start": float(first), "dated": is_dated}
+    return [list(dict.fromkeys(edges)) for edges in rounds], {"trace": clock}
+
+
+def _rounds(table: EdgeTable, trace: Trace, period: int, seconds: Decimal, by_rank: bool) -> list[Edges]:
+    """Put each contact into all rounds during which it exists."""
+    first = trace.times[0]
     number = {time: rank if by_rank else int((time - first) // seconds) for rank, time in enumerate(trace.times)}
     weights = _weights(table)
     rounds: list[Edges] = [[] for _ in range(period)]
@@ -94,12 +106,7 @@ def rounds_of_table(
         if end > start:
             for edges in rounds[number[start] + 1 : period if end == NEVER else ceil((end - first) / seconds)]:
                 edges.append(edge)
-    notes += _notes(table, trace, length, period)
-    if length is None:
-        return rounds, {}
-    is_dated = any(form_of(cells[0]) == "date" for cells in table.clocks)
-    clock = {"round_seconds": float(seconds), "start": float(first), "dated": is_dated}
-    return [list(dict.fromkeys(edges)) for edges in rounds], {"trace": clock}
+    return rounds
 
 
 def _about_unit(trace: Trace) -> str:

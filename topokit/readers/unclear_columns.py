@@ -38,38 +38,43 @@ def require_clear(table: EdgeTable, notes: list[str], *, is_graph: bool, needs_t
     found = sorted(_doubts(table), key=lambda doubt: doubt.mild)
     if needs_times and not table.has_header and len(table.columns) > 2:
         found = [Doubt("no column is known to hold the times")]
-    if not found:
-        return
+    if found:
+        message = f"{found[0].reason}; {_ways_out(table, found[0])}"
+        if not (found[0].mild and is_graph):
+            raise GraphError(message)
+        notes.append(message)
+
+
+def _ways_out(table: EdgeTable, doubt: Doubt) -> str:
+    """Name the values of ``--header`` that use and that ignore the doubtful column."""
     roles = [each.role for each in table.columns]
-    has_headings = table.columns[-1].heading != f"column {len(roles)}"
     weight = table.used.get("weight")
-    is_weight = weight is not None and weight.heading in found[0].reason
-    kept = [role if has_headings and (role != "weight" or not is_weight) else IGNORED for role in roles]
-    guess = suggestion(
-        [each._replace(role=role) for each, role in zip(table.columns, kept, strict=True)], table.one_way
-    )
-    # As a weight, a 0 would remove its link, and a pair could have only one value.
-    if weight and is_weight and not (found[0].mild and all(map(read_number, weight.cells))):
-        roles[roles.index("weight")] = IGNORED
-    ignoring = as_option(roles, table.one_way)
-    message = f"{found[0].reason}; pass {guess} to use it, or {ignoring} to take every row as a link"
-    if guess == ignoring:
-        others = "give that column a role such as time, duration, connected or state"
-        message = f"{found[0].reason}; pass {ignoring} to take every row as a link, or {others}"
-    elif table.clocks and guess.count("connected") > ignoring.count("connected"):
-        message += "; if a link lasts until a later row ends it, write state for connected"
-    if not (found[0].mild and is_graph):
-        raise GraphError(message)
-    notes.append(message)
+    doubted = set(roles) if table.columns[-1].heading == f"column {len(roles)}" else set()
+    if weight and weight.heading in doubt.reason:
+        doubted.add("weight")
+        # As a weight, a 0 would remove its link, and a pair could have only one value.
+        if not (doubt.mild and all(map(read_number, weight.cells))):
+            roles[roles.index("weight")] = IGNORED
+    columns = [each._replace(role=IGNORED) if each.role in doubted else each for each in table.columns]
+    guess = suggestion(columns, table.one_way)
+    ignoring = f"{as_option(roles, table.one_way)} to take every row as a link"
+    if guess == as_option(roles, table.one_way):
+        return f"pass {ignoring}, or give that column a role such as time, duration, connected or state"
+    if table.clocks and "connected" in guess and "connected" not in roles:
+        ignoring += "; if a link lasts until a later row ends it, write state for connected"
+    return f"pass {guess} to use it, or {ignoring}"
 
 
 def _doubts(table: EdgeTable) -> Iterator[Doubt]:
     """Yield the reasons why the roles that were not given by the user may lead to a wrong answer."""
-    for column in table.columns:
-        if column.role == IGNORED:
-            if _may_end_links(table, column):
-                yield Doubt(f"{column.heading!r} may say how long the links last")
-            yield from _of_ignored(table, column)
+    for column in (each for each in table.columns if each.role == IGNORED):
+        keys = list(zip(table.pairs, *table.clocks, strict=True))
+        if _may_end_links(table, column):
+            yield Doubt(f"{column.heading!r} may say how long the links last")
+        elif column_of(column.heading, EDGES).role not in (*CLOCKS, "end") and not _has_times(column.cells):
+            yield from _of_ignored(table, column, keys)
+        elif any(table.values(column)) and not _adds_no_time(table, column):
+            yield Doubt(f"{column.heading!r} may say when the links exist", not table.clocks and _are_distinct(keys))
     if "weight" in table.used:
         yield from _of_weights(table, table.used["weight"])
     first, *others = table.columns
@@ -94,20 +99,14 @@ def _precedes_nodes(first: Sequence[str], second: Sequence[str], third: Sequence
     return _has_times(first) or (are_nodes and (is_apart or (_ascends(first) and not has_loops)))
 
 
-def _of_ignored(table: EdgeTable, column: Column) -> Iterator[Doubt]:
+def _of_ignored(table: EdgeTable, column: Column, keys: Sequence[object]) -> Iterator[Doubt]:
+    """Yield the doubt about an ignored column without times. `keys` are the nodes and the time of each row."""
     values = table.values(column)
     name = column.heading
-    is_clock = column_of(name, EDGES).role in (*CLOCKS, "end") or _has_times(column.cells)
-    if len(values) < 2 and not is_clock and values.isdisjoint(EVENTS):
-        return
-    keys = list(zip(table.pairs, *table.clocks, strict=True))
     is_id = IDENTIFIER.fullmatch(name) and _are_distinct(column.cells)
-    if is_id and not is_clock and (_are_distinct(keys) or counts_up(column.cells)):
+    if (len(values) < 2 and values.isdisjoint(EVENTS)) or (is_id and (_are_distinct(keys) or counts_up(column.cells))):
         return
-    if is_clock:
-        if any(values) and not _adds_no_time(table, column):
-            yield Doubt(f"{name!r} may say when the links exist", mild=not table.clocks and _are_distinct(keys))
-    elif _are_switches(values) or _says_absent(values, column):
+    if _are_switches(values) or _says_absent(values, column):
         yield Doubt(f"{name!r} may say which links exist")
     elif _varies(column, keys):
         yield Doubt(f"pairs of nodes repeat with different values in {name!r}")
@@ -183,10 +182,6 @@ def _ascends(cells: Sequence[str]) -> bool:
     return len(numbers) == len(cells) > 3 and numbers[0] < numbers[-1] >= 1 and numbers == sorted(numbers)
 
 
-def _overlap(one: Sequence[str], other: Sequence[str]) -> float:
-    return len(set(one) & set(other)) / len({*one, *other})
-
-
 def node_columns(columns: Sequence[Column]) -> int | None:
     """Return the first of two adjacent columns that seem to hold nodes: they share names, but seldom within a row."""
     found = []
@@ -194,7 +189,7 @@ def node_columns(columns: Sequence[Column]) -> int | None:
         names = {*one, *other}
         loops = sum(map(str.__eq__, one, other)) / len(one)
         are_names = len(names) > 2 and not _has_times(one) and not any((read_number(name) or 0) % 1 for name in names)
-        if are_names and loops < 0.3 and _overlap(one, other) > 0.2:
+        if are_names and loops < 0.3 and len(set(one) & set(other)) / len(names) > 0.2:
             found.append((loops > 0.02, len(names), k))
     return min(found)[2] if found else None
 
@@ -210,35 +205,36 @@ def suggestion(columns: Sequence[Column], one_way: bool = False) -> str:
         roles[first : first + 2] = ["source", "target"]
     pairs = list(zip(*(columns[roles.index(role)].cells for role in ("source", "target")), strict=True))
     for k, column in enumerate(columns):
-        is_informative = len(set(column.cells)) > 1 or _has_times(column.cells)
-        is_index = k == 0 and counts_up(column.cells) and _are_distinct(pairs)
-        is_clock = column_of(column.heading, CLOCKS).role != IGNORED
-        if roles[k] == IGNORED and is_informative and (is_clock or not is_index):
-            start = columns[k - 1].cells if k and roles[k - 1] == "time" else None
-            role = _likely_role(column, start, pairs)
+        if roles[k] == IGNORED and _is_informative(column, may_be_index=k == 0 and _are_distinct(pairs)):
+            start = columns[k - 1].cells if k and roles[k - 1] == "time" else ()
+            role = _likely_time(column, start) or _likely_value(column.cells, _are_distinct(pairs))
             lacks_start = role in ("end", "duration") and {"time", "date"}.isdisjoint(roles)
             roles[k] = IGNORED if role in roles or lacks_start else role
     return as_option(roles, one_way)
 
 
-def _likely_role(column: Column, start: Sequence[str] | None, pairs: Sequence[object]) -> str:
-    """Guess the role of a column. `start` is the column before, if it has times."""
+def _is_informative(column: Column, may_be_index: bool) -> bool:
+    is_index = may_be_index and counts_up(column.cells) and column_of(column.heading, CLOCKS).role == IGNORED
+    return not is_index and (len(set(column.cells)) > 1 or _has_times(column.cells))
+
+
+def _likely_time(column: Column, start: Sequence[str]) -> str | None:
+    """Guess which part of the time a column holds, if any. `start` is the column before, if it has times."""
     cells = column.cells
-    form = form_of(cells[0])
+    if not (form := form_of(cells[0])):
+        return None
+    if lasts := LASTS.search(column.heading):
+        return "duration" if lasts[0].lower() == "duration" else "end"
+    if (form == "date" and ":" not in cells[0] and not start) or column.heading.lower() == "day":
+        return "date"
+    if start and all((read_number(a) or 0) <= (read_number(b) or 0) for a, b in zip(start, cells, strict=True)):
+        return "end"
+    return "time" if _ascends(cells) or _has_times(cells) else None
+
+
+def _likely_value(cells: Sequence[str], pairs_differ: bool) -> str:
     if set(map(str.lower, cells)) <= EVENTS.keys():
         return "state"
-    if form and (lasts := LASTS.search(column.heading)):
-        return "duration" if lasts[0].lower() == "duration" else "end"
-    if (form == "date" and ":" not in cells[0] and start is None) or (form and column.heading.lower() == "day"):
-        return "date"
-    if (
-        start
-        and form
-        and all((read_number(a) or 0) <= (read_number(b) or 0) for a, b in zip(start, cells, strict=True))
-    ):
-        return "end"
-    if _ascends(cells) or _has_times(cells):
-        return "time"
-    if _are_switches(set(cells)) or (_are_distinct(pairs) and set(map(is_on, cells)) == {True, False}):
+    if _are_switches(set(cells)) or (pairs_differ and set(map(is_on, cells)) == {True, False}):
         return "connected"
-    return ("weight" if _are_distinct(pairs) else "time") if form else IGNORED
+    return ("weight" if pairs_differ else "time") if form_of(cells[0]) else IGNORED

@@ -23,7 +23,7 @@ from topokit.kinds.kind import is_matrix, rounds_of
 from topokit.kinds.rounding import mixing_of, notes_on_sums, unrounded
 from topokit.matrix import MixingMatrix
 from topokit.readers import matrix_files
-from topokit.readers.edge_tables import Reading, find_header, is_long_list, lists_edges, table_with_header
+from topokit.readers.edge_tables import Reading, edge_columns, is_long_list, lists_edges, table_with_header
 from topokit.readers.files import READERS, links_of_file, links_of_matrix
 from topokit.readers.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
 from topokit.readers.traces import links_of_graphs
@@ -155,9 +155,9 @@ def holds_edges(path: str, data: bytes, has_roles: bool = False) -> bool:
             text = text[:100_000].rpartition("\n")[0] if len(text) > 100_000 else text
         if text.lstrip().startswith("{"):
             return False
-        rows = table_with_header(text).rows
-        is_table = suffix in READERS or find_header(rows)[0] > 0 or is_long_list(rows)
-        return has_roles or (is_table and lists_edges(rows))
+        table = table_with_header(text)
+        is_table = suffix in READERS or bool(edge_columns(table)[1]) or is_long_list(table)
+        return has_roles or (is_table and lists_edges(table))
     return False
 
 

@@ -54,43 +54,26 @@ def without_extras(found: Counted) -> Counted:
     >>> without_extras(Counted(counts, classes=["cat", "dog", "Menge"])).notes
     ['the column Menge was left out, because it is the sum of the others']
     """
-    found = _without_rows(found, _named_sizes(found.counts.T, found.names or ()))
+    found = _without(found, _named_sizes(found.counts.T, found.names or ()), "row")
     if len(found.counts) < 2:
         return found
-    found = _without_indices(found)
-    found = _without_columns(found, _named_sizes(found.counts, found.classes))
-    found = _without_columns(found, _named_means(found.counts, found.classes))
+    found = _without(found, _indices(found), are_indices=True)
+    found = _without(found, _named_sizes(found.counts, found.classes))
+    found = _without(found, _named_means(found.counts, found.classes))
     if len(found.counts) > 3:  # two nodes need no topology, so the third of three rows is a node
-        found = _without_rows(found, _sums(found.counts.T))
+        found = _without(found, _sums(found.counts.T), "row")
     counts = found.counts
-    return _without_columns(found, _sums(counts) or _sizes(counts) or _several_sizes(counts) or _inexact_sizes(counts))
+    if counts.shape[1] < 3 or _has_no_skew(counts) or _whole_of(counts):
+        return _without(found, _sums(counts))
+    return _without(found, _sums(counts) or _sizes(counts) or _several_sizes(counts) or _inexact_sizes(counts))
 
 
-def _without_rows(found: Counted, findings: Sequence[_Finding]) -> Counted:
-    places, notes = _judged(findings, found.names or (), "row")
-    names = found.names and [name for k, name in enumerate(found.names) if k not in places]
-    return Counted(np.delete(found.counts, places, axis=0), names, [*found.notes, *notes], found.classes)
-
-
-def _without_columns(found: Counted, findings: Sequence[_Finding]) -> Counted:
-    places, notes = _judged(findings, found.classes, "column")
-    classes = [name for k, name in enumerate(found.classes) if k not in places]
-    return Counted(np.delete(found.counts, places, axis=1), found.names, [*found.notes, *notes], classes)
-
-
-def _without_indices(found: Counted) -> Counted:
-    """Leave out the columns that number the rows. The first of them names the nodes, if they have no names yet."""
-    findings = _indices(found)
-    places, _ = _judged(findings, found.classes, "column")
-    if places and found.names is None:
-        found = found._replace(names=[f"{number:.0f}" for number in found.counts[:, places[0]]])
-    return _without_columns(found, findings)
-
-
-def _judged(findings: Sequence[_Finding], headings: Sequence[str], line: str) -> tuple[list[int], list[str]]:
-    """Return the places of the rows or columns to leave out, and notes. Raise `InputError` for a doubtful one."""
+def _without(found: Counted, findings: Sequence[_Finding], line: str = "column", are_indices: bool = False) -> Counted:
+    """Leave out the rows or columns with enough evidence, and add notes. Raise `InputError` for a doubtful one."""
+    counts, names, _, classes = found
+    headings = classes if line == "column" else names or ()
     meaning = {"column": "class", "row": "node"}[line]
-    places, notes = [], []
+    places, notes = [], list(found.notes)
     for place, why, evidence in findings:
         heading = headings[place] if headings else ""
         called = f"the {line} {heading[:40]}" if heading else f"{line} {place + 1} of the numbers"
@@ -106,7 +89,12 @@ def _judged(findings: Sequence[_Finding], headings: Sequence[str], line: str) ->
         else:
             places.append(place)
             notes.append(f"{called} was left out, because it {why}")
-    return places, notes
+    kept = [heading for k, heading in enumerate(headings) if k not in places]
+    if line == "row":
+        return Counted(np.delete(counts, places, axis=0), kept or None, notes, classes)
+    if are_indices and places and names is None:
+        names = [f"{number:.0f}" for number in counts[:, places[0]]]
+    return Counted(np.delete(counts, places, axis=1), names, notes, kept)
 
 
 def _evidence_of_heading(heading: str, headings: Sequence[str]) -> int:
@@ -212,11 +200,6 @@ def _has_no_skew(counts: FloatArray) -> bool:
     return np.allclose(counts * counts.sum(), np.outer(counts.sum(axis=1), counts.sum(axis=0)))
 
 
-def _evidence_of_sum(terms: FloatArray) -> int:
-    additions = np.maximum(np.count_nonzero(np.unique(terms, axis=0), axis=1) - 1, 0).sum()
-    return CERTAIN if additions >= ADDITIONS else DOUBTFUL
-
-
 def _sums(counts: FloatArray) -> list[_Finding]:
     """Find the column that is the sum of all others."""
     if counts.shape[1] < 3 or _has_no_skew(counts):
@@ -226,7 +209,8 @@ def _sums(counts: FloatArray) -> list[_Finding]:
     error = 0 if _is_whole(counts) else _rounding(counts)
     if not np.allclose(others.sum(axis=1), counts[:, place], rtol=0, atol=min(error, MOST_ROUNDING * counts.max())):
         return []
-    return [_Finding(place, "is the sum of the others", _evidence_of_sum(others))]
+    additions = np.maximum(np.count_nonzero(np.unique(others, axis=0), axis=1) - 1, 0).sum()
+    return [_Finding(place, "is the sum of the others", CERTAIN if additions >= ADDITIONS else DOUBTFUL)]
 
 
 def _whole_of(shares: FloatArray) -> int | None:
@@ -251,8 +235,6 @@ def _evidence_of_shares(shares: FloatArray, beside: FloatArray) -> int:
 
 def _sizes(counts: FloatArray) -> list[_Finding]:
     """Find the column that has other units than the rest: sizes beside shares, or fractions beside whole counts."""
-    if counts.shape[1] < 3 or _has_no_skew(counts) or _whole_of(counts):
-        return []
     rest = counts.sum(axis=1, keepdims=True) - counts
     for whole in (1, 100):
         place = int(np.abs(rest - whole).max(axis=0).argmin())
@@ -267,8 +249,6 @@ def _sizes(counts: FloatArray) -> list[_Finding]:
 def _several_sizes(counts: FloatArray) -> list[_Finding]:
     """Find two or more columns at the ends, if those between them are complete shares, or have their sum among them."""
     width = counts.shape[1]
-    if _has_no_skew(counts) or _whole_of(counts):
-        return []
     for left, right in sorted(product(range(MARGIN + 1), repeat=2), key=sum):
         if not 2 <= left + right <= width - 2:
             continue
@@ -289,8 +269,6 @@ def _inexact_sizes(counts: FloatArray) -> list[_Finding]:
 
     A majority class can also exceed all others together, so that alone only leads to a note.
     """
-    if counts.shape[1] < 3 or _has_no_skew(counts) or _whole_of(counts):
-        return []
     place = int(counts.sum(axis=0).argmax())
     column, others = counts[:, place], np.delete(counts, place, axis=1)
     if _is_proportional(column, others):

@@ -16,18 +16,22 @@ from topokit.text.columns import (
     COUNTS,
     HEADINGS,
     IGNORED,
+    THOUSANDS,
+    Column,
+    are_names,
     as_option,
-    by_headings,
     column_of,
     counts_up,
     filled,
+    find_header,
+    is_number,
+    is_text,
     summary,
     with_roles,
 )
 from topokit.text.files import MISSING, Row, Table, read_number
 
 HEADING = re.compile(r"(?i)(?!nan|null|none)[^\W\d]{3}")  # a word, unlike a missing value or a typo
-THOUSANDS = re.compile(r"[1-9][0-9]{0,2}([.,'\u2019\s])[0-9]{3}(\1[0-9]{3})*")
 ROW_NUMBERS = ("", "unnamed: 0")  # the heading of the index that pandas writes
 ROUNDED = 0.02  # shares may sum to 1 with this error
 
@@ -59,117 +63,64 @@ def _role(heading: str) -> str:
     return column_of(heading, COUNTS).role if heading else "node"
 
 
-def table_counts(table: Table, lines: Sequence[str], roles: str | None = None) -> Counted:
-    """Read the label counts in a table. `lines` are the lines of its text, and `roles` is ``--header``."""
+def table_counts(table: Table, lines: Sequence[str] = (), roles: str | None = None) -> Counted:
+    """Read the label counts in a table. `lines` are the lines of its file, and `roles` is ``--header``."""
     units = [line for line, cells in table.rows[1:] if are_units(cells)][:1]
     kept = [(line, [cell.replace("\n", " ") for cell in cells]) for line, cells in table.rows if line not in units]
-    header, rows, notes = _header_and_rows(kept)
-    notes = [*table.notes, *(f"line {line} was skipped as a row of units" for line in units), *notes]
+    notes = [*table.notes, *(f"line {line} was skipped as a row of units" for line in units)]
+    header, rows = _header_and_rows(table._replace(rows=kept), notes)
     turned = roles is None and bool(header) and _role(header[0]) == "label"
     rows = _without_totals(rows, notes, are_classes=turned)
     roles = roles or _long_roles(header)
-    header = _with_corner(header, rows)
-    if roles:
-        return _of_roles(header, _padded(rows, len(header), lines, table.separator), roles, notes)
-    (COUNTED_CLASSES if turned else COUNTED_NODES).check(len(rows))
-    (COUNTED_NODES if turned else COUNTED_CLASSES).check(len(rows[0][1]) - 2)  # without a name and a total
-    rows = _padded(rows, len(header), lines, table.separator)
-    if header and header[0].casefold() in ROW_NUMBERS and _has_ids_beside_index(header, rows):
-        header, rows = _without_column(header, rows, 0)
-    named = 0 if turned else _column_of_names(header, rows)
-    _refuse_text_columns(header, rows, named)
-    names = [] if named is None else [cells[named].removesuffix(".0") for _, cells in rows]
-    classes, rows = _without_column(header, rows, named)
-    counts = _numbers(rows)
-    if turned:
-        counts, names, classes = counts.T, classes, names
-    return Counted(counts, names if any(names) else None, notes, classes)
+    if header and all(len(cells) == len(header) + 1 for _, cells in rows):  # R writes no cell above the names
+        header = ["", *header]
+    if lines:
+        _require_full_rows(rows, len(header), lines, table.separator)
+    columns = filled(list(map(Column, header)), rows)
+    columns = with_roles(columns, roles, COUNTS) if roles else _with_wide_roles(columns, header, turned)
+    notes += [summary(columns)] if roles else []
+    return _of_columns(columns, [line for line, _ in rows], header)._replace(notes=notes)
 
 
-def _with_corner(header: list[str], rows: list[Row]) -> list[str]:
-    """Add the empty cell above the names, which R does not write."""
-    if header and all(len(cells) == len(header) + 1 for _, cells in rows):
-        return ["", *header]
-    return header
-
-
-def _is_number(cell: str) -> bool:
-    return read_number(cell.removesuffix("%")) is not None or bool(THOUSANDS.fullmatch(cell))
-
-
-def _header_and_rows(rows: list[Row]) -> tuple[list[str], list[Row], list[str]]:
-    """Split a table into its header, which may be empty, its rows of counts, and notes on the skipped text."""
-    numeric = [k for k, (_, cells) in enumerate(rows) if any(map(_is_number, cells))]
+def _header_and_rows(table: Table, notes: list[str]) -> tuple[list[str], list[Row]]:
+    """Return a table's header, which may be empty, and its rows of counts. Add notes on the skipped text."""
+    rows = table.rows
+    first = find_header(table, _numbers_classes, of_numbers=True)
+    numeric = [k for k in range(first, len(rows)) if any(map(is_number, rows[k][1]))]
     if not numeric:
         raise InputError("the file has no row of counts; expected one row per node and one column per class")
-    first, last = numeric[0], numeric[-1]
-    width = max(len(cells) for _, cells in rows[first : last + 1])
-    first += _titles(rows[first : last + 1], width)
-    first, notes = _first_row_of_counts(rows, first, last, width)
-    last = _last_row_of_counts(rows, first, last, width)
-    header = rows[first - 1][1] if first and len(rows[first - 1][1]) > 1 else []
-    if len(header) < width - 1:
+    line, header = rows[first - 1] if first else (0, [])
+    width = max(len(cells) for _, cells in rows[first : numeric[-1] + 1])
+    if len(header) < max(2, width - 1):
         header = []
-    skipped = [*rows[: first - bool(header)], *rows[last + 1 :]]
-    notes += [f"line {line} was skipped as text: {' '.join(cells)[:40]!r}" for line, cells in skipped[:4]]
-    return header, rows[first : last + 1], notes
-
-
-def _first_row_of_counts(rows: list[Row], first: int, last: int, width: int) -> tuple[int, list[str]]:
-    """Return `first`, or the next index if that row is a header with numbers, and a note if that was a guess."""
-    line, (corner, *_) = rows[first]
-    is_labelled = _role(corner) in ("node", "label")
-    is_below_header = first > 0 and len(rows[first - 1][1]) == width  # then 1, 2, 3 are a node's counts
-    may_be_header = first < last and (is_labelled or not is_below_header)
-    if not may_be_header or not _is_header(rows[first : last + 1]):
-        return first, []
-    if is_labelled:
-        return first + 1, []
-    return first + 1, [f"line {line} was read as the header, because it counts up"]
-
-
-def _last_row_of_counts(rows: list[Row], first: int, last: int, width: int) -> int:
-    """Return the index of the table's last row, given the `last` row that has a number, which may be a footer."""
-    while last > first and _is_text(rows[last][1]) and len(rows[last][1]) < width:
-        last -= 1
+    elif not table.header_rows and _numbers_classes(rows, first - 1) and _role(header[0]) not in ("node", "label"):
+        notes.append(f"line {line} was read as the header, because it counts up")
+    end = numeric[-1] + 1
+    while is_text(rows[end - 1][1]) and len(rows[end - 1][1]) < width:  # a footer
+        end -= 1
     # A last row without numbers may still be a node: a name without counts, or a full row with typos.
-    while last + 1 < len(rows) and (len(rows[last + 1][1]) == width or " " not in " ".join(rows[last + 1][1])):
-        last += 1
-    return last
+    while end < len(rows) and (len(rows[end][1]) == width or " " not in " ".join(rows[end][1])):
+        end += 1
+    skipped = [*rows[: first - bool(header)], *rows[end:]]
+    notes += [f"line {line} was skipped as text: {' '.join(cells)[:40]!r}" for line, cells in skipped[:4]]
+    return header, rows[first:end]
 
 
-def _titles(rows: list[Row], width: int) -> int:
-    """Count the titles at the top of some rows that contain numbers."""
-    if all(len(cells) == width and _is_text(cells) for _, cells in rows):  # these are counts beside columns of text
-        return 0
-    titles = 0
-    while titles < len(rows) - 1 and _is_text(rows[titles][1]) and not _is_header(rows[titles:]):
-        titles += 1
-    return titles
-
-
-def _is_text(cells: Sequence[str]) -> bool:
-    """Return whether a row is a title or a footer that contains a number, and not a row with a typo."""
-    return not _is_number(cells[0]) and _are_names(cells[1:])
-
-
-def _is_header(rows: list[Row]) -> bool:
-    """Return whether the first row names the columns, although it contains numbers."""
-    (_, (corner, *others)), below = rows[0], [cells[0] for _, cells in rows[1:]]
+def _numbers_classes(rows: list[Row], k: int) -> bool:
+    """Return whether a row contains numbers, and yet is a header."""
+    corner, *others = rows[k][1]
+    if not (numbers := sum(map(is_number, others))):
+        return False
+    below = [cells[0] for _, cells in rows[k + 1 : k + COUNTED_NODES.most] if any(map(is_number, cells))]
     # Numbered classes may stand beside the headings of totals.
-    beside_numbers = sum(map(_is_number, others)) > 1
-    others = [cell for cell in others if not (is_total(cell) or (beside_numbers and HEADING.match(cell)))]
-    if _is_number(corner):
-        return len(others) > 1 and counts_up([corner, *others])
-    if not corner:
-        return counts_up(others) or counts_up(below) or _are_names(below)
+    classes = [cell for cell in others if not (is_total(cell) or (numbers > 1 and HEADING.match(cell)))]
     if _role(corner) in ("node", "label"):
-        return True
-    return counts_up(others) and (len(others) > 2 or not _are_names(below))
-
-
-def _are_names(cells: Sequence[str]) -> bool:
-    return 2 * sum(bool(cell) and not _is_number(cell) for cell in cells) > len(cells)
+        return bool(corner) or counts_up(classes) or counts_up(below) or are_names(below)
+    if k and len(rows[k - 1][1]) == len(rows[k][1]):  # below a header, 1, 2, 3 are a node's counts
+        return False
+    if is_number(corner):
+        return len(classes) > 1 and counts_up([corner, *classes])
+    return counts_up(classes) and (len(classes) > 2 or not are_names(below))
 
 
 def _long_roles(header: Sequence[str]) -> str | None:
@@ -186,31 +137,63 @@ def _long_roles(header: Sequence[str]) -> str | None:
     return ",".join([IGNORED] * start + roles)
 
 
-def _of_roles(header: Sequence[str], rows: list[Row], roles: str, notes: list[str]) -> Counted:
-    """Read a table whose columns have known roles: with one row per node, per class, or per node and class."""
-    columns = with_roles(filled(by_headings(header, ()), rows), roles, COUNTS)
-    cells = {column.role: column.cells for column in columns}
+def _with_wide_roles(columns: list[Column], header: Sequence[str], turned: bool) -> list[Column]:
+    """Give roles to the columns of a table with one row per node, or per class if it is `turned`."""
+    (COUNTED_CLASSES if turned else COUNTED_NODES).check(len(columns[0].cells))
+    (COUNTED_NODES if turned else COUNTED_CLASSES).check(len(columns) - 2)  # without a name and a total
+    has_ids = node_column(header[1:]) is not None and header[0].casefold() in ROW_NUMBERS
+    start = int(has_ids and all(map(str.isdecimal, columns[0].cells)))
+    named = 0 if turned else _column_of_names(columns, header, start)
+    texts = [k for k, column in enumerate(columns) if k != named and _has_only_words(column)]
+    roles = [IGNORED if k < start or k in texts else "count" for k in range(len(columns))]
+    if named is not None:
+        roles[named] = "label" if turned else "node"
+    if texts:
+        heading, _, _, cells = columns[texts[0]]
+        called = heading if heading.startswith("column ") else f"the column {heading}"
+        example = next(filter(None, cells))[:40]
+        raise InputError(f"{called} holds text, such as {example!r}; remove it, or pass {as_option(roles)}")
+    return [column._replace(role=role) for column, role in zip(columns, roles, strict=True)]
+
+
+def _column_of_names(columns: list[Column], header: Sequence[str], start: int) -> int | None:
+    """Return the column that has a heading such as ``node``, or else the first column of distinct words, or None."""
+    if are_names(columns[start].cells) or (header and _role(header[start]) == "node"):
+        return start
+    distinct = [k for k, column in enumerate(columns) if len(set(column.cells)) == len(column.cells)]
+    if len(header) - 1 in distinct and _role(header[-1]) == "node":
+        return len(header) - 1
+    return next((k for k in distinct if _has_only_words(columns[k])), None)
+
+
+def _has_only_words(column: Column) -> bool:
+    return not any(map(is_number, column.cells)) and not {*map(str.casefold, column.cells)} <= {"", *MISSING}
+
+
+def _of_columns(columns: list[Column], lines: list[int], header: Sequence[str]) -> Counted:
+    """Read a table whose columns have roles: with one row per node, per class, or per node and class."""
+    last = {column.role: column.cells for column in columns}
+    cells = {role: [cell.removesuffix(".0") for cell in own] for role, own in last.items()}
     counted = [column for column in columns if column.role == "count"]
-    counts = _numbers([(line, [column.cells[k] for column in counted]) for k, (line, _) in enumerate(rows)])
-    headings = [column.heading for column in counted] if header else []
-    notes = [*notes, summary(columns)]
+    counts = _numbers([(line, [column.cells[k] for column in counted]) for k, line in enumerate(lines)])
+    headings = [heading for heading, column in zip(header, columns, strict=False) if column.role == "count"]
     if "label" not in cells:
-        return Counted(counts, cells.get("node"), notes, headings)
+        return Counted(counts, cells["node"] if any(cells.get("node", ())) else None, classes=headings)
     if "node" not in cells:
-        return Counted(counts.T, headings or None, notes, cells["label"])
+        return Counted(counts.T, headings or None, classes=cells["label"])
     nodes: dict[str, dict[str, float]] = {}
     for k, (node, label) in enumerate(zip(cells["node"], cells["label"], strict=True)):
         if len(counted) != 1 or not (node and label and cells["count"][k]):
-            raise InputError(f"line {rows[k][0]}: expected a node, a label and one count")
+            raise InputError(f"line {lines[k]}: expected a node, a label and one count")
         if label in nodes.setdefault(node, {}):
-            raise InputError(f"line {rows[k][0]}: node {node} already has a count for the label {label}")
+            raise InputError(f"line {lines[k]}: node {node} already has a count for the label {label}")
         nodes[node][label] = counts[k, 0]
     table, classes = by_class(list(nodes.values()))
-    return Counted(np.array(table), list(nodes), notes, classes)
+    return Counted(np.array(table), list(nodes), classes=classes)
 
 
-def _padded(rows: list[Row], columns: int, lines: Sequence[str], separator: str) -> list[Row]:
-    """Restore the empty cells at the ends of rows. Raise an error if a row has too few or too many cells."""
+def _require_full_rows(rows: list[Row], columns: int, lines: Sequence[str], separator: str) -> None:
+    """Raise `InputError` if a row has too few or too many cells. Empty cells at its end count."""
     lengths = [len(cells) for _, cells in rows]
     width = columns or max(lengths)
     for (line, _), length in zip(rows, lengths, strict=True):
@@ -221,7 +204,6 @@ def _padded(rows: list[Row], columns: int, lines: Sequence[str], separator: str)
                 f"line {line} has {count(length, 'cell')}, but {other} has {width}; expected one count per class, "
                 "with 0 for a class that a node lacks"
             )
-    return [(line, cells + [""] * (width - len(cells))) for line, cells in rows]
 
 
 def _without_totals(rows: list[Row], notes: list[str], *, are_classes: bool) -> list[Row]:
@@ -233,46 +215,6 @@ def _without_totals(rows: list[Row], notes: list[str], *, are_classes: bool) -> 
         end -= 1
     notes += [f"line {line} was skipped as a total" for line, _ in rows[end:]]
     return rows[:end]
-
-
-def _without_column(header: list[str], rows: list[Row], column: int | None) -> tuple[list[str], list[Row]]:
-    def kept(cells: Sequence[str]) -> list[str]:
-        return [cell for k, cell in enumerate(cells) if k != column]
-
-    return kept(header), [(line, kept(cells)) for line, cells in rows]
-
-
-def _has_ids_beside_index(header: Sequence[str], rows: list[Row]) -> bool:
-    """Return whether the first column only numbers the rows, and another column holds the nodes' ids."""
-    return node_column(header[1:]) is not None and all(cells[0].isdecimal() for _, cells in rows)
-
-
-def _column_of_names(header: Sequence[str], rows: list[Row]) -> int | None:
-    """Return the column that has a heading such as ``node``, or else the first column of text, or None."""
-    if _are_names([cells[0] for _, cells in rows]) or (header and _role(header[0]) == "node"):
-        return 0
-    if header and _role(header[-1]) == "node" and len({cells[-1] for _, cells in rows}) == len(rows):
-        return len(header) - 1
-    return next((k for k in _text_columns(rows) if len({cells[k] for _, cells in rows}) == len(rows)), None)
-
-
-def _text_columns(rows: list[Row]) -> list[int]:
-    """Return the columns that have words, and no number."""
-
-    def is_text(column: Sequence[str]) -> bool:
-        return not any(map(_is_number, column)) and any(cell and cell.casefold() not in MISSING for cell in column)
-
-    return [k for k, column in enumerate(zip(*(cells for _, cells in rows), strict=True)) if is_text(column)]
-
-
-def _refuse_text_columns(header: Sequence[str], rows: list[Row], named: int | None) -> None:
-    """Raise `InputError` if a column other than the nodes' names holds text."""
-    if texts := [k for k in _text_columns(rows) if k != named]:
-        k = texts[0]
-        called = f"the column {header[k]}" if header and header[k] else f"column {k + 1}"
-        example = next(cells[k] for _, cells in rows if cells[k])
-        roles = [IGNORED if k in texts else "node" if k == named else "count" for k in range(len(rows[0][1]))]
-        raise InputError(f"{called} holds text, such as {example[:40]!r}; remove it, or pass {as_option(roles)}")
 
 
 def _require_counts(rows: list[Row], values: Mapping[str, Any]) -> None:
@@ -290,11 +232,8 @@ def _numbers(rows: list[Row]) -> FloatArray:
     values: dict[str, Any] = {cell: read_number(cell.removesuffix("%").strip() or "0") for cell in cells}
     values |= {cell: number for cell, number in grouped.items() if values[cell] is None}
     _require_counts(rows, values)
-
-    def table(known: Mapping[str, Any]) -> FloatArray:
-        return np.array([[known[cell] for cell in row] for _, row in rows], dtype=np.float64)
-
-    numbers = table(values)
+    numbers = np.array([[values[cell] for cell in row] for _, row in rows], dtype=np.float64)
     are_shares = any(np.allclose(numbers.sum(axis=1), whole, rtol=ROUNDED) for whole in (1, 100))
-    are_whole = all(not cell or cell.isdecimal() for cell in cells - grouped.keys())
-    return table(values | grouped) if are_whole and not are_shares else numbers
+    if are_shares or not all(map(str.isdecimal, cells - {"", *grouped})):
+        return numbers
+    return np.array([[grouped.get(cell, values[cell]) for cell in row] for _, row in rows], dtype=np.float64)

@@ -1,14 +1,14 @@
-"""Give each column of a table one role, by its heading or by ``--header``. Edges, links and label counts share this."""
+"""Find the header of any table, and give each column one role, by its heading or by ``--header``."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import zip_longest
 from typing import NamedTuple
 
 from topokit.errors import InputError, choices, count
-from topokit.text.files import Row
+from topokit.text.files import Row, Table, read_number
 
 
 def _headings(words: str, qualifiers: str = "id|name|index|number|no") -> re.Pattern[str]:
@@ -44,6 +44,7 @@ TIME = "[mun\N{MICRO SIGN}]?s(ec)?|min"
 WITH_UNIT = re.compile(rf"(?i)(.*?)(?:\s*[\[(]\s*([^\[(]+?)\s*[\])]|(?:^|[\s_.-]+)(?:in[ _])?({RATE}|{TIME}))")
 LONG_UNIT = re.compile(r"(?i)(?<![a-z])((milli)?second|minute|hour|day)s$|^(minute|hour|day)$")
 NUMERIC = re.compile(rf"[-+]?[0-9.][-+0-9.,:/eTZ ]*(?i:{RATE}|{TIME})?")  # a number, a quantity, a date or a time
+THOUSANDS = re.compile(r"[1-9][0-9]{0,2}([.,'\u2019\s])[0-9]{3}(\1[0-9]{3})*")
 TITLES = 4  # the most rows above a header
 
 
@@ -133,8 +134,22 @@ def kind_of_table(header: str) -> str:
     return "links" if roles <= set(LINKS) and roles & {"bandwidth", "rtt", "latency"} else "edges"
 
 
-def rows_above(rows: Sequence[Row]) -> int:
-    """Count the titles and headers at the top of a table: rows of words that no later row of data repeats."""
+def find_header(table: Table, is_header: Callable[[list[Row], int], object], *, of_numbers: bool = False) -> int:
+    """Count the rows above a table's data. The last of them is the header, and the others are titles.
+
+    The header is the first row k for which ``is_header(rows, k)`` holds, or else the last row of text at the top. In a
+    table `of_numbers`, the search ends at the first row of numbers, because later rows may look like a header too.
+    """
+    if table.header_rows is not None:
+        return table.header_rows
+    rows = table.rows
+    first = _first_row_of_numbers(rows) if of_numbers else _first_record(rows)
+    last = first if of_numbers else TITLES
+    return next((k + 1 for k in range(min(last + 1, len(rows))) if is_header(rows, k)), first)
+
+
+def _first_record(rows: list[Row]) -> int:
+    """Return the first row that has a number, or a word that a later row repeats."""
     for k, (_, cells) in enumerate(rows[: TITLES + 2]):
         words = set(cells) - {""}
         is_data = any(map(NUMERIC.fullmatch, words)) or not all(words.isdisjoint(row) for _, row in rows[k + 1 :])
@@ -142,6 +157,27 @@ def rows_above(rows: Sequence[Row]) -> int:
         if is_data and not is_numbering:
             return k
     return 0
+
+
+def _first_row_of_numbers(rows: list[Row]) -> int:
+    """Return the first row that is not text. If columns of text prevail in all rows, the first that has a number."""
+    numeric = [k for k, (_, cells) in enumerate(rows) if any(map(is_number, cells))]
+    return next((k for k in numeric if not is_text(rows[k][1])), min(numeric, default=len(rows)))
+
+
+def is_number(cell: str) -> bool:
+    """Return whether a cell is a number, which may be a percentage or have separators of thousands."""
+    return read_number(cell.removesuffix("%")) is not None or bool(THOUSANDS.fullmatch(cell))
+
+
+def are_names(cells: Sequence[str]) -> bool:
+    """Return whether most cells are words."""
+    return 2 * sum(bool(cell) and not is_number(cell) for cell in cells) > len(cells)
+
+
+def is_text(cells: Sequence[str]) -> bool:
+    """Return whether a row that contains a number is a title or a footer, and not a row of numbers with a typo."""
+    return not is_number(cells[0]) and are_names(cells[1:])
 
 
 def counts_up(cells: Sequence[str]) -> bool:

@@ -38,6 +38,7 @@ class Table(NamedTuple):
     rows: list[Row]
     separator: str
     notes: list[str]
+    header_rows: int | None = None  # known only for Python objects: 1 for a frame, and 0 for a list
 
 
 def read_bytes(path: str | Path) -> bytes:
