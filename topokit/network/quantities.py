@@ -30,6 +30,9 @@ TIMES = {
 }
 TIMES["µs"] = TIMES["us"]
 NUMBER = re.compile(r"((?:[0-9]{1,20}\.?[0-9]{0,20}|\.[0-9]{1,20})(?:[eE][+-]?[0-9]{1,3})?)\s*(\S*)")
+# How people abbreviate numbers of parameters.
+COUNTS = {"": 1, "k": 10**3, "m": 10**6, "million": 10**6, "b": 10**9, "bn": 10**9, "billion": 10**9, "t": 10**12}
+SIZE = "a number with B, kB, MB, GB, KiB, MiB or GiB, for instance 100MB"
 LARGEST = 1e30  # the largest accepted rate, size or time: far above any real value, and far from overflow
 
 
@@ -52,12 +55,26 @@ def parse_rate(value: str | float, what: str = "the bandwidth") -> float:
 def parse_size(value: str | float, what: str = "the size") -> float:
     """Parse a size, and return bytes. A plain number means bytes.
 
+    Text that looks like a number of parameters, such as ``"7B"`` or ``"124M"``, raises `InputError`.
+
     Examples
     --------
     >>> parse_size("100MB"), parse_size("1GiB"), parse_size(4096)
     (100000000.0, 1073741824.0, 4096.0)
     """
-    return _parse(value, BYTES, what, "a number with B, kB, MB, GB, KiB, MiB or GiB, for instance 100MB")
+    match = NUMBER.fullmatch(value.strip()) if isinstance(value, str) else None
+    if match is None or match[2].lower() not in COUNTS:
+        return _parse(value, BYTES, what, SIZE)
+    number = Decimal(match[1])
+    parameters = number * COUNTS[match[2].lower()]
+    if not 1000 <= parameters < 10**13 or (match[2] == "B" and number >= 1000):
+        return _parse(value, BYTES, what, SIZE)
+    meant = float(number if match[2] in "Bb" else parameters)
+    raise InputError(
+        f"{what} is {match[0]!r}, which looks like a number of parameters; {parameters:,.0f} parameters are "
+        f"{format_size(float(4 * parameters))} in float32, or {format_size(float(2 * parameters))} in bfloat16. If you "
+        f"meant bytes, write {format_size(meant)}"
+    )
 
 
 def parse_window(value: str | float, what: str = "the TCP window") -> float:
@@ -70,7 +87,7 @@ def parse_window(value: str | float, what: str = "the TCP window") -> float:
     """
     if value in ("inf", math.inf):
         return math.inf
-    window = parse_size(value, what)
+    window = _parse(value, BYTES, what, SIZE)
     if window <= 0:
         raise InputError(f"{what} is {value!r}; expected a positive size such as 4MiB, or inf")
     return window
@@ -108,7 +125,7 @@ def format_size(size: float) -> str:
     >>> format_size(1e8), format_size(396504)
     ('100MB', '396.504kB')
     """
-    return _format(size, BYTES, ("TB", "GB", "MB", "kB", "B"), "B")
+    return _format(size, BYTES, ("TB", "GB", "MB", "kB"), "B")
 
 
 def format_seconds(seconds: float) -> str:

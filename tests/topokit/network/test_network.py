@@ -222,7 +222,7 @@ def test_the_tree_is_compared_pipelined_where_that_pays():
     # A parent's card passes two models up and two down; short messages pay the latency of three levels twice.
     assert linked_allreduce_seconds(Network.uniform(15, "1Gbit/s"), "100MB", "tree") == pytest.approx(3.2, rel=0.01)
     assert linked_allreduce_seconds(
-        replace(Network.uniform(15, "1Gbit/s", "1s"), window=1e12), "8B", "tree"
+        replace(Network.uniform(15, "1Gbit/s", "1s"), window=1e12), 8, "tree"
     ) == pytest.approx(6)
 
 
