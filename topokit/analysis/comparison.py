@@ -5,18 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import permutations, product
+from math import ceil, log, sqrt
 from numbers import Integral, Real
 from typing import Any, TypeAlias
 
 from topokit.analysis.analyzer import analyze
 from topokit.analysis.baselines import all_reduce_rows
+from topokit.analysis.costs import SIMULATED_DIM
 from topokit.analysis.families import design_all, family_of, read_items, row_labels, row_names, sizes_for
-from topokit.analysis.figures import Column
+from topokit.analysis.figures import FACTOR, Column
 from topokit.analysis.figures import columns as all_columns
-from topokit.analysis.rates import LOWER_BOUND
+from topokit.analysis.rates import LOWER_BOUND, RATE
 from topokit.analysis.report import Report
 from topokit.analysis.table import FAILURES, NAME, VARIED, Compared, Comparison, columns_named, is_transient
-from topokit.convergence.failures import under_failures
+from topokit.convergence.failures import UnderFailures, under_failures
 from topokit.convergence.transient import transient_iterations
 from topokit.errors import InputError, located
 from topokit.failures import with_failures
@@ -184,7 +186,7 @@ def _analysed(
     report = Report.of(schedule.rule, name=name, seed=seed) if chosen else analyze(schedule, name, seed=seed)
     if failures and not any(failures.values()):  # measure the row without failures in the same way as the others
         with located(name):
-            report = report.having(failures=under_failures(Failing(schedule.rule, 0, 0, seed)))
+            report = report.having(failures=_without_failures(schedule, report))
     if network is not None and size is not None:
         if schedule.nodes != network.nodes:
             raise InputError(f"the network has {network.nodes} nodes, but {name} has {schedule.nodes}")
@@ -202,6 +204,17 @@ def _analysed(
     for column in chosen:
         row.cell(column)  # computed now, so that the progress report is true
     return row
+
+
+def _without_failures(schedule: Schedule, report: Report) -> UnderFailures:
+    """Return the expected rounds if nothing fails. The report's own simulation can follow many more rounds."""
+    found = under_failures(Failing(schedule.rule, 0, 0, report.seed))
+    if found.more_than is None or schedule.period is None or (rounds := report.simulated_rounds) is None:
+        return found
+    # Two standard deviations of the squared error if a single mode is left, converted to rounds by that mode's rate.
+    margin = ceil(2 * sqrt(2 / SIMULATED_DIM) * (report.worst_case_rounds or rounds) / log(FACTOR**2))
+    drift = None if schedule.mixing == "row-stochastic" else 0.0
+    return replace(found, method="simulated", rounds=rounds, margin=margin, drift=drift, more_than=None)
 
 
 def _with_transients(
@@ -249,11 +262,12 @@ def _notes_on_failures(rows: Sequence[Compared]) -> list[str]:
 
 
 def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[str]:
-    """Return notes on the gaps that are too small, and on the first pair that the gap ranks unlike the rounds."""
+    """Return notes on the gaps that are too small or missing, and on a pair that the gap ranks unlike the rounds."""
     if chosen and all(column.key != "gap_per_round" for column in chosen):
         return []
     reports = [row.report for row in rows if row.report is not None and row.report.period]
-    notes = list(dict.fromkeys(f"{report.name}: {LOWER_BOUND}" for report in reports if LOWER_BOUND in report.notes))
+    doubts = (f"{each.name}: {note}" for each in reports for note in each.notes if note.startswith((LOWER_BOUND, RATE)))
+    notes = list(dict.fromkeys(doubts))
     counted = [report for report in reports if LOWER_BOUND not in report.notes]
     for one, other in permutations(counted, 2):
         if one.nodes == other.nodes and _is_underrated(one, other):
@@ -289,7 +303,15 @@ def _shown_columns(
     weightings = {schedule.provenance.get("weights") for schedule in schedules} - {None}
     if len(weightings) > 1:
         shown += columns_named(["weights"])
+    if any(row.report and LOWER_BOUND in row.report.notes for row in rows):  # tables and plots do not show the notes
+        shown = list(map(_as_bound, shown))
     return tuple(dict.fromkeys(shown))
+
+
+def _as_bound(column: Column) -> Column:
+    if column.key != "gap_per_round":
+        return column
+    return replace(column, heading=f"{column.heading}, at least", latex=f"{column.latex}, at least")
 
 
 def incomparable(reports: Iterable[tuple[str, Report | None]]) -> list[str]:

@@ -10,6 +10,7 @@ from topokit.analysis.figures import FACTOR, Column, figure
 from topokit.analysis.rates import Rates
 from topokit.convergence.acid import AcidConstants, Resistances, acid_constants_of, effective_resistances, natural_rates
 from topokit.convergence.averaging import simulated_rounds
+from topokit.convergence.consensus import MAX_SIMULATED
 from topokit.convergence.messages import busiest_messages, expected_rounds
 from topokit.convergence.neighbours import EffectiveNeighbours, effective_neighbours
 from topokit.convergence.transient import MixingTime, Transient, effective_mixing_time, transient_iterations
@@ -108,7 +109,9 @@ class Costs(Rates):
         """Rounds needed to reduce the consensus error 1000-fold from random initial values."""
         if self.failures is not None:
             return self.failures.rounds
-        if not (self._averages or self._random) or (self._plain and not self.connected):
+        # Without doubly stochastic weights, there is no shortcut through many rounds.
+        one_sided = self._one_sided and (self.worst_case_rounds or MAX_SIMULATED) < MAX_SIMULATED
+        if not (self._averages or self._random or one_sided) or (self._plain and not self.connected):
             return None
         if self.kind == "teleport":
             self._note(
@@ -118,7 +121,8 @@ class Costs(Rates):
         if self._cycle and self._too_long_to_simulate():
             self._note("consensus is not simulated: it would take too many rounds at this size")
             return None
-        return simulated_rounds(self._rule, FACTOR, dim=SIMULATED_DIM, seed=self.seed)
+        rule = self._plain_rule if self._plain else self._rule
+        return simulated_rounds(rule, FACTOR, dim=SIMULATED_DIM, seed=self.seed)
 
     def _too_long_to_simulate(self) -> bool:
         """Return whether simulating consensus round by round would exceed the work limit."""

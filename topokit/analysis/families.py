@@ -128,7 +128,8 @@ def design_all(
             made.append((family, rule, schedule))
             tell(len(made))
         if len(refused) == len(family.points):
-            raise refused[0]
+            is_named = family.name.partition(":")[0] in str(refused[0]).split() or len(families) == 1
+            raise refused[0] if is_named else GraphError(f"{family.name}: {refused[0]}")
         if refused:
             number = count(len(family.points), "schedule")
             left_out.append(f"{family.name}: {len(refused)} of {number} left out: {refused[0]}")

@@ -24,6 +24,7 @@ from topokit.convergence.sustained import rate_over, sustained_contraction
 from topokit.errors import GraphError, count, factor
 from topokit.kinds.failing import Failing
 from topokit.matrix import EPS, FloatArray, MixingMatrix
+from topokit.matrix.trace import blocks_of
 from topokit.schedule.claims import KEPT_PROOFS
 from topokit.spectral import DENSE_LIMIT, Spectrum, eigenvalues, is_normal, period_product, spectrum
 from topokit.spectral.one_matrix import SYMMETRIC
@@ -35,8 +36,10 @@ MAX_PROOF_WORK = 2e10  # limit on the multiplications of a proof; more would tak
 MAX_NODES_SEARCH = 1000  # limit for the worst case of two copies, which has no shortcut
 IMAGINARY = 1e-12  # imaginary parts up to this fraction of the SLEM are treated as 0
 ROUNDING = 1e-13  # approximate rounding error of a computed norm near 1
+ONE_SIDED_ROUNDING = 1e-11  # a smaller gap from an eigenvalue near 1 has fewer than four correct digits
 CLOSE = 1e-5  # bounds that are closer than this, relative to the spectral gap, are not printed
 LISTED = 8  # maximum number of rounds whose values are printed one by one
+RATE = "the rate"  # begins the note on a gap of push-sum that is not known
 LOWER_BOUND = "the spectral gap may be larger: following the error far enough, with enough digits, takes too long"
 
 
@@ -225,7 +228,7 @@ class Rates(Structure):
         If only the columns or only the rows sum to 1, it is the factor in the long run, ``|lambda_2| ** (1 / period)``.
         """
         if self._one_sided:
-            return self._attempt("the rate", asymptotic_rate, self._cycle) if self.slem is None else self.slem
+            return self._attempt(RATE, asymptotic_rate, self._cycle) if self.slem is None else self.slem
         if self._norm is None:
             return self.contraction
         if self.exact_averaging:
@@ -272,7 +275,15 @@ class Rates(Structure):
         """Return exactly 0 or 1 for a gap that differs from it only by rounding errors."""
         if gap > 1 - ROUNDING and self._averages and not self.exact_averaging and self._sustained_rate():
             return min(gap, 1 - EPS)  # the gap 1 means exact averaging
+        if abs(gap) < (ONE_SIDED_ROUNDING if self._one_sided else ROUNDING) and self._must_converge():
+            self._note(LOWER_BOUND)
+            return 0.0
         return float(round(gap)) if abs(gap - round(gap)) < ROUNDING else gap
+
+    def _must_converge(self) -> bool:
+        """Return whether the gap is certainly positive, because connected nodes all keep a part of their values."""
+        keep = (W.to_csr().diagonal().all() for W in blocks_of(self._cycle))
+        return bool(self._cycle and self.copies == 1 and self.connected and self.nonnegative and all(keep))
 
     def _sustained_rate(self) -> float | None:
         """Return the contraction per round over the periods that reduce the error 1000-fold."""

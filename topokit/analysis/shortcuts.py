@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator
 from os import PathLike
 from typing import Any
@@ -13,6 +14,7 @@ from numpy.typing import ArrayLike
 from topokit import spectral
 from topokit.analysis.report import Report
 from topokit.convergence import averaging
+from topokit.convergence.push_sum import one_sided, worst_case_of_any
 from topokit.errors import InputError
 from topokit.graphs.edge_weights import warn_if_weighted
 from topokit.kinds import Cyclic, Kind
@@ -67,6 +69,8 @@ def prove_exact_averaging(
     period: Any = rounds  # a proof must be about the user's own matrices, even if they hold only 0 and 1
     if isinstance(rounds, NOT_MATRICES) or are_graphs(rounds):
         period, copies = _period(rounds, nodes, copies)
+    period = list(period) if isinstance(period, Iterator) else period
+    _warn_if_one_sided(period, "the proof", copies)
     return averaging.prove_exact_averaging(period, copies=copies, max_work=max_work)
 
 
@@ -75,7 +79,8 @@ def worst_case_rounds(
 ) -> int | None:
     """Return the smallest t with ||W^(t-1) ... W^(0) - J||_2 <= 1/factor, or None if the search finds none.
 
-    The other parameters are those of `prove_exact_averaging`. Rows and columns must sum to 1.
+    The other parameters are those of `prove_exact_averaging`. If only the columns sum to 1, the error is that of
+    push-sum. If only the rows do, it is the distance of the nodes from each other.
 
     Examples
     --------
@@ -83,7 +88,7 @@ def worst_case_rounds(
     74
     """
     period, copies = _period(rounds, nodes, copies)
-    return averaging.worst_case_rounds(period, factor, copies=copies)
+    return worst_case_of_any(period, factor, copies)
 
 
 def simulate_consensus(
@@ -96,6 +101,8 @@ def simulate_consensus(
     nodes: int | None = None,
 ) -> FloatArray:
     """Mix vectors for `steps` rounds, and return their consensus distance before the first round and after each.
+
+    If only the columns sum to 1, this runs push-sum, in which nodes divide their values by their weights.
 
     Parameters
     ----------
@@ -112,18 +119,29 @@ def simulate_consensus(
     [1.0, 0.0]
     """
     rule: Any = rounds if isinstance(rounds, Kind) or _are_weights(rounds) else as_schedule(rounds, nodes).rule
+    if not isinstance(rule, Kind):
+        rule = Cyclic(rule)
+        rule = one_sided(rule.rounds) or rule
     return averaging.simulate_consensus(rule, steps, dim=dim, seed=seed, start=start)
 
 
 def slem(matrix: ScheduleLike, nodes: int | None = None) -> float:
-    """Return the second largest eigenvalue modulus of a normal mixing matrix, or of a schedule that repeats one.
+    """Return the second largest eigenvalue modulus of a mixing matrix, or of a schedule that repeats one.
+
+    A doubly stochastic matrix must be normal.
 
     Examples
     --------
     >>> round(slem("hypercube", 16), 12)
     0.6
     """
-    return spectral.slem(_one_matrix(matrix, nodes))
+    W = _one_matrix(matrix, nodes)
+    if (rule := one_sided([W])) is None:
+        return spectral.slem(W)
+    report = Report.of(rule)
+    if report.contraction_per_round is None:
+        raise InputError(report.notes[-1])
+    return report.contraction_per_round
 
 
 def beta(matrix: ScheduleLike, nodes: int | None = None) -> float:
@@ -134,7 +152,9 @@ def beta(matrix: ScheduleLike, nodes: int | None = None) -> float:
     >>> beta(np.eye(3))
     1.0
     """
-    return spectral.beta(_one_matrix(matrix, nodes))
+    W = _one_matrix(matrix, nodes)
+    _warn_if_one_sided([W], "beta")
+    return spectral.beta(W)
 
 
 def fiedler_value(graph: ScheduleLike, nodes: int | None = None) -> float:
@@ -160,11 +180,20 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None) -> float:
 def _period(what: ScheduleLike, nodes: int | None, copies: int) -> tuple[Any, int]:
     """Return the rounds of a period and the copies per node. Matrices stay as they are, to allow any weights."""
     if _are_weights(what):
-        return what, copies
+        return list(what) if isinstance(what, Iterator) else what, copies
     schedule = as_schedule(what, nodes)
     if not isinstance(schedule.rule, Cyclic):
         raise InputError(f"{schedule.name} has random rounds and no period; use topokit.analyze instead")
     return schedule.rule.rounds, schedule.copies
+
+
+def _warn_if_one_sided(period: Any, what: str, copies: int = 1) -> None:
+    if (rule := one_sided(period, copies)) is not None:
+        warnings.warn(
+            f"{what} compares the weights with those of the exact mean, which does not show how fast {rule.mixing} "
+            "rounds agree; use topokit.spectral_gap or topokit.worst_case_rounds",
+            stacklevel=4,
+        )
 
 
 def _one_matrix(what: ScheduleLike, nodes: int | None) -> Any:

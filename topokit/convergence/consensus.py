@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from itertools import count, cycle, islice
+from itertools import accumulate, count, cycle, islice
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -71,7 +71,7 @@ def worst_case_rounds(rounds: Rounds, factor: float = 1000, *, copies: int = 1) 
     """
     rounds = given_rounds(rounds, repaired)
     nodes = Cyclic(rounds, copies=copies).nodes
-    _require_factor(factor)
+    require_factor(factor)
     limit = SLACK / factor
     if copies > 1:
         return _by_steps(rounds, limit, copies)
@@ -117,7 +117,8 @@ def simulate_consensus(
     rounds : sequence of MixingMatrix, or Kind
         One period, which is repeated, or the ``rule`` of any schedule. With two copies, both are initialised to the
         node's value, and the distance is measured between the first copy and the initial mean. For a teleport schedule,
-        only the moving models (tokens) of the first team of active nodes are mixed.
+        only the moving models (tokens) of the first team of active nodes are mixed. Column-stochastic rounds run
+        push-sum: the distance is that of the values, divided by their weights, from the initial mean.
     steps : int
         Number of rounds.
     dim : int, default 64
@@ -152,8 +153,30 @@ def _mixing(rounds: Rounds | Kind) -> Kind:
     return rounds if isinstance(rounds, Kind) else Cyclic(rounds)
 
 
+def is_push_sum(kind: Kind) -> bool:
+    """Return whether the nodes must divide their values by push-sum weights."""
+    if kind.mixing != "column-stochastic" or kind.copies > 1:
+        return False
+    return not (isinstance(kind, Cyclic) and sums_are_one(kind.rounds))
+
+
+def push_sum_start(X: FloatArray) -> FloatArray:
+    """Return the state that push-sum mixes: the values minus their mean, and the weights as a last column."""
+    return np.column_stack((X - X.mean(axis=0), np.ones(len(X))))
+
+
+def push_sum_error(state: FloatArray) -> FloatArray:
+    """Return how far each node's estimate is from the mean. A node with the weight 0 has no estimate, and gets 0."""
+    sums, weights = state[:, :-1], state[:, -1:]
+    return np.asarray(np.divide(sums, weights, out=np.zeros_like(sums), where=weights != 0))
+
+
 def _errors(kind: Kind, X: FloatArray) -> Iterator[float]:
     """Yield the norm of the first copy's distance from the mean, before the first round and after each."""
+    if is_push_sum(kind):
+        states = accumulate(count(), lambda state, t: kind.round(t) @ state, initial=push_sum_start(X))
+        yield from (float(np.linalg.norm(push_sum_error(state))) for state in states)
+        return
     # Two copies may converge to a value other than the initial mean, so the error is measured from the initial mean.
     mean = X.mean(axis=0) if kind.copies > 1 else None
     state = np.concatenate([X] * kind.copies)
@@ -189,12 +212,13 @@ def simulated_rounds(
     >>> simulated_rounds(one_peer_exponential(16))
     4
     """
-    _require_factor(factor)
+    require_factor(factor)
     kind = _mixing(rounds)
     X = _start(kind.nodes, dim, seed, None)
     X = X - X.mean(axis=0)
     limit = SLACK * float(np.linalg.norm(X)) / factor
-    if isinstance(kind, Cyclic) and kind.copies == 1 and not isinstance(rounds, Teleport):
+    is_plain = kind.copies == 1 and kind.mixing == "doubly-stochastic"
+    if isinstance(kind, Cyclic) and is_plain and not isinstance(rounds, Teleport):
         _require_sums(kind.rounds)
         modes = _modes(kind.rounds, X)
         if modes is not None and modes[0].max() <= SLACK**2:
@@ -222,7 +246,8 @@ def _modes(period: Rounds, X: FloatArray) -> tuple[FloatArray, FloatArray] | Non
     return None
 
 
-def _require_factor(factor: float) -> None:
+def require_factor(factor: float) -> None:
+    """Raise `InputError` unless `factor` is a reduction of the error."""
     if not factor > 1:
         raise InputError(f"the error reduction factor must be above 1, got {factor}")
 

@@ -8,20 +8,52 @@ from typing import Any
 import numpy as np
 from scipy.sparse.linalg import ArpackError, LinearOperator, eigs
 
-from topokit.convergence.consensus import MAX_APPLIED, SLACK, skip_while
+from topokit.convergence.consensus import MAX_APPLIED, SLACK, require_factor, skip_while, worst_case_rounds
 from topokit.convergence.proofs.numerical import error_vanishes
 from topokit.errors import ConvergenceError
-from topokit.matrix import FloatArray
+from topokit.kinds import Cyclic
+from topokit.kinds.faults import first_fault
+from topokit.kinds.rounding import mixing_of, repaired
+from topokit.matrix import EPS, FloatArray
 from topokit.matrix.trace import Trace, blocks_of
 from topokit.spectral import DENSE_LIMIT, period_product
 from topokit.spectral.periods import Rounds, is_small, mixed, transposed_rounds
-from topokit.spectral.products import error_matrix, error_operator, log_of, scaled_errors
+from topokit.spectral.products import (
+    Scaled,
+    error_matrix,
+    error_operator,
+    log_of,
+    roots_of,
+    scaled_errors,
+    sums_are_one,
+)
 
 MAX_WORK = 3e9  # limit on the multiplications of the search for the worst case, which then takes seconds
 OVERHEAD = 10_000  # fixed cost of a round, in multiplications
 TINY = 1e-290  # a smaller push-sum weight has lost digits
 BASIS = 40  # number of vectors that the iterative eigensolver keeps
-AGREEMENT = 1e-3  # two computations of an eigenvalue must agree to this fraction of the gap
+TOLERANCE = 1e-10  # of that solver
+DISTURBANCE = 1000  # the errors that test an eigenvalue are this many times larger than the solver's
+VISIBLE = 1e-3  # a smaller error of an eigenvalue does not show in a plot
+AGREEMENT = 2e-4  # two computations of an eigenvalue must agree to this fraction of the gap
+
+
+def one_sided(period: Any, copies: int = 1) -> Cyclic | None:
+    """Return the rounds if their weights are nonnegative, and only their columns or only their rows sum to 1."""
+    rounds = Cyclic(period, copies=copies).rounds
+    if copies > 1 or sums_are_one(rounds) or first_fault(rounds, "nonnegative"):
+        return None
+    mixing = mixing_of(blocks_of(rounds))
+    if mixing is None or mixing == "doubly-stochastic":
+        return None
+    return Cyclic(rounds if isinstance(rounds, Trace) else [repaired(W, mixing) for W in rounds], mixing=mixing)
+
+
+def worst_case_of_any(period: Rounds, factor: float, copies: int) -> int | None:
+    """Count the rounds that reduce the error by a factor in the worst case, whichever sums are 1."""
+    if (rule := one_sided(period, copies)) is None:
+        return worst_case_rounds(period, factor, copies=copies)
+    return rounds_to_agree(rule.rounds, factor, push_sum=rule.mixing == "column-stochastic")
 
 
 def dense_product(rounds: Rounds) -> FloatArray:
@@ -40,36 +72,58 @@ def asymptotic_rate(rounds: Rounds) -> float:
     >>> round(asymptotic_rate([MixingMatrix.from_matrix([[0.5, 0.25], [0.5, 0.75]])]), 12)
     0.25
     """
-    # Rounding can move the eigenvalues of a matrix that is not normal far, and does so differently for its transpose.
-    one, other = _rate(rounds), _rate(transposed_rounds(rounds))
+    one, other = (
+        exp((found.log_scale + log_of(float(np.abs(found.values).max()))) / len(rounds))
+        for found in _twice(rounds, dense=is_small(rounds))
+    )
     if abs(one - other) > max(AGREEMENT * abs(1 - one), 1e-12):
         raise ConvergenceError("rounding errors make the eigenvalues of this matrix unreliable")
-    return float(one)
+    return one
 
 
-def _rate(rounds: Rounds) -> float:
-    """Return |lambda_2| ** (1 / period), which is exactly 0 if the product has rank 1."""
+def reliable_eigenvalues(rounds: Rounds) -> np.ndarray[Any, Any]:
+    """Return the eigenvalues per round, without the eigenvalue 1 and without those that rounding has moved visibly."""
+    one, other = (roots_of(found.values, found.log_scale, len(rounds)) for found in _twice(rounds, dense=True))
+    return np.asarray(one[np.abs(one[:, None] - other).min(axis=1, initial=np.inf) < VISIBLE])
+
+
+def _twice(rounds: Rounds, *, dense: bool) -> tuple[Scaled, Scaled]:
+    """Compute the eigenvalues twice, because rounding can move those of a matrix that is not normal far.
+
+    Errors of equal size move a multiple eigenvalue equally far. The second result therefore gets larger errors.
+    """
+    return _eigenvalues(rounds, dense, 0), _eigenvalues(transposed_rounds(rounds), dense, DISTURBANCE)
+
+
+def _eigenvalues(rounds: Rounds, dense: bool, disturbance: float) -> Scaled:
+    """Return the product's eigenvalues except 1, or only the largest. They are exactly 0 if it has rank 1."""
     nodes = rounds[0].nodes
+    zeros = Scaled(np.zeros(nodes - 1), -np.inf)
     if not all(W.is_exact for W in blocks_of(rounds)) and error_vanishes(rounds):
-        return 0.0
-    start = np.random.default_rng(0).standard_normal(nodes)
-    error = error_matrix(rounds) if is_small(rounds) else scaled_errors(rounds, start)
+        return zeros
+    random = np.random.default_rng(0)
+    start = random.standard_normal(nodes)
+    error = error_matrix(rounds) if dense else scaled_errors(rounds, start)
     if not error.accurate:
         if error_vanishes(rounds):
-            return 0.0
+            return zeros
         raise ConvergenceError("the product of the period is lost in rounding errors")
-    values = np.linalg.eigvals(error.values) if is_small(rounds) else _largest(rounds, error.log_scale, start)
-    return exp((error.log_scale + log_of(float(np.abs(values).max()))) / len(rounds))
+    if not dense:
+        noise = random.normal(0, disturbance * TOLERANCE / nodes**1.5, nodes)
+        return Scaled(_largest(rounds, error.log_scale, start, noise), error.log_scale)
+    values: Any = np.linalg.eigvals(error.values + random.normal(0, disturbance * EPS / nodes, (nodes, nodes)))
+    return Scaled(np.delete(values, np.abs(values).argmin()), error.log_scale)
 
 
-def _largest(rounds: Rounds, log_scale: float, start: FloatArray) -> Any:
+def _largest(rounds: Rounds, log_scale: float, start: FloatArray, noise: FloatArray) -> Any:
     """Return the largest eigenvalues of the error matrix, divided by ``exp(log_scale)``, without forming it."""
     nodes = rounds[0].nodes
-    operator = LinearOperator((nodes, nodes), matvec=error_operator(rounds, log_scale), dtype=np.float64)
+    apply = error_operator(rounds, log_scale)
+    operator = LinearOperator((nodes, nodes), matvec=lambda x: apply(x) + noise * (start @ x), dtype=np.float64)
     restarts = int(MAX_WORK / BASIS / (BASIS * nodes + sum(W.nonzeros for W in rounds))) + 1
     try:
         # With only one eigenvalue requested, the solver can miss the largest of a cluster.
-        return eigs(operator, k=8, ncv=BASIS, v0=start, tol=1e-10, maxiter=restarts, return_eigenvectors=False)
+        return eigs(operator, k=8, ncv=BASIS, v0=start, tol=TOLERANCE, maxiter=restarts, return_eigenvectors=False)
     except ArpackError as error:
         raise ConvergenceError(f"the eigensolver did not converge on {nodes:,} nodes") from error
 
@@ -80,6 +134,7 @@ def rounds_to_agree(rounds: Rounds, factor: float, *, push_sum: bool) -> int | N
     With the product P of the rounds so far, the error of push-sum is diag(P 1)^-1 P - J. If only rows sum to 1, nodes
     agree on a weighted mean, and the error is their distance from each other, P - J P.
     """
+    require_factor(factor)
     period = dense_product(rounds)
     nodes = len(period)
     limit = SLACK / factor

@@ -6,7 +6,8 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any, Protocol
 
-from topokit.convergence.consensus import simulated_rounds, worst_case_rounds
+from topokit.convergence.consensus import simulated_rounds
+from topokit.convergence.push_sum import worst_case_of_any
 from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Cyclic
 from topokit.network.allreduce import linked_allreduce_seconds
@@ -170,9 +171,9 @@ def _rounds(schedule: Schedule, factor: float) -> tuple[int | None, int | None]:
     if isinstance(rule, Cyclic) and rule.copies > 1 and not averages(rule):
         return None, None  # push-pull rounds do not reduce the consensus error without their algorithm
     worst = simulated = None
-    # Rounds that are not doubly stochastic do not converge to the mean. The calls below then raise, leaving None.
+    # If the rounds cannot be counted, the calls below raise, leaving None.
     with suppress(InputError, ConvergenceError):
-        worst = worst_case_rounds(rule.rounds, factor, copies=rule.copies) if isinstance(rule, Cyclic) else None
+        worst = worst_case_of_any(rule.rounds, factor, rule.copies) if isinstance(rule, Cyclic) else None
     with suppress(InputError, ConvergenceError):
         simulated = simulated_rounds(rule, factor)
     return worst, simulated

@@ -12,7 +12,7 @@ import numpy as np
 
 from topokit.analysis.report import Report
 from topokit.analysis.timeline import Timeline
-from topokit.convergence.averaging import consensus_distance, simulate_consensus
+from topokit.convergence.consensus import is_push_sum, push_sum_error, push_sum_start, simulate_consensus
 from topokit.convergence.failures import exact_limit, expected_errors
 from topokit.convergence.proofs.numerical import product_norm
 from topokit.errors import InputError
@@ -34,6 +34,7 @@ from topokit.pictures.figures import (
 from topokit.pictures.style import MUTED
 from topokit.schedule import Schedule
 from topokit.spectral.periods import mixed, squared_symbols
+from topokit.spectral.products import sums_are_one
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -200,7 +201,7 @@ def _spans(
     if rounds is None:
         traces = {label: line for label, schedule in named.items() if (line := Timeline.of(schedule))}
         own = {label: _trace_horizon(line, measured[label]) for label, line in traces.items()}
-        others = min(max(own.values()), MAX_ROUNDS) if own else _horizon(named, measured)
+        others = min(max(own.values()), MAX_ROUNDS) if own else _horizon(measured)
         return 0, [own.get(label, others) for label in named]
     first, last = (rounds.start, rounds.stop) if isinstance(rounds, range) else (0, rounds)
     if not 0 <= first < last <= MAX_ROUNDS:
@@ -236,24 +237,23 @@ def _states(schedule: Schedule, state: FloatArray, times: IntArray) -> Iterator[
         yield state
 
 
+def _errors(schedule: Schedule, X: FloatArray, times: IntArray) -> Iterator[FloatArray]:
+    """Yield the nodes' differences from their mean after these numbers of rounds. Push-sum divides by its weights."""
+    if is_push_sum(schedule.rule):
+        return map(push_sum_error, _states(schedule, push_sum_start(X), times))
+    states = _states(schedule, np.tile(X, (schedule.copies, 1)), times)  # all copies start with the value
+    return (state[: len(X)] - state[: len(X)].mean(axis=0) for state in states)
+
+
 def _distances(schedule: Schedule, times: IntArray, seed: int) -> FloatArray:
-    """Simulate the consensus distance. For push-sum, measure the debiased values against the initial mean."""
-    if schedule.mixing != "column-stochastic" and Timeline.of(schedule) is None:
+    """Simulate the consensus distance, up to a constant factor."""
+    if Timeline.of(schedule) is None:
         return simulate_consensus(schedule.rule, int(times[-1]), seed=seed)
     X = np.random.default_rng(seed).standard_normal((schedule.nodes, 64))
-    if schedule.mixing != "column-stochastic":
-        return np.array([consensus_distance(state) for state in _states(schedule, X, times)])
-    mean = X.mean(axis=0)
-    distance = []
-    for state in _states(schedule, np.column_stack((X, np.ones(schedule.nodes))), times):
-        weight = state[:, -1:]
-        # A node with push-sum weight 0 has no value, so it adds nothing to the distance.
-        ratio = np.divide(state[:, :-1], weight, out=np.tile(mean, (schedule.nodes, 1)), where=weight > 0)
-        distance.append(np.linalg.norm(ratio - mean))
-    return np.array(distance)
+    return np.array([np.linalg.norm(error) for error in _errors(schedule, X, times)])
 
 
-def _worst_case(schedule: Schedule, rate: float, times: IntArray) -> tuple[PredictedCurve, FloatArray]:
+def _worst_case(schedule: Schedule, rate: float, times: IntArray) -> tuple[PredictedCurve, FloatArray] | None:
     """Return the kind of bound and its value after these numbers of rounds; `rate` is the contraction per round."""
     powers = rate ** times.astype(np.float64)
     if not isinstance(schedule.rule, Cyclic):
@@ -263,12 +263,11 @@ def _worst_case(schedule: Schedule, rate: float, times: IntArray) -> tuple[Predi
     if schedule.copies == 1 and (squares := squared_symbols(schedule.rule.rounds)) is not None:
         symbols = accumulate(islice(cycle(np.sqrt(squares)), times[-1]), np.multiply)
         return EVERY_ROUND, np.array([1, *(moduli.max() for moduli in symbols)])[times]
-    if (len(times) - 1) * schedule.nodes**3 > MAX_WORK:
-        return EVERY_ROUND if schedule.period == 1 else PERIODS, powers
-    n = schedule.nodes
-    products = _states(schedule, np.tile(np.eye(n), (schedule.copies, 1)), times)  # all copies start with the value
-    norms = [product_norm(P[:n] - P[:n].mean(axis=0)) for P in products]  # the mean moves unless columns sum to 1
-    return EVERY_ROUND, np.array(norms)
+    if (len(times) - 1) * schedule.nodes**3 <= MAX_WORK:
+        return EVERY_ROUND, np.array([product_norm(each) for each in _errors(schedule, np.eye(schedule.nodes), times)])
+    if schedule.copies == 1 and not sums_are_one(schedule.rule.rounds):
+        return None  # the rate holds only in the long run, so its powers are no bound
+    return EVERY_ROUND if schedule.period == 1 else PERIODS, powers
 
 
 def _predicted_curve(schedule: Schedule, measured: Report, times: IntArray) -> tuple[PredictedCurve, FloatArray] | None:
@@ -281,17 +280,14 @@ def _predicted_curve(schedule: Schedule, measured: Report, times: IntArray) -> t
         squares = (square for square, _ in islice(expected_errors(schedule.rule), horizon))
         # Beyond these limits, the squares are rounding errors or have diverged.
         return FAILING, np.sqrt([1, *takewhile(lambda square: ROUNDING < square < 1 / ROUNDING, squares)])
-    if schedule.mixing == "column-stochastic" or measured.contraction_per_round is None:
+    if measured.contraction_per_round is None:
         return None
     return _worst_case(schedule, measured.contraction_per_round, times)
 
 
-def _horizon(named: Mapping[str, Schedule], measured: Mapping[str, Report]) -> int:
+def _horizon(measured: Mapping[str, Report]) -> int:
     # A linear axis cannot show both 4 rounds and 4,000. The fastest schedule sets the range, and slower schedules show
     # only their trend.
-    needed = [
-        measured[label].simulated_rounds or 1000 if schedule.mixing in ("doubly-stochastic", "row-stochastic") else 60
-        for label, schedule in named.items()
-        if measured[label].connected  # the others never agree
-    ] or [100]
+    connected = [report for report in measured.values() if report.connected]  # the others never agree
+    needed = [report.simulated_rounds or report.worst_case_rounds or 1000 for report in connected] or [100]
     return int(min(max(needed), max(24, 6 * min(needed)), 1000) * 1.15) + 1

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from topokit.analysis.rates import LOWER_BOUND
+from topokit.analysis.rates import LOWER_BOUND, RATE
 from topokit.analysis.report import Report
+from topokit.convergence.push_sum import reliable_eigenvalues
 from topokit.errors import InputError, count
 from topokit.pictures.figures import (
     CAPTIONS,
@@ -49,7 +50,7 @@ class SpectrumOfPeriod(NamedTuple):
     normal: bool  # if true, `values` are eigenvalues; otherwise singular values of the product minus J
     values: np.ndarray[Any, Any]
     period: int  # the moduli of `values` are per round: this root of the product's
-    is_complete: bool = True  # false if rounding errors hide the smaller values of a long period
+    is_complete: bool = True  # false if rounding errors hide some of the smaller values
 
 
 class Row(NamedTuple):
@@ -76,8 +77,7 @@ def plot_spectra(
     Parameters
     ----------
     schedules, width, nodes, weights, ax
-        As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes. Each schedule must be periodic and
-        doubly stochastic, or one reversible matrix such as the plain mean over neighbours.
+        As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes. Each schedule must be periodic.
 
     Returns
     -------
@@ -86,7 +86,8 @@ def plot_spectra(
         the mean is omitted. The spectral gap is shaded, and the legend at the end of the row gives its value. For a
         period of k rounds, each modulus is replaced by its k-th root, so that all rows are per round. Complex
         eigenvalues are dots in the unit disc, which is flattened to the height of a row. If the product is not normal,
-        its eigenvalues are unreliable, so dotted ticks show the singular values of the product minus J instead.
+        its eigenvalues are unreliable, so dotted ticks show the singular values of the product minus J instead. If
+        only its columns or only its rows sum to 1, the plot shows the eigenvalues that rounding errors do not move.
     """
     named = labelled(schedules, nodes, weights)
     for label, schedule in named.items():
@@ -95,6 +96,9 @@ def plot_spectra(
         require_nodes(label, schedule.nodes, "spectra")
     require_few(len(named), "spectra")
     spectra = spectra_of(named)
+    for label, row in spectra.items():
+        if isinstance(row.spectrum, str):
+            raise InputError(f"{label} {row.spectrum}")
     with canvas(ax, width, spectra_height(spectra, width)) as (axes,):
         draw_spectra(axes, spectra)
     return axes.figure if ax is None else ax
@@ -106,8 +110,6 @@ def no_spectrum(schedule: Schedule) -> str | None:
         return "has random rounds: there is no single spectrum; plot its consensus instead"
     if schedule.copies > 1:
         return "keeps two copies: there is no single spectrum; plot its rounds instead"
-    if schedule.mixing != "doubly-stochastic" and reversible_eigenvalues(schedule.rounds) is None:
-        return f"is {schedule.mixing}: its spectrum does not give a rate of averaging; plot its rounds instead"
     return None
 
 
@@ -116,18 +118,24 @@ def spectra_of(schedules: Mapping[str, Schedule]) -> Spectra:
     reports = reports_of(schedules)
     styles = topology_styles(list(schedules.values()))
     return {
-        label: Row(no_spectrum(schedule) or _spectrum(schedule), reports[label], style["color"])
+        label: Row(no_spectrum(schedule) or _spectrum(schedule, reports[label]), reports[label], style["color"])
         for (label, schedule), style in zip(schedules.items(), styles, strict=True)
     }
 
 
-def _spectrum(schedule: Schedule) -> SpectrumOfPeriod | str:
+def _spectrum(schedule: Schedule, report: Report) -> SpectrumOfPeriod | str:
     if schedule.nodes > MAX_NODES:
         return f"has more than {MAX_NODES} nodes"
     rounds = schedule.rule.connections() or ()  # unlike `schedule.rounds`, a trace stays compact
     if schedule.claims.exact_averaging:
         return SpectrumOfPeriod(True, np.zeros(schedule.nodes - 1), len(rounds))
-    normal, values = spectrum_per_round(rounds)
+    if report.doubly_stochastic or reversible_eigenvalues(rounds) is not None:
+        normal, values = spectrum_per_round(rounds)
+    elif report.gap_per_round is None:
+        why = next((note for note in report.notes if note.startswith(RATE)), "some weights are negative")
+        return f"has no known gap: {why}; plot its consensus instead"
+    else:
+        normal, values = True, reliable_eigenvalues(rounds)
     is_real = np.abs(values.imag).max(initial=0.0) < SAME
     is_complete = len(values) == schedule.nodes - 1
     return SpectrumOfPeriod(normal, values.real if is_real else values, len(rounds), is_complete)
@@ -262,5 +270,5 @@ def _caption(shown: list[SpectrumOfPeriod]) -> str:
         words.append("Dotted ticks are singular values of W - J, shown if W is not normal.")
         words.append("They can lie inside the gap, because later periods contract more than the first.")
     if not all(each.is_complete for each in shown):
-        words.append("Values that are too small to compute are omitted.")
+        words.append("Values that are too small or too sensitive to compute are omitted.")
     return " ".join(words)

@@ -125,7 +125,8 @@ def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> 
         w1], "receives": [{"from": j, "copy": c, "weight": w}]}``, is made of the node's own two copies and of received
         ones. Rounds of a teleport schedule also have ``holders``, for each team the nodes that hold its tokens, and
         ``handovers``, the models that move before the mixing: ``{"from": i, "to": j}``. If the nodes have names,
-        ``labels`` lists them by number.
+        ``labels`` lists them by number. If only the rows or only the columns sum to 1, ``mixing`` says so. With
+        ``"column-stochastic"``, each node must also mix a weight that starts at 1, and divide by it (push-sum).
 
     Examples
     --------
@@ -134,8 +135,10 @@ def to_send_receive(schedule: Schedule, rounds: Iterable[int] | None = None) -> 
     {'self': 0.5, 'receives': [{'from': 2, 'weight': 0.5}], 'sends': [2]}
     """
     names = {} if schedule.labels is None else {"labels": list(schedule.labels)}
+    sums = {} if schedule.mixing == "doubly-stochastic" or schedule.copies > 1 else {"mixing": schedule.mixing}
     return {
         **names,
+        **sums,
         "nodes": schedule.nodes,
         "period": schedule.period,
         "rounds": [

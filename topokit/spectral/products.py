@@ -242,10 +242,16 @@ def spectrum_per_round(rounds: Rounds) -> tuple[bool, np.ndarray[Any, Any]]:
     """
     if not sums_are_one(rounds) and (real := reversible_eigenvalues(rounds)) is not None:
         return True, real[1:]
-    error, root = _period_error(rounds), 1 / len(rounds)
+    error = _period_error(rounds)
     found = _normal_eigenvalues(rounds, error.values)
     values = np.linalg.svd(error.values, compute_uv=False)[:-1] if found is None else found
-    scale = exp(error.log_scale * root)
+    return found is not None, roots_of(values, error.log_scale, len(rounds))
+
+
+def roots_of(values: np.ndarray[Any, Any], log_scale: float, period: int) -> np.ndarray[Any, Any]:
+    """Convert the spectrum ``exp(log_scale) * values`` of a period to values per round; see `spectrum_per_round`."""
+    root = 1 / period
+    scale = exp(log_scale * root)
     is_known = np.abs(values) > RESOLUTION
     roots = is_known * scale * values * np.maximum(np.abs(values), RESOLUTION) ** (root - 1)
-    return found is not None, roots if scale * RESOLUTION**root < NEAR_ZERO else roots[is_known]
+    return np.asarray(roots if scale * RESOLUTION**root < NEAR_ZERO else roots[is_known])

@@ -49,7 +49,7 @@ COUNTED_NODES = SizeLimit("a table of label counts", 1024, advice="each row is o
 COUNTED_CLASSES = SizeLimit("a table of label counts", 25_000, "classes", "merge similar classes")
 COUNTS_FILE = SizeLimit("a file of label counts", 10_000_000, "bytes", "expected counts, not one row per sample")
 MATCHA = SizeLimit("MATCHA", 20_000, advice="random-matching has no such limit")
-WITHOUT_CVXPY = "use --weights fdla (or fmmc) without --method, which solves the same problem with topokit's own solver"
+WITHOUT_CVXPY = "use --weights fdla (or fmmc), whose default method solves the same problem without cvxpy"
 SDP = SizeLimit("the SDP through cvxpy", 400, advice=WITHOUT_CVXPY, error=GraphError)
 SDP_EDGES = SDP._replace(most=20_000, unit="edges")
 NETWORK = SizeLimit("a network", 2_000_000)

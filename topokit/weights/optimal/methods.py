@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypeAlias
 
-from topokit.errors import InputError
+from topokit.errors import GraphError, InputError
 from topokit.system.search import Search
 from topokit.weights.optimal.certificate import Iterate
 from topokit.weights.optimal.characters import cayley_shape, character_weights
@@ -44,7 +44,7 @@ def iterates(problem: WeightProblem, method: str, search: Search[Iterate]) -> It
     if method == "interior-point":
         return ((method, found) for found in interior_point(problem))
     if problem.directed:
-        raise InputError(f"the method {method} needs an undirected graph; use --weights fdla or fmmc without --method")
+        raise GraphError(f"{method} needs an undirected graph; the default solver of --weights fdla and fmmc does not")
     if method == "first-order":
         return ((method, found) for found in first_order(problem))
     if method == "sdp":
