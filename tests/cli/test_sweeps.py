@@ -10,12 +10,12 @@ import pytest
 
 from topokit import design
 from topokit_cli.commands.train.command import Launch
-from topokit_cli.commands.train.run_sweep import TimeLeft
 from topokit_cli.commands.train.sweep import methods_of, plan
 from topokit_cli.commands.train.sweep_values import values_of
 from topokit_cli.main import main
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.runner.config_file import COMMAND, read_settings
+from topokit_trainer.runner.sweeps.execution import TimeLeft
 
 from support.commands.quick_commands import leave_unpainted
 
@@ -205,7 +205,7 @@ def test_a_sweep_prints_one_line_per_run(capfd, processes):
 
 def test_the_time_left_follows_the_size_of_the_remaining_runs(monkeypatch):
     runs = plan(methods_of({}, {"schedule": ["ring"], "nodes": "4,8", "seed": "0,1"}))
-    monkeypatch.setattr("topokit_cli.commands.train.run_sweep.monotonic", iter([0, 50, 50, 75]).__next__)
+    monkeypatch.setattr("topokit_trainer.runner.sweeps.execution.monotonic", iter([0, 50, 50, 75]).__next__)
     time_left = TimeLeft(runs)
     assert time_left.phrase() == ""
     for run, left in zip(runs, ["0:04:10", "0:01:40"], strict=False):

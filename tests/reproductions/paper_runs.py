@@ -6,10 +6,11 @@ from dataclasses import replace
 from math import inf
 from pathlib import Path
 
-from topokit_cli.commands.train.sweep import MethodSweep, Run, methods_of, plan
+from topokit_cli.commands.train.sweep import methods_of, plan
 from topokit_trainer import train
 from topokit_trainer.runner.config_file import COMMAND, read_settings
 from topokit_trainer.runner.search import search_active
+from topokit_trainer.runner.sweeps.planning import MethodSweep, Run
 
 SETTINGS = Path(__file__).parents[2] / "docs" / "examples" / "papers" / "fashion-mnist"
 CURVES = ("step", "round", "bytes_sent_per_node", "node_accuracy_mean", "consensus_distance")

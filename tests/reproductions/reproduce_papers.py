@@ -16,10 +16,10 @@ from training_runs import DOCS, FIGURES, RESULTS_FOLDER, Spread, Table
 
 from topokit.pictures.figures import add_legend, canvas
 from topokit.pictures.style import save_figure, styled
-from topokit_cli.commands.train.run_sweep import settled
-from topokit_cli.commands.train.sweep import MethodSweep
 from topokit_trainer.runner.record.plots import plot_runs
 from topokit_trainer.runner.record.runs import Record, Runs
+from topokit_trainer.runner.sweeps.execution import settled
+from topokit_trainer.runner.sweeps.planning import MethodSweep
 
 PAGE = DOCS / "papers.md"
 RESULTS = RESULTS_FOLDER / "papers.jsonl"

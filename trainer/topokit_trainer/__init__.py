@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from topokit_trainer.runner.record.plots import plot_runs
     from topokit_trainer.runner.record.runs import Runs, compare_runs
     from topokit_trainer.runner.record.telemetry import RunResult
+    from topokit_trainer.runner.sweeps.api import SweepResult, sweep
 
 __all__ = [
     "Data",
@@ -28,10 +29,12 @@ __all__ = [
     "Problem",
     "RunResult",
     "Runs",
+    "SweepResult",
     "TrainConfig",
     "Trainer",
     "compare_runs",
     "plot_runs",
+    "sweep",
     "train",
 ]
 
@@ -47,6 +50,7 @@ _HOMES = {
     "runner.record.plots": ["plot_runs"],
     "runner.record.runs": ["Runs", "compare_runs"],
     "runner.record.telemetry": ["RunResult"],
+    "runner.sweeps.api": ["SweepResult", "sweep"],
 }
 __getattr__, _, _ = lazy_loader.attach(__name__, ["ddp", *former_submodules(__name__)], _HOMES)
 

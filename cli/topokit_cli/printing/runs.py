@@ -7,10 +7,12 @@ from math import isfinite
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
+from topokit.errors import count, listed
 from topokit.text.answers import finite_means, winner
 from topokit.text.tables import is_number
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import TableResult
+from topokit_trainer.runner.record.criteria import QUALITIES, TO_TARGET, Criterion, in_words
 
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Runs
@@ -42,28 +44,47 @@ class RunsResult(TableResult):
 
     def print_answer(self, everything: bool) -> None:
         """Print the best run, and then the main columns."""
-        from topokit_trainer.runner.record.telemetry import quality_of
-
-        quality = quality_of(run.rows[-1] for run in self.runs.records)
         headings, rows = self.runs.table(self.columns, labelled=True)
-        self._print_best(quality)
+        self._print_best()
         if everything or self.columns:
             out.table(headings, rows)
             return
-        hidden = {"nodes' mean", "loss", "consensus", "seconds"} - {quality}
+        hidden = {"nodes' mean", "loss", "excess loss", "consensus", "seconds"} - {self.runs.quality}
+        if "distance to optimum" in headings:
+            hidden.add("gradient norm")
+        if "steps to target" in headings and all(run.finished for run in self.runs.records):
+            hidden.add("steps")
         main = [heading for heading in headings[1:] if heading not in hidden]
         out.table(*self.runs.table(main, labelled=True))
         out.text(f"\nSee {len(headings) - 1 - len(main)} more columns with --all.")
 
-    def _print_best(self, quality: str) -> None:
-        finals = {}
-        for name, label in self.runs.labels.items():
-            subject = f'"{label}"' if ", " in label else label
-            finals[subject] = [run.rows[-1].get(quality) for run in self.runs.methods[name]]
-        if scores := finite_means(finals):
-            best = winner(scores, f"test {quality}", "highest" if quality == "accuracy" else "lowest")
-            leaders = sorted(scores, key=scores.__getitem__, reverse=quality == "accuracy")[:2]
-            out.answer(f"{best}.{doubt_about_lead([finals[name] for name in leaders])}\n")
+    def _print_best(self) -> None:
+        for metric, maximize in self._criteria():
+            finals = {}
+            for name, label in self.runs.labels.items():
+                subject = f'"{label}"' if ", " in label else label
+                finals[subject] = [run.rows[-1].get(metric) for run in self.runs.methods[name]]
+            if scores := finite_means(finals):
+                best = _winner(scores, metric, maximize)
+                leaders = sorted(scores, key=scores.__getitem__, reverse=maximize)[:2]
+                out.answer(f"{best}.{doubt_about_lead([finals[name] for name in leaders])}\n")
+                return
+
+    def _criteria(self) -> list[Criterion]:
+        """Return what may name the best row. The first that has values does."""
+        if quality := self.runs.quality:
+            return [self.runs.records[0].criterion or Criterion(quality, maximize=quality == "accuracy")]
+        return self.runs.records[0].criteria if self.runs.records else []
+
+
+def _winner(scores: dict[str, float], metric: str, maximize: bool) -> str:
+    if metric != TO_TARGET:
+        words = f"test {metric}" if metric in QUALITIES else in_words(metric)
+        return winner(scores, words, "highest" if maximize else "lowest")
+    fewest = min(scores.values())
+    names = [name for name, steps in scores.items() if steps == fewest]
+    first = " first," if len(scores) > 1 else ""
+    return f"{listed(names, most=3)} reached the target{first} after {count(round(fewest), 'step')}"
 
 
 def doubt_about_lead(leaders: list[list[Any]]) -> str:

@@ -10,14 +10,14 @@ from functools import partial
 from json import loads
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from traceback import format_exc
 from typing import TYPE_CHECKING, Any, Literal
 
 import typer
 
 from topokit.errors import InputError, count
-from topokit_cli.commands.train.run_sweep import Evaluations, check_all, settled, train_missing
-from topokit_cli.commands.train.sweep import Run, methods_of, plan
-from topokit_cli.exit_status import BAD_INPUT
+from topokit_cli.commands.train.sweep import methods_of, plan
+from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, explain
 from topokit_cli.options.formats import Format, LatexFormat
 from topokit_cli.options.help import Command, show_all
 from topokit_cli.options.shared import FIGURE_WIDTH, WEIGHTS, LinkOptions, argument, option, refuse
@@ -28,18 +28,16 @@ from topokit_cli.printing.result import Result
 from topokit_cli.printing.runs import RunsResult
 from topokit_trainer.runner.config import TYPES, TrainConfig
 from topokit_trainer.runner.config_file import COMMAND, SINGLE, is_settings_file, read_settings, require_schedule
+from topokit_trainer.runner.record.criteria import OF_MIXING, OF_MODELS, OF_PROBLEMS
 from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.sweeps.execution import Evaluations, check_all, record_of, train_missing
+from topokit_trainer.runner.sweeps.planning import Run
 
 if TYPE_CHECKING:
-    from topokit_trainer.runner.record.runs import Record, Runs
+    from topokit_trainer.runner.record.runs import Runs
 
 SWITCHES = [name for name, kind in TYPES.items() if kind is bool and name not in SINGLE]
-QUALITIES = ("loss", "accuracy", "perplexity")
-METRICS = (
-    *QUALITIES,
-    *(f"node_{quality}_{which}" for quality in QUALITIES for which in ("mean", "worst")),
-    *("train_loss", "validation_loss", "consensus_distance", "consensus_step", "contraction"),
-)
+METRICS = (*OF_MODELS, *OF_PROBLEMS, *OF_MIXING)
 FILE = "topokit.train.settings"  # the key under which the command's context stores the settings file's contents
 
 
@@ -277,7 +275,7 @@ def _train_one(run: Run, launch: Launch, curves: Curves, form: Format) -> None:
         table = Runs([Record(name, run.config, None, rows, method=name, label=label)])
         form.show(RunsResult(table, rows[-1]))
     if curves.plot is not None:
-        curves.draw(Runs([_record(run, rows)]))
+        curves.draw(Runs([record_of(run, rows)]))
     elif form.on_terminal and folder:
         out.advise("Plot the curves", shlex.join(["topokit", "compare-runs", str(folder), "--plot", "curves.png"]))
 
@@ -286,8 +284,8 @@ def _train_several(runs: Sequence[Run], launch: Launch, curves: Curves, form: Fo
     from topokit_trainer.runner.record.runs import Runs
 
     check_all(runs, launch.check)
-    done = train_missing(runs, partial(launch.train, brief=True))
-    table = Runs([_record(run, rows) for run, rows in done.items()])
+    done = train_missing(runs, partial(launch.train, brief=True), out.note, _report_failure)
+    table = Runs([record_of(run, rows) for run, rows in done.items()])
     chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}
     described = {run.name: _described(run) for run in done}
     evaluations = [described[r.name] | {"chosen": (r.name, r.active) in chosen} | r.last() for r in table.records]
@@ -300,10 +298,12 @@ def _train_several(runs: Sequence[Run], launch: Launch, curves: Curves, form: Fo
         raise typer.Exit(BAD_INPUT)
 
 
-def _record(run: Run, rows: Evaluations) -> Record:
-    from topokit_trainer.runner.record.runs import Record
-
-    return Record(run.name, settled(run), run.schedule, rows, method=run.method, search=run.search, label=run.label)
+def _report_failure(run: Run, error: Exception) -> None:
+    if not isinstance(error, typer.Exit):  # otherwise, the ranks have already printed the reason
+        _, reason = explain(error) or (1, format_exc())
+        out.error(f"{run.name}: {reason}")
+    elif error.exit_code == INTERRUPTED:
+        raise error
 
 
 def _described(run: Run) -> dict[str, Any]:

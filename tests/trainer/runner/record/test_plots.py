@@ -157,7 +157,7 @@ def test_rounding_errors_do_not_stretch_the_consensus_axis():
         rows = [
             {"step": step, "loss": 1.0, "accuracy": 0.5, "consensus_distance": d} for step, d in enumerate(distances)
         ]
-        return Record(name, settings(), design(name, 4), rows)
+        return Record(name, settings(dtype="float32"), design(name, 4), rows)
 
     both = Runs([record("ring", [0, 0.5, 0.01]), record("complete", [0, 1e-7, 2e-7])])
     figure = plot_runs(both, "consensus_distance")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from typing import Any
 
 from topokit.schedule import Schedule
 from topokit_trainer.common.ranks.world import World
@@ -14,7 +15,9 @@ from topokit_trainer.runner.local.pace import pace_of
 from topokit_trainer.runner.record.telemetry import observers
 
 
-def check_run(schedule: Schedule, config: TrainConfig, processes: int, survive: bool, restarts: int | None) -> None:
+def check_run(
+    schedule: Schedule, config: TrainConfig, processes: int, survive: bool, restarts: int | None, **parts: Any
+) -> None:
     """Raise the `InputError` that the run would raise at its start. The check builds the nodes on the CPU."""
     config = with_algorithm(config, schedule)
     check_launch(schedule, config, processes, survive, restarts)
@@ -22,4 +25,4 @@ def check_run(schedule: Schedule, config: TrainConfig, processes: int, survive: 
     if config.algorithm not in ASYNCHRONOUS:
         pace_of(config, schedule.nodes, World(size=processes))
     with warnings.catch_warnings(action="ignore"):  # the run itself will warn
-        assemble(schedule, config, World(), Overrides(), make_algorithm(config), engine="loop")
+        assemble(schedule, config, World(), Overrides(**parts), make_algorithm(config), engine="loop")

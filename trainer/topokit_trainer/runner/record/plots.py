@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -19,7 +19,15 @@ from topokit.pictures.style import DASHES, SCREEN_DPI, line_styles, save_figure,
 from topokit.trees import gather_seconds
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, readers
-from topokit_trainer.runner.record.runs import Record, Runs
+from topokit_trainer.runner.record.criteria import (
+    OF_MIXING,
+    OF_MODELS,
+    OF_PROBLEMS,
+    QUALITIES,
+    further_metrics,
+    in_words,
+)
+from topokit_trainer.runner.record.runs import Record, Runs, at_common_steps, column
 from topokit_trainer.runner.record.telemetry import Metrics, quality_of, read_metrics
 
 if TYPE_CHECKING:
@@ -33,6 +41,9 @@ ACROSS = {
     "predicted": "predicted seconds",
 }
 ROUNDING = 1e-5  # float32 leaves a consensus distance below this after exact averaging
+ROUNDING_IN_FLOAT64 = 1e-13
+EXPLOSION = 1e3  # a curve that ends this many times above its start has diverged
+MAX_FURTHER = 4  # the most panels for a problem's or the user's metrics, unless they are asked for
 BASELINES = ("dsgd", "allreduce")
 
 
@@ -49,7 +60,7 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
     """Plot the metrics of one run against its steps."""
     from matplotlib.figure import Figure
 
-    quality, steps = quality_of(rows), column(rows, "step")
+    quality = quality_of(rows)
     panels = {
         ("Loss", "loss"): {"loss": "averaged model, test", "train_loss": "nodes, training"},
         (f"Test {quality}", quality): {
@@ -57,6 +68,7 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
             f"node_{quality}_mean": "nodes, mean",
             f"node_{quality}_worst": "worst node",
         },
+        **{(in_words(key).capitalize(), in_words(key)): {key: ""} for key in further_metrics(rows)[:MAX_FURTHER]},
         ("Consensus distance", "RMS distance from the mean"): {"consensus_distance": ""},
         ("Contraction of a round of mixing", "distance after / before"): {
             "contraction": "measured",
@@ -64,25 +76,38 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
             "contraction_bound": "predicted worst case",
         },
     }
-    recorded = {key for row in rows for key, value in row.items() if value is not None} | {"loss"}
+    recorded = {key for row in rows for key, value in row.items() if value is not None}
     panels = {words: curves for words, curves in panels.items() if recorded & curves.keys()}
-    down, across = (2, 2) if len(panels) == 4 else (1, len(panels))
+    down = max(1, math.ceil(len(panels) / 3))
+    across = math.ceil(len(panels) / down)
     figure = Figure(figsize=(11, 3.5 * down))
     for k, ((title, height), curves) in enumerate(panels.items(), 1):
         axes = figure.add_subplot(down, across, k, title=title, xlabel="step", ylabel=height)
-        for (key, text), style in zip(curves.items(), line_styles(len(curves)), strict=True):
-            if key in recorded:
-                axes.plot(steps, column(rows, key), label=text, **style)
-        if "consensus_distance" in curves:
-            scale_to(axes.yaxis, column(rows, "consensus_distance"))
-        else:
-            axes.legend()
-        if "contraction" in curves:
-            axes.set_ylim(0, 1.05)
+        _draw_details(axes, rows, curves, recorded)
     figure.suptitle(fitted(name, 10, 12), x=0.01, ha="left")
     if note := _note_on_estimates(rows, recorded):
         figure.supxlabel(note, x=0.01, ha="left", fontsize="small")
     return figure
+
+
+def _draw_details(axes: Any, rows: Sequence[Metrics], curves: dict[str, str], recorded: set[str]) -> None:
+    """Draw one panel of a run. `curves` has the label of each metric."""
+    for (key, text), style in zip(curves.items(), line_styles(len(curves)), strict=True):
+        if key in recorded:
+            axes.plot(column(rows, "step"), column(rows, key), label=text, **style)
+    if len(curves) > 1:
+        axes.legend()
+    if "contraction" in curves:
+        axes.set_ylim(0, 1.05)
+    else:
+        _scale(axes, next(iter(curves)), np.ravel([column(rows, key) for key in curves]))
+
+
+def _scale(axes: Any, key: str, values: FloatArray) -> None:
+    """Make the y-axis logarithmic for a positive metric that spans decades. Rounding may take it just below zero."""
+    values = values[np.isfinite(values)]
+    if values.size and "accuracy" not in key and values.min() >= -ROUNDING * values.max():
+        scale_to(axes.yaxis, values.tolist())
 
 
 def _note_on_estimates(rows: Iterable[Metrics], keys: Iterable[str]) -> str:
@@ -109,7 +134,8 @@ def plot_runs(
 ) -> Any:
     """Plot training runs, with one line per method: the mean over its seeds.
 
-    Each method has its own colour. The axes fit the evaluations after step 0.
+    Each method has its own colour. A positive metric that spans more than a decade gets a logarithmic axis. The axes
+    leave out curves that diverge, and the test metrics of the untrained model.
 
     Parameters
     ----------
@@ -117,7 +143,7 @@ def plot_runs(
         The result of `compare_runs`.
     metrics : str, or several
         The metrics to plot, one panel each. Default: accuracy or perplexity; a wide figure also shows the loss, the
-        worst node and the consensus distance.
+        worst node and the consensus distance. It starts with the metrics of a problem and your own.
     against : {"step", "rounds", "bytes", "seconds", "predicted"}
     band : {"std", "ci95", "range"}
         The sample standard deviation, Student's 95 % interval of the mean, or minimum to maximum.
@@ -139,26 +165,24 @@ def plot_runs(
     if not last:
         raise InputError("there is nothing to plot: no run has been evaluated yet")
     wide = ax is None and width >= WIDE
-    keys = _metric_keys(metrics, last, wide)
+    keys = _metric_keys(metrics, runs, wide)
     title = band_title(band, [len(seeds) for seeds in runs.methods.values()])
     columns = min(len(keys), 2 if wide else 1)
     height = min(2.8, 0.62 * width) * math.ceil(len(keys) / columns)
-    lines = {}
-    points: dict[str, list[tuple[float, ...]]] = {key: [] for key in keys}  # (x, mean, low, high)
     with canvas(ax, width, height, len(keys), columns) as panels:
-        # What the caller has already drawn in these axes stays in view.
-        earlier = [[(x, y, y, y) for x, y in axes.dataLim.get_points()] for axes in panels]
-        for (name, seeds), label, style in zip(runs.methods.items(), _labels(runs), _styles(runs), strict=True):
-            rows = _at_common_steps(seeds)
+        methods = []
+        for (name, seeds), style in zip(runs.methods.items(), _styles(runs), strict=True):
+            rows = at_common_steps(seeds)
             x = np.mean([_places(seeds[0], some, against, network, step_time) for some in rows], axis=0).tolist()
-            for axes, key in zip(panels, keys, strict=True):
-                y = np.array([column(some, key) for some in rows])
-                lines[label] = draw_mean(axes, x, y.T.tolist(), band, label=runs.labels[name], **style)
-                points[key] += [(x[i], *spread_of(y[:, i].tolist(), band)) for i in _under_way(rows[0], x)]
-        for axes, key, before in zip(panels, keys, earlier, strict=True):
-            _fit_axes(axes, key, against, last, np.reshape(points[key] + before, (-1, 4)))
-            axes.set(xlabel=ACROSS[against], ylabel=_axis_label(key, last))
-        add_legend(panels[0], lines, ax is None, title)
+            rounding = ROUNDING_IN_FLOAT64 if seeds[0].config.dtype == "float64" else ROUNDING
+            methods.append(_Method(rows, x, style | {"label": runs.labels[name]}, rounding))
+        for axes, key in zip(panels, keys, strict=True):
+            # What the caller has already drawn in these axes stays in view.
+            earlier = [(x, y, y, y) for x, y in axes.dataLim.get_points()]
+            lines = [draw_mean(axes, method.x, method.values(key), band, **method.style) for method in methods]
+            _fit_axes(axes, key, against, last, np.vstack([earlier, *_in_view(axes, methods, key, band)]))
+            axes.set(xlabel=ACROSS[against], ylabel=_axis_label(key))
+        add_legend(panels[0], dict(zip(_labels(runs), lines, strict=True)), ax is None, title)
     if note := _note_on_estimates((row for run in runs.records for row in run.rows), keys):
         CAPTIONS[panels[0]] = f"{CAPTIONS.get(panels[0], '')} {note}".strip()
     if against == "predicted":
@@ -167,14 +191,47 @@ def plot_runs(
     return panels[0].figure if ax is None else ax
 
 
-def _metric_keys(metrics: str | Sequence[str], last: Sequence[Metrics], wide: bool) -> list[str]:
-    """Return the metric of each panel; `last` has the last evaluation of each run."""
-    quality = quality_of(last)
+class _Method(NamedTuple):
+    """One row of the table, as it is drawn."""
+
+    rows: list[list[Metrics]]  # the evaluations of each seed
+    x: list[float]
+    style: dict[str, Any]
+    rounding: float
+
+    def values(self, key: str) -> list[tuple[float, ...]]:
+        """Return the seeds' values of a metric at each x."""
+        return list(zip(*(column(some, key) for some in self.rows), strict=True))
+
+    def points(self, key: str, band: Band) -> FloatArray:
+        """Return the x, the mean and the ends of the band for each evaluation that the axes should show."""
+        values = self.values(key)
+        start = [] if key in (*OF_MODELS, *OF_MIXING) else [0]
+        return np.array([(self.x[i], *spread_of(values[i], band)) for i in start + _under_way(self.rows[0], self.x)])
+
+    def diverges(self) -> bool:
+        """Return whether the loss or a problem's metric ends far above its start, or is no longer finite."""
+        ends = [np.mean(self.values(key), axis=1)[[0, -1]] for key in ("loss", *OF_PROBLEMS)]
+        return any(first > 0 and not last < EXPLOSION * first for first, last in ends)
+
+
+def _default_metrics(runs: Runs) -> list[str]:
+    """Return the metrics of a wide figure."""
+    further = runs.further_metrics[:MAX_FURTHER]
+    if (quality := runs.quality) is None:
+        return [*further, "consensus_distance"]
+    # --split-eval has no worst node, and --average-only has neither.
+    nodes = [f"node_{quality}_{which}" for which in ("worst", "mean")]
+    nodes = [key for key in nodes if all(run.rows[0].get(key) is not None for run in runs.records)]
+    return [*further, *dict.fromkeys(["loss", quality]), *nodes[:1], "consensus_distance"]
+
+
+def _metric_keys(metrics: str | Sequence[str], runs: Runs, wide: bool) -> list[str]:
+    """Return the metric of each panel."""
+    last = [run.rows[-1] for run in runs.records]
     keys = [metrics] if isinstance(metrics, str) else list(metrics)
     if not keys:
-        has_worst = all(row.get(f"node_{quality}_worst") is not None for row in last)  # not with --split-eval
-        nodes = f"node_{quality}_worst" if has_worst else f"node_{quality}_mean"
-        keys = [*dict.fromkeys(["loss", quality]), nodes, "consensus_distance"] if wide else [quality]
+        keys = _default_metrics(runs) if wide else [runs.quality or _default_metrics(runs)[0]]
     known = dict.fromkeys(key for row in last for key, value in row.items() if not isinstance(value, str | dict))
     known.pop("estimated", None)
     for key in keys:
@@ -205,19 +262,6 @@ def _styles(runs: Runs) -> list[dict[str, Any]]:
     return [styles[place] | {"linestyle": DASHES[place % len(DASHES)]} for place in map(order.index, range(len(order)))]
 
 
-def _at_common_steps(seeds: Sequence[Record]) -> list[list[Metrics]]:
-    """Return the same number of evaluations for each seed.
-
-    If the seeds were evaluated at different steps, as on a real clock, use the evaluation at the nearest step.
-    """
-    steps = min((column(run.rows, "step") for run in seeds), key=len)
-    found = []
-    for run in seeds:
-        nearest = np.abs(np.subtract.outer(steps, column(run.rows, "step"))).argmin(axis=1)
-        found.append([run.rows[i] for i in nearest])
-    return found
-
-
 def _under_way(rows: Sequence[Metrics], x: Sequence[float]) -> list[int]:
     """Return the indices of the evaluations that the axes must show.
 
@@ -227,6 +271,25 @@ def _under_way(rows: Sequence[Metrics], x: Sequence[float]) -> list[int]:
     steps = column(rows, "step")
     later = [i for i, step in enumerate(steps) if step > 0 and x[i] >= 0.01 * x[-1] * step / steps[-1]]
     return later if len(later) > 1 else list(range(len(steps)))
+
+
+def _in_view(axes: Any, methods: Sequence[_Method], key: str, band: Band) -> list[FloatArray]:
+    """Return the points of each curve, without those that would squeeze all others: divergence and rounding errors."""
+    methods = [method for method in methods if not method.diverges()] or methods
+    curves = [method.points(key, band) for method in methods]
+    if key != "consensus_distance":
+        return curves
+    highest = np.nan_to_num(np.vstack(curves)[:, 1]).max()
+    for method, points in zip(methods, curves, strict=True):
+        is_noise = points[:, 1] < min(method.rounding, 1e-3 * highest)
+        # A curve that falls that low and stays there converges. Exact averaging starts there, or jumps back up.
+        converges = not is_noise[0] and not (points[is_noise.argmax() :, 1] > 10 * method.rounding).any()
+        if is_noise.any() and not converges:
+            points[is_noise, 1:] = 0  # only a linear axis shows them
+            CAPTIONS[axes] = (
+                f"Consensus distances below {method.rounding:g} count as rounding errors, and may lie below the axis."
+            )
+    return curves
 
 
 def _fit_axes(axes: Any, key: str, against: str, last: Sequence[Metrics], points: FloatArray) -> None:
@@ -239,24 +302,17 @@ def _fit_axes(axes: Any, key: str, against: str, last: Sequence[Metrics], points
     if against == "bytes" and max(sent) > 10 * min(sent) > 0 and x.max() > 0:
         scale_to(axes.xaxis, x.tolist())
         axes.dataLim.intervalx = x[x > 0].min(), x.max()
-    if key == "consensus_distance":
-        is_noise = heights[:, 0] < min(ROUNDING, 1e-3 * heights[:, 0].max())
-        heights = heights[~is_noise]
-        scale_to(axes.yaxis, heights[:, 0].tolist())
-        if is_noise.any() and axes.get_yscale() == "log":
-            CAPTIONS[axes] = f"Consensus distances below {ROUNDING:g} count as rounding errors, and lie below the axis."
-        elif is_noise.any():
-            heights = np.append(heights, 0)  # a linear axis can show them
+    _scale(axes, key, heights[:, 0])
     if axes.get_yscale() == "log":
         heights = heights[heights > 0]
     axes.dataLim.intervaly = heights.min(), heights.max()
     axes.autoscale_view()
 
 
-def _axis_label(key: str, last: Sequence[Metrics]) -> str:
-    if key in ("loss", quality_of(last)):
+def _axis_label(key: str) -> str:
+    if key in QUALITIES:
         return f"test {key}"
-    return re.sub(r"node_(.*)_(.*)", r"test \1, \2 node", key).replace("_", " ")
+    return in_words(re.sub(r"node_(.*)_(.*)", r"test \1, \2 node", key) if key in OF_MODELS else key)
 
 
 def _averaging(run: Record) -> str:
@@ -297,8 +353,3 @@ def _places(run: Record, rows: Sequence[Metrics], against: str, network: Network
         schedule = run.designed or run.schedule
         exchange = round_seconds(schedule, network, size / bytes_per_node(schedule, 1).mean).seconds
     return np.array(column(rows, "step")) * parse_seconds(step_time, "the time of a step") + rounds * parts * exchange
-
-
-def column(rows: Sequence[Metrics], name: str) -> list[float]:
-    """Return one metric of all evaluations, with NaN where it is missing."""
-    return [math.nan if row.get(name) is None else float(row[name]) for row in rows]

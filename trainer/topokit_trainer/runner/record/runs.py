@@ -1,4 +1,4 @@
-"""Compare training runs: aggregate over seeds, and pick each method's learning rate by validation loss.
+"""Compare training runs: aggregate over seeds, and pick each method's best learning rate.
 
 For a method that searches for TELEPORTATION's number of active nodes, that number is picked together with the rate.
 """
@@ -18,8 +18,11 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, NamedTuple, cast
 
+import numpy as np
+
 from topokit.errors import InputError
 from topokit.kinds import Teleport
+from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.text.files import read_bytes, write_text
 from topokit.text.tables import (
@@ -29,11 +32,13 @@ from topokit.text.tables import (
     format_table,
     is_number,
     latex_text,
+    show,
     to_csv,
     to_html,
     to_latex,
 )
 from topokit_trainer.runner.config import TrainConfig, config_from_arguments, stored_settings
+from topokit_trainer.runner.record.criteria import OF_PROBLEMS, TO_TARGET, Criterion, further_metrics, in_words
 from topokit_trainer.runner.record.telemetry import DESIGNED_FILE, METHOD_FILE, Metrics, quality_of, read_metrics
 
 OLD_COLUMNS = {"MB sent a node": "MB sent per node"}  # earlier names that `Runs.table` still accepts
@@ -42,7 +47,7 @@ ACTIVE = "active nodes"
 
 
 class Choice(NamedTuple):
-    """What validation data chooses for a method."""
+    """What is tuned for a method."""
 
     lr: float
     active: int  # the number of active nodes, or 0 without a search
@@ -70,6 +75,8 @@ class Record:
         For one candidate of such a run, its number of active nodes.
     label : str
         The method in words, such as "ring, mixed momentum". If it is empty, the name of the row is used.
+    criterion : Criterion or None
+        What chooses the learning rate, if the sweep has set it.
     """
 
     name: str
@@ -84,6 +91,21 @@ class Record:
     search: str = ""
     active: int | None = None
     label: str = ""
+    criterion: Criterion | None = None
+
+    @property
+    def is_problem(self) -> bool:
+        """Whether the run solves a problem, instead of training a model on data."""
+        return bool(getattr(self.config, "problem", None)) or "problem" in (self.given or ())
+
+    @property
+    def criteria(self) -> list[Criterion]:
+        """What chooses among learning rates. Later criteria break ties. Without any, each rate has its own row."""
+        if self.criterion:
+            return [self.criterion]
+        if self.is_problem:
+            return [Criterion(metric) for metric in (TO_TARGET, *OF_PROBLEMS)]
+        return [Criterion("validation_loss")] if self.config.validate else []
 
     @property
     def topology(self) -> str:
@@ -104,6 +126,24 @@ class Record:
     def last(self) -> Metrics:
         """Return the last evaluation, with the number of active nodes if this is a candidate of a search."""
         return self.rows[-1] if self.active is None else {"active": self.active, **self.rows[-1]}
+
+
+def at_common_steps(seeds: Sequence[Record]) -> list[list[Metrics]]:
+    """Return the same number of evaluations for each seed.
+
+    If the seeds were evaluated at different steps, as on a real clock, use the evaluation at the nearest step.
+    """
+    steps = min((column(run.rows, "step") for run in seeds), key=len)
+    found = []
+    for run in seeds:
+        nearest = np.abs(np.subtract.outer(steps, column(run.rows, "step"))).argmin(axis=1)
+        found.append([run.rows[i] for i in nearest])
+    return found
+
+
+def column(rows: Sequence[Metrics], name: str) -> list[float]:
+    """Return one metric of all evaluations, with NaN where it is missing."""
+    return [np.nan if row.get(name) is None else float(row[name]) for row in rows]
 
 
 def team_sizes(schedule: Schedule) -> list[int]:
@@ -139,12 +179,17 @@ def read_record(folder: Path, name: str | None = None) -> Record:
         Schedule.load(folder / DESIGNED_FILE) if (folder / DESIGNED_FILE).exists() else None,
         row.get("search", ""),
         label=row.get("label", ""),
+        criterion=Criterion(**row["criterion"]) if "criterion" in row else None,
     )
 
 
-def write_method(folder: Path, method: str, position: int, search: str = "", label: str = "") -> None:
-    """Store the name and label of a run's method, its position in its sweep and its search, for `compare_runs`."""
+def write_method(
+    folder: Path, method: str, position: int, search: str = "", label: str = "", criterion: Criterion | None = None
+) -> None:
+    """Store what a sweep knows about a run's row in the table, for `compare_runs`."""
     row = {"method": method, "label": label, "position": position} | ({"search": search} if search else {})
+    if criterion:
+        row["criterion"] = criterion._asdict()
     if _read_json(folder / METHOD_FILE) != row:
         write_text(folder / METHOD_FILE, json.dumps(row) + "\n")
 
@@ -173,12 +218,7 @@ class Runs:
 
     def __init__(self, records: Sequence[Record], labels: Sequence[str] = ()) -> None:
         self.records = [candidate for run in records if run.rows for candidate in run.candidates()]
-        self.notes = [f"{run.name} holds no evaluation yet" for run in records if not run.rows]
-        self.notes += [
-            f"{run.name} is unfinished, and some of its metrics are estimates"
-            for run in records
-            if run.rows and run.rows[-1].get("estimated") and not run.finished
-        ]
+        self.notes = _notes_on_unfinished(records)
         chosen = [self._best(choices) for choices in _by_method_and_choice(self.records)]
         folders = [folder for folder, _ in chosen]
         names = distinct([runs[0].method or folder for folder, runs in chosen], folders)
@@ -194,17 +234,15 @@ class Runs:
         self.methods = {name: runs for name, (_, runs) in zip(names, chosen, strict=True)}
 
     def _best(self, choices: dict[Choice, list[Record]]) -> tuple[str, list[Record]]:
-        """Return the name that a method's folders share, and its runs with the lowest mean validation loss."""
+        """Return the name that a method's folders share, and its runs with the best choice."""
         best = next(iter(choices))
         if len(choices) == 1:
             return re.sub(r"-seed\d+$", "", choices[best][0].name), choices[best]
-        last = {choice: [run.rows[-1]["validation_loss"] for run in choices[choice]] for choice in sorted(choices)}
-        losses = {choice: inf if None in values else fmean(values) for choice, values in last.items()}
-        best = min(losses, key=losses.__getitem__)
+        best, reason = _choose(choices)
         first = choices[best][0]
         folder = re.sub(r"(-lr[\d.e+-]+)?-seed\d+$", "", first.name)
         name = first.method or folder
-        self.notes.append(f"{name}: {_explained(best, losses)}")
+        self.notes.append(f"{name}: {reason}")
         if first.active is not None and first.schedule is not None and len(team_sizes(first.schedule)) > 1:
             self.notes.append(
                 f"{name}: the bytes and seconds include the candidates that trained at the same time; for those of "
@@ -243,18 +281,44 @@ class Runs:
         measured = [[heading] if heading in ("lr", ACTIVE) else [heading, f"{heading} std"] for heading in headings]
         return to_csv(["run", "seeds", *chain.from_iterable(measured)], lines)
 
+    def curves(self, metric: str) -> dict[str, tuple[FloatArray, FloatArray]]:
+        """Return the steps of each row's evaluations, and a metric's mean over the seeds. Missing values are NaN."""
+        Criterion(metric).require_in({key: None for run in self.records for key in run.rows[-1]})
+        curves = {}
+        for name, seeds in self.methods.items():
+            steps, values = np.mean([(column(r, "step"), column(r, metric)) for r in at_common_steps(seeds)], axis=0)
+            curves[name] = steps, values
+        return curves
+
+    @property
+    def further_metrics(self) -> list[str]:
+        """The metrics of the runs' problems, and the user's own."""
+        # The first evaluations count too, because a run that diverged has no values in its last.
+        return further_metrics(run.rows[k] for run in self.records for k in (0, -1))
+
+    @property
+    def quality(self) -> str | None:
+        """The main test metric of the models, or None if all runs solve problems."""
+        finals = [run.rows[-1] for run in self.records if not run.is_problem]
+        return quality_of(finals) if finals else None
+
+    def _results(self) -> dict[str, str]:
+        """Return the metrics that say how good a run is, by their headings."""
+        has_target = any(getattr(run.config, "target_distance", None) for run in self.records)
+        further = {in_words(key): key for key in [TO_TARGET] * has_target + self.further_metrics}
+        if (quality := self.quality) is None:
+            return further
+        nodes = {"nodes' mean": f"node_{quality}_mean", "worst node": f"node_{quality}_worst"}
+        return {quality: quality, **nodes, "loss": "loss", **further}
+
     def _columns(self) -> dict[str, Callable[[Record], Any]]:
         """Return the function that reads each of the usual columns from a run."""
-        quality = quality_of(run.rows[-1] for run in self.records)
         searched = {ACTIVE: attrgetter("active")} if any(run.search for run in self.records) else {}
         return {
             "lr": lambda run: run.config.lr,
             **searched,
             "steps": _steps,
-            quality: partial(_last, quality),
-            "nodes' mean": partial(_last, f"node_{quality}_mean"),
-            "worst node": partial(_last, f"node_{quality}_worst"),
-            "loss": partial(_last, "loss"),
+            **{heading: partial(_last, key) for heading, key in self._results().items()},
             "consensus": partial(_last, "consensus_distance"),
             SENT: lambda run: run.rows[-1]["bytes_sent_per_node"] / 1e6,
             "seconds": partial(_last, "seconds"),
@@ -263,16 +327,14 @@ class Runs:
     def _main_columns(self) -> list[str]:
         """Return the default columns in LaTeX. Rates and steps are shown if they differ, or if a run is unfinished."""
         read = self._columns()
-        values = {key: {read[key](run) for run in self.records} for key in ("lr", "steps", "nodes' mean")}
-        shown = {
+        values = {key: {read[key](run) for run in self.records} for key in read}
+        shown = dict.fromkeys({"worst node", "loss", "excess loss", "consensus", "seconds"} - {self.quality}, False)
+        shown |= {
             "lr": len(values["lr"]) > 1,
-            ACTIVE: ACTIVE in read,
             "steps": len(values["steps"]) > 1 or not all(map(is_number, values["steps"])),
-            quality_of(run.rows[-1] for run in self.records): True,
-            "nodes' mean": values["nodes' mean"] != {None},
-            SENT: True,
+            "nodes' mean": values.get("nodes' mean") != {None},
         }
-        return [key for key in shown if shown[key]]
+        return [key for key in read if shown.get(key, True)]
 
     def _cells(self, columns: Sequence[str] | None, *, labelled: bool = False) -> tuple[list[str], list[list[Any]]]:
         usual = self._columns()
@@ -293,10 +355,19 @@ class Runs:
         return to_html(*self.table(labelled=True))
 
 
+def _notes_on_unfinished(records: Sequence[Record]) -> list[str]:
+    notes = [f"{run.name} holds no evaluation yet" for run in records if not run.rows]
+    return notes + [
+        f"{run.name} is unfinished, and some of its metrics are estimates"
+        for run in records
+        if run.rows and run.rows[-1].get("estimated") and not run.finished
+    ]
+
+
 def _by_method_and_choice(records: Sequence[Record]) -> list[dict[Choice, list[Record]]]:
     """Group the runs by table row, and within each row by learning rate and number of active nodes."""
     tuned = ("lr", "active")
-    keys = [run.apart_from("seed", *tuned) if run.config.validate else run.apart_from("seed") for run in records]
+    keys = [run.apart_from("seed", *tuned) if run.criteria else run.apart_from("seed") for run in records]
     named = {key: run.method for key, run in zip(keys, records, strict=True) if run.method}
     rows: dict[tuple[str, str, int], dict[Choice, list[Record]]] = {}
     seen = Counter[tuple[str, str]]()
@@ -310,16 +381,28 @@ def _by_method_and_choice(records: Sequence[Record]) -> list[dict[Choice, list[R
     return list(rows.values())
 
 
-def _explained(best: Choice, losses: dict[Choice, float]) -> str:
-    """Say what was chosen, with the lowest validation loss at each learning rate."""
-    rates = sorted({choice.lr for choice in losses})
-    found = []
-    for lr in rates:
-        choice = min((choice for choice in losses if choice.lr == lr), key=losses.__getitem__)
-        found.append(f"{lr:g}: {losses[choice]:.4g}" + (f" with {choice.active}" if choice.active else ""))
-    edges = {rates[0]: "; also try a lower lr", rates[-1]: "; also try a higher lr"} if len(rates) > 1 else {}
+def _choose(choices: dict[Choice, list[Record]]) -> tuple[Choice, str]:
+    """Return the best choice, and a sentence with the best value at each learning rate."""
+    criteria = next(iter(choices.values()))[0].criteria
+    finals = {choice: [run.rows[-1] for run in choices[choice]] for choice in sorted(choices)}
+    ranked = sorted(finals, key=lambda choice: [criterion.cost(finals[choice]) for criterion in criteria])
+    best = ranked[0]
+    decisive = next((criterion for criterion in criteria if criterion.cost(finals[best]) < inf), None)
+    if decisive is None:
+        criteria[-1].require_in(finals[best][0])
+        return best, f"no lr ended with a finite {in_words(criteria[-1].metric)}; try a lower lr than {best.lr:g}"
+    at_rate = {choice.lr: choice for choice in reversed(ranked)}
+    found = ", ".join(_outcome(choice, decisive, finals[choice]) for choice in sorted(at_rate.values()))
+    edges = {min(at_rate): "; also try a lower lr", max(at_rate): "; also try a higher lr"} if len(at_rate) > 1 else {}
     active = f" with {best.active} active" if best.active else ""
-    return f"lr {best.lr:g}{active} chosen by validation loss ({', '.join(found)}){edges.get(best.lr, '')}"
+    return best, f"lr {best.lr:g}{active} chosen by {in_words(decisive.metric)} ({found}){edges.get(best.lr, '')}"
+
+
+def _outcome(choice: Choice, criterion: Criterion, finals: Sequence[Metrics]) -> str:
+    value = criterion.mean(finals)
+    missing = "not reached" if criterion.metric == TO_TARGET else "diverged"
+    active = f" with {choice.active}" if choice.active else ""
+    return f"{choice.lr:g}: {missing if value is None else show(value)}{active}"
 
 
 def _inner(schedule: Schedule) -> str:
@@ -383,7 +466,8 @@ def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[st
     -------
     Runs
         Runs that differ only in their seed share one row. If runs with ``validate`` also differ in their learning rate,
-        the row shows the rate with the lowest mean validation loss.
+        the row shows the rate with the lowest mean validation loss. For problems, it shows the rate that reaches the
+        target first, or else ends closest to the optimum.
 
     Examples
     --------

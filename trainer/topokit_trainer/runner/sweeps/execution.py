@@ -8,16 +8,14 @@ from datetime import timedelta
 from math import ceil
 from statistics import fmean
 from time import monotonic
-from traceback import format_exc
-from typing import Any
-
-import typer
+from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
-from topokit_cli.commands.train.sweep import Run
-from topokit_cli.exit_status import INTERRUPTED, explain
-from topokit_cli.printing.output import out
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.sweeps.planning import Note, Run
+
+if TYPE_CHECKING:
+    from topokit_trainer.runner.record.runs import Record
 
 Evaluations = Sequence[dict[str, Any]]
 
@@ -46,6 +44,14 @@ def settled(run: Run) -> TrainConfig:
     return with_algorithm(run.config, run.schedule)
 
 
+def record_of(run: Run, rows: Evaluations) -> Record:
+    """Return a finished run in the form that tables and plots read."""
+    from topokit_trainer.runner.record.runs import Record
+
+    row: dict[str, Any] = {"method": run.method, "search": run.search, "label": run.label, "criterion": run.criterion}
+    return Record(run.name, settled(run), run.schedule, rows, given=dict.fromkeys(run.parts, "own"), **row)
+
+
 def _schedule_hash(run: Run) -> str:
     """Return the hash of the schedule with which the run would continue in its folder."""
     from topokit_trainer.runner.record.checkpoint import schedule_to_resume
@@ -60,7 +66,7 @@ def _check_folder(run: Run) -> None:
     from topokit_trainer.runner.record.runs import read_record
 
     folder = run.config.out
-    if folder is None or run.config.overwrite:
+    if folder is None or run.config.overwrite or run.parts:  # only the run itself can compare a script's objects
         return
     if (folder / "summary.json").exists() or any(folder.glob("checkpoints/step-*")):
         require_same_code(folder, run.config)
@@ -69,27 +75,25 @@ def _check_folder(run: Run) -> None:
         require_same_settings(folder, then, settled(run).trajectory() | {"schedule": _schedule_hash(run)})
 
 
-def train_missing(runs: Sequence[Run], train: Callable[[Run], Evaluations]) -> dict[Run, Evaluations]:
+def train_missing(
+    runs: Sequence[Run], train: Callable[[Run], Evaluations], note: Note, failed: Callable[[Run, Exception], None]
+) -> dict[Run, Evaluations]:
     """Train the runs in order, and return the evaluations of each run that finished.
 
-    Runs that finished earlier are not repeated. If a run fails, its error is printed and the other runs continue.
+    Runs that finished earlier are not repeated. If a run fails, the others continue unless `failed` raises.
     """
     found = {}
     stored = {run: _finished(run) for run in runs}
     time_left = TimeLeft([run for run in runs if not stored[run]])
     for number, run in enumerate(runs, 1):
-        out.note(f"{run.name} ({number} of {len(runs)}{time_left.phrase()})")
+        note(f"{run.name} ({number} of {len(runs)}{time_left.phrase()})")
         if stored[run]:
-            out.note(f"skipped: {run.config.out} already holds its results")
+            note(f"skipped: {run.config.out} already holds its results")
         try:
             with _labelled(run, number):
                 found[run] = stored[run] or time_left.timed(train, run)
-        except typer.Exit as error:  # the ranks have already printed the reason
-            if error.exit_code == INTERRUPTED:
-                raise
         except Exception as error:
-            _, reason = explain(error) or (1, format_exc())
-            out.error(f"{run.name}: {reason}")
+            failed(run, error)
     return found
 
 
@@ -126,7 +130,7 @@ def _labelled(run: Run, position: int) -> Iterator[None]:
     finally:
         folder = run.config.out
         if folder is not None and (folder / "metrics.jsonl").exists():
-            write_method(folder, run.method, position, run.search, run.label)
+            write_method(folder, run.method, position, run.search, run.label, run.criterion)
 
 
 def _finished(run: Run) -> Evaluations | None:
@@ -134,7 +138,7 @@ def _finished(run: Run) -> Evaluations | None:
     from topokit_trainer.runner.record.runs import read_record
 
     folder = run.config.out
-    if folder is None or run.config.overwrite or not (folder / "summary.json").exists():
+    if folder is None or run.config.overwrite or run.parts or not (folder / "summary.json").exists():
         return None
     then = read_record(folder)
     same = then.topology == _schedule_hash(run) and then.config.trajectory() == settled(run).trajectory()

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from topokit.errors import count
-from topokit_cli.options.sources import is_name
+from topokit_trainer.runner.sweeps.schedules import Labelled
 
 # The spellings of the papers. Other algorithms, optimizers, models, datasets and weightings keep their names.
 SPELLINGS = {
@@ -36,7 +36,7 @@ SPELLINGS = {
 }
 # Other options read well as their name and value, as in "batch size 16".
 PHRASES = {
-    **dict.fromkeys(("algorithm", "optimizer", "model", "data", "dtype", "compressor", "order"), "{}"),
+    **dict.fromkeys(("algorithm", "optimizer", "model", "data", "problem", "dtype", "compressor", "order"), "{}"),
     "acid": "A²CiD²",
     "correct_drift": "drift correction",
     "low_rank": "rank {}",
@@ -77,14 +77,14 @@ def row_label(method: str, options: Mapping[str, Any]) -> str:
 def _word(name: str, value: Any) -> str:
     key = name.replace("_", "-")
     if name == "schedule":
-        return str(value) if is_name(value) else Path(value).stem
+        return _schedule(value)
     if name in ("weights", "algorithm"):
-        return str(value)
+        return _text(value)
     if name == "nodes":
         return f"n={value}"
     if isinstance(value, bool):
         return key if value else f"no-{key}"
-    return f"{key}={value:g}" if isinstance(value, float) else f"{key}={value}"
+    return f"{key}={_text(value)}"
 
 
 def _phrase(name: str, value: Any) -> str:
@@ -92,12 +92,24 @@ def _phrase(name: str, value: Any) -> str:
 
     words = name.replace("_", " ")
     if name == "schedule":
-        return name_in_words(value) if is_name(value) else Path(value).stem
+        return name_in_words(_schedule(value))
     if name in COUNTED:
         return count(value, words.removesuffix("s"))
     if isinstance(value, bool):
         return ("" if value else "no ") + PHRASES.get(name, words)
     if value == "none":
         return f"no {words}"
-    text = f"{value:g}" if isinstance(value, float) else str(value)
+    text = name_in_words(_text(value)) if name == "problem" else _text(value)
     return PHRASES[name].format(SPELLINGS.get(text, text)) if name in PHRASES else f"{words} {text}"
+
+
+def _schedule(source: Any) -> str:
+    from topokit.names import is_name
+
+    return str(source) if isinstance(source, Labelled) or is_name(source) else Path(source).stem
+
+
+def _text(value: Any) -> str:
+    if callable(value):
+        return getattr(value, "__name__", type(value).__name__)
+    return f"{value:g}" if isinstance(value, float) else str(value)

@@ -1,0 +1,66 @@
+"""Which metrics runs are judged by: in a table, in a plot, and when a learning rate is chosen."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from math import inf, isfinite
+from statistics import mean
+from typing import Any, NamedTuple
+
+from topokit.errors import InputError, choices
+
+QUALITIES = ("loss", "accuracy", "perplexity")
+OF_MODELS = (
+    *QUALITIES,
+    *(f"node_{quality}_{which}" for quality in QUALITIES for which in ("mean", "worst")),
+    *("train_loss", "validation_loss"),
+)
+OF_PROBLEMS = ("distance_to_optimum", "excess_loss", "gradient_norm")
+OF_MIXING = ("consensus_distance", "consensus_step", "contraction", "contraction_bound", "contraction_expected")
+TO_TARGET = "steps_to_target"
+BOOKKEEPING = (
+    *("step", "round", "epoch", "lr", "seconds", "estimated", "best", "teams", "living", "ranks", TO_TARGET),
+    *("bytes_sent_per_node", "bytes_on_the_wire", "bytes_packed_per_node", "messages_per_node", "silent_per_node"),
+    *("gradients", "gradients_per_second", "averagings_per_gradient"),
+)
+
+
+def further_metrics(rows: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return the metrics of problems and the user's own, if they have a value in any of these evaluations.
+
+    Examples
+    --------
+    >>> further_metrics([{"step": 5, "loss": 0.3, "f1": 0.8, "excess_loss": None}])
+    ['f1']
+    """
+    found = dict.fromkeys(key for row in rows for key, value in row.items() if value is not None)
+    return [key for key in found if key not in (*OF_MODELS, *OF_MIXING, *BOOKKEEPING)]
+
+
+def in_words(metric: str) -> str:
+    """Return the name of a metric as a heading or a sentence has it."""
+    return metric.replace("_", " ")
+
+
+class Criterion(NamedTuple):
+    """A metric whose last value decides between runs."""
+
+    metric: str
+    maximize: bool = False
+
+    def require_in(self, row: Mapping[str, Any]) -> None:
+        """Raise `InputError` if an evaluation lacks the metric."""
+        if self.metric not in row:
+            raise InputError(f"there is no metric {self.metric!r}; {choices(self.metric, row)}")
+
+    def mean(self, finals: Sequence[Mapping[str, Any]]) -> float | None:
+        """Return the mean over the seeds' last evaluations, or None if a seed diverged or missed its target."""
+        values: list[Any] = [row.get(self.metric) for row in finals]
+        return None if None in values or not all(map(isfinite, values)) else float(mean(values))
+
+    def cost(self, finals: Sequence[Mapping[str, Any]]) -> float:
+        """Return a number that is lowest for the best runs."""
+        value = self.mean(finals)
+        if value is None:
+            return inf
+        return -value if self.maximize else value

@@ -1,0 +1,179 @@
+"""`sweep`: the sweeps of ``topokit train``, with lists for commas and objects for import paths."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from html import escape
+from pathlib import PurePath
+from traceback import format_exc
+from typing import Any
+
+import numpy as np
+
+from topokit.analysis.shortcuts import is_several
+from topokit.errors import InputError, TopokitError, did_you_mean
+from topokit.text.tables import distinct
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.ranks.default_group import count_ranks
+from topokit_trainer.runner.assembly import Overrides
+from topokit_trainer.runner.config import TYPES, TrainConfig
+from topokit_trainer.runner.config_file import SCHEDULE, SINGLE
+from topokit_trainer.runner.launch.dry_run import check_run
+from topokit_trainer.runner.loop import train
+from topokit_trainer.runner.record.criteria import Criterion
+from topokit_trainer.runner.record.plots import plot_runs
+from topokit_trainer.runner.record.runs import Runs
+from topokit_trainer.runner.record.telemetry import Reporter
+from topokit_trainer.runner.sweeps.execution import Evaluations, check_all, record_of, train_missing
+from topokit_trainer.runner.sweeps.planning import MAX_RUNS, Run, as_sweep, expand, merge_methods
+from topokit_trainer.runner.sweeps.schedules import Labelled, Schedules
+
+PARTS = tuple(f.name for f in fields(Overrides))
+
+
+class SweepResult(Runs):
+    """The `Runs` of a sweep. A notebook shows their table and their notes."""
+
+    def plot(self, metrics: str | Sequence[str] = (), against: str = "step", **how: Any) -> Any:
+        """Return a figure of the curves. The arguments are those of `plot_runs`."""
+        return plot_runs(self, metrics, against, **how)
+
+    def __repr__(self) -> str:
+        return "\n".join([str(self), *self.notes])
+
+    def _repr_html_(self) -> str:
+        return super()._repr_html_() + "".join(f"<div>{escape(note)}</div>" for note in self.notes)
+
+
+def sweep(
+    schedule: Any = None,
+    config: TrainConfig | None = None,
+    *,
+    methods: Mapping[str, Mapping[str, Any]] | None = None,
+    minimize: str | None = None,
+    maximize: str | None = None,
+    report: Reporter | None = None,
+    **options: Any,
+) -> SweepResult:
+    """Train with every combination of the options' values, as ``topokit train`` does.
+
+    All runs are checked first. An error in the first run is raised. If a later run fails, the others continue after a
+    warning. Nothing is written unless you pass ``out``.
+
+    Parameters
+    ----------
+    schedule : schedule, or list or dict of schedules
+        Each is anything that `topokit.as_schedule` accepts. The keys of a dict label the rows.
+    config : TrainConfig, optional
+        Settings for all runs, which `options` override.
+    methods : dict of str to dict, optional
+        For each label, the options that differ from the shared ones. They may include ``schedule``.
+    minimize, maximize : str, optional
+        The metric whose last value chooses each row's learning rate, such as one that ``evaluate`` returns. Default:
+        the validation loss; for a problem, the steps to the target, and otherwise the distance to the optimum.
+    report : callable, optional
+        Called with a line before each run. Pass ``print`` to see the progress.
+    **options
+        A value or a list of values for any setting of `TrainConfig`, and for any keyword argument of `train`,
+        `topokit.as_schedule` or `topokit.with_failures`.
+
+    Returns
+    -------
+    SweepResult
+        One row for each combination, with the mean over the seeds at the best learning rate.
+
+    Examples
+    --------
+    >>> runs = sweep(["ring", "star"], nodes=4, lr=[0.0, 0.1], steps=2, gradients="loop")
+    >>> runs.table(["lr"])
+    (['run', 'lr'], [['ring', 0.1], ['star', 0.1]])
+    """
+    if minimize and maximize:
+        raise InputError("pass either minimize= or maximize=, not both")
+    metric = minimize or maximize
+    criterion = Criterion(metric, bool(maximize)) if metric else None
+    shared = _changed_settings(config) | options | ({} if schedule is None else {"schedule": schedule})
+    _check_methods(shared, methods or {"": {}})
+    merged = merge_methods({**shared, "methods": methods}, {}, _values_of)
+    notes: list[str] = []
+    runs = expand(merged, Schedules(notes.append), notes.append, plotted=True, parts=PARTS, criterion=criterion)
+    runs = as_sweep(runs, notes.append)
+    check_all(runs, lambda run: check_run(run.schedule, run.config, count_ranks(), False, None, **run.parts))
+
+    def failed(run: Run, error: Exception) -> None:
+        if run is runs[0] or count_ranks() > 1:  # other ranks may still be inside this run
+            raise error
+        notes.append(f"{run.name} failed: {error if isinstance(error, TopokitError) else format_exc()}")
+        warn(notes[-1])
+
+    done = train_missing(runs, lambda run: _train(run, notes), report or (lambda line: None), failed)
+    result = SweepResult([record_of(run, rows) for run, rows in done.items()])
+    result.notes += dict.fromkeys(note.removeprefix("note: ") for note in notes)
+    return result
+
+
+def _train(run: Run, notes: list[str]) -> Evaluations:
+    """Train a run, and add its notes to `notes`."""
+    lines: list[str] = []
+    result = train(run.schedule, run.config, report=lines.append, **run.parts)
+    notes += [line.replace("note", run.name, 1) for line in lines if line.startswith("note: ")]
+    if run.criterion:
+        run.criterion.require_in(result.final)
+    return result.metrics
+
+
+def _changed_settings(config: TrainConfig | None) -> dict[str, Any]:
+    if config is None:
+        return {}
+    if not isinstance(config, TrainConfig):
+        raise InputError("the second argument must be a TrainConfig; pass several schedules as a list, as in [a, b]")
+    return {f.name: getattr(config, f.name) for f in fields(config) if getattr(config, f.name) != f.default}
+
+
+def _check_methods(shared: Mapping[str, Any], methods: Mapping[str, Mapping[str, Any]]) -> None:
+    if not isinstance(methods, Mapping) or not all(isinstance(own, Mapping) for own in methods.values()):
+        raise InputError('methods must map each label to a dict of options, as in {"D-SGD": {"algorithm": "dsgd"}}')
+    for label, own in methods.items():
+        if "schedule" not in {*shared, *own}:
+            raise InputError(f"{label or 'the sweep'} has no schedule; pass one as the first argument")
+        if common := own.keys() & SINGLE:
+            raise InputError(f"{label}: {min(common)} applies to all methods; pass it to sweep() itself")
+
+
+def _values_of(name: str, given: Any) -> list[Any]:
+    """Return the values that an option takes."""
+    known = [*TYPES, *SCHEDULE, *PARTS]
+    if name not in known:
+        raise InputError(f"sweep() has no option {name!r}; {did_you_mean(name, known) or 'see TrainConfig and train'}")
+    values = _schedules(given) if name == "schedule" else given if _is_several(name, given) else [given]
+    if name in SINGLE and len(values) != 1:
+        raise InputError(f"{name} applies to the whole sweep; pass a single value")
+    if not 0 < len(values) <= MAX_RUNS:
+        raise InputError(f"{name} has {len(values):,} values; pass between 1 and {MAX_RUNS:,}")
+    return [value.item() if isinstance(value, np.generic) else value for value in values]
+
+
+def _is_several(name: str, given: Any) -> bool:
+    if not isinstance(given, list | tuple | range | np.ndarray):
+        return False
+    # A pair of datasets, or each node's indices, is a single value.
+    return name not in ("data", "partition") or all(isinstance(v, str | PurePath) or callable(v) for v in given)
+
+
+def _schedules(given: Any) -> list[Any]:
+    """Return names and files as they are, and other schedules with a label."""
+    if isinstance(given, Mapping):
+        return [Labelled(str(label), what) for label, what in given.items()]
+    if isinstance(given, list | tuple) and not is_several(given):
+        raise InputError(
+            "this list could be one schedule or several; pass a dict of labels, such as {'a': W1, 'b': W2} for two "
+            "matrices, or {'a': [W1, W2]} for the rounds of one schedule"
+        )
+    items = given if is_several(given) else [given]
+    names = [getattr(item, "name", "") or "schedule" for item in items]
+    labels = distinct(names, [str(k) for k in range(1, len(items) + 1)])
+    return [
+        item if isinstance(item, str | PurePath) else Labelled(label, item)
+        for label, item in zip(labels, items, strict=True)
+    ]

@@ -1,0 +1,281 @@
+"""Expand options with several values into runs: one per combination, with only the options that apply."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import product
+from math import prod
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from topokit.errors import InputError, listed
+from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, readers
+from topokit_trainer.runner.config_file import overridden
+from topokit_trainer.runner.record.criteria import Criterion
+from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.sweeps.row_names import row_label, row_name
+from topokit_trainer.runner.sweeps.schedules import Schedules
+
+if TYPE_CHECKING:
+    from topokit.schedule import Schedule
+
+MAX_RUNS = 10_000
+CURVE_POINTS = 20
+FIRST = ("schedule", "nodes", "weights", "algorithm")  # runs are sorted and named by these options first
+LAST = ("lr", "seed")  # runs that differ only in these options share one row of the results table
+
+
+@dataclass(frozen=True, eq=False)
+class Run:
+    """One training run of a sweep: its names, its schedule and its configuration."""
+
+    name: str  # in a sweep, this is also the name of the run's folder
+    method: str  # the name of the run's row in the results table
+    source: str  # the topology or file that was passed
+    schedule: Schedule
+    config: TrainConfig
+    search: str = ""  # in a sweep, a key that the runs of a search for active nodes share
+    label: str = ""  # the method in words, for tables and legends
+    parts: Mapping[str, Any] = field(default_factory=dict)  # a script's own objects, as keyword arguments of `train`
+    criterion: Criterion | None = None  # what chooses the learning rate, if a script has set it
+
+
+@dataclass(frozen=True)
+class MethodSweep:
+    """A set of runs to sweep over, given as the list of values of each option.
+
+    It comes from one ``[methods.LABEL]`` table of a settings file, or from the whole command if there are no such
+    tables.
+    """
+
+    label: str
+    values: dict[str, list[Any]]
+    own: Collection[str] = ()  # the options that come from this method's own table
+
+    def combinations(self) -> Iterator[dict[str, Any]]:
+        """Yield every combination of the options' values."""
+        between = [name for name in self.values if name not in FIRST + LAST]
+        names = [name for name in (*FIRST, *between, *LAST) if name in self.values]
+        for chosen in product(*(self.values[name] for name in names)):
+            yield dict(zip(names, chosen, strict=True))
+
+    def varies(self, name: str) -> bool:
+        """Return whether an option has several values."""
+        return len(self.values.get(name, ())) > 1
+
+    def distinguishing(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the options that name a row: the swept ones, and without a label the schedule and the algorithm."""
+        names = {name for name in options if self.varies(name) and name not in LAST}
+        if not self.label:
+            names |= {"schedule"} if options.get("algorithm", "auto") == "auto" else {"schedule", "algorithm"}
+        return {name: value for name, value in options.items() if name in names}
+
+
+Combination = tuple[MethodSweep, dict[str, Any]]
+Note = Callable[[str], None]
+
+
+def merge_methods(
+    file: Mapping[str, Any], given: Mapping[str, Any], values_of: Callable[[str, Any], list[Any]]
+) -> list[MethodSweep]:
+    """Merge a settings file with the command-line options, and return one `MethodSweep` per ``[methods]`` table.
+
+    The command line overrides a method's table, which overrides the rest of the file. A file without such tables gives
+    a single method. ``values_of(name, entry)`` lists the values of an option.
+    """
+    shared = {name: value for name, value in file.items() if name != "methods"}
+    methods = []
+    for label, own in (file.get("methods") or {"": {}}).items():
+        merged = overridden(overridden(shared, own), given)
+        values = {name: values_of(name, value) for name, value in merged.items()}
+        if "data" not in values and _holds_mnist(values.get("data_path", ())):
+            values["data"] = ["mnist"]
+        methods.append(MethodSweep(label, values, own.keys() - given.keys()))
+    total = sum(prod(map(len, method.values.values())) for method in methods)
+    if total > MAX_RUNS:
+        raise InputError(f"these options have {total:,} combinations; one command runs at most {MAX_RUNS:,}")
+    return methods
+
+
+def _holds_mnist(folders: Sequence[str]) -> bool:
+    """Return whether `folders` is not empty, and each folder has MNIST image files that ``--data mnist`` would find."""
+    places = ("*-images*", "raw/*-images*", "MNIST/raw/*-images*")
+    return bool(folders) and all(any(any(Path(folder).glob(place)) for place in places) for folder in folders)
+
+
+def expand(
+    methods: Sequence[MethodSweep],
+    schedules: Schedules,
+    note: Note,
+    *,
+    plotted: bool = False,
+    parts: Collection[str] = (),
+    criterion: Criterion | None = None,
+) -> list[Run]:
+    """Expand the methods into runs, with one run per distinct combination of option values.
+
+    Runs that will be `plotted` are evaluated often enough for a curve, unless they set their own interval. The options
+    in `parts` may be objects instead of names.
+    """
+    combinations = [(method, options) for method in methods for options in method.combinations()]
+    if len(combinations) > 1:
+        combinations = _distributed(combinations, schedules, note)
+    validate = _needs_validation(combinations, criterion)
+    runs: dict[str, Run] = {}
+    for method, options in combinations:
+        own = {name: options[name] for name in parts if not isinstance(options.get(name, ""), str | Path)}
+        settings = {name: value for name, value in options.items() if name not in own}
+        if validate and not options.get("problem"):
+            settings["validate"] = True
+        config = config_from_arguments(settings)
+        if plotted and "eval_every" not in options:
+            config = replace(config, eval_every=_interval_for_curves(config))
+        run = replace(_named(method, options, config, schedules.of(options)), parts=own, criterion=criterion)
+        # Combinations that differed only in an ignored option become one run.
+        _require_same(runs.setdefault(run.name, run), run)
+    return list(runs.values())
+
+
+def as_sweep(runs: Sequence[Run], note: Note) -> list[Run]:
+    """Return the runs as a sweep trains them: each in its own folder, and each search as several runs."""
+    return _in_folders(_with_searches(runs, note))
+
+
+def _needs_validation(combinations: Sequence[Combination], criterion: Criterion | None) -> bool:
+    """Return whether any method needs validation data. All runs then hold it out, so they train on the same data."""
+    if len(combinations) > 1 and any(options.get("search_active") for _, options in combinations):
+        return True
+    if criterion is not None:
+        return criterion.metric == "validation_loss"
+    return any(method.varies("lr") for method, _ in combinations)
+
+
+def _named(method: MethodSweep, options: Mapping[str, Any], config: TrainConfig, schedule: Schedule) -> Run:
+    row = row_name(method.label, method.distinguishing(options))
+    words = [row, f"lr{config.lr:g}"] if method.varies("lr") else [row]
+    name = re.sub(r"[^\w.=+-]+", "-", "-".join([*words, f"seed{config.seed}"]))
+    label = row_label(method.label, method.distinguishing(options))
+    return Run(name, row, str(options["schedule"]), schedule, config, label=label)
+
+
+def _require_same(earlier: Run, run: Run) -> None:
+    if any(earlier.parts.get(name) is not run.parts.get(name) for name in {*earlier.parts, *run.parts}):
+        raise InputError(f"two of the runs would have the same name, {run.name}: label each with methods=")
+    if earlier.config != run.config or earlier.schedule is not run.schedule:
+        raise InputError(f"two of the runs would have the same name, {run.name}: rename a file or a method")
+
+
+def _interval_for_curves(config: TrainConfig) -> int:
+    """Return a shorter interval between evaluations. It spans whole rounds, or the curves would zigzag."""
+    per_round = config.canonical().outer_every or config.canonical().local_steps
+    rounds = max(1, config.steps // (CURVE_POINTS * per_round))
+    return min(config.eval_every, rounds * per_round)
+
+
+def _with_searches(runs: Sequence[Run], note: Note) -> list[Run]:
+    """Replace each search for active nodes by its runs. The table chooses among their candidates."""
+    if not any(run.config.search_active for run in runs):
+        return list(runs)
+    from topokit_trainer.runner.search import plan_search, settings_of_runs
+
+    found = []
+    notes: dict[str, None] = {}
+    for run in runs:
+        if not run.config.search_active:
+            found.append(run)
+            continue
+        config = settings_of_runs(run.config)
+        search = plan_search(run.schedule)
+        notes |= dict.fromkeys(search.notes)
+        for part, schedule in search.runs.items():
+            name = re.sub(r"(-lr[\d.e+-]+)?-seed\d+$", rf"-{part}\g<0>", run.name)
+            found.append(replace(run, name=name, schedule=schedule, config=config, search=search.together.content_hash))
+    for text in notes:
+        note(f"note: {text}")
+    return found
+
+
+def _distributed(combinations: Sequence[Combination], schedules: Schedules, note: Note) -> list[Combination]:
+    """Remove from each combination the options that it would ignore.
+
+    An option that every combination would ignore is kept, so that it raises the same error as in a single run.
+    """
+
+    def scope(method: MethodSweep, name: str) -> tuple[str | None, str]:
+        return (method.label if name in method.own else None), name
+
+    ignored = [_ignored(options, schedules) for _, options in combinations]
+    used: set[tuple[str | None, str]] = set()
+    for (method, options), names in zip(combinations, ignored, strict=True):
+        used.update(scope(method, name) for name in options.keys() - names)
+    result = []
+    left_out: dict[str, dict[str, None]] = {}  # maps each dropped option to the table rows that ignore it
+    for (method, options), names in zip(combinations, ignored, strict=True):
+        dropped = [name for name in options if name in names and scope(method, name) in used]
+        kept = {name: value for name, value in options.items() if name not in dropped}
+        if "alpha" in names and "alpha" in kept and method.varies("alpha"):
+            raise InputError("--alpha only applies to --partition dirichlet; other partitions would ignore it")
+        for name in dropped:
+            if options[name] != getattr(TrainConfig, name, None):
+                left_out.setdefault(name, {})[row_name(method.label, method.distinguishing(kept))] = None
+        result.append((method, kept))
+    for name, rows in left_out.items():
+        note(f"note: {flag(name)} does not apply to {listed(list(rows))}")
+    return result
+
+
+def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
+    """Return the options that have no effect in this combination, such as ``momentum`` with AdamW."""
+
+    def value(name: str) -> Any:
+        return options.get(name, getattr(TrainConfig, name))
+
+    takes_weights = schedules.takes_weights(options)
+    read_as = getattr(schedules.content(options), "provenance", {}) if takes_weights else {}
+    has = {
+        "nodes": schedules.name(options) is not None,
+        "weights": takes_weights and value("algorithm") not in ASYNCHRONOUS,
+        "directed": schedules.name(options) is None,
+        "header": "columns" in read_as,
+        "round_length": "trace" in read_as,
+        "alpha": isinstance(value("partition"), str) and value("partition") == "dirichlet",
+        "data_path": value("data") != "digits",
+        "momentum": value("optimizer") == "sgd",
+        "nesterov": value("optimizer") == "sgd" and value("momentum") > 0,
+        "beta2": value("optimizer") != "sgd",
+        "scale_beta2": value("optimizer") != "sgd",
+    }
+    ignored = {name for name in options if not has.get(name, True)}
+    of_algorithms = {name for name in options if readers(name)}
+    if of_algorithms:
+        read = _read_by_algorithm({name: options[name] for name in options.keys() - ignored}, schedules)
+        if "outer_step" not in read and not value("outer_every"):
+            read -= {"outer_lr", "outer_momentum"}
+        ignored |= of_algorithms - read
+    return ignored
+
+
+def _read_by_algorithm(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
+    """Return the options that the algorithm of a combination declares."""
+    from topokit_trainer.runner.algorithms import algorithm_for, own_class
+
+    algorithm = TrainConfig(algorithm=options.get("algorithm", "auto")).algorithm  # TrainConfig rejects unknown names
+    if algorithm == "auto":
+        algorithm = "teleportation" if options.get("search_active") else algorithm_for(schedules.of(options))
+    return set(ALGORITHMS[algorithm].options if algorithm in ALGORITHMS else own_class(algorithm).options)
+
+
+def _in_folders(runs: list[Run]) -> list[Run]:
+    """Assign each run of a sweep its own subfolder of ``--out``."""
+    from topokit_trainer.runner.record.telemetry import refuse_search
+
+    folder = runs[0].config.out
+    if folder is None:
+        return runs
+    refuse_search(folder)
+    if (folder / "metrics.jsonl").exists():
+        raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
+    return [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]
