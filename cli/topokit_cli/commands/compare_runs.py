@@ -39,10 +39,10 @@ def compare_runs(
     figure_width: float | None = FIGURE_WIDTH,
     metrics: list[str] = option([], "--metric", "Column of metrics.csv to plot; may be repeated.", "KEY"),
     band: Literal["std", "ci95", "range"] = option("std", "--band", "How the plot shows the spread over seeds."),
-    against: Literal["step", "rounds", "bytes", "seconds", "predicted"] = option(
+    against: Literal["step", "rounds", "bytes", "seconds", "predicted", "nodes"] = option(
         "step",
         "--against",
-        "The x-axis: steps, rounds, megabytes sent per node, measured seconds or predicted seconds.",
+        "The x-axis: steps, rounds, megabytes sent per node, measured or predicted seconds, or nodes (last values).",
     ),
     xlim: str | None = option(None, "--xlim", "Limits of the x-axis, such as 0:500.", "A:B"),
     ylim: list[str] = option([], "--ylim", "Limits of the y-axis, such as 0.8:1; pass it once per panel.", "A:B"),
@@ -62,8 +62,8 @@ def compare_runs(
       topokit compare-runs dsgd/ squarm/ --plot bytes.png --against bytes
 
     Runs that differ only in their seed share one row and one curve. If runs with --validate differ in their learning
-    rate, the one with the lowest validation loss is shown. For an unfinished run, the table shows how many steps are
-    done.
+    rate, the one with the lowest validation loss is shown; for a --problem, the one that reaches the target first, or
+    else ends closest to the optimum. For an unfinished run, the table shows how many steps are done.
 
     To plot against the time that a network would need, pass --against predicted, --step-time, and --bandwidth or
     --links.

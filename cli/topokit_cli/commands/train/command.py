@@ -117,8 +117,8 @@ class Curves:
 
     plot: str | None = option(None, "--plot", "Also plot the learning curves (.png, .svg or .pdf).", "FILE", "Output")
     metric: list[str] = option([], "--metric", "Column of metrics.csv to plot; may be repeated.", "KEY")
-    against: Literal["step", "rounds", "bytes", "seconds"] = option(
-        "step", "--against", "The x-axis: steps, rounds, megabytes sent per node, or seconds."
+    against: Literal["step", "rounds", "bytes", "seconds", "nodes"] = option(
+        "step", "--against", "The x-axis: steps, rounds, megabytes sent per node, seconds, or nodes (last values)."
     )
     figure_width: float | None = FIGURE_WIDTH
 
@@ -221,6 +221,7 @@ def train(
 
     To run a sweep, pass several schedules, or comma-separated values for any option. Each combination is one run. The
     table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest validation loss.
+    For a --problem, the steps to the target choose the rate, or else the distance to the optimum.
 
     Random topologies and failures are the same for every --seed; `topokit design --seed` draws others.
 

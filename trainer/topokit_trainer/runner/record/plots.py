@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -24,11 +25,12 @@ from topokit_trainer.runner.record.criteria import (
     OF_MODELS,
     OF_PROBLEMS,
     QUALITIES,
+    TO_TARGET,
     further_metrics,
     in_words,
 )
 from topokit_trainer.runner.record.runs import Record, Runs, at_common_steps, column
-from topokit_trainer.runner.record.telemetry import Metrics, quality_of, read_metrics
+from topokit_trainer.runner.record.telemetry import Metrics, is_of_problem, quality_of, read_metrics
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -39,6 +41,7 @@ ACROSS = {
     "bytes": "megabytes sent per node",
     "seconds": "seconds",
     "predicted": "predicted seconds",
+    "nodes": "nodes",
 }
 ROUNDING = 1e-5  # float32 leaves a consensus distance below this after exact averaging
 ROUNDING_IN_FLOAT64 = 1e-13
@@ -60,7 +63,7 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
     """Plot the metrics of one run against its steps."""
     from matplotlib.figure import Figure
 
-    quality = quality_of(rows)
+    quality = "loss" if any(map(is_of_problem, rows)) else quality_of(rows)
     panels = {
         ("Loss", "loss"): {"loss": "averaged model, test", "train_loss": "nodes, training"},
         (f"Test {quality}", quality): {
@@ -77,6 +80,8 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
         },
     }
     recorded = {key for row in rows for key, value in row.items() if value is not None}
+    if any(map(is_of_problem, rows)):
+        recorded.discard("loss")  # it is no test loss, and the excess loss shows more
     panels = {words: curves for words, curves in panels.items() if recorded & curves.keys()}
     down = max(1, math.ceil(len(panels) / 3))
     across = math.ceil(len(panels) / down)
@@ -144,7 +149,8 @@ def plot_runs(
     metrics : str, or several
         The metrics to plot, one panel each. Default: accuracy or perplexity; a wide figure also shows the loss, the
         worst node and the consensus distance. It starts with the metrics of a problem and your own.
-    against : {"step", "rounds", "bytes", "seconds", "predicted"}
+    against : {"step", "rounds", "bytes", "seconds", "predicted", "nodes"}
+        With "nodes", a line joins the last values of the rows of a sweep that differ only in their number of nodes.
     band : {"std", "ci95", "range"}
         The sample standard deviation, Student's 95 % interval of the mean, or minimum to maximum.
     network, step_time : Network, and seconds or text such as "10ms"
@@ -165,24 +171,26 @@ def plot_runs(
     if not last:
         raise InputError("there is nothing to plot: no run has been evaluated yet")
     wide = ax is None and width >= WIDE
+    if against == "nodes" and not metrics and TO_TARGET in last[0]:
+        metrics = TO_TARGET
     keys = _metric_keys(metrics, runs, wide)
     title = band_title(band, [len(seeds) for seeds in runs.methods.values()])
     columns = min(len(keys), 2 if wide else 1)
     height = min(2.8, 0.62 * width) * math.ceil(len(keys) / columns)
-    with canvas(ax, width, height, len(keys), columns) as panels:
-        methods = []
-        for (name, seeds), style in zip(runs.methods.items(), _styles(runs), strict=True):
-            rows = at_common_steps(seeds)
-            x = np.mean([_places(seeds[0], some, against, network, step_time) for some in rows], axis=0).tolist()
-            rounding = ROUNDING_IN_FLOAT64 if seeds[0].config.dtype == "float64" else ROUNDING
-            methods.append(_Method(rows, x, style | {"label": runs.labels[name]}, rounding))
+    if against == "nodes":
+        methods = _over_nodes(runs)
+    else:
+        methods = _over_time(runs, partial(_places, against=against, network=network, step_time=step_time))
+    with np.errstate(over="ignore", invalid="ignore"), canvas(ax, width, height, len(keys), columns) as panels:
         for axes, key in zip(panels, keys, strict=True):
             # What the caller has already drawn in these axes stays in view.
             earlier = [(x, y, y, y) for x, y in axes.dataLim.get_points()]
             lines = [draw_mean(axes, method.x, method.values(key), band, **method.style) for method in methods]
             _fit_axes(axes, key, against, last, np.vstack([earlier, *_in_view(axes, methods, key, band)]))
-            axes.set(xlabel=ACROSS[against], ylabel=_axis_label(key))
-        add_legend(panels[0], dict(zip(_labels(runs), lines, strict=True)), ax is None, title)
+            axes.set(xlabel=ACROSS[against], ylabel=_axis_label(key) if runs.quality else in_words(key))
+        add_legend(
+            panels[0], {method.label: line for method, line in zip(methods, lines, strict=True)}, ax is None, title
+        )
     if note := _note_on_estimates((row for run in runs.records for row in run.rows), keys):
         CAPTIONS[panels[0]] = f"{CAPTIONS.get(panels[0], '')} {note}".strip()
     if against == "predicted":
@@ -192,27 +200,62 @@ def plot_runs(
 
 
 class _Method(NamedTuple):
-    """One row of the table, as it is drawn."""
+    """One line in each panel."""
 
-    rows: list[list[Metrics]]  # the evaluations of each seed
-    x: list[float]
+    label: str
     style: dict[str, Any]
-    rounding: float
+    x: list[float]
+    rows: Sequence[Sequence[Metrics]]  # the seeds' evaluations at each x
+    under_way: list[int]
+    dtype: str
+    diverges: bool = False
 
-    def values(self, key: str) -> list[tuple[float, ...]]:
+    def values(self, key: str) -> list[list[float]]:
         """Return the seeds' values of a metric at each x."""
-        return list(zip(*(column(some, key) for some in self.rows), strict=True))
+        return [column(seeds, key) for seeds in self.rows]
 
     def points(self, key: str, band: Band) -> FloatArray:
         """Return the x, the mean and the ends of the band for each evaluation that the axes should show."""
         values = self.values(key)
         start = [] if key in (*OF_MODELS, *OF_MIXING) else [0]
-        return np.array([(self.x[i], *spread_of(values[i], band)) for i in start + _under_way(self.rows[0], self.x)])
+        return np.array([(self.x[i], *spread_of(values[i], band)) for i in start + self.under_way])
 
-    def diverges(self) -> bool:
-        """Return whether the loss or a problem's metric ends far above its start, or is no longer finite."""
-        ends = [np.mean(self.values(key), axis=1)[[0, -1]] for key in ("loss", *OF_PROBLEMS)]
-        return any(first > 0 and not last < EXPLOSION * first for first, last in ends)
+
+def _over_time(runs: Runs, places: Callable[[Record, Sequence[Metrics]], Any]) -> list[_Method]:
+    """Return one line for each row of the table."""
+    styles = _styles([seeds[0] for seeds in runs.methods.values()])
+    methods = []
+    for (name, seeds), label, style in zip(runs.methods.items(), _labels(runs), styles, strict=True):
+        rows = at_common_steps(seeds)
+        x = np.mean([places(seeds[0], some) for some in rows], axis=0).tolist()
+        style["label"] = runs.labels[name]
+        at_x = list(zip(*rows, strict=True))
+        diverges = any(map(_diverges, seeds))
+        methods.append(_Method(label, style, x, at_x, _under_way(rows[0], x), seeds[0].config.dtype, diverges))
+    return methods
+
+
+def _over_nodes(runs: Runs) -> list[_Method]:
+    """Return one line for all rows whose labels differ only in the number of nodes."""
+    series: dict[str, dict[float, list[Record]]] = {}
+    for name, seeds in runs.methods.items():
+        if seeds[0].schedule is None:
+            raise InputError(f"the number of nodes of {name} is unknown, because its schedule.json is missing")
+        nodes = seeds[0].schedule.nodes
+        series.setdefault(runs.labels[name].replace(f", {nodes} nodes", ""), {})[nodes] = seeds
+    firsts = [sizes[min(sizes)][0] for sizes in series.values()]
+    methods = []
+    for (label, sizes), first, style in zip(series.items(), firsts, _styles(firsts), strict=True):
+        x = sorted(sizes)
+        finals = [[run.rows[-1] for run in sizes[nodes]] for nodes in x]
+        methods.append(_Method(label, style | {"label": label}, x, finals, list(range(len(x))), first.config.dtype))
+    return methods
+
+
+def _diverges(run: Record) -> bool:
+    """Return whether the loss or a problem's metric ends far above its start, or is no longer finite."""
+    ends = [column([run.rows[0], run.rows[-1]], key) for key in (OF_PROBLEMS if run.is_problem else ["loss"])]
+    return any(first > 0 and not last < EXPLOSION * first for first, last in ends)
 
 
 def _default_metrics(runs: Runs) -> list[str]:
@@ -249,12 +292,11 @@ def _labels(runs: Runs) -> list[str]:
     ]
 
 
-def _styles(runs: Runs) -> list[dict[str, Any]]:
-    """Return the line style of each method, which does not depend on the order or the labels of the methods.
+def _styles(firsts: Sequence[Record]) -> list[dict[str, Any]]:
+    """Return the line style for one run of each method. It does not depend on the methods' order or labels.
 
     The baseline on each topology has that topology's colour, and other methods get unused colours.
     """
-    firsts = [seeds[0] for seeds in runs.methods.values()]
     ranks = [(run.config.algorithm not in BASELINES, run.config.acid, Path(run.name).name) for run in firsts]
     order = sorted(range(len(firsts)), key=ranks.__getitem__)
     # All-reduce runs count as their own topology: their schedule only sets the number of nodes.
@@ -275,19 +317,21 @@ def _under_way(rows: Sequence[Metrics], x: Sequence[float]) -> list[int]:
 
 def _in_view(axes: Any, methods: Sequence[_Method], key: str, band: Band) -> list[FloatArray]:
     """Return the points of each curve, without those that would squeeze all others: divergence and rounding errors."""
-    methods = [method for method in methods if not method.diverges()] or methods
+    if "accuracy" not in key:
+        methods = [method for method in methods if not method.diverges] or methods
     curves = [method.points(key, band) for method in methods]
     if key != "consensus_distance":
         return curves
     highest = np.nan_to_num(np.vstack(curves)[:, 1]).max()
     for method, points in zip(methods, curves, strict=True):
-        is_noise = points[:, 1] < min(method.rounding, 1e-3 * highest)
+        rounding = ROUNDING_IN_FLOAT64 if method.dtype == "float64" else ROUNDING
+        is_noise = points[:, 1] < min(rounding, 1e-3 * highest)
         # A curve that falls that low and stays there converges. Exact averaging starts there, or jumps back up.
-        converges = not is_noise[0] and not (points[is_noise.argmax() :, 1] > 10 * method.rounding).any()
+        converges = not is_noise[0] and not (points[is_noise.argmax() :, 1] > 10 * rounding).any()
         if is_noise.any() and not converges:
             points[is_noise, 1:] = 0  # only a linear axis shows them
             CAPTIONS[axes] = (
-                f"Consensus distances below {method.rounding:g} count as rounding errors, and may lie below the axis."
+                f"Consensus distances below {rounding:g} count as rounding errors, and may lie below the axis."
             )
     return curves
 
@@ -299,7 +343,7 @@ def _fit_axes(axes: Any, key: str, against: str, last: Sequence[Metrics], points
         return
     x, heights = points[:, 0], points[:, 1:]
     sent = column(last, "bytes_sent_per_node")
-    if against == "bytes" and max(sent) > 10 * min(sent) > 0 and x.max() > 0:
+    if against == "nodes" or (against == "bytes" and max(sent) > 10 * min(sent) > 0 and x.max() > 0):
         scale_to(axes.xaxis, x.tolist())
         axes.dataLim.intervalx = x[x > 0].min(), x.max()
     _scale(axes, key, heights[:, 0])

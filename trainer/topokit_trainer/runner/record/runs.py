@@ -39,7 +39,14 @@ from topokit.text.tables import (
 )
 from topokit_trainer.runner.config import TrainConfig, config_from_arguments, stored_settings
 from topokit_trainer.runner.record.criteria import OF_PROBLEMS, TO_TARGET, Criterion, further_metrics, in_words
-from topokit_trainer.runner.record.telemetry import DESIGNED_FILE, METHOD_FILE, Metrics, quality_of, read_metrics
+from topokit_trainer.runner.record.telemetry import (
+    DESIGNED_FILE,
+    METHOD_FILE,
+    Metrics,
+    is_of_problem,
+    quality_of,
+    read_metrics,
+)
 
 OLD_COLUMNS = {"MB sent a node": "MB sent per node"}  # earlier names that `Runs.table` still accepts
 SENT = "MB sent per node"
@@ -96,7 +103,7 @@ class Record:
     @property
     def is_problem(self) -> bool:
         """Whether the run solves a problem, instead of training a model on data."""
-        return bool(getattr(self.config, "problem", None)) or "problem" in (self.given or ())
+        return is_of_problem(self.rows[-1])
 
     @property
     def criteria(self) -> list[Criterion]:
@@ -304,7 +311,7 @@ class Runs:
 
     def _results(self) -> dict[str, str]:
         """Return the metrics that say how good a run is, by their headings."""
-        has_target = any(getattr(run.config, "target_distance", None) for run in self.records)
+        has_target = any(TO_TARGET in run.rows[-1] for run in self.records)
         further = {in_words(key): key for key in [TO_TARGET] * has_target + self.further_metrics}
         if (quality := self.quality) is None:
             return further

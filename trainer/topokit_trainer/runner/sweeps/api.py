@@ -171,7 +171,7 @@ def _schedules(given: Any) -> list[Any]:
             "matrices, or {'a': [W1, W2]} for the rounds of one schedule"
         )
     items = given if is_several(given) else [given]
-    names = [getattr(item, "name", "") or "schedule" for item in items]
+    names = [item if isinstance(item, str) else getattr(item, "name", "") or "schedule" for item in items]
     labels = distinct(names, [str(k) for k in range(1, len(items) + 1)])
     return [
         item if isinstance(item, str | PurePath) else Labelled(label, item)

@@ -49,7 +49,7 @@ def record_of(run: Run, rows: Evaluations) -> Record:
     from topokit_trainer.runner.record.runs import Record
 
     row: dict[str, Any] = {"method": run.method, "search": run.search, "label": run.label, "criterion": run.criterion}
-    return Record(run.name, settled(run), run.schedule, rows, given=dict.fromkeys(run.parts, "own"), **row)
+    return Record(run.name, settled(run), run.schedule, rows, **row)
 
 
 def _schedule_hash(run: Run) -> str:

@@ -14,6 +14,7 @@ from topokit.errors import InputError, listed
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, readers
 from topokit_trainer.runner.config_file import overridden
+from topokit_trainer.runner.problem_specs import OWN
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.settings import flag
 from topokit_trainer.runner.sweeps.row_names import row_label, row_name
@@ -126,8 +127,10 @@ def expand(
     validate = _needs_validation(combinations, criterion)
     runs: dict[str, Run] = {}
     for method, options in combinations:
-        own = {name: options[name] for name in parts if not isinstance(options.get(name, ""), str | Path)}
+        own = {name: options[name] for name in parts if not isinstance(options.get(name), str | Path | None)}
         settings = {name: value for name, value in options.items() if name not in own}
+        if "problem" in own:
+            settings["problem"] = OWN
         if validate and not options.get("problem"):
             settings["validate"] = True
         config = config_from_arguments(settings)
@@ -242,7 +245,7 @@ def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
         "header": "columns" in read_as,
         "round_length": "trace" in read_as,
         "alpha": isinstance(value("partition"), str) and value("partition") == "dirichlet",
-        "data_path": value("data") != "digits",
+        "data_path": value("data") != "digits" or value("problem") is not None,
         "momentum": value("optimizer") == "sgd",
         "nesterov": value("optimizer") == "sgd" and value("momentum") > 0,
         "beta2": value("optimizer") != "sgd",

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
+from numbers import Number
 from pathlib import Path
 from typing import Any
 
@@ -110,6 +112,9 @@ def _schedule(source: Any) -> str:
 
 
 def _text(value: Any) -> str:
-    if callable(value):
+    if not isinstance(value, str | Number | Path | None):  # a script's own class, function or object
         return getattr(value, "__name__", type(value).__name__)
-    return f"{value:g}" if isinstance(value, float) else str(value)
+    if isinstance(value, float):
+        return f"{value:g}"
+    # The number with which `TrainConfig` tells local classes apart changes when a notebook's cell runs again.
+    return re.sub(r"^__main__:|#\d+$", "", str(value))

@@ -1,0 +1,199 @@
+"""Sweeps from Python, and how sweeps, tables and plots treat problems and the user's own metrics."""
+
+import json
+import runpy
+from pathlib import Path
+
+import networkx as nx
+import numpy as np
+import pytest
+from torch.optim.lr_scheduler import MultiStepLR
+
+from topokit import design
+from topokit.errors import InputError
+from topokit_cli.main import main
+from topokit_trainer import Problem, compare_runs, sweep, train
+from topokit_trainer.runner.algorithms import Algorithm
+from topokit_trainer.runner.record.plots import plot_details
+
+from support.cases.problems import blobs, dropout, linear, settings
+
+# All nodes have the loss (x - 1)^2 / 2, so the distance after t steps is |1 - lr|^t.
+PARABOLA = Problem(lambda x, index: x - 1, 1, optimum=[1])
+
+
+class Alone(Algorithm):
+    name = "alone"
+
+    def check(self, schedule, optimizer):
+        pass
+
+    def step(self, nodes, step):
+        nodes.descend(step)
+
+
+def position(model):
+    return {"position": model.x.item()}
+
+
+def test_the_distance_chooses_the_rate_and_a_diverging_rate_loses(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    runs = sweep("ring", nodes=4, problem=PARABOLA, lr=np.array([0.1, 0.5, 3, 1e200]), steps=5)
+    steps, distances = runs.curves("distance_to_optimum")["ring"]
+    np.testing.assert_allclose([steps, distances], [np.arange(6), 0.5 ** np.arange(6)])
+    note = "ring: lr 0.5 chosen by distance to optimum (0.1: 0.5905, 0.5: 0.03125, 3: 32, 1e+200: diverged)"
+    assert note in runs._repr_html_()
+    assert not list(tmp_path.iterdir())
+
+
+def test_the_steps_to_the_target_come_before_the_distance():
+    # The rate 0.6 needs a step more than 0.7, and ends closer.
+    runs = sweep("ring", nodes=4, problem=PARABOLA, lr=[0.01, 0.6, 0.7], steps=5, target_distance=0.1)
+    assert runs.table(["lr", "steps to target"])[1] == [["ring", 0.7, 2]]
+    assert "(0.01: not reached, 0.6: 3, 0.7: 2); also try a higher lr" in runs.notes[0]
+
+
+def test_without_an_optimum_the_gradient_chooses():
+    problem = Problem(PARABOLA.gradients, 1)
+    runs = sweep("ring", nodes=4, problem=problem, lr=[0.1, 0.5], steps=2)
+    assert runs.table()[0][:4] == ["run", "lr", "steps", "gradient norm"]
+    assert "lr 0.5 chosen by gradient norm" in runs.notes[0]
+    assert "no lr ended with a finite" in sweep("ring", nodes=4, problem=problem, lr=[1e200, 1e201], steps=2).notes[0]
+
+
+@pytest.mark.parametrize(("goal", "lr"), [("minimize", 0.25), ("maximize", 1.5)])
+def test_an_own_metric_chooses_the_rate_also_in_the_folder(tmp_path, goal, lr):
+    options = {"problem": PARABOLA, "evaluate": position, "lr": [0.25, 1, 1.5], goal: "position"}
+    for runs in (sweep("ring", nodes=4, steps=1, out=tmp_path, **options), compare_runs(tmp_path)):
+        headings, [row] = runs.table()
+        assert row[headings.index("position")] == row[headings.index("lr")] == lr
+
+
+@pytest.mark.integration
+def test_a_folder_is_reused_only_for_the_same_problem(tmp_path):
+    steps = []
+    options = {"nodes": 4, "steps": 2, "out": tmp_path, "on_step": steps.append}
+    for seeds in (0, [0, 1]):
+        sweep("ring", problem=PARABOLA, seed=seeds, **options)
+    assert steps == [1, 2, 1, 2]
+    with pytest.raises(InputError, match="overwrite"):
+        sweep("ring", problem=Problem(lambda x, index: x - 2, 1, optimum=[2]), **options)
+
+
+def test_own_algorithms_models_and_data_give_what_train_gives():
+    data = [blobs().train, blobs().test]
+    runs = sweep("ring", settings(steps=2), nodes=4, algorithm=["dsgd", Alone], model=[linear, dropout], data=data)
+    assert list(runs.labels.values())[1:3] == ["ring, D-SGD, dropout", "ring, Alone, linear"]
+    alone = train("ring", settings(steps=2, algorithm=Alone), nodes=4, model=dropout, data=data)
+    assert runs.records[-1].rows[-1]["loss"] == alone.final["loss"]
+    assert runs.further_metrics == []
+
+
+def test_schedules_may_be_objects():
+    def rows(schedule):
+        return list(sweep(schedule, nodes=4, problem=PARABOLA, steps=1).methods)
+
+    assert rows(["ring", design("star", 4), nx.path_graph(4)]) == ["ring", "star-4", "schedule"]
+    assert rows({"w = 0.25": np.full((4, 4), 0.25), "ours": "ring"}) == ["w = 0.25", "ours"]
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"step": 3}, "no option 'step'; did you mean 'steps'"),
+        ({"lr": []}, "lr has 0 values"),
+        ({"seed": range(10**12)}, "pass between 1 and 10,000"),
+        ({"minimize": "positon", "evaluate": position}, "did you mean 'position'"),
+        ({"schedule": None}, "the sweep has no schedule"),
+        ({"schedule": [np.eye(4), np.eye(4)]}, "one schedule or several"),
+        ({"schedule": design("ring", 5)}, "has 5 nodes"),
+        ({"evaluate": [lambda model: {}, lambda model: {}]}, "label each with methods="),
+        ({"methods": {"a": {"out": "a"}}}, "out applies to all methods"),
+        ({"algorithm": ["dsgd", "push-pull"]}, "none of the 2 runs was started"),
+    ],
+)
+def test_refusals(options, reason):
+    with pytest.raises(InputError, match=reason):
+        sweep(**{"schedule": "ring", "nodes": 4, "problem": PARABOLA, "steps": 1} | options)
+
+
+def test_a_later_failure_keeps_the_other_runs():
+    methods = {"a": {}, "b": {"evaluate": lambda model: 1 / 0}, "c": {}}
+    with pytest.warns(RuntimeWarning, match="b-seed0 failed"):
+        assert list(sweep("ring", methods=methods, nodes=4, problem=PARABOLA, steps=1).methods) == ["a", "c"]
+
+
+@pytest.mark.integration
+def test_plots_show_all_decades_but_no_explosion():
+    def evaluate(model):
+        return {"error": abs(model.x.item() - 1), "signed": model.x.item() - 0.749}
+
+    methods = {"good": {"lr": 0.5}, "bad": {"lr": 1e5}}
+    runs = sweep("ring", methods=methods, nodes=4, problem=PARABOLA, steps=40, evaluate=evaluate)
+    *positive, signed = runs.plot(["distance_to_optimum", "error", "signed"]).axes
+    assert signed.get_yscale() == "linear"
+    for axes in (*positive, plot_details("good", runs.records[0].rows).axes[0]):
+        low, high = axes.get_ylim()
+        assert axes.get_yscale() == "log"
+        assert 1e-14 < low < 0.5**40 < 1 < high < 100
+
+
+def test_a_plot_against_nodes_has_one_line_per_method():
+    methods = {"slow": {"lr": 0.5}, "fast": {"lr": 0.7}}
+    runs = sweep("ring", methods=methods, nodes=[8, 4], problem=PARABOLA, target_distance=0.1)
+    lines = {line.get_label(): line.get_xydata().tolist() for line in runs.plot(against="nodes").axes[0].lines}
+    assert lines == {"slow": [[4, 4], [8, 4]], "fast": [[4, 2], [8, 2]]}
+
+
+def test_the_command_gives_the_same_runs_and_names_the_fastest(capsys, monkeypatch):
+    problems = ["quadratic:dimension=2,zeta=0", "quadratic:dimension=2,zeta=0,smoothness=30"]
+    runs = sweep("ring", nodes=4, problem=problems, lr=[0.01, 9], steps=30, target_distance=0.1)
+    line = f"train ring -n 4 --problem {','.join(problems)} --lr 0.01,9 --steps 30 --target-distance 0.1".split()
+    assert main([*line, "--json"]) == 0
+    steps = [row["steps_to_target"] for row in json.loads(capsys.readouterr().out) if row["chosen"]]
+    assert steps == [row[1] for row in runs.table(["steps to target"])[1]]
+    monkeypatch.setenv("TTY_COMPATIBLE", "1")
+    monkeypatch.setenv("COLUMNS", "200")
+    assert main(line) == 0
+    assert f'zeta 0)" reached the target first, after {steps[0]} steps.' in capsys.readouterr().out
+
+
+@pytest.mark.integration
+def test_least_squares_gives_the_values_that_the_equitopo_paper_published():
+    """The settings and seeds are those of DSGD_convex.ipynb in github.com/kexinjinnn/EquiTopo."""
+    n = 300
+    random = np.random.RandomState(0)
+    A = random.randn(n, 50, 10)
+    b = A @ random.randn(10) + 0.1 * random.randn(n, 50)
+    hessians, shifts = A.swapaxes(1, 2) @ A, np.einsum("nsd,ns->nd", A, b)
+    optimum = np.linalg.solve(hessians.sum(0), shifts.sum(0))
+    problem = Problem(
+        lambda x, index: np.einsum("nde,ne->nd", hessians[index], x) - shifts[index], 10, optimum=optimum, sigma=10**0.5
+    )
+    # The authors' own draw, because topokit keeps the best of several, which mixes faster.
+    hops = np.mean([np.roll(np.eye(n), hop, axis=1) for hop in np.random.RandomState(0).randint(1, n, 9)], axis=0)
+    W = (np.eye(n) + (n - 1) * hops) / n
+    exponential = np.mean([np.roll(np.eye(n), hop, axis=1) for hop in (0, *2 ** np.arange(9))], axis=0)
+    runs = sweep(
+        {"exponential": exponential, "D-EquiStatic": W, "U-EquiStatic": (W + W.T) / 2},
+        problem=problem,
+        lr=0.037,
+        scheduler=lambda sgd: MultiStepLR(sgd, [39, 79], 1 / 1.4),
+        steps=100,
+        eval_every=1,
+        seed=[0, 1],
+    )
+    published = [[0.64, 0.015, 0.011], [0.06, 0.016, 0.011], [0.22, 0.013, 0.009]]  # read from a logarithmic axis
+    found = [y[[31, 61, 100]] / np.linalg.norm(optimum) for _, y in runs.curves("distance_to_optimum").values()]
+    np.testing.assert_allclose(found, published, rtol=0.1)  # the authors count steps from 0
+
+
+@pytest.mark.slow
+def test_twelve_curves_take_twenty_lines(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    script = Path(__file__).parents[3] / "docs" / "examples" / "twelve_curves.py"
+    assert len(script.read_text().splitlines()) <= 20
+    curves = runpy.run_path(str(script))["runs"].curves("gradient_norm")
+    assert len(curves) == 12
+    assert curves["tree push-pull"][1][-1] < curves["D-SGD, ring"][1][-1] < curves["D-SGD, ring"][1][0]
+    assert (tmp_path / "twelve-curves.png").exists()
