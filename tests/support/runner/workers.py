@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import gc
+import io
 import multiprocessing
 import os
 import signal
 import time
+import warnings
 import weakref
+from contextlib import redirect_stderr
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -25,6 +28,7 @@ from topokit.errors import InputError, TopokitError
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, Trainer
 from topokit_trainer.common.ranks import world as worlds
+from topokit_trainer.runner.launch import command
 from topokit_trainer.runner.launch.step_cost import measure_step
 from topokit_trainer.runner.local.samples import Request, Samples
 from topokit_trainer.runner.nodes import Nodes
@@ -262,5 +266,14 @@ def load_beside_garbage() -> list[tuple[bool, bool]]:
     """Return whether the garbage is kept and the collector is on, in two workers and then in their parent."""
     multiprocessing.current_process().daemon = False  # a daemon may not start workers
     dataset = Collecting()
-    batches = Samples(dataset, workers=2).load([Request([0]), Request([1])])
+    batches = Samples(dataset).with_workers(2).load([Request([0]), Request([1])])
     return [*((bool(is_kept), bool(is_on)) for is_kept, is_on in batches), dataset[0]]
+
+
+def command_on_gpu(words: list[str]) -> tuple[str, set[str], bool]:
+    """Run a rank of `topokit train` with warnings as errors. Return its report, its GPUs, and if a group is left."""
+    used: set[str] = set()
+    nn.modules.module.register_module_forward_hook(lambda module, x, y: used.add(str(y.device)))
+    with warnings.catch_warnings(action="error"), redirect_stderr(io.StringIO()) as report:
+        assert command.main(words) == 0, report.getvalue()
+    return report.getvalue(), used, torch.distributed.is_initialized()

@@ -11,12 +11,12 @@ from torch import nn, optim
 
 from topokit.designer import design
 from topokit_cli.main import main
-from topokit_trainer import Trainer
+from topokit_trainer import Trainer, train
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.local.models import cnn, mlp
 from topokit_trainer.runner.local.samples import Request
 
-from support.cases.own_models import Net, Noisy, X, Y
+from support.cases.own_models import PAIRS, Net, Noisy, X, Y
 from support.cases.own_schedules import own_schedules
 from support.cases.problems import CLASSES, FEATURES, blobs, image_blobs, settings
 from support.devices.emulated_cuda import counted
@@ -31,6 +31,24 @@ MODELS = {
     "cnn": (lambda: cnn((1, 8, 8), CLASSES, width=4), image_blobs),
     "batch norm": (lambda: nn.Sequential(nn.Linear(FEATURES, 8), nn.BatchNorm1d(8), nn.Linear(8, CLASSES)), blobs),
 }
+
+
+class RoundedWithTF32(Net):
+    """Differs between the engines while TF32 is allowed, as cuDNN's kernels do."""
+
+    def forward(self, x):
+        is_allowed = torch.backends.cudnn.allow_tf32 or torch.backends.cuda.matmul.allow_tf32
+        return self.logits(x) * (1.03 if is_allowed and isinstance(self.first.weight, nn.Parameter) else 1)
+
+
+def test_tf32_does_not_fail_the_check_of_vmap_and_idle_gpus_get_a_hint():
+    lines = []
+    gpus = torch.cuda.device_count()
+    config = settings(steps=1, device="auto", gradients="vmap", tf32=True, batch_size=1)
+    train("ring", config, nodes=3 * gpus, model=RoundedWithTF32, data=(PAIRS, PAIRS), report=lines.append)
+    assert f"device: cuda:0 ({torch.cuda.get_device_name()})" in lines
+    assert (f"uses 1 of {gpus} GPUs; pass --processes {gpus}," in " ".join(lines)) == (gpus > 1)
+    assert torch.backends.cudnn.allow_tf32
 
 
 def dropout():
@@ -68,9 +86,8 @@ def agree(runs, tolerance):
 @pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*is multi-threaded")
 def test_loader_workers_feed_the_gpu_from_pinned_memory():
     multiprocessing.current_process().daemon = False  # tests of the GPU run in a daemon, which may not have children
-    data = Noisy(X, Y), Noisy(X, Y)
     runs = [
-        run(device, design("ring", 4), Net, lambda: data, steps=4, loader_workers=workers)
+        run(device, design("ring", 4), Net, lambda: (Noisy(X, Y), Noisy(X, Y)), steps=4, loader_workers=workers)
         for device, workers in (("cpu", 0), ("cuda", 1))
     ]
     agree(runs, 1e-12)

@@ -16,7 +16,7 @@ from support.cases.problems import CLASSES, FEATURES, blobs
 from support.devices.gpus import GPUS
 from support.processes.ranks import run_ranks
 from support.runner.async_workers import train_here
-from support.runner.workers import final_parameters, tokens_of_all, train_all
+from support.runner.workers import command_on_gpu, final_parameters, tokens_of_all, train_all
 
 pytestmark = [pytest.mark.integration, pytest.mark.gpu, pytest.mark.slow]
 
@@ -77,3 +77,12 @@ def test_asynchronous_gossip_on_a_real_clock_learns(algorithm, tmp_path):
     config = replace(CONFIG, algorithm=algorithm, steps=120, gradients="loop", out=tmp_path)
     first, _ = run_ranks(train_here, 2, design("pairwise", 2), config, gpus=2)
     assert first["metrics"][-1]["loss"] < 0.8 * first["metrics"][0]["loss"]
+
+
+@pytest.mark.dist
+def test_two_processes_use_both_gpus_and_end_without_a_warning():
+    (report, *first), (_, *second) = run_ranks(command_on_gpu, 2, ["ring", "--nodes", "4", "--steps", "3"], gpus=2)
+    assert (first, second) == ([{"cuda:0"}, False], [{"cuda:1"}, False])
+    assert report.startswith("device: cuda:0 (")
+    assert "note:" not in report
+    assert "gloo" not in report

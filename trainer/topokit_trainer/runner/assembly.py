@@ -26,6 +26,7 @@ from topokit_trainer.runner.local.fingerprint import Fingerprint, fingerprint
 from topokit_trainer.runner.local.forms import Signature, lacks_targets
 from topokit_trainer.runner.local.gpt import GPT
 from topokit_trainer.runner.local.gradients import GradientEngine, choose_engine
+from topokit_trainer.runner.local.loaders import notes_on_reading, with_workers
 from topokit_trainer.runner.local.losses import choose_loss, cross_entropy
 from topokit_trainer.runner.local.models import IMAGE_MODELS, ModelFactory, mlp
 from topokit_trainer.runner.local.optimizers import (
@@ -86,6 +87,12 @@ class Assembly:
     fingerprint: Fingerprint  # empty if there is neither another rank nor a run folder to compare it with
     loss_name: str
 
+    def close(self) -> None:
+        """End the workers that read the data."""
+        self.nodes.batches.close()
+        if isinstance(self.evaluator, Evaluator):
+            Samples.of(self.evaluator.dataset).close()
+
 
 def with_problem(config: TrainConfig, problem: ProblemLike | None) -> TrainConfig:
     """Return the settings of a run to which a script has passed `problem`."""
@@ -134,9 +141,10 @@ def assemble(
     data = load_data(config) if given.data is None else given_data(given.data, config.seed)
     local = world.nodes_of(world.rank, schedule.nodes)
     dtype = getattr(torch, config.dtype)
-    create = partial(_fresh, given.model or _named_model(config, data), config, world.device)
+    readable = with_workers(data, config, world)
+    create = partial(_fresh, given.model or _named_model(config, readable), config, world.device)
     model = create()
-    readable = _readable(data, model, config, world.device)
+    readable = _fitted(readable, model)
     split = split_validation(readable) if config.validate else readable
     shares, notes = (None, []) if config.partition in PARTITIONS else own_split(readable, schedule, config)
     batches = NodeBatches(split.train, schedule.nodes, local, config, world.device, dtype, shares)
@@ -150,7 +158,7 @@ def assemble(
     copier = ModelCopier(model, create)
     samples = Samples.of(readable.train)
     choose = partial(choose_loss, _wanted_loss(config, given, world.device), samples, Samples.of(readable.test))
-    traits, loss = try_model(copier, (first_batch[0][0], first_batch[1][0]), choose, world.device)
+    traits, loss = try_model(copier, (first_batch[0][0], first_batch[1][0]), choose, world.device, config.autocast)
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     template = make_optimizer(model)
     groups, copies = group_names(model, template), algorithm.copies(schedule)
@@ -168,12 +176,12 @@ def assemble(
 
     chosen, reason = engine_for(engine or config.gradients)
     nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, _sharing(config, world))
-    evaluator = Evaluator(stacks, loss, readable.test, world, dtype)
+    evaluator = Evaluator(stacks, loss, readable.test, world, dtype, config.autocast)
     evaluator.own, evaluator.average_only = given.evaluate, config.average_only
     evaluator.is_random = traits.random
     evaluator.split_eval = config.split_eval
     evaluator.validation = split.test if config.validate else None
-    notes += _notes(schedule, config, stacks) + _notes_on_samples(samples, config)
+    notes += _notes(schedule, config, stacks) + notes_on_reading(readable, config)
     names = _given_names(given, data=data.train, model=model, optimizer=template)
     checksums = fingerprint(readable) if config.out or world.size > 1 else {}
     return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name)
@@ -219,9 +227,9 @@ def _sharing(config: TrainConfig, world: World) -> float | None:
     return None if config.on_failure == "reweight" else config.timeout_on(world.device.type)
 
 
-def _readable(data: Data, model: nn.Module, config: TrainConfig, device: torch.device) -> Data:
+def _fitted(data: Data, model: nn.Module) -> Data:
     """Return the datasets as `Samples` whose batches fit the model's arguments."""
-    adapt = partial(replace, signature=Signature.of(model), workers=config.loader_workers, device=device)
+    adapt = partial(replace, signature=Signature.of(model))
     return Data(adapt(Samples.of(data.train)), adapt(Samples.of(data.test)))
 
 
@@ -257,14 +265,6 @@ def _notes(schedule: Schedule, config: TrainConfig, stacks: NodeStacks) -> list[
         notes.append(f"each node keeps its own {averaged[0]}; the averaged model uses their mean")
     if stacks.followed:
         notes.append(f"{stacks.followed[0]} has no mean, so the first node's is used, as with DistributedDataParallel")
-    return notes
-
-
-def _notes_on_samples(samples: Samples, config: TrainConfig) -> list[str]:
-    with seeded(0, samples.device):
-        notes = samples.signature.notes(samples.collated([0])[0])
-    if samples.batch_size not in (None, config.batch_size):
-        notes.append(f"each node uses --batch-size {config.batch_size}, not the DataLoader's {samples.batch_size}")
     return notes
 
 

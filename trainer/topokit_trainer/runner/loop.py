@@ -41,7 +41,7 @@ from topokit_trainer.runner.local.stacks import LossFunction
 from topokit_trainer.runner.nodes import Losses
 from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
 from topokit_trainer.runner.problems.loading import ProblemLike
-from topokit_trainer.runner.ranks.process_group import open_world
+from topokit_trainer.runner.ranks.process_group import lines_on_device, open_world
 from topokit_trainer.runner.ranks.recovery import Recovery, require_recoverable
 from topokit_trainer.runner.ranks.signals import stop_request
 from topokit_trainer.runner.record import telemetry
@@ -186,6 +186,7 @@ class Trainer:
         self.progress = saved or RunProgress()
         self._resumes = saved is not None
         assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
+        self._assembly = assembly
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
         self._engine_for, self.given = assembly.engine_for, assembly.given
         self.schedule, self._loss_name = assembly.schedule, assembly.loss_name
@@ -263,16 +264,17 @@ class Trainer:
             On SIGINT. A single process first finishes and saves the current step (with AWC, the current round).
         """
         if self.config.on_failure != "reweight" or self.world.size == 1:
-            return self._run()
+            with closing(self._assembly):
+                return self._run()
         self.recovery = self.nodes.recovery = Recovery(self.schedule, self.config, self.world, self._go_on_without)
-        with self.recovery:
+        with self.recovery, closing(self._assembly):
             return self._run()
 
     def _run(self) -> RunResult:
         self._begin()
         # A single process finishes and saves the current step or round; several ranks stop immediately.
         signals = [signal.SIGINT] if self.world.size == 1 else []
-        with stop_request(*signals) as stop, closing(self.nodes.batches):
+        with stop_request(*signals) as stop:
             self._since = time.perf_counter()
             checkpoint_due = False  # stays true until no exchange is in flight, so that saving is possible
             while self.progress.step < self._last_step:
@@ -298,6 +300,8 @@ class Trainer:
             self.checkpoints.open()  # do this first: a folder with metrics but no checkpoints cannot be resumed
         self.folder.open(config, self._passed, self.progress.step, self.progress.engine, self.given, self.world.size)
         self.folder.store_designed(None if config.for_data == "no" else self.schedule)
+        for line in lines_on_device(config, self.world, self.schedule.nodes):
+            self.report(line)
         self.report(f"gradients: {self.engine_reason}")
         self.report(f"loss: {self._loss_name}")
         if self.world.why:

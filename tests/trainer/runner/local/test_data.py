@@ -2,6 +2,7 @@
 
 import gzip
 import struct
+from importlib import import_module
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
 from topokit.designer import design
 from topokit.errors import InputError
 from topokit_trainer import Data, TrainConfig, Trainer
+from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.local.data import (
     NodeBatches,
     dirichlet_partition,
@@ -24,6 +26,7 @@ from topokit_trainer.runner.local.data import (
     read_mnist,
     sorted_partition,
 )
+from topokit_trainer.runner.local.epochs import Epochs
 
 from support.cases.problems import blobs, linear, settings
 
@@ -298,3 +301,17 @@ def test_data_is_given_as_a_pair_or_by_a_function():
         assert given_data(given_pair).train is pair[0]
     with pytest.raises(InputError, match="data must be a pair \\(training set, test set\\), not int"):
         given_data(3)
+
+
+@pytest.mark.parametrize("seed", [0, 2**32 - 1, 2**70])
+def test_many_nodes_draw_the_batches_of_their_own_generators(seed):
+    """Stored runs resume with these batches. Many nodes are shuffled by a kernel, and few by NumPy."""
+    sizes = [*range(1, 19), 31, 32, 33, 70_000]
+    shares = np.split(np.arange(sum(sizes))[::-1], np.cumsum(sizes)[:-1])
+    epochs = Epochs(shares, first=7, batch_size=4, seed=seed)
+    for number in (0, 1, 2, 17_499, 10**9, 1):
+        for row, found in enumerate(epochs.batches(np.arange(len(sizes)), number)):
+            epoch, batch = divmod(number, max(1, sizes[row] // 4))
+            order = keyed_generator(seed, "batches", 7 + row, epoch).permutation(sizes[row])
+            assert found.tolist() == np.resize(shares[row][order][4 * batch :], 4).tolist()
+    assert (epochs._shuffle is import_module("topokit_trainer.runner.local.shuffles").shuffle) == (seed < 2**32)

@@ -14,6 +14,7 @@ from topokit.matrix import MixingMatrix
 from topokit.schedule import Schedule
 from topokit_trainer import Trainer, train
 
+from support.cases.own_files import KINDS, OnFile
 from support.cases.own_models import (
     CASES,
     MODELS,
@@ -47,7 +48,7 @@ def trainer_of(case, nodes=1, optimizer=SGD, **changes):
 
 def loader(data, batches):
     if isinstance(data, DataLoader):
-        return DataLoader(data.dataset, batch_sampler=batches, collate_fn=data.collate_fn)
+        return DataLoader(data.dataset, batch_sampler=batches, collate_fn=data.collate_fn, num_workers=data.num_workers)
     return DataLoader(data, batch_sampler=batches)
 
 
@@ -92,12 +93,44 @@ def test_a_run_with_adam_resumes_as_a_plain_loop_continues(name, tmp_path):
     check(CASES[name], start(), adam)
 
 
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*is multi-threaded")
+@pytest.mark.parametrize("kind", KINDS)
+def test_workers_read_a_file_as_in_a_plain_loop(kind, tmp_path):
+    case = Case(data=DataLoader(OnFile(kind, tmp_path), 8, num_workers=2))
+    check(case, trainer_of(case, 3, batch_size=2, eval_every=2))
+    assert case.data.dataset.file is None
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*is multi-threaded", "ignore:.*earlier run")
+@pytest.mark.parametrize("name", [name for name in CASES if name not in MODELS])
+def test_workers_pass_on_every_form_of_samples(name):
+    check(CASES[name], trainer_of(CASES[name], 3, batch_size=2, loader_workers=1))
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float64"])
+def test_class_weights_work_with_every_dtype(dtype):
+    weights = torch.tensor([0.1, 1.0, 3.0])
+    for loss in (nn.CrossEntropyLoss(weights), partial(cross_entropy, weight=weights)):
+        result = train("ring", settings(steps=2, dtype=dtype), nodes=3, data=(PAIRS, PAIRS), model=Net, loss=loss)
+        logits = result.model(X.to(getattr(torch, dtype)))
+        assert result.final["loss"] == pytest.approx(loss(logits.float(), Y).item())
+
+
+def in_half_precision(model, x):
+    logits = model.logits(x)
+    assert logits.dtype == torch.bfloat16  # as FlashAttention demands
+    return logits
+
+
 def test_autocast_trains_as_a_plain_loop_with_autocast():
     def plain(model, batch):
-        with torch.autocast("cpu", torch.bfloat16, enabled=model.training):
+        with torch.autocast("cpu", torch.bfloat16):
             return cross_entropy(model(batch[0]).float(), batch[1])
 
-    check(Case(plain=plain), trainer_of(Case(), autocast=True))
+    case = Case(calling(in_half_precision), plain=plain)
+    check(case, trainer_of(case, autocast=True))
 
 
 @pytest.mark.integration
@@ -107,6 +140,20 @@ def test_autocast_under_vmap_only_rounds(model):
     rounded, exact = (train("ring", config(autocast=on), nodes=3) for on in (True, False))
     assert 0 < abs(rounded.final["train_loss"] - exact.final["train_loss"]) < 0.05
     assert {p.dtype for p in rounded.model.parameters()} == {torch.float32}
+
+
+@pytest.mark.skipif(not hasattr(torch.backends, "fp32_precision"), reason="PyTorch 2.9 added it")
+@pytest.mark.parametrize("setting", ["tf32", "ieee"])
+@pytest.mark.parametrize("backend", [torch.backends, torch.backends.cuda.matmul], ids=["all", "matmul"])
+def test_tf32_works_with_the_newer_setting(backend, setting, request):
+    matmul = torch.backends.cuda.matmul
+    request.addfinalizer(partial(setattr, backend, "fp32_precision", "none"))
+    matmul.fp32_precision = "none"
+    backend.fp32_precision = setting
+    seen = []
+    config = settings(steps=1, tf32=True, gradients="vmap")
+    train("ring", config, nodes=3, data=(PAIRS, PAIRS), model=Net, on_step=lambda _: seen.append(matmul.fp32_precision))
+    assert [*seen, matmul.fp32_precision] == ["tf32", setting]
 
 
 def test_tf32_is_allowed_only_during_the_run():

@@ -25,7 +25,9 @@ from support.cases.problems import settings
 from support.processes.ranks import run_ranks
 from support.runner.workers import final_parameters, load_beside_garbage, train_on_random_split
 
-pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*is multi-threaded")
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:This DataLoader will create", "ignore:.*is multi-threaded", "ignore:.*earlier run"
+)
 
 TASK = """
 import random
@@ -176,16 +178,16 @@ class Readers:
 
 @pytest.mark.integration
 def test_workers_read_the_batches_of_nodes_with_different_speeds():
-    prefetcher = Prefetcher(Samples(Readers(), workers=2), lambda node, number: Request([1000 * node + number]))
+    prefetcher = Prefetcher(Samples(Readers()).with_workers(2), lambda node, number: Request([1000 * node + number]))
     counts = [0, 0, 0]
     for node in random.Random(0).choices(range(3), [10, 3, 1], k=80):
-        index, reader = prefetcher.get(node, counts[node])
+        [(index, reader)] = prefetcher.get([(node, counts[node])])
         assert index == 1000 * node + counts[node]
-        assert (reader == os.getpid()) == (counts[node] == 0)
+        assert reader != os.getpid()
         assert len(prefetcher._ready) <= 3 * 5
         counts[node] += 1
-    assert [int(prefetcher.get(1, number)[0]) for number in (2, 500, 501)] == [1002, 1500, 1501]
-    prefetcher.close()
+    assert [int(prefetcher.get([(1, number)])[0][0]) for number in (2, 500, 501)] == [1002, 1500, 1501]
+    prefetcher.samples.close()
 
 
 def test_loaders_of_one_dataset_keep_the_samples_of_their_samplers():

@@ -16,12 +16,9 @@ IsoLoCo: arXiv:2607.03011.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from math import sqrt
-from threading import Lock
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -29,8 +26,9 @@ from torch import Tensor
 from topokit_trainer.common.batches import batches_of, grouped, joined
 from topokit_trainer.common.parameters.layout import Layout, ParameterEntry
 from topokit_trainer.common.parameters.matrices import MatrixBatch, form_of, matrix_shape
+from topokit_trainer.common.precision import full_precision
 
-FLOOR = 1e-3
+FLOOR = 1e-3  # errors are raised by up to its inverse, so products need `full_precision`
 LEAST_NORM = 1e-18  # of a row or column; the squares of smaller values underflow in float32
 SMALL = 1 / 3  # of the mean norm; rows and columns below this keep their scale
 THIN = 16  # rows; a CPU transposes such matrices faster than it loops over their short columns
@@ -41,8 +39,6 @@ LINEAR = 0.1  # they raise `FLOOR` to about this value, with all smaller values 
 CORNER = 0.04  # they round off the corner of f within this fraction of `FLOOR`
 TOLERANCE = 1e-3  # of the values that they raise to 1
 LARGEST = 1.01  # they accept singular values up to this, because rounding can lift a value above 1
-
-_PRECISION_LOCK = Lock()  # the precision is global: one thread must not restore it during the step of another
 
 
 def make_isotropic_(
@@ -118,7 +114,7 @@ def scaled_halfway_(G: Tensor, V: Tensor) -> Tensor:
     if G.is_cpu and G.shape[1] <= THIN:
         G = G.contiguous()
         V = V.contiguous()
-    with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False), _full_precision():
+    with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False), full_precision():
         norms = _line_products(G, G).sqrt_()
         cosines = _line_products(G, V).div_(norms).div_(_line_products(V, V).sqrt_()).nan_to_num_(0.0, 0.0, 0.0)
         weights = (1 - torch.where(cosines < 0, cosines, cosines.square()).square_()).clamp_(min=0)
@@ -165,38 +161,13 @@ def isotropic(G: Tensor, *, halfway: bool = False, refine: bool = True) -> Tenso
     """
     if G.shape[1] > G.shape[2]:
         return isotropic(G.mT, halfway=halfway, refine=refine).mT
-    with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False), _full_precision():
+    with torch.autocast("cuda" if G.is_cuda else "cpu", enabled=False), full_precision():
         norm = torch.linalg.matrix_norm(G, keepdim=True)
         P = _polar(G, norm, refine)
     if halfway:
         P.masked_fill_(G == 0, 0.0)
         return _scale_(_scale_(P, norm).add_(G), norm)
     return P.mul_((P * G).sum((1, 2), keepdim=True) / G.shape[1])  # <U Vᵀ, G> is the sum of S
-
-
-@contextmanager
-def _full_precision() -> Iterator[None]:
-    """Turn off TF32 and bfloat16 in products of float32 matrices. Their errors would be raised by 1 / `FLOOR`."""
-    with _PRECISION_LOCK:
-        # PyTorch 2.9 added a setting for each backend. It refuses to read the general setting if they contradict it.
-        kinds: list[Any] = [getattr(kind, "matmul", None) for kind in (torch.backends.cuda, torch.backends.mkldnn)]
-        settings = {backend: backend.fp32_precision for backend in kinds if hasattr(backend, "fp32_precision")}
-        try:
-            general = torch.get_float32_matmul_precision()
-        except RuntimeError:
-            general = None
-        if general != "highest":
-            torch.set_float32_matmul_precision("highest")
-            try:
-                yield
-            finally:
-                torch.set_float32_matmul_precision(general or "highest")
-                for backend, setting in settings.items():
-                    backend.fp32_precision = "none"  # a setting that was inherited must remain so
-                    if backend.fp32_precision != setting:
-                        backend.fp32_precision = setting
-            return
-    yield  # nothing was changed, so other threads need not wait
 
 
 def _scale_(X: Tensor, norm: Tensor) -> Tensor:

@@ -31,6 +31,7 @@ from topokit_trainer.runner.asynchronous.recorder import Recorder
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.local.pace import pace_of
+from topokit_trainer.runner.ranks.process_group import lines_on_device
 from topokit_trainer.runner.ranks.signals import stop_request
 from topokit_trainer.runner.record.checkpoint import notes_on_more_steps
 from topokit_trainer.runner.record.telemetry import Reporter, RunResult, describe, interruption, observers
@@ -80,7 +81,7 @@ class Worker:
         self.report = report or (lambda line: None)
         self.rank, self.goal = world.rank, config.steps * schedule.nodes
         algorithm = cast(AsyncGossip, make_algorithm(config))
-        assembly = assemble(schedule, config, world, given, algorithm)
+        assembly = self._assembly = assemble(schedule, config, world, given, algorithm)
         assembly.nodes.pace = pace_of(config, schedule.nodes, world)
         perturb(assembly.nodes, config)
         rule, self.late = algorithm.clocks.kind, algorithm.partners
@@ -116,13 +117,12 @@ class Worker:
             self.step, self.seconds, self.averagings = saved["mark"], saved["seconds"], saved["averagings"]
         timeout = config.timeout_on(self.world.device.type)
         self.peers = Peers(self.rank, self.world.size, store, lost_after=config.lost_after, timeout=timeout)
-        with closing(self.peers), stop_request(signal.SIGINT, signal.SIGTERM) as self.stop:
+        with closing(self._assembly), closing(self.peers), stop_request(signal.SIGINT, signal.SIGTERM) as self.stop:
             self._join(resumed)
             try:
                 self._train()
             finally:
                 self.gossip.stop()
-                self.learner.nodes.batches.close()
             led = self._end()
         if led and finish is not None:
             finish(self.out)
@@ -146,6 +146,8 @@ class Worker:
             more = notes_on_more_steps(self.snapshots.planned, config, self.given) if resumed else []
             for note in (*self.notes, *more):
                 self.report(f"note: {note}")
+            for line in lines_on_device(config, self.world, self.schedule.nodes):
+                self.report(line)
             self.report(f"gradients: {self.engine}")
             self.report(f"loss: {self.learner.evaluator.loss.name}")
             if resumed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections import UserDict
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -25,6 +26,10 @@ class Arguments:
         """Index every argument."""
         return Arguments({key: value[index] for key, value in self.values.items()})
 
+    def pin_memory(self) -> Any:
+        """Pin the tensors. A DataLoader calls this."""
+        return map_leaves(lambda leaf: leaf.pin_memory() if hasattr(leaf, "pin_memory") else leaf, self)
+
 
 def call(model: Callable[..., Any], inputs: Any) -> Any:
     """Return the outputs of a model for a tensor or `Arguments`."""
@@ -32,6 +37,21 @@ def call(model: Callable[..., Any], inputs: Any) -> Any:
         return model(inputs)
     positional = [value for key, value in inputs.values.items() if isinstance(key, int)]
     return model(*positional, **{key: value for key, value in inputs.values.items() if isinstance(key, str)})
+
+
+def outputs_of(model: Callable[..., Any], inputs: Any, device: torch.device, autocast: bool) -> Any:
+    """Run the forward pass. With `autocast`, it computes in bfloat16, and returns float32 for the loss."""
+    if not autocast:
+        return call(model, inputs)
+    with autocasting(device):
+        logits, loss = logits_and_loss(call(model, inputs))
+    outputs = logits if loss is None else (logits, loss)
+    return map_leaves(lambda x: x.float() if isinstance(x, Tensor) and x.dtype == torch.bfloat16 else x, outputs)
+
+
+def autocasting(device: torch.device, enabled: bool = True) -> AbstractContextManager[Any]:
+    """Return the context of ``--autocast``."""
+    return torch.autocast(device.type, torch.bfloat16) if enabled else nullcontext()
 
 
 def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:

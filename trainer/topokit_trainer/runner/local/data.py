@@ -24,10 +24,11 @@ from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.seeding import import_seeded, keyed_generator, keyed_seed, seeded
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local import downloads
-from topokit_trainer.runner.local.calls import placed, stacked
+from topokit_trainer.runner.local.calls import Batch, placed, stacked
 from topokit_trainer.runner.local.cifar import AugmentedImages, read_cifar10
+from topokit_trainer.runner.local.epochs import Epochs
 from topokit_trainer.runner.local.forms import lacks_targets
-from topokit_trainer.runner.local.samples import Prefetcher, Request, Samples, is_plain
+from topokit_trainer.runner.local.samples import Key, Prefetcher, Request, Samples, is_plain
 from topokit_trainer.runner.local.text import read_texts
 from topokit_trainer.runner.option_values import PARTITIONS, text_length
 
@@ -194,7 +195,8 @@ def validation_samples(data: Data) -> IntArray:
 def subset(dataset: Dataset[Any], chosen: IntArray) -> Dataset[Any]:
     """Return the chosen samples of a dataset."""
     if isinstance(dataset, Samples):
-        return replace(dataset, dataset=subset(dataset.dataset, chosen))
+        whole = dataset.dataset  # workers keep it, and need the indices
+        return replace(dataset, dataset=Subset(whole, chosen.tolist()) if dataset.workers else subset(whole, chosen))
     if not is_plain(dataset, TensorDataset):
         return Subset(dataset, chosen.tolist())
     made: Any = copy.copy(dataset)  # batches of a Subset are slower
@@ -211,7 +213,7 @@ def targets_of(dataset: Dataset[Any]) -> np.ndarray:
         return _as_array(samples.tensors[1])
 
     def read(indices: Iterable[int]) -> np.ndarray:
-        return np.array(samples.read_singly(indices, lambda x, y: _as_array(y[0])))
+        return np.array(samples.read_singly(indices, _first_target))
 
     stored = _per_sample(samples.dataset, "targets")
     checked = samples.spot_check(CHECKED_TARGETS)
@@ -219,6 +221,10 @@ def targets_of(dataset: Dataset[Any]) -> np.ndarray:
     if len(stored) and np.array_equal(stored[checked], read(checked)):
         return stored
     return read(range(len(samples)))
+
+
+def _first_target(batch: Batch) -> np.ndarray:
+    return _as_array(batch[1][0]).copy()  # a view would keep a worker's shared memory open
 
 
 def _as_array(values: Any) -> np.ndarray:
@@ -238,17 +244,21 @@ def _per_sample(dataset: Any, attribute: str) -> np.ndarray:
 def labels_of(dataset: Dataset[Any]) -> IntArray:
     """Return one label per sample: its class, its target's decile, or the dataset's `labels` for other targets."""
     samples = Samples.of(dataset)
-    size = len(samples)
     target = samples.read(Request([0]))[1]
     if isinstance(target, Tensor) and target.numel() == 1 and not lacks_targets(target):
         targets = targets_of(samples).reshape(-1)
         if (targets % 1).any():
             targets = np.searchsorted(np.quantile(targets, np.arange(1, 10) / 10), targets)
         return np.asarray(targets, dtype=np.int64)
-    if is_plain(samples.dataset, Subset) and not hasattr(samples.dataset, "labels"):  # keep the whole set's numbering
-        whole = labels_of(replace(samples, dataset=samples.dataset.dataset))
-        return np.asarray(whole[np.asarray(samples.dataset.indices)], dtype=np.int64)
-    labels = _per_sample(samples.dataset, "labels")
+    return _stated_labels(samples.dataset, target)
+
+
+def _stated_labels(dataset: Any, target: Any) -> IntArray:
+    """Return the attribute `labels` as numbers from 0. `target` is an example, for the error."""
+    if is_plain(dataset, Subset) and not hasattr(dataset, "labels"):  # keep the whole set's numbering
+        return np.asarray(_stated_labels(dataset.dataset, target)[np.asarray(dataset.indices)], dtype=np.int64)
+    size = len(dataset)
+    labels = _per_sample(dataset, "labels")
     found = f"shape {tuple(target.shape[1:])}" if isinstance(target, Tensor) else f"type {type(target).__name__}"
     if labels.shape != (size,):
         raise InputError(
@@ -331,24 +341,20 @@ class NodeBatches:
         self.tensors = None if samples.tensors is None else placed(samples.tensors, device, dtype, pin=False)
         self._prefetcher = Prefetcher(samples, self._request)
         self.batches_per_epoch = max(1, sum(map(len, shares)) // nodes // config.batch_size)  # of an average node
-        self._orders: dict[int, tuple[int, IntArray]] = {}
+        self._epochs = Epochs(list(self.shares.values()), local.start, config.batch_size, config.seed)
 
     def indices(self, step: int) -> IntArray:
         """Return the sample indices of one step's batches, with shape (nodes on this rank, batch size)."""
-        return np.stack([self.samples(node, step) for node in self.local])
+        return self._epochs.batches(np.arange(len(self.local)), step)
 
     def samples(self, node: int, number: int) -> IntArray:
         """Return the sample indices of a local node's batch number ``number``, counted from 0."""
-        share = self.shares[node]
-        length = max(len(share), self.config.batch_size)
-        epoch, batch = divmod(number, length // self.config.batch_size)
-        if self._orders.get(node, (-1,))[0] != epoch:
-            order = keyed_generator(self.config.seed, "batches", node, epoch).permutation(len(share))
-            self._orders[node] = epoch, np.resize(share[order], length)
-        return self._orders[node][1][batch * self.config.batch_size : (batch + 1) * self.config.batch_size]
+        return self._epochs.batches(np.array([self.local.index(node)]), number).ravel()
 
     def __call__(self, step: int) -> tuple[Any, Tensor]:
         """Return inputs (nodes on this rank, batch, ...) and targets (nodes on this rank, batch, ...) of one step."""
+        if self.tensors is not None:
+            return self._indexed(self.indices(step), ((node, step) for node in self.local))
         return self.of(self.local, [step] * len(self.local))
 
     def of(self, nodes: Sequence[int], numbers: Sequence[int]) -> tuple[Any, Tensor]:
@@ -357,20 +363,25 @@ class NodeBatches:
         Batches that cannot be stacked, such as sequences with different padding, come as two lists.
         """
         keys = list(zip(nodes, numbers, strict=True))
-        if self.tensors is not None:
-            chosen = np.stack([self.samples(*key) for key in keys])
-            index = to_device(torch.from_numpy(chosen), self.device)
-            images = _rows(self.tensors[0], index)
-            if isinstance(self.dataset, AugmentedImages):
-                generators = [keyed_generator(self.config.seed, "augmentation", *key) for key in keys]
-                images = self.dataset.augment(images, generators)
-            return images, _rows(self.tensors[1], index)
-        # Stack on the device: a stack of pinned batches would not be pinned.
-        return stacked([placed(self._prefetcher.get(*key), self.device, self.dtype) for key in keys])
+        if self.tensors is None:
+            # Stack on the device: a stack of pinned batches would not be pinned.
+            return stacked([placed(batch, self.device, self.dtype) for batch in self._prefetcher.get(keys)])
+        if len(set(nodes)) < len(nodes):  # a node's batches may belong to different epochs
+            return self._indexed(np.stack([self.samples(*key) for key in keys]), keys)
+        return self._indexed(self._epochs.batches(np.array(nodes) - self.local.start, np.array(numbers)), keys)
+
+    def _indexed(self, chosen: IntArray, keys: Iterable[Key]) -> tuple[Tensor, Tensor]:
+        assert self.tensors is not None
+        index = to_device(torch.from_numpy(chosen.ravel()), self.device)
+        inputs, targets = (_rows(tensor, index).view(*chosen.shape, *tensor.shape[1:]) for tensor in self.tensors)
+        if isinstance(self.dataset, AugmentedImages):
+            generators = [keyed_generator(self.config.seed, "augmentation", *key) for key in keys]
+            inputs = self.dataset.augment(inputs, generators)
+        return inputs, targets
 
     def close(self) -> None:
         """End the loader's workers."""
-        self._prefetcher.close()
+        self._prefetcher.samples.close()
 
     def _request(self, node: int, number: int) -> Request:
         return Request(self.samples(node, number), keyed_seed(self.config.seed, "augmentation", node, number))
@@ -389,4 +400,4 @@ def _require_batches(samples: int, nodes: int, batch_size: int) -> None:
 
 def _rows(tensor: Tensor, index: Tensor) -> Tensor:
     """Return ``tensor[index]``. `index_select` copies whole rows, and takes a third of the time of indexing."""
-    return tensor.index_select(0, index.flatten()).view(*index.shape, *tensor.shape[1:])
+    return tensor.index_select(0, index)

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import Subset
 
 from topokit.errors import InputError
-from topokit_trainer.runner.local.calls import tensors_in
+from topokit_trainer.runner.local.calls import Batch, tensors_in
 from topokit_trainer.runner.local.data import Data
 from topokit_trainer.runner.local.samples import Samples
 
@@ -37,11 +37,15 @@ def _of_dataset(samples: Samples) -> dict[str, Any]:
     found: dict[str, Any] = {"size": len(samples)}
     if type(samples.dataset) is Subset:
         found["indices"] = [int(samples.dataset.indices[index]) for index in indices]
-    readings = np.array([samples.read_singly(indices, lambda x, y: (_checksum(x), _checksum(y))) for _ in range(2)])
+    readings = np.array([samples.read_singly(indices, _checksums) for _ in range(2)])
     for name, (first, second) in zip(("inputs", "targets"), readings.transpose(2, 0, 1), strict=True):
         if np.array_equal(first, second):  # otherwise the dataset augments them with a generator of its own
             found[name] = first.tolist()
     return found
+
+
+def _checksums(batch: Batch) -> list[float]:
+    return [_checksum(part) for part in batch]
 
 
 def _checksum(value: Any) -> float:

@@ -22,22 +22,13 @@ from torch.nn.functional import linear, scaled_dot_product_attention
 from torch.overrides import TorchFunctionMode
 
 from topokit.errors import InputError
+from topokit_trainer.common.precision import full_precision, tf32
 from topokit_trainer.common.seeding import seeded
 from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.common.torch_private import compile_error
-from topokit_trainer.runner.local.calls import Arguments, call, cloned, logits_and_loss, map_leaves, stacked
+from topokit_trainer.runner.local.calls import Arguments, cloned, outputs_of, stacked
 from topokit_trainer.runner.local.image_layers import faster_rule
 from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks
-
-
-def _outputs(model: Callable[..., Any], inputs: Any, device: torch.device, autocast: bool) -> Any:
-    """Run the forward pass. With `autocast`, it computes in bfloat16, and returns float32 for the loss."""
-    if not autocast:
-        return call(model, inputs)
-    with torch.autocast(device.type, torch.bfloat16):
-        logits, loss = logits_and_loss(call(model, inputs))
-    outputs = logits if loss is None else (logits, loss)
-    return map_leaves(lambda x: x.float() if isinstance(x, Tensor) and x.dtype == torch.bfloat16 else x, outputs)
 
 
 class LoopGradients:
@@ -75,7 +66,7 @@ class LoopGradients:
         device = self.stacks.stacks[0].device
         seeding = nullcontext() if self.random_key is None else seeded(self.random_key(row, step), device)
         with torch.enable_grad(), seeding:
-            loss = self.loss(_outputs(module, x, device, self.autocast), y)
+            loss = self.loss(outputs_of(module, x, device, self.autocast), y)
             loss.backward()
         self.stacks.gather_replaced(row)
         return loss.detach()
@@ -125,7 +116,7 @@ class VmapGradients:
             def forward(*args: Any, **kwargs: Any) -> Any:
                 return functional_call(model, parameters, args, kwargs)
 
-            return loss(_outputs(forward, Arguments(x) if isinstance(x, dict) else x, y.device, autocast), y)
+            return loss(outputs_of(forward, Arguments(x) if isinstance(x, dict) else x, y.device, autocast), y)
 
         self._losses = vmap(node_loss)
 
@@ -209,7 +200,10 @@ def choose_engine(
     if wanted == "auto" and stacks.rows == 1:
         return loop, "one node on this rank"
     obstacle = "the optimizer evaluates the loss itself, node by node" if closures else None
-    obstacle = obstacle or _vmap_obstacle(stacks, loss, traits, batch, autocast)
+    # The engines use different kernels, whose results differ by several percent with TF32.
+    convolutions = tf32(torch.backends.cudnn, is_allowed=False) if stacks.stacks[0].is_cuda else nullcontext()
+    with full_precision(), convolutions:
+        obstacle = obstacle or _vmap_obstacle(stacks, loss, traits, batch, autocast)
     if obstacle is not None:
         if wanted != "auto":
             raise InputError(f"--gradients {wanted} does not work with this model: {obstacle}; use 'loop' or 'auto'")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
+from operator import itemgetter
 from typing import Any
 
 import torch
@@ -14,14 +15,13 @@ from torch.utils.data import Subset
 
 from topokit.errors import InputError
 from topokit_trainer.common.messages import warn
-from topokit_trainer.runner.local.calls import Arguments, Batch, logits_and_loss
+from topokit_trainer.runner.local.calls import Arguments, Batch, logits_and_loss, map_leaves
 from topokit_trainer.runner.local.forms import NO_TARGETS, lacks_targets
 from topokit_trainer.runner.local.samples import Samples, is_plain
 from topokit_trainer.runner.local.stacks import LossFunction
 
-Reading = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
-
 INSPECTED = 256  # the number of samples whose targets decide between classification and regression
+OF_CLASSES = (nn.CrossEntropyLoss, nn.NLLLoss)
 RESHAPES = ("View", "UnsafeView", "Reshape", "Squeeze", "Unsqueeze", "Select", "Slice", "Permute", "Transpose", "Clone")
 KEEP_PROBABILITIES = (*RESHAPES, "ToCopy", "Clamp", "Mean", "Amax")  # the operations that may follow a sigmoid
 
@@ -41,18 +41,13 @@ class Loss:
             return outputs if isinstance(outputs, Tensor) and not outputs.ndim else cross_entropy(outputs, targets)
         return self.of_logits(logits_of(outputs), self.prepared(targets))
 
-    def accuracy(self, logits: Any, targets: Any) -> float:
-        """Return the share of right predictions, or NaN if the targets are not classes."""
-        if not isinstance(logits, Tensor) or not isinstance(targets, Tensor):
-            return torch.nan
-        if self.threshold is not None:
-            is_binary = ((targets == 0) | (targets == 1)).all()
-            hits = (logits.flatten() > self.threshold) == targets.flatten()
-            return float(hits.double().mean()) if is_binary else torch.nan
-        has_classes = logits.ndim == 2 and logits.shape[1] > 1 and targets.shape == logits.shape[:1]
-        if has_classes and not targets.is_floating_point():
-            return float((logits.argmax(1) == targets).double().mean())
-        return torch.nan
+    def in_float32(self) -> Loss:
+        """Return this loss for outputs and targets that are first converted to float32."""
+        return replace(self, name=f"{self.name} in float32", of_logits=lambda *both: self(*map_leaves(_single, both)))
+
+
+def _single(value: Any) -> Any:
+    return value.float() if isinstance(value, Tensor) and value.is_floating_point() else value
 
 
 def own_loss(function: Any) -> Loss:
@@ -66,7 +61,9 @@ def own_loss(function: Any) -> Loss:
         threshold = 0.0
     elif isinstance(function, nn.BCELoss) or function is functional.binary_cross_entropy:
         threshold = 0.5
-    return Loss(name, _on_any_axis if function is functional.cross_entropy else function, threshold)
+    elif function in (functional.cross_entropy, functional.nll_loss) or type(function) in OF_CLASSES:
+        function = partial(_on_any_axis, loss=function)
+    return Loss(name, function, threshold)
 
 
 def choose_loss(wanted: str | LossFunction, samples: Samples, test: Samples, outputs: Any, batch: Batch) -> Loss:
@@ -132,7 +129,7 @@ def _inspected_targets(samples: Samples) -> list[Tensor]:
     """Return some batches of targets, the same on every rank."""
     if samples.tensors is not None:
         return [samples.tensors[1]]
-    return samples.read_singly(samples.spot_check(INSPECTED), lambda x, y: y)
+    return samples.read_singly(samples.spot_check(INSPECTED), itemgetter(1))
 
 
 def _name_for_paired(batches: list[Tensor]) -> str:
@@ -191,16 +188,18 @@ def cross_entropy(outputs: Any, targets: Tensor) -> Tensor:
     return _on_any_axis(logits, targets, prefer_last=targets.ndim == 2) if own is None else own
 
 
-def _on_any_axis(logits: Tensor, targets: Tensor, prefer_last: bool = False) -> Tensor:
-    """Return PyTorch's cross entropy, also with classes on the last axis instead of the second."""
+def _on_any_axis(
+    logits: Tensor, targets: Tensor, prefer_last: bool = False, loss: LossFunction = functional.cross_entropy
+) -> Tensor:
+    """Return one of PyTorch's losses, also with classes on the last axis instead of the second."""
     if targets.ndim > 1:
-        last, second = _fits(logits, targets)
+        last, second = axes_of_classes(logits, targets)
         if last and (prefer_last or not second):
             logits, targets = logits.flatten(0, -2), targets.flatten()
-    return functional.cross_entropy(logits, targets)
+    return loss(logits, targets)
 
 
-def _fits(logits: Tensor, targets: Tensor) -> tuple[bool, bool]:
+def axes_of_classes(logits: Tensor, targets: Tensor) -> tuple[bool, bool]:
     """Return whether the shapes allow the classes on the last axis of the logits, and on the second axis."""
     return logits.shape[:-1] == targets.shape, logits.shape[:1] + logits.shape[2:] == targets.shape
 
@@ -208,49 +207,3 @@ def _fits(logits: Tensor, targets: Tensor) -> tuple[bool, bool]:
 def logits_of(outputs: Any) -> Any:
     """Return the logits that a model has returned, without its loss."""
     return logits_and_loss(outputs)[0]
-
-
-def _last(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    """Flatten logits with classes on the last axis, and drop the positions whose target is not a class."""
-    values, targets = values.flatten(0, -2), targets.flatten()
-    counted = (targets >= 0) & (targets < values.shape[1])  # other targets, such as -100, mark positions to ignore
-    return (values, targets) if counted.all() else (values[counted], targets[counted])
-
-
-def _second(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    """Flatten logits with classes on the second axis, and drop the positions whose target is not a class."""
-    return _last(values.movedim(1, -1), targets)
-
-
-def _next(values: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    """Flatten logits with classes on the last axis, where each position predicts the next position's target."""
-    return _last(values[:, :-1], targets[:, 1:])
-
-
-def find_reading(outputs: Any, targets: Tensor, loss: Loss) -> Reading | None:
-    """Detect how a loss pairs logits with targets, and return a function that pairs them in the same way.
-
-    The returned function flattens logits and targets into single predictions, and drops those whose target is not a
-    class. The result is None if no layout fits.
-    """
-    logits, own = logits_and_loss(outputs)
-    classes = loss.prepared(targets)
-    if not isinstance(logits, Tensor) or loss.threshold is not None or classes.is_floating_point():
-        return None
-    if logits.ndim != classes.ndim + 1 or logits.numel() == classes.numel():
-        return None
-    with torch.enable_grad():
-        if own is None or loss.of_logits is not None:
-            # With uniform logits, no gradient vanishes.
-            logits = outputs = torch.zeros_like(logits, requires_grad=True)
-        (slopes,) = torch.autograd.grad(loss(outputs, targets), logits, allow_unused=True)
-    if slopes is None:
-        return None
-    last, second = _fits(logits, classes)
-    for reading, fits in ((_last, last), (_second, second), (_next, last and classes.ndim > 1)):
-        if fits:
-            every, right = reading(slopes, classes.long())
-            of_right = every.gather(1, right.unsqueeze(1))
-            if (of_right <= 0).all() and (of_right < 0).any():
-                return reading
-    return None

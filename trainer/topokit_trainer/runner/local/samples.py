@@ -6,12 +6,12 @@ resumed run repeats it.
 
 from __future__ import annotations
 
-import gc
-import signal
-import sys
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+import heapq
+import pickle
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -21,11 +21,14 @@ from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset, default
 
 from topokit.errors import InputError
 from topokit.matrix import IntArray
-from topokit.system.garbage import collector_paused
 from topokit_trainer.common.seeding import CPU, keyed_generator, seeded
-from topokit_trainer.runner.local.calls import Batch, cloned
+from topokit_trainer.runner.local.calls import Batch, cloned, stacked
 from topokit_trainer.runner.local.forms import Signature
+from topokit_trainer.runner.local.workers import Task, Workers
 
+Key = tuple[int, int]  # a node, and the number of one of its batches
+
+READING_METHODS = ("__getitem__", "__getitems__", "__len__")
 UNIFORM_SAMPLERS = (torch_data.SequentialSampler, torch_data.RandomSampler, torch_data.DistributedSampler)
 
 
@@ -66,9 +69,9 @@ class Samples(Dataset[Any]):
 
     dataset: Any
     collate_fn: Callable[[list[Any]], Any] = collate
-    batch_size: int | None = None  # that of the user's DataLoader
+    loader: DataLoader[Any] | None = None  # the user's
     signature: Signature = field(default_factory=Signature)
-    workers: int = 0
+    workers: Workers | None = None
     device: torch.device = CPU
 
     @classmethod
@@ -86,7 +89,25 @@ class Samples(Dataset[Any]):
                 f"a DataLoader with {found} cannot be used, because each node draws batches from its own share of the "
                 "samples; pass the dataset, or a Subset that selects or repeats samples"
             )
-        return cls(dataset, collate if source.collate_fn is default_collate else source.collate_fn, source.batch_size)
+        return cls(dataset, collate if source.collate_fn is default_collate else source.collate_fn, source)
+
+    def with_workers(self, count: int, seed: int = 0) -> Samples:
+        """Return samples that only `count` other processes read, unless they are tensors that are indexed directly."""
+        if not count or self.tensors is not None:
+            return self
+        loader = DataLoader(self.dataset) if self.loader is None else self.loader
+        source = Samples(self.dataset, self.collate_fn)
+        return replace(self, workers=Workers(source, loader, count, seed, pin=self.device.type == "cuda"))
+
+    def close(self) -> None:
+        """End the workers. They start again if more samples are read."""
+        if self.workers:
+            self.workers.close()
+
+    @property
+    def batch_size(self) -> int | None:
+        """The batch size of the user's DataLoader."""
+        return None if self.loader is None else self.loader.batch_size
 
     def __len__(self) -> int:
         return len(self.dataset)
@@ -100,69 +121,105 @@ class Samples(Dataset[Any]):
         is_pair = is_plain(self.dataset, TensorDataset) and len(self.dataset.tensors) == 2
         return self.dataset.tensors if is_pair and self.collate_fn is collate and self.signature.required < 2 else None
 
-    def collated(self, indices: Iterable[int]) -> tuple[Any, int]:
-        """Return a batch as a DataLoader would, and its size."""
-        samples = [self.dataset[int(index)] for index in indices]
-        return self.collate_fn(samples), len(samples)
-
     def read(self, request: Request) -> Batch:
         """Return the inputs and the targets of one batch."""
-        with seeded(request.seed, self.device):
-            return self.signature.split(*self.collated(request.indices))
+        return next(self.load([request]))
 
-    def read_singly(self, indices: Iterable[int], keep: Callable[[Any, Any], Any]) -> list[Any]:
-        """Read each sample as a batch of its own, since shapes may differ. Return ``keep(inputs, targets)`` of each."""
-        with seeded(0, self.device):
-            return [keep(*self.signature.split(*self.collated([index]))) for index in indices]
+    def load(self, requests: Iterable[Request]) -> Iterator[Batch]:
+        """Return the requested batches in order. Workers read ahead, so nothing else may be read meanwhile."""
+        return self._run(partial(_read, self.signature, self._located(request)) for request in requests)
+
+    def read_singly(self, indices: Iterable[int], keep: Callable[[Batch], Any]) -> list[Any]:
+        """Read each sample as a batch of its own, since shapes may differ. Return ``keep(batch)`` of each.
+
+        `keep` runs in a worker, so it cannot be a lambda.
+        """
+        [kept] = self._run([partial(_read_singly, self.signature, self._located(Request(indices)), keep)])
+        return list(kept)
+
+    def notes(self) -> list[str]:
+        """Say how a sample is split into inputs and target, if that is a guess or leaves tensors unused."""
+        [notes] = self._run([partial(_notes, self.signature, self._located(Request([0])))])
+        return list(notes)
+
+    def stacking(self, requests: Iterable[Request]) -> Task:
+        """Return the task that reads several batches, and stacks them if possible."""
+        return partial(_read_stacked, self.signature, [self._located(request) for request in requests])
 
     def spot_check(self, count: int) -> IntArray:
         """Return the indices of at most `count` random samples. They depend only on the size of the dataset."""
         return keyed_generator(0, "spot check").choice(len(self), min(count, len(self)), replace=False)
 
-    def load(self, requests: Iterable[Request]) -> Iterator[Batch]:
-        """Return the requested batches in order. Workers read ahead, and end when the iterator is dropped."""
+    def _located(self, request: Request) -> Request:
+        """Translate the indices of a subset into those of the dataset that the workers have."""
+        indices = request.indices
+        dataset = self.dataset
+        while self.workers and dataset is not self.workers.dataset:
+            indices = [dataset.indices[index] for index in indices]
+            dataset = dataset.dataset
+        return Request([int(index) for index in indices], request.seed)
+
+    def _run(self, tasks: Iterable[Task]) -> Iterator[Any]:
         if not self.workers:
-            return map(self.read, requests)
-        loader = DataLoader(
-            _Batches(self),
-            batch_size=None,
-            sampler=requests,
-            collate_fn=tuple,
-            num_workers=self.workers,
-            pin_memory=self.device.type == "cuda",
-            worker_init_fn=_prepare_worker,
-            # Ranks inherit the launcher's start method, which would have to pickle the dataset and its lambdas.
-            multiprocessing_context="fork" if sys.platform == "linux" else None,
-            generator=torch.Generator(),  # otherwise the loader draws from the global one
-        )
-        with collector_paused():  # forked workers must not collect before `_prepare_worker`
-            batches = iter(loader)
-        return (self.signature.split(*batch) for batch in batches)
+            yield from (task(self) for task in tasks)
+            return
+        self.workers.start(tasks)
+        for result in self.workers:
+            yield result
+            assert self.workers.stream.tasks is tasks, "the workers were given other tasks meanwhile"
 
 
 def is_plain(dataset: Any, kind: type[Any]) -> bool:
     """Return whether a dataset is of a kind, and does not override how its samples are read or counted."""
-    own = type(dataset)
-    return isinstance(dataset, kind) and own.__getitem__ is kind.__getitem__ and own.__len__ is kind.__len__
+    return isinstance(dataset, kind) and all(_inherits(dataset, kind, method) for method in READING_METHODS)
 
 
-class _Batches(Dataset[Any]):
-    """The dataset of the workers, whose items are whole batches."""
-
-    def __init__(self, samples: Samples) -> None:
-        self.samples = samples
-
-    def __getitem__(self, request: Request) -> tuple[Any, int]:
-        with seeded(request.seed):
-            return self.samples.collated(request.indices)
+def _inherits(value: Any, kind: type[Any], method: str) -> bool:
+    return getattr(type(value), method, None) is getattr(kind, method, None)
 
 
-def _prepare_worker(worker: int) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # after Ctrl-C, the run still needs the batches of its round
-    # A forked worker inherits garbage, but no threads. Destroying an object that joins its threads, such as a TCPStore,
-    # would crash or hang.
-    gc.freeze()
-    gc.enable()
+def _collated(source: Samples, indices: Iterable[int]) -> tuple[Any, int]:
+    """Return a batch as a DataLoader would, and its size."""
+    dataset = source.dataset
+    chosen = list(indices)
+    # The method of `Subset` would bypass the `__getitem__` of a subclass.
+    bypasses = _inherits(dataset, Subset, "__getitems__") and not _inherits(dataset, Subset, "__getitem__")
+    if getattr(dataset, "__getitems__", None) and not bypasses:
+        return source.collate_fn(dataset.__getitems__(chosen)), len(chosen)
+    return source.collate_fn([dataset[index] for index in chosen]), len(chosen)
+
+
+def _read(signature: Signature, request: Request, source: Samples) -> Batch:
+    with seeded(request.seed, source.device):
+        return signature.split(*_collated(source, request.indices))
+
+
+def _read_singly(signature: Signature, request: Request, keep: Callable[[Batch], Any], source: Samples) -> list[Any]:
+    with seeded(request.seed, source.device):
+        return _ByValue(cloned(keep(signature.split(*_collated(source, [index])))) for index in request.indices)
+
+
+def _read_stacked(signature: Signature, requests: list[Request], source: Samples) -> Sequence[Any]:
+    if len(requests) == 1:
+        return [[part] for part in _read(signature, requests[0], source)]
+    batches = stacked([cloned(_read(signature, request, source)) for request in requests])
+    return _ByValue(batches) if isinstance(batches[0], list) else batches
+
+
+def _notes(signature: Signature, request: Request, source: Samples) -> list[str]:
+    with seeded(request.seed, source.device):
+        return signature.notes(_collated(source, request.indices)[0])
+
+
+class _ByValue(list[Any]):
+    """Many tensors, which a worker sends without shared memory.
+
+    Each tensor in shared memory holds a file open, and many would exhaust the limit. A worker also collates into shared
+    memory, so the batches that it keeps are cloned.
+    """
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickle.loads, (pickle.dumps(list(self)),)
 
 
 class Prefetcher:
@@ -175,45 +232,54 @@ class Prefetcher:
         self.samples = samples
         self.request = request
         self._expected: dict[int, int] = {}  # the number of each node's next batch
-        self._ahead: dict[int, int] = {}  # how many of each node's batches are ready or being read
-        self._pending: deque[tuple[int, int]] = deque()
-        self._ready: dict[tuple[int, int], Batch] = {}
-        self._loaded: Iterator[Batch] | None = None
+        self._ahead: Counter[int] = Counter()  # how many of each node's batches are ready or being read
+        self._pending: deque[list[Key]] = deque()
+        self._ready: dict[Key, Batch] = {}
+        self._tasks: Iterator[Task] | None = None
+        self._per_task = 1
 
-    def get(self, node: int, number: int) -> Batch:
-        """Return a node's batch. A first, repeated or unexpected one is read in this process."""
-        if not self.samples.workers or number < self._expected.get(node, 0):
-            return self.samples.read(self.request(node, number))
-        if number == self._expected.get(node):
-            batch = self._wait_for((node, number))
-            self._ahead[node] -= 1
+    def get(self, keys: Sequence[Key]) -> list[Batch]:
+        """Return some batches. Workers read ahead once the nodes ask for theirs in order."""
+        workers = self.samples.workers
+        if workers and self._are_next(keys):
+            self._per_task = -(-len(keys) // workers.count)  # so all workers together read whole steps ahead
+            batches = self._wait_for(keys, workers)
         else:
-            if self._ahead.get(node):  # the workers are reading the wrong batches
-                self.close()
-            batch = self.samples.read(self.request(node, number))
-            self._ahead[node] = 0
-        self._expected[node] = number + 1
-        return batch
+            loaded = self.samples.load([self.request(*key) for key in keys])
+            batches = list(map(cloned, loaded) if workers else loaded)
+        self._expected.update((node, number + 1) for node, number in keys)
+        return batches
 
-    def close(self) -> None:
-        """End the workers. They start again if more batches are needed."""
-        self._loaded = None
-        self._ahead = dict.fromkeys(self._ahead, 0)
-        self._pending.clear()
-        self._ready.clear()
+    def _are_next(self, keys: Sequence[Key]) -> bool:
+        if not self._expected or len(set(keys)) < len(keys):
+            return False
+        return all(self._expected.setdefault(node, number) == number for node, number in keys)
 
-    def _wait_for(self, wanted: tuple[int, int]) -> Batch:
-        self._loaded = self._loaded or self.samples.load(self._requests())
-        while wanted not in self._ready:
-            batch = next(self._loaded)
-            key = self._pending.popleft()
-            # Unless it is pinned, a worker's tensor holds a file open, and many nodes would exhaust the limit.
-            self._ready[key] = batch if key == wanted or self.samples.device.type == "cuda" else cloned(batch)
-        return self._ready.pop(wanted)
+    def _wait_for(self, keys: Sequence[Key], workers: Workers) -> list[Batch]:
+        if workers.stream.tasks is not self._tasks:  # they have read something else meanwhile
+            self._ahead.clear()
+            self._pending.clear()
+            self._ready.clear()
+            self._tasks = self._next_tasks()
+            workers.start(self._tasks)
+        wanted = set(keys)
+        while not self._ready.keys() >= wanted:
+            inputs, targets = next(workers)
+            for row, key in enumerate(self._pending.popleft()):
+                batch = inputs[row], targets[row]
+                self._ready[key] = batch if key in wanted else cloned(batch)  # which releases the shared memory
+        self._ahead.subtract(node for node, _ in keys)
+        return [self._ready.pop(key) for key in keys]
 
-    def _requests(self) -> Iterator[Request]:
+    def _next_tasks(self) -> Iterator[Task]:
+        """Yield tasks without end, always for the nodes that have the fewest batches ahead."""
         while True:
-            node = min(self._ahead, key=lambda node: (self._ahead[node], self._expected[node]))
-            self._pending.append((node, self._expected[node] + self._ahead[node]))
-            self._ahead[node] += 1
-            yield self.request(*self._pending[-1])
+            queue = sorted((self._ahead[node], number, node) for node, number in self._expected.items())
+            keys = []
+            for _ in range(self._per_task):
+                ahead, number, node = queue[0]
+                heapq.heapreplace(queue, (ahead + 1, number, node))
+                keys.append((node, number + ahead))
+                self._ahead[node] += 1
+            self._pending.append(keys)
+            yield self.samples.stacking(self.request(*key) for key in keys)

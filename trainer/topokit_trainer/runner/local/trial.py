@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
@@ -11,7 +11,7 @@ from torch import Tensor
 
 from topokit.errors import InputError, TopokitError
 from topokit_trainer.common.seeding import generator_states, seeded
-from topokit_trainer.runner.local.calls import Arguments, Batch, call, cloned
+from topokit_trainer.runner.local.calls import Arguments, Batch, autocasting, cloned, outputs_of
 from topokit_trainer.runner.local.copies import CREATE_ANEW, ModelCopier
 from topokit_trainer.runner.local.forms import NO_TARGETS, lacks_targets
 from topokit_trainer.runner.local.losses import Loss
@@ -19,7 +19,11 @@ from topokit_trainer.runner.local.stacks import ModelTraits, model_traits
 
 
 def try_model(
-    copier: ModelCopier, batch: Batch, choose_loss: Callable[[Any, Batch], Loss], device: torch.device
+    copier: ModelCopier,
+    batch: Batch,
+    choose_loss: Callable[[Any, Batch], Loss],
+    device: torch.device,
+    autocast: bool = False,
 ) -> tuple[ModelTraits, Loss]:
     """Compute a gradient with a copy of the model. Return the model's traits, and ``choose_loss(outputs, batch)``."""
     inputs, targets = cloned(batch)
@@ -29,18 +33,14 @@ def try_model(
     with seeded(0, device), torch.enable_grad():
         states = generator_states(device)
         with _explained(f"the model cannot process a batch {_described(inputs)}", advice):
-            traits = model_traits(copier.template, cloned(inputs), copier)
-            outputs = call(model, inputs)
+            with autocasting(device, autocast):
+                traits = model_traits(copier.template, cloned(inputs), copier)
+            outputs = outputs_of(model, inputs, device, autocast)
         loss = choose_loss(outputs, batch)
         with _explained(
             f"the loss ({loss.name}) fails for outputs {_described(outputs)} and targets {_described(targets)}"
         ):
-            value = loss(outputs, targets)
-            if not isinstance(value, Tensor) or value.numel() != 1:
-                raise InputError(
-                    f"the loss returns a value {_described(value)}; return a tensor, the mean over the batch"
-                )
-            value.backward()
+            loss, value = _try_loss(loss, outputs, targets)
         is_random = traits.random or states != generator_states(device)  # the loss may draw numbers too
     if lacks_targets(targets) and value.isnan():
         raise InputError(NO_TARGETS)
@@ -50,6 +50,24 @@ def try_model(
             f"node's copy; {CREATE_ANEW}, and compute penalties on the weights in forward"
         )
     return traits._replace(random=is_random), loss
+
+
+def _try_loss(loss: Loss, outputs: Any, targets: Any) -> tuple[Loss, Tensor]:
+    """Return a form of the loss that works, and its value."""
+    try:
+        return loss, _differentiated(loss, outputs, targets)
+    except RuntimeError:  # ``--dtype`` does not reach the tensors inside a loss, such as the weights of classes
+        with suppress(RuntimeError):
+            return loss.in_float32(), _differentiated(loss.in_float32(), outputs, targets)
+        raise
+
+
+def _differentiated(loss: Loss, outputs: Any, targets: Any) -> Tensor:
+    value = loss(outputs, targets)
+    if not isinstance(value, Tensor) or value.numel() != 1:
+        raise InputError(f"the loss returns a value {_described(value)}; return a tensor, the mean over the batch")
+    value.backward()
+    return value
 
 
 @contextmanager

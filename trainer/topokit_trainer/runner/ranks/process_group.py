@@ -18,6 +18,7 @@ from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-
 
 from topokit.errors import InputError
 from topokit_trainer.common import torch_private
+from topokit_trainer.common.precision import tf32
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, make_group
 from topokit_trainer.common.ranks.error_file import record_errors
 from topokit_trainer.common.ranks.interfaces import check_interface
@@ -54,6 +55,22 @@ def _device_of_rank(config: TrainConfig) -> torch.device:
     return device
 
 
+def lines_on_device(config: TrainConfig, world: World, nodes: int) -> list[str]:
+    """Say which device this rank uses, and how to use the machine's idle GPUs, unless the user has picked one."""
+    if world.device.type != "cuda":
+        return [f"device: {world.device}"]
+    whose = f" on rank {world.rank} of {world.size}" if world.size > 1 else ""
+    lines = [f"device: {world.device} ({torch.cuda.get_device_name(world.device)}){whose}"]
+    gpus = torch.cuda.device_count()
+    usable = max(size for size in range(1, gpus + 1) if nodes % size == 0)
+    if world.size < usable and ":" not in config.device:
+        lines.append(
+            f"note: this run uses {world.size} of {gpus} GPUs; pass --processes {usable}, or start a script with "
+            f"torchrun --nproc-per-node {usable}"
+        )
+    return lines
+
+
 @contextmanager
 def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
     """Connect this process to the other ranks, and yield its `World`.
@@ -74,8 +91,7 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
         if config.threads is not None:
             torch.set_num_threads(config.threads)
         if config.tf32:  # PyTorch's convolutions use it by default
-            restore.callback(setattr, torch.backends.cuda.matmul, "allow_tf32", torch.backends.cuda.matmul.allow_tf32)
-            torch.backends.cuda.matmul.allow_tf32 = True
+            restore.enter_context(tf32(torch.backends.cuda.matmul, is_allowed=True))
         if size == 1 and not (announced and config.backend != "auto"):
             yield World(device=device)
         elif not grouped:

@@ -11,7 +11,6 @@ from typing import Any, cast
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn import functional
 from torch.utils.data import Dataset
 
 from topokit.errors import InputError
@@ -20,10 +19,11 @@ from topokit_trainer.common.parameters.untrained import warn_of_misfit
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.local.calls import Batch, call, cloned, placed, tensors_in
+from topokit_trainer.runner.local.calls import Batch, cloned, outputs_of, placed, tensors_in
 from topokit_trainer.runner.local.data import subset
-from topokit_trainer.runner.local.losses import Loss, Reading, find_reading, logits_of
+from topokit_trainer.runner.local.losses import Loss, logits_of
 from topokit_trainer.runner.local.samples import Request, Samples
+from topokit_trainer.runner.local.scores import Scorer
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.record.estimates import EXACT, SampleSizes, corrected, sample_of, sample_sizes
 
@@ -33,6 +33,7 @@ EvaluationFunction = Callable[[nn.Module], Mapping[str, float]]
 # The metrics of each model. Accuracy is NaN without classes. Perplexity, exp(mean cross entropy), needs tokens.
 MEASURED = ("loss", "accuracy", "perplexity")
 SAMPLES_AT_ONCE = 1024
+SAMPLES_WITH_GRADIENTS = 64  # `Scorer` differentiates a model that computes its own loss
 TARGETS_AT_ONCE = 4096  # limits the size of an evaluation batch, whose logits must all fit in memory
 
 
@@ -68,12 +69,23 @@ def own_metrics(evaluate: EvaluationFunction | None, model: nn.Module, taken: Co
 class Evaluator:
     """Evaluates the nodes on a test set."""
 
-    def __init__(self, stacks: NodeStacks, loss: Loss, dataset: Dataset[Any], world: World, dtype: torch.dtype) -> None:
+    def __init__(
+        self,
+        stacks: NodeStacks,
+        loss: Loss,
+        dataset: Dataset[Any],
+        world: World,
+        dtype: torch.dtype,
+        autocast: bool = False,
+    ) -> None:
         self.stacks, self.loss = stacks, loss
         self.dataset, self.world, self.dtype = dataset, world, dtype
         targets = tensors_in(Samples.of(dataset).read(Request([0]))[1])
         self._example = targets[0] if targets else torch.zeros(1)  # the targets of a batch with one sample
         self.chunk = min(SAMPLES_AT_ONCE, max(1, TARGETS_AT_ONCE // max(1, self._example.numel())))
+        if loss.of_logits is None:
+            self.chunk = min(self.chunk, SAMPLES_WITH_GRADIENTS)
+        self.autocast = autocast
         self.average = stacks.copier.independent()
         self.average_only = self.split_eval = False
         self.is_random = False  # whether the model or the loss draws random numbers
@@ -181,11 +193,12 @@ class Evaluator:
         totals, own = torch.zeros((len(models), 4), dtype=torch.float64), len(models) - shared
         for model in models:
             model.eval()
+        has_tokens = self._scorer.has_tokens  # it reads a batch, which must not interrupt those below
         batches = self._batches(sample_of(self.dataset if dataset is None else dataset, size)) if models else ()
         for number, batch in enumerate(batches):
             mine = number % self.world.size == self.world.rank
-            for row, model in enumerate(models if mine else models[:own]):
-                totals[row] += self._sums(model, batch, number)
+            for row, sums in enumerate(self._sums(models if mine else models[:own], *batch, number)):
+                totals[row] += sums
         for model in set(models).intersection(self.nodes):
             model.train()
         self.stacks.reattach()
@@ -193,38 +206,34 @@ class Evaluator:
             totals[own:] = torch.as_tensor(sum(self.world.gather(totals[own:].numpy())))  # arrays pickle faster
         means = totals[:, :3] / totals[:, 3:]
         means[:, 2].exp_()
-        return means if self._reading is not None and self._example.ndim == 2 else means[:, :2]
+        return means if has_tokens else means[:, :2]
 
     @cached_property
-    def _reading(self) -> Reading | None:
-        """The function that pairs logits with targets, if each sample has several targets; otherwise None."""
-        if self._example.ndim < 2 or self._example.is_floating_point():
-            return None
+    def _scorer(self) -> Scorer:
         samples = Samples.of(self.dataset)
         first = Request(range(min(8, samples.batch_size or self.chunk, len(samples))))
-        inputs, targets = placed(samples.read(first), self.world.device, self.dtype)
-        if not isinstance(targets, Tensor) or self.loss.prepared(targets).shape == targets.shape[:1]:
-            return None
-        self.average.eval()
-        with torch.enable_grad():
-            return find_reading(call(self.average, inputs), targets, self.loss)
+        batch = placed(samples.read(first), self.world.device, self.dtype)
+        scorer = Scorer(self.loss, self.stacks.copier, self.world.device, self.autocast)
+        scorer.inspect(batch, self._forward(self.average.eval(), batch, 0)[0])
+        return scorer
 
-    def _sums(self, model: nn.Module, batch: tuple[Batch, int], number: int) -> Tensor:
-        """Return (loss, accuracy, cross entropy, 1) for a batch, multiplied by the batch's number of targets."""
-        (inputs, targets), count = cloned(batch)  # a model may change its inputs in place
+    def _forward(self, model: nn.Module, batch: Batch, number: int) -> tuple[Any, float]:
+        """Return the logits and the loss."""
+        inputs, targets = cloned(batch)  # a model may change its inputs in place
         with seeded(keyed_seed(0, "test forward", number), self.world.device) if self.is_random else nullcontext():
-            outputs = call(model, inputs)
-            loss = float(self.loss(outputs, targets))
-        logits = logits_of(outputs)
-        targets = self.loss.prepared(targets)
-        entropy = math.nan
-        if self._reading is not None:
-            logits, targets = self._reading(logits, targets.long())
-            count = len(targets)
+            outputs = outputs_of(model, inputs, self.world.device, self.autocast)
+            return logits_of(outputs), float(self.loss(outputs, targets))
+
+    def _sums(self, models: Sequence[nn.Module], batch: Batch, samples: int, number: int) -> Iterator[Tensor]:
+        """Yield each model's (loss, accuracy, cross entropy, 1) for a batch, multiplied by its number of targets."""
+        for row, model in enumerate(models):
+            logits, loss = self._forward(model, batch, number)
+            if row == 0:
+                counted, count = self._scorer.counted(batch, logits) if self._scorer.reading else (None, samples)
             if not count:
-                return torch.zeros(4, dtype=torch.float64)
-            entropy = float(functional.cross_entropy(logits, targets))
-        return torch.tensor([loss, self.loss.accuracy(logits, targets), entropy, 1], dtype=torch.float64).mul(count)
+                return
+            scores = (math.nan, math.nan) if counted is None else self._scorer.scores(logits, batch[1], counted)
+            yield torch.tensor([loss, *scores, 1], dtype=torch.float64).mul(count)
 
     def _batches(self, dataset: Dataset[Any]) -> Iterator[tuple[Batch, int]]:
         """Yield each batch on the device, with its number of samples."""
@@ -237,6 +246,6 @@ class Evaluator:
             batches = zip(torch.split(inputs, size), torch.split(targets, size), strict=True)
         else:
             requests = [Request(part, keyed_seed(0, "test augmentation", part.start)) for part in parts]
-            batches = samples.load(requests) if len(parts) > 1 else map(samples.read, requests)
+            batches = samples.load(requests)
         for batch, part in zip(batches, parts, strict=True):
             yield placed(batch, self.world.device, self.dtype), len(part)

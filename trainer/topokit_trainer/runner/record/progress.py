@@ -11,7 +11,7 @@ from topokit.text.tables import is_terminal
 from topokit_trainer.runner.record.telemetry import EvaluationLine, Reporter
 
 EVERY = 0.5  # seconds between two updates
-ROUTINE = ("step ", "gradients: ", "loss: ", "messages: ")  # how the lines that every run prints begin
+ROUTINE = ("step ", "device: ", "gradients: ", "loss: ", "messages: ")  # how the lines that every run prints begin
 
 
 class ProgressLine:

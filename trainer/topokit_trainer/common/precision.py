@@ -1,0 +1,60 @@
+"""Change the precision of float32 operations for a while.
+
+PyTorch 2.9 added the setting `fp32_precision` to each backend. It refuses to read the older settings if the two
+contradict each other, as they do once a script has used the newer one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from threading import Lock
+from typing import Any
+
+import torch
+
+_LOCK = Lock()  # the precision is global: one thread must not restore it during the step of another
+
+
+@contextmanager
+def full_precision() -> Iterator[None]:
+    """Turn off TF32 and bfloat16 in products of float32 matrices."""
+    with _LOCK, ExitStack() as restore:
+        general = None
+        with suppress(RuntimeError):
+            general = torch.get_float32_matmul_precision()
+        if general != "highest":
+            _remember(restore, torch.backends.cuda.matmul, getattr(torch.backends.mkldnn, "matmul", None))
+            restore.callback(torch.set_float32_matmul_precision, general or "highest")
+            torch.set_float32_matmul_precision("highest")
+            yield
+            return
+    yield  # nothing was changed, so other threads need not wait
+
+
+@contextmanager
+def tf32(backend: Any, is_allowed: bool) -> Iterator[None]:
+    """Allow or forbid TF32 in ``torch.backends.cuda.matmul`` or ``torch.backends.cudnn``."""
+    with ExitStack() as restore:
+        parts = _remember(restore, *(getattr(backend, name, backend) for name in ("conv", "rnn")))
+        with suppress(RuntimeError):
+            if backend.allow_tf32 != is_allowed:
+                backend.allow_tf32 = is_allowed
+                restore.callback(setattr, backend, "allow_tf32", not is_allowed)
+        for part in parts:
+            part.fp32_precision = "tf32" if is_allowed else "ieee"
+        yield
+
+
+def _remember(restore: ExitStack, *backends: Any) -> list[Any]:
+    """Return the backends that have `fp32_precision`, and let `restore` reset it."""
+    newer = [backend for backend in backends if hasattr(backend, "fp32_precision")]
+    for backend in newer:
+        restore.callback(_reset, backend, backend.fp32_precision)
+    return newer
+
+
+def _reset(backend: Any, setting: str) -> None:
+    backend.fp32_precision = "none"  # a setting that was inherited must remain so
+    if backend.fp32_precision != setting:
+        backend.fp32_precision = setting

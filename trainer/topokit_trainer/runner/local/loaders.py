@@ -1,0 +1,76 @@
+"""Give the datasets their workers, and name the settings of the user's DataLoaders that do not apply."""
+
+from __future__ import annotations
+
+from collections.abc import Sized
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, cast
+from weakref import WeakValueDictionary
+
+from torch.utils.data import DataLoader, SequentialSampler, Subset
+
+from topokit.errors import listed
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.seeding import keyed_seed
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.data import Data
+from topokit_trainer.runner.local.samples import Samples
+
+_READ_HERE: WeakValueDictionary[int, Any] = WeakValueDictionary()  # the datasets of runs without workers, by their ids
+
+
+def with_workers(data: Data, config: TrainConfig, world: World) -> Data:
+    """Return the datasets as `Samples`, with ``--loader-workers`` or else with the workers of their DataLoaders."""
+    parts = [replace(Samples.of(part), device=world.device) for part in (data.train, data.test)]
+    counts = [config.loader_workers or getattr(part.loader, "num_workers", 0) for part in parts]
+    least = int(any(counts))  # both may be parts of one dataset, which this process must then leave untouched
+    seed = keyed_seed(config.seed, "workers", world.rank)
+    return Data(*(part.with_workers(max(count, least), seed) for part, count in zip(parts, counts, strict=True)))
+
+
+def notes_on_reading(data: Data, config: TrainConfig) -> list[str]:
+    """Say where the samples are not read as in a plain loop."""
+    train, test = Samples.of(data.train), Samples.of(data.test)
+    notes = train.notes()
+    if train.batch_size not in (None, config.batch_size):
+        notes.append(f"each node uses --batch-size {config.batch_size}, not the DataLoader's {train.batch_size}")
+    for name, samples in (("training", train), ("test", test)):
+        if samples.loader is not None and (unused := _unused(samples, samples.loader, samples is train)):
+            notes.append(f"not used from the {name} DataLoader: {listed(unused)}")
+        if _was_read_without_workers(samples):
+            warn(
+                f"an earlier run has read the {name} data without workers; if it keeps a file open, create it anew, "
+                "or the workers will share that file and read wrong samples"
+            )
+    return notes
+
+
+def _unused(samples: Samples, loader: DataLoader[Any], is_training: bool) -> list[str]:
+    workers = samples.workers.count if samples.workers else 0
+    sampler = loader.sampler
+    is_partial = len(cast(Sized, sampler)) != len(samples)
+    settings = {
+        "num_workers": loader.num_workers not in (0, workers),
+        "worker_init_fn": loader.worker_init_fn is not None and not workers,
+        "timeout": loader.timeout,
+        "generator": loader.generator is not None,
+        "shuffle=False": is_training and isinstance(sampler, SequentialSampler),
+        "drop_last": loader.drop_last and not is_training,
+        "sampler": is_partial or getattr(sampler, "replacement", False),
+        f"{type(loader).__name__}.__iter__": type(loader).__iter__ is not DataLoader.__iter__,
+    }
+    return [name for name, is_unused in settings.items() if is_unused]
+
+
+def _was_read_without_workers(samples: Samples) -> bool:
+    """Return whether workers get a dataset that an earlier run has read in this process. Remember this run's."""
+    dataset = samples.dataset
+    while isinstance(dataset, Subset):
+        dataset = dataset.dataset
+    if samples.workers:
+        return id(dataset) in _READ_HERE
+    with suppress(TypeError):  # a list has no weak references, and opens no file
+        _READ_HERE[id(dataset)] = dataset
+    return False

@@ -1,0 +1,107 @@
+"""The processes that read a dataset. They start at the first read, and last until they are closed.
+
+If a dataset has workers, their parent never reads a sample. Many datasets open a file at their first sample, and
+workers that inherited it would share one position in it. Others cannot be read before `worker_init_fn` has run.
+"""
+
+from __future__ import annotations
+
+import gc
+import signal
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, Dataset, get_worker_info
+
+from topokit.errors import InputError
+from topokit.system.garbage import collector_paused
+
+Task = Callable[[Any], Any]  # it is pickled, and called in a worker
+
+
+class Workers:
+    """Runs ``task(source)`` in `count` processes, which are set up as those of the user's `loader`."""
+
+    def __init__(self, source: Any, loader: DataLoader[Any], count: int, seed: int, pin: bool) -> None:
+        self.dataset = source.dataset
+        self.count = count
+        self.stream = _Stream()
+        self._runner = _Runner(source, loader.dataset, loader.worker_init_fn)
+        self._options: dict[str, Any] = {
+            "pin_memory": pin,
+            "prefetch_factor": loader.prefetch_factor,
+            # Ranks inherit the launcher's start method, which would have to pickle the dataset and its lambdas.
+            "multiprocessing_context": loader.multiprocessing_context or ("fork" if sys.platform == "linux" else None),
+            "generator": torch.Generator().manual_seed(seed),  # otherwise the loader draws from the global one
+        }
+        self._loader: DataLoader[Any] | None = None
+        self._results: Iterator[Any] = iter(())
+
+    def start(self, tasks: Iterable[Task]) -> None:
+        """Drop the earlier tasks, and begin with these. Iterate over this object for their results, in order."""
+        self.stream.tasks = tasks
+        if self._loader is None:
+            self._loader = DataLoader(
+                self._runner,
+                batch_size=None,
+                sampler=self.stream,
+                collate_fn=tuple,
+                num_workers=self.count,
+                worker_init_fn=self._runner.prepare,
+                persistent_workers=True,
+                **self._options,
+            )
+        with collector_paused():  # forked workers must not collect before `prepare`
+            self._results = iter(self._loader)
+
+    def __iter__(self) -> Workers:
+        return self
+
+    def __next__(self) -> Any:
+        result, refusal = next(self._results)
+        if refusal:
+            raise InputError(refusal)
+        return result
+
+    def close(self) -> None:
+        """End the processes. They start again with the next task."""
+        self.stream.tasks = ()
+        self._loader = None
+        self._results = iter(())
+
+
+class _Stream:
+    """A sampler whose tasks can be replaced."""
+
+    tasks: Iterable[Task] = ()
+
+    def __iter__(self) -> Iterator[Task]:
+        return iter(self.tasks)
+
+
+@dataclass
+class _Runner(Dataset[Any]):
+    """The dataset of the workers, whose indices are tasks."""
+
+    source: Any
+    users_dataset: Any
+    worker_init_fn: Callable[[int], None] | None
+
+    def __getitem__(self, task: Task) -> tuple[Any, str]:
+        try:
+            return task(self.source), ""
+        except InputError as error:  # a DataLoader would put a traceback into the message
+            return None, str(error)
+
+    def prepare(self, worker: int) -> None:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # after Ctrl-C, the run still needs the batches of its round
+        # A forked worker inherits garbage, but no threads. Destroying an object that joins its threads, such as a
+        # TCPStore, would crash or hang.
+        gc.freeze()
+        gc.enable()
+        object.__setattr__(get_worker_info(), "dataset", self.users_dataset)  # `worker_init_fn` looks for it there
+        if self.worker_init_fn is not None:
+            self.worker_init_fn(worker)
