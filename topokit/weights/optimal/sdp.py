@@ -10,11 +10,9 @@ from __future__ import annotations
 import io
 import signal
 import threading
-import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout
 from importlib import import_module
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -42,6 +40,7 @@ WORK_PER_RUN = 100  # times n^2: the `Clique.work` for which Clarabel takes as l
 BYTES_PER_WORK = 40
 DENSE_NODES = 160  # the largest clique that Clarabel is given, which takes many minutes
 CLARABEL_SETTINGS = {
+    "verbose": False,
     "tol_gap_abs": 1e-9,
     "tol_gap_rel": 1e-9,
     "tol_feas": 1e-11,
@@ -116,8 +115,9 @@ def _dense_program(problem: WeightProblem) -> _Program:
     """Minimise s subject to -s I <= W - J <= s I."""
     cp = _cvxpy()
     n = problem.nodes
-    weights = cp.Variable(len(problem.edges))
-    s = cp.Variable()
+    x = cp.Variable(1 + len(problem.edges))
+    s = x[0]
+    weights = x[1:]
     eye = sparse.eye_array(n)
     W = eye - _laplacian(problem, weights, n)
     # The second is equivalent to W - J >> -s I, because the first implies s >= 0.
@@ -132,8 +132,9 @@ def _sparse_program(problem: WeightProblem, cliques: Clique) -> _Program:
     n = problem.nodes
     # The tolerances must be relative to the gap, which is 3e-5 on a long path.
     unit = max(1 - problem.dense_slem(problem.metropolis_weights()), 1e-7)
-    weights = cp.Variable(len(problem.edges))
-    gap = unit * cp.Variable()
+    x = cp.Variable(1 + len(problem.edges))
+    gap = unit * x[0]
+    weights = x[1:]
     mean, pattern = sparse_mean(cliques)
     rows = mean.shape[0]
     is_node = np.arange(rows) < n
@@ -158,15 +159,16 @@ def _laplacian(problem: WeightProblem, weights: Any, rows: int) -> Any:
 
 
 class _Program:
-    """A cvxpy problem with the limits of the weights, and two `sides`: for the top and the bottom of W's spectrum."""
+    """A cvxpy problem with the limits of the weights, and two `sides`: for the top and the bottom of W's spectrum.
+
+    Its only variable holds a scalar and then the weights, so a solver's vectors can be read without cvxpy.
+    """
 
     def __init__(self, problem: WeightProblem, weights: Any, objective: Any, sides: list[Any]) -> None:
         self.problem = problem
-        self.weights = weights
-        self.sides = sides
         sums = problem.sums @ weights
-        self.node_sums = sums <= 1 if problem.self_weights == "nonnegative" else sums == 1
-        limits = [] if problem.self_weights == "free" else [self.node_sums]
+        node_sums = sums <= 1 if problem.self_weights == "nonnegative" else sums == 1
+        limits = [] if problem.self_weights == "free" else [node_sums]
         if problem.nonnegative:
             limits.append(weights >= 0)
         if problem.upper is not None:
@@ -174,16 +176,18 @@ class _Program:
             limits.append(weights[bounded] <= problem.upper[bounded])
         self.stated = _cvxpy().Problem(objective, sides + limits)
 
-    def certified(self, result: Any, chain: Any, inverse: Any) -> Iterate:
-        """Make the weights in a solver's result feasible, and turn its dual solution into a certificate."""
-        with warnings.catch_warnings(action="ignore"):
-            self.stated.unpack_results(result, chain, inverse)
+    def certified(self, primal: Any, dual: Any, cones: Any, triangle: Callable[[int], Any]) -> Iterate:
+        """Make the weights in a solver's result feasible, and turn its dual solution into a certificate.
+
+        The dual vector begins with the node sums, and ends with a `triangle` of each side's matrix.
+        """
         problem = self.problem
         n = problem.nodes
-        weights = problem.repaired(self.weights.value)
+        weights = problem.repaired(primal[1:])
         upper = problem.dense_slem(weights)
-        prices = np.zeros(n) if problem.self_weights == "free" else self.node_sums.dual_value
-        duals = [side.dual_value[:n, :n] for side in self.sides]
+        prices = np.zeros(n) if problem.self_weights == "free" else dual[:n]
+        sides = np.split(dual[cones.zero + cones.nonneg :], [cones.psd[0] * (cones.psd[0] + 1) // 2])
+        duals = [_symmetric(side, rows, triangle)[:n, :n] for side, rows in zip(sides, cones.psd, strict=True)]
         spectra = map(np.linalg.eigh, duals)
         positive, negative = (vectors * np.sqrt(np.maximum(values, 0)) for values, vectors in spectra)
         scale = 1 / sum(map(np.trace, duals))
@@ -191,23 +195,33 @@ class _Program:
         return Iterate(weights, upper, min(upper, certificate.bound(upper)), lambda: certificate)
 
 
+def _symmetric(values: Any, rows: int, triangle: Callable[[int], Any]) -> Any:
+    """Unpack a symmetric matrix. The solvers multiply the entries off the diagonal by the square root of 2."""
+    half = np.zeros((rows, rows))
+    half[triangle(rows)] = values
+    return (half + half.T) / np.where(np.eye(rows), 2, np.sqrt(2))
+
+
 def _clarabel(program: _Program, search: Search[Iterate], interrupted: threading.Event, *, refine: bool) -> Iterate:
     """Run Clarabel on cvxpy's problem data. `Problem.solve` would ignore Ctrl-C, and discard a result that stalled."""
-    interface = import_module("cvxpy.reductions.solvers.conic_solvers.clarabel_conif")
-    data, chain, inverse = program.stated.get_problem_data("CLARABEL", solver_opts={})
-    settings = interface.CLARABEL.parse_solver_opts(False, CLARABEL_SETTINGS | {"iterative_refinement_enable": refine})
-    cones = interface.dims_to_solver_cones(data["dims"])
+    clarabel = import_module("clarabel")
+    data, *_ = program.stated.get_problem_data("CLARABEL")
+    settings = clarabel.DefaultSettings()
+    for name, value in (CLARABEL_SETTINGS | {"iterative_refinement_enable": refine}).items():
+        setattr(settings, name, value)
+    sizes = data["dims"]
+    cones = [clarabel.ZeroConeT(sizes.zero), clarabel.NonnegativeConeT(sizes.nonneg)]
+    cones += map(clarabel.PSDTriangleConeT, sizes.psd)
     quadratic = sparse.csc_array((data["c"].size, data["c"].size))
-    solver = import_module("clarabel").DefaultSolver(quadratic, data["c"], data["A"], data["b"], cones, settings)
+    solver = clarabel.DefaultSolver(quadratic, data["c"], data["A"], data["b"], cones, settings)
     solver.set_termination_callback(lambda _: interrupted.is_set() or search.timed_out)
     result = solver.solve()
     if "PrimalInfeasible" in str(result.status) and program.problem.self_weights == "zero":
         raise GraphError("without self-loops, no weights within the limits converge; allow self-loops")
-    values = {name: np.array(getattr(result, name)) for name in ("x", "z", "obj_val", "solve_time", "iterations")}
-    if not all(np.isfinite(value).all() for value in values.values()):
+    if not np.isfinite([*result.x, *result.z, result.obj_val]).all():
         raise ConvergenceError(f"cvxpy's solver Clarabel failed on this graph ({result.status}); {WITHOUT_CVXPY}")
     # When Clarabel stalls, it often has six correct digits. So the certificate rates the result, and not the status.
-    return program.certified(SimpleNamespace(status="AlmostSolved", **values), chain, inverse)
+    return program.certified(np.array(result.x), np.array(result.z), sizes, np.tril_indices)
 
 
 @contextmanager
@@ -227,7 +241,7 @@ def _held_interrupt() -> Iterator[threading.Event]:
 
 def _scs(program: _Program, search: Search[Iterate]) -> Iterator[Iterate]:
     """Run SCS in parts, so that the certificate decides when to stop. Its own tolerance ignores the gap's size."""
-    data, chain, inverse = program.stated.get_problem_data("SCS")
+    data, *_ = program.stated.get_problem_data("SCS")
     solver = None
     start: dict[str, Any] = {}
     for _ in range(SCS_RUNS):
@@ -240,7 +254,7 @@ def _scs(program: _Program, search: Search[Iterate]) -> Iterator[Iterate]:
         if result["info"]["status_val"] < 0:
             return
         start = {name: result[name] for name in ("x", "y", "s")}
-        yield program.certified(result, chain, inverse)
+        yield program.certified(result["x"], result["y"], data["dims"], np.triu_indices)
 
 
 def _scs_solver(data: dict[str, Any], seconds: float | None) -> Any:
