@@ -26,11 +26,13 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World
 from topokit_trainer.common.specs import is_four_bits
+from topokit_trainer.common.torch_private import never_copy_comm_hook
 from topokit_trainer.common.transport.background import background_of
 from topokit_trainer.common.transport.broadcast import pairs_of
 from topokit_trainer.common.transport.distributed import ring_bytes
 from topokit_trainer.common.transport.exchange import Exchange
 from topokit_trainer.gossip.ranks import on_working_links, world_of
+from topokit_trainer.mixer.checks.shared_gpus import report_shared_gpus
 
 __all__ = ["HookState", "register_hook"]
 
@@ -62,7 +64,7 @@ class HookState:
         self._compressed = trained if compressor else {}
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
-        # DDP copies and pickles the states of its hooks, but the copy does not use them. Threads cannot be pickled.
+        # A model may keep this state in an attribute, but its copies have no hook. Threads cannot be pickled.
         return dict, ()
 
     @property
@@ -209,11 +211,13 @@ def _attach(ddp: DistributedDataParallel, world: World, trees: Schedule, compres
         return HookState(ddp, world, trees, None)
     if world.backend == "nccl":  # NCCL needs all ranks in its first operation, and a stage may involve only some
         world.sum(torch.zeros(1, device=world.device))
+    report_shared_gpus(world.device)
     state = HookState(ddp, world, trees, compressor)
     try:
         ddp.register_comm_hook(state, HookState._average)
     except RuntimeError as error:
         raise InputError(f"DDP refuses the hook ({error}); remove the model's other communication hook") from error
+    never_copy_comm_hook(ddp)
     return state
 
 

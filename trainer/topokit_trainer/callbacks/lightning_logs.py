@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from copy import copy
 from typing import Any
 from zlib import crc32
 
@@ -237,7 +238,8 @@ class WholeEvaluation:
         with ExitStack() as patches:
             for metric in self._trainer.lightning_module.modules():
                 if isinstance(metric, Metric):
-                    LIGHTNING.replace(patches, metric, "distributed_available_fn", _never)
+                    never = _Never(LIGHTNING.get(metric, "distributed_available_fn"))
+                    LIGHTNING.replace(patches, metric, "distributed_available_fn", never)
             return run()
 
     @staticmethod
@@ -269,5 +271,14 @@ class WholeEvaluation:
         log(values)
 
 
-def _never() -> bool:
-    return False
+class _Never:
+    """Replaces a metric's test for other ranks. Copies and pickles of the model get the original."""
+
+    def __init__(self, original: Callable[[], bool]) -> None:
+        self._original = original
+
+    def __call__(self) -> bool:
+        return False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return copy, (self._original,)

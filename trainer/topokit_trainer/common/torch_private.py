@@ -62,6 +62,16 @@ def set_ddp_group(wrapper: Any, group: Any) -> None:
     wrapper._update_process_group(group)
 
 
+class _EmptyInCopies(list[Any]):
+    def __reduce_ex__(self, protocol: object) -> Any:
+        return list, ()
+
+
+def never_copy_comm_hook(wrapper: Any) -> None:
+    """Leave the communication hook out of copies and pickles of a DistributedDataParallel, which would not call it."""
+    wrapper._comm_hooks = _EmptyInCopies(getattr(wrapper, "_comm_hooks", ()))
+
+
 def compile_error() -> type[Exception]:
     """Return the base class of the errors of ``torch.compile``."""
     from torch._dynamo.exc import TorchDynamoException

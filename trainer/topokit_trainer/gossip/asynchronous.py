@@ -89,9 +89,9 @@ class AsynchronousGroup(FixedGroup):
         self._gossip.start()
         weakref.finalize(self, _close, self._gossip)
 
-        coordinator = Coordinator(world)
-        self._meetings = Meetings(coordinator, self._peers)
-        self._equal_steps = EqualSteps(replica.mixed_parameters(), coordinator)
+        self.coordinator = Coordinator(world)
+        self._meetings = Meetings(self.coordinator, self._peers)
+        self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator)
         self._own_steps = 0  # since the mixer was created
         self._steps_when_met = 0  # the value of `_own_steps` at the last meeting
         self._last_load = 0  # and at the last step that followed a load

@@ -27,6 +27,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import copy_each_, scale_each_
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.optimizer_state import LearningRates, OptimizerBuffers
+from topokit_trainer.mixer.checks.equal_rates import EqualRates
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
 
@@ -111,6 +112,7 @@ class CorrectedGroup(GossipGroup):
         self._correction = StateRows(replica.rows, wide=True)
         self._step_rates = [LearningRates(optimizer) for optimizer in moments.optimizers]
         self._rates: dict[tuple[int, int], float] = {}  # of each parameter group, when the correction was last added
+        self._equal_rates = EqualRates(self.coordinator)
         self._overlaps = False
         if moments.exist and world.global_rank(world.rank) == 0:
             logger.info(COST_WITH_ADAM)
@@ -141,6 +143,8 @@ class CorrectedGroup(GossipGroup):
         assert self._scaled.drift is not None
         gain = self._scaled.drift.gain(overlaps=self._overlaps, adaptive=self._moments.exist)
         factor = self._follow_rates()
+        if not self._is_shadowing:
+            self._equal_rates.after_round(self._rounds + 1, self._rates.values())
         for x, correction in zip(stacks, self._correction.stacks, strict=True):
             correct_(x, correction, gain, LEAK, factor)
 

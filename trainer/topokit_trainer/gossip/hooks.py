@@ -22,6 +22,7 @@ from topokit_trainer.common.torch_private import never_compiled
 from topokit_trainer.gossip.mixer import GossipMixer
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE
 from topokit_trainer.mixer.checks.training import held_by
+from topokit_trainer.mixer.hooks import never_copied
 from topokit_trainer.mixer.model_tensors import calls_step_hooks, innermost_optimizer
 from topokit_trainer.mixer.schedule_free import refuse_schedule_free
 
@@ -94,7 +95,7 @@ def gossip(
     with ExitStack() as hooks:
         hooks.callback(mixer._replica.training.end)
         if overlap:
-            hooks.enter_context(model.register_forward_pre_hook(never_compiled(before_forward)))
+            hooks.enter_context(never_copied(model.register_forward_pre_hook(never_compiled(before_forward))))
         steps = _TrainingSteps(optimizer, around_step, hooks, acts_before=overlap)
         _report_skipped_steps(steps, scaler, hooks)
         yield mixer

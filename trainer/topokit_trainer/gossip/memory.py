@@ -17,6 +17,7 @@ from topokit_trainer.common.mixing.consensus import sum_type
 from topokit_trainer.common.mixing.finite import finite_rows
 from topokit_trainer.common.ranks.waits import name_ranks
 from topokit_trainer.compat import formats
+from topokit_trainer.mixer.checks.checkpoints import NOT_LOADED
 from topokit_trainer.mixer.fingerprints import digests
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import Settings, check_resumed
@@ -140,11 +141,7 @@ class Memory:
             if stacks is None and not in_sync:
                 stacks = self._replica.rows.gather()
             if missing and not in_sync and self._world.rank == 0:
-                warn(
-                    f"weights were loaded after the mixer was created, but not on {name_ranks(missing)}; the loaded "
-                    "weights will be averaged with the old weights there. Load the weights on all ranks, or on rank 0 "
-                    "before the mixer is created"
-                )
+                warn(NOT_LOADED.format(ranks=name_ranks(missing)))
         self.is_new = False
         if stacks is not None:
             self._reset(stacks, in_sync)

@@ -22,19 +22,13 @@ from topokit.names import ScheduleLike, is_name
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.ranks.default_group import count_ranks
-from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.asynchronous import AsynchronousGroup
 from topokit_trainer.gossip.counting import FixedGroup
-from topokit_trainer.gossip.drift import CorrectedGroup, SecondMoments
-from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.handover import optimizers_of
-from topokit_trainer.gossip.momentum import GROUPS, MomentumBuffers
+from topokit_trainer.gossip.methods import begin_checks, group_for
 from topokit_trainer.gossip.ranks import on_working_links, ranks_of
 from topokit_trainer.gossip.split import RankShare
-from topokit_trainer.gossip.split_group import SplitGroup
 from topokit_trainer.gossip.state_format import StateFormat
-from topokit_trainer.gossip.teleportation import TeleportGroup
-from topokit_trainer.gossip.triggered import TriggeredGroup, rates_for_trigger
 from topokit_trainer.mixer.checks.long_waits import report_long_waits
 from topokit_trainer.mixer.combinations import combine
 from topokit_trainer.mixer.core import Mixer, Round
@@ -212,34 +206,10 @@ class GossipMixer(Mixer[FixedGroup]):
         self.is_asynchronous = combination.kind == "pairwise"
         self._combination = combination
         replica = Replica(tensors, master_weights, combination.settings)
-        group = self._group_for(world, replica, optimizers, broadcast=broadcast, consensus_step=consensus_step)
+        group = group_for(world, self.schedule, replica, optimizers, broadcast=broadcast, consensus_step=consensus_step)
         super().__init__(replica, group)
         self._format = StateFormat(replica, self.size)
-        if self.size > 1:
-            uses_optimizers = isinstance(group, (TeleportGroup, TriggeredGroup, CorrectedGroup, *GROUPS.values()))
-            replica.training.begin(optimizers if uses_optimizers else ())
-
-    def _group_for(self, world: World, replica: Replica, optimizers: list[Optimizer], **options: Any) -> FixedGroup:
-        """Create the group of the method that the schedule and the settings select."""
-        settings = replica.settings
-        lr = None if settings.trigger is None else rates_for_trigger(optimizers)  # a single rank checks them too
-        buffers = MomentumBuffers(optimizers, replica) if settings.momentum_mixing in GROUPS else None
-        moments = SecondMoments(optimizers, replica) if settings.correct_drift else None
-        if self.schedule is None:
-            return FixedGroup(world, None, replica)
-        if self.is_asynchronous:
-            return AsynchronousGroup(world, self.schedule, replica, broadcast=options["broadcast"])
-        if self.schedule.kind == "teleport":
-            return TeleportGroup(world, self.schedule, replica, optimizers, **options)
-        if buffers is not None:
-            return GROUPS[settings.momentum_mixing](world, self.schedule, replica, buffers, **options)
-        if moments is not None:
-            return CorrectedGroup(world, self.schedule, replica, moments, **options)
-        if lr is not None:
-            return TriggeredGroup(world, self.schedule, replica, lr, **options)
-        if settings.split_batch:
-            return SplitGroup(world, self.schedule, replica, **options)
-        return GossipGroup(world, self.schedule, replica, **options)
+        self._checkpoints = begin_checks(group, replica, optimizers, broadcast=broadcast)
 
     @property
     def active(self) -> bool:
@@ -346,6 +316,7 @@ class GossipMixer(Mixer[FixedGroup]):
         """
         if self.under_way:
             raise InputError("a round is in progress, and needs finish(); use mix() alone, or start() with finish()")
+        self._before_round(has_stepped=True)
         return self._step(self._group.count_step, self._group.run_round, measure)
 
     @torch.no_grad()
@@ -364,6 +335,7 @@ class GossipMixer(Mixer[FixedGroup]):
         if not self._replica.training.paused:
             self._require_ready()
             self._format.require_messages(self._group.steps)
+            self._before_round(has_stepped=False)
             self._group.start()
             self._undone.after_start()
             self._clamped.stop()
@@ -376,13 +348,20 @@ class GossipMixer(Mixer[FixedGroup]):
         """
         self._combination.require_overlap()
         self._format.require_messages(self._group.steps)
+        self._before_round(has_stepped=False)
         return self._step(self._group.count_started_step, self._group.finish_round, measure)
+
+    def _before_round(self, *, has_stepped: bool) -> None:
+        if self._checkpoints is not None and not (self._checkpoints.is_published or self._replica.training.paused):
+            self._checkpoints.before_round(has_stepped=has_stepped, active=self.active)
 
     def _step(self, count_step: Callable[[], bool], run_round: Callable[[], None], measure: bool) -> Round:
         rounds = self.rounds
         if self._replica.training.paused:
             return Round(rounds)
         done = self._take_step(count_step, run_round)
+        if self._checkpoints is not None:
+            self._checkpoints.after_step()
         if measure and self.size > 1 and done.number != rounds:
             return replace(done, consensus_distance=self.consensus_distance())
         return done
@@ -459,15 +438,17 @@ class GossipMixer(Mixer[FixedGroup]):
     def state_dict(self) -> dict[str, Any]:
         """Return the mixer's state, which is needed to resume along with the model and optimizer.
 
-        Each rank must save its own state, with ``torch.save`` or ``torch.distributed.checkpoint``.
+        Each rank must save its own copy of all three, with ``torch.save`` or ``torch.distributed.checkpoint``.
         """
-        return self._format.pack(self._group.state_dict() | {"rank": self.rank})
+        saved_with = self._checkpoints and self._checkpoints.state_dict()
+        return self._format.pack(self._group.state_dict() | {"rank": self.rank, "saved with": saved_with})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this rank's result of `state_dict`. Load the model after creating the mixer, before or after this.
 
         This warns if another rank saved the state, or if ``every``, ``message_dtype``, ``momentum_mixing``,
         ``correct_drift``, the trigger, the outer learning rate, the outer momentum or the overlap has changed.
+        The next step warns if the model or the optimizer was not saved with this state. The averaged model is accepted.
 
         Raises
         ------
@@ -475,11 +456,17 @@ class GossipMixer(Mixer[FixedGroup]):
             If the state is not from a `GossipMixer`, or was saved with another model, schedule, outer step or
             compressor.
         """
-        super().load_state_dict(self._format.unpack(state))
+        state = self._format.unpack(state)
+        super().load_state_dict(state)
         self.schedule = self._group.schedule  # a released state may bring its own rounds
         share = self._group.share
         are_equal = share is not None and share.sync.is_on and not share.left_out
-        if state.get("rank", self.rank) != self.rank and not are_equal:
+        is_own = state.get("rank", self.rank) == self.rank
+        if self._checkpoints is not None:
+            # A state of step 0 fits any weights, and ranks that average gradients may get those of another rank.
+            fits_any = not state["steps"] or (share is not None and share.sync.is_on)
+            self._checkpoints.load_state_dict(state.get("saved with") if is_own and not fits_any else None)
+        if not (is_own or are_equal):
             warn(
                 f"rank {self.rank} has loaded the mixer's state of rank {state['rank']}, so the run does not resume "
                 "exactly. Each rank must save and load its own model, optimizer and mixer; Accelerator.save_state "

@@ -20,7 +20,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import copy_each_, zero_each_
 from topokit_trainer.gossip.group import GossipGroup
 from topokit_trainer.gossip.optimizer_state import OptimizerBuffers
-from topokit_trainer.mixer.loaded_weights import WeakHook, remove_lone_hooks
+from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
 

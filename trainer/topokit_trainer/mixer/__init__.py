@@ -12,6 +12,7 @@
 `model_tensors`, `fingerprints`     the tensors that are synchronized, and their hashes
 `split`, `sampling`                 a split batch: each rank's share; the order in which a run reads a dataset
 `state_keys`                        the fixed keys that ``torch.distributed.checkpoint`` needs in a state
+`hooks`                             hooks that copies and pickles of the model do not have
 `checks`                            the checks of the user's script
 `untrained`                         the buffers and frozen parameters that change
 `schedule_free`                     the optimizers that cannot be mixed

@@ -7,19 +7,16 @@ gradient arrives, and when the first optimizer step starts.
 
 from __future__ import annotations
 
-import operator
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 from typing import Any
-from weakref import WeakMethod, finalize
+from weakref import finalize
 
 import torch
 from torch import Tensor, nn
-from torch.utils.hooks import RemovableHandle
 
 from topokit_trainer.common.parameters.rows import ParameterRows, Slot, real_values
-from topokit_trainer.common.torch_private import never_compiled
 from topokit_trainer.mixer.fingerprints import digest
+from topokit_trainer.mixer.hooks import WeakHook, never_copied, remove_lone_hooks
 
 
 class LoadedWeights:
@@ -49,9 +46,9 @@ class LoadedWeights:
         self._loading: dict[nn.Module, list[Slot]] = {}
         self._slots_of = {} if model is None else _slots_by_module(model, rows)
         before = WeakHook(self._before_load)
-        after = WeakHook(self._after_load, stand_in=partial(operator.setitem, {}))  # a post-hook must return None
-        hooks = [module.register_load_state_dict_pre_hook(before) for module in self._slots_of]
-        hooks += [module.register_load_state_dict_post_hook(after) for module in self._slots_of]
+        after = WeakHook(self._after_load)
+        hooks = [never_copied(module.register_load_state_dict_pre_hook(before)) for module in self._slots_of]
+        hooks += [never_copied(module.register_load_state_dict_post_hook(after)) for module in self._slots_of]
 
         self._at_start: list[bytes] | None = self._digests()  # None after the first step
         self._saw_gradient = False
@@ -156,40 +153,3 @@ def _slots_by_module(model: nn.Module, rows: ParameterRows) -> dict[nn.Module, d
         if own:
             found[module] = own
     return found
-
-
-def remove_lone_hooks(*handles: RemovableHandle) -> None:
-    """Remove each hook that is the only one of its kind. Call this in a finalizer, for hooks that do nothing any more.
-
-    A finalizer may run while PyTorch iterates over the hooks, which fails if one of several is removed.
-    """
-    for handle in handles:
-        if len(handle.hooks_dict_ref() or ()) == 1:
-            handle.remove()
-
-
-class WeakHook:
-    """Wraps a method as a hook that does not keep its object alive, and is not included in copies or pickles.
-
-    Parameters
-    ----------
-    stand_in : callable
-        The no-op hook that replaces this hook in a copied or pickled model. The stand-in must not come from topokit, so
-        that the pickled model can be loaded without topokit.
-    """
-
-    __slots__ = ("_method", "_stand_in")
-
-    def __init__(self, method: Callable[..., None], stand_in: Callable[..., Any] = nn.Identity) -> None:
-        self._method = WeakMethod(method)
-        self._stand_in = stand_in
-
-    @never_compiled
-    def __call__(self, *arguments: Any) -> None:
-        """Call the method, if its object still exists."""
-        method = self._method()
-        if method is not None:
-            method(*arguments)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return partial, (self._stand_in,)

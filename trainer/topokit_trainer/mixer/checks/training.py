@@ -26,7 +26,7 @@ from topokit_trainer.mixer.checks.rare_rows import report_rare_rows
 from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.checks.unmixed import report_unmixed
 from topokit_trainer.mixer.fingerprints import digest
-from topokit_trainer.mixer.loaded_weights import WeakHook, remove_lone_hooks
+from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.model_tensors import ModelTensors
 
 LONGEST_PAUSE = 64  # the most calls of the mixer between two inspections of an optimizer's tensors
@@ -55,6 +55,8 @@ class Training:
         The optimizer steps on the model, and those that had no closure, and so used gradients that existed before.
     paused, suspended : bool
         Whether the script trains without rounds on purpose, and whether the model holds temporary weights.
+    on_step : WeakHook or None
+        Is called with any optimizer that is about to step.
     """
 
     _all: ClassVar[list[ref[Training]]] = []  # replaced and never changed, because other threads may be reading it
@@ -69,6 +71,7 @@ class Training:
         self.missed = MissedRounds()
         self.paused = False
         self.suspended = False
+        self.on_step: WeakHook | None = None
         self._tensors = tensors
         self._masters = masters
         self._given: set[Tensor] = set(tensors.given)
@@ -171,6 +174,8 @@ class Training:
         callbacks, self._on_next_step = self._on_next_step, []
         for callback in callbacks:
             callback()
+        if (on_step := self.on_step) is not None and not self.suspended:
+            on_step(optimizer)
         if self.suspended or self._is_superseded:
             return
         if self._frozen:
@@ -250,18 +255,19 @@ class Training:
         """Until the mixer is first called, look for weights that change without any optimizer's ``step``."""
         if not self._warns or not self.is_mixed or self.optimizers():
             return
-        if self._passes % (PATIENCE // 2) == 0 and (watched := _changed_only_by_steps(self._tensors)):
+        trained = (p for p in self._tensors.parameters if p.requires_grad)
+        if self._passes % (PATIENCE // 2) == 0 and (watched := changed_only_by_steps(self._tensors, trained)):
             self._samples.add(digest(sample_of(watched)))
         self._passes += 1
         if len(self._samples) > 2:  # one change may be a load, or the first half of a step of SAM
             self.missed.warn(f"the weights changed during {self._passes} backward passes without a call of the mixer")
 
 
-def _changed_only_by_steps(tensors: ModelTensors) -> list[nn.Parameter]:
-    """Return the trained parameters, without those that a forward pass rescales to a ``max_norm``."""
+def changed_only_by_steps(tensors: ModelTensors, parameters: Iterable[nn.Parameter]) -> list[nn.Parameter]:
+    """Return `parameters`, without those that a forward pass rescales to a ``max_norm``."""
     modules = [] if tensors.owner is None else tensors.owner.modules()
     rescaled = {p for module in modules if getattr(module, "max_norm", None) is not None for p in module.parameters()}
-    return [p for p in tensors.parameters if p.requires_grad and p not in rescaled]
+    return [p for p in parameters if p not in rescaled]
 
 
 def held_by(optimizer: Optimizer) -> list[Tensor]:

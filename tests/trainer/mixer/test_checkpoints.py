@@ -1,0 +1,98 @@
+"""The mixer warns of parts that were not saved together, and of nothing else. Copies of the model stay plain."""
+
+from itertools import permutations
+
+import pytest
+
+from support.gossip.workers import run_all
+from support.mixer import resuming
+from support.mixer.resuming import MODES, PARTS, changes_in_copies
+
+pytestmark = [pytest.mark.dist, pytest.mark.integration, pytest.mark.timeout(400)]
+
+SILENT = [[], [], []]
+# The parts of which each rank warns
+IN_ALL_MODES = {
+    "own mixer, dummy step, own tensors, own optimizer": SILENT,
+    "averaged model, own optimizer, own mixer": SILENT,
+    "own model, first optimizer, own mixer": [[], ["optimizer"], ["optimizer"]],
+    "own mixer, earlier model, own optimizer": [["model"]] * 3,
+}
+SCRIPTS = IN_ALL_MODES | {", ".join(f"own {part}" for part in order): SILENT for order in permutations(PARTS)}
+SCRIPTS |= {
+    "own mixer, own model, own optimizer, clamp weights": SILENT,
+    "own mixer, averaged tensors": SILENT,
+    "inside mixer, own model, own optimizer": SILENT,
+    "own mixer, own model": SILENT,
+    "own mixer, own optimizer": [["model"]] * 3,
+    "own mixer, first model, own optimizer": [[], ["model"], ["model"]],
+    "own mixer, own model, earlier optimizer": [["optimizer"]] * 3,
+}
+STARTS = ["plain", "overlapped drift", "outer", "outer gossip", "pairwise"]
+COPIED = {mode: ("mixer", options) for mode, options in MODES.items()} | {
+    "split": ("mixer", {"schedule": "tree-packing", "split_batch": True}),
+    "choco": ("mixer", {"compressor": "sign", "consensus_step": 0.3}),
+    "gossip()": ("gossip()", {"overlap": True, "momentum_mixing": "quasi-global"}),
+}
+
+
+@pytest.fixture(scope="module")
+def found(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("checkpoints")
+    calls = {mode: (resuming.blamed_parts, mode, SCRIPTS if mode == "plain" else IN_ALL_MODES) for mode in MODES}
+    calls["shared keys"] = (resuming.with_shared_keys, folder / "shared")
+    calls |= {("manual", mode): (resuming.as_in_the_manual, mode, folder / mode) for mode in STARTS[:3]}
+    calls |= {("start", mode): (resuming.loaded_on, mode, [0]) for mode in STARTS}
+    calls |= {"all load": (resuming.loaded_on, "plain", range(3)), "sent": (resuming.loaded_on, "plain", [0], True)}
+    calls |= {factor: (resuming.with_rate_of_last_rank, factor) for factor in (0.5, 0.99)}
+    calls |= {("copies", name): (changes_in_copies, *case) for name, case in COPIED.items()}
+    calls["copies", "ddp"] = (resuming.changes_in_copies_of_ddp,)
+    return run_all(3, calls, timeout=380)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_only_parts_that_were_not_saved_with_the_mixer_are_reported(found, mode):
+    for script in found[mode][0]:
+        blamed = [own[script] for own in found[mode]]
+        if mode == "teleportation" and "earlier model" in script:  # the inactive rank's model does not matter
+            assert sorted(blamed) == [[], ["model"], ["model"]]
+        else:
+            assert blamed == SCRIPTS[script], script
+
+
+def test_shared_keys_are_reported(found):
+    assert {part for blamed in found["shared keys"] for part in blamed} == {"model", "optimizer"}
+
+
+@pytest.mark.parametrize("mode", STARTS[:3])
+def test_the_example_of_the_manual_resumes_exactly(found, mode):
+    for expected, resumed in found["manual", mode]:
+        assert resumed == (expected, [])
+
+
+@pytest.mark.parametrize("mode", STARTS)
+def test_weights_that_only_one_rank_loads_are_reported_once(found, mode):
+    (warning,), *others = found["start", mode]
+    assert "loaded after the mixer was created, but not on ranks 1" in warning
+    assert others == [[], []]
+
+
+def test_weights_that_reach_all_ranks_are_accepted(found):
+    assert list(found["all load"]) == list(found["sent"]) == SILENT
+
+
+def test_the_drift_correction_reports_unequal_learning_rates(found):
+    (warning,), *others = found[0.5]
+    assert "from 0.015 to 0.03" in warning
+    assert others == [[], []]
+    assert list(found[0.99]) == SILENT
+
+
+@pytest.mark.parametrize("name", [*COPIED, "ddp"])
+def test_copies_of_the_model_have_nothing_of_the_mixer(found, name):
+    assert found["copies", name] == (set(),) * 3
+
+
+@pytest.mark.parametrize("options", [{"every": 2}, {"split_batch": True}])
+def test_copies_of_the_model_have_nothing_of_a_site(options):
+    assert changes_in_copies("elastic", options) == set()

@@ -1,0 +1,60 @@
+"""Choose the group and the checks for the method that a `GossipMixer` was given."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch.optim import Optimizer
+
+from topokit.schedule import Schedule
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.gossip.asynchronous import AsynchronousGroup
+from topokit_trainer.gossip.counting import FixedGroup
+from topokit_trainer.gossip.drift import CorrectedGroup, SecondMoments
+from topokit_trainer.gossip.group import GossipGroup
+from topokit_trainer.gossip.momentum import GROUPS, MomentumBuffers
+from topokit_trainer.gossip.split_group import SplitGroup
+from topokit_trainer.gossip.teleportation import TeleportGroup
+from topokit_trainer.gossip.triggered import TriggeredGroup, rates_for_trigger
+from topokit_trainer.mixer.checks.checkpoints import Checkpoints
+from topokit_trainer.mixer.checks.switch import checks_are_on
+from topokit_trainer.mixer.replica import Replica
+
+
+def group_for(
+    world: World, schedule: Schedule | None, replica: Replica, optimizers: list[Optimizer], **options: Any
+) -> FixedGroup:
+    """Create the group of the method that the schedule and the settings select."""
+    settings = replica.settings
+    lr = None if settings.trigger is None else rates_for_trigger(optimizers)  # a single rank checks them too
+    buffers = MomentumBuffers(optimizers, replica) if settings.momentum_mixing in GROUPS else None
+    moments = SecondMoments(optimizers, replica) if settings.correct_drift else None
+    if schedule is None:
+        return FixedGroup(world, None, replica)
+    if schedule.kind == "pairwise":
+        return AsynchronousGroup(world, schedule, replica, broadcast=options["broadcast"])
+    if schedule.kind == "teleport":
+        return TeleportGroup(world, schedule, replica, optimizers, **options)
+    if buffers is not None:
+        return GROUPS[settings.momentum_mixing](world, schedule, replica, buffers, **options)
+    if moments is not None:
+        return CorrectedGroup(world, schedule, replica, moments, **options)
+    if lr is not None:
+        return TriggeredGroup(world, schedule, replica, lr, **options)
+    if settings.split_batch:
+        return SplitGroup(world, schedule, replica, **options)
+    return GossipGroup(world, schedule, replica, **options)
+
+
+def begin_checks(
+    group: FixedGroup, replica: Replica, optimizers: list[Optimizer], *, broadcast: bool
+) -> Checkpoints | None:
+    """Begin to check the script, if the rank has peers. Return the check that the mixer must call itself."""
+    if not (isinstance(group, GossipGroup | AsynchronousGroup) and checks_are_on()):
+        return None
+    uses_optimizers = isinstance(group, (TeleportGroup, TriggeredGroup, CorrectedGroup, *GROUPS.values()))
+    declared = optimizers if uses_optimizers else []
+    replica.training.begin(declared)
+    # With an exact outer mean or a compressor, `Memory` compares the loaded weights.
+    is_compared = replica.settings.compressor or (replica.outer and replica.outer.averaging.exact)
+    return Checkpoints(replica, group.coordinator, declared, compares_start=broadcast and not is_compared)

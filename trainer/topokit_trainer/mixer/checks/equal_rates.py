@@ -1,0 +1,44 @@
+"""Warn if ranks that correct their drift have different learning rates."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+
+from topokit_trainer.common.messages import warn
+from topokit_trainer.mixer.checks.equal_steps import Notes
+from topokit_trainer.mixer.checks.switch import checks_are_on
+
+EARLY_ROUNDS = 256
+PAUSES = 16, 128  # the rounds between two comparisons, early and later
+TOLERANCE = 0.08  # of the largest rate so far; a scheduler lags a little on a rank whose gradient scaler skips a step
+
+
+class EqualRates:
+    """Compares the learning rates of some rounds. No rank waits for another, and only rank 0 warns."""
+
+    def __init__(self, notes: Notes) -> None:
+        self._notes = notes
+        self._is_on = checks_are_on()
+        self._largest: dict[int, float] = {}
+
+    def after_round(self, number: int, rates: Iterable[float]) -> None:
+        """Publish the parameter groups' rates if that is due. Half a pause later, most ranks have done so."""
+        pause = PAUSES[number > EARLY_ROUNDS]
+        if self._is_on and number % pause == 0:
+            self._notes.publish("rates", json.dumps([number, *rates]))
+        elif self._is_on and number % pause == pause // 2 and self._notes.world.rank == 0:
+            everyone = [json.loads(text) for text in self._notes.collect("rates") or ()]
+            self._judge([rates for when, *rates in everyone if when == everyone[0][0]])
+
+    def _judge(self, everyone: list[list[float]]) -> None:
+        for group, rates in enumerate(zip(*everyone, strict=False)):
+            self._largest[group] = max(self._largest.get(group, 0.0), *rates)
+            if max(rates) - min(rates) > TOLERANCE * self._largest[group]:
+                self._is_on = False
+                warn(
+                    f"the ranks' learning rates range from {min(rates):.3g} to {max(rates):.3g}, but "
+                    "correct_drift=True needs equal ones, or it shifts the mean of the models. Step the scheduler "
+                    "equally on all ranks; give ReduceLROnPlateau the loss of the averaged model on common data"
+                )
+                return
