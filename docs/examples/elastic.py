@@ -14,11 +14,15 @@ from torch import nn
 from torch.nn import functional as F
 
 STEPS = int(sys.argv[1]) if len(sys.argv) > 1 else 100_000
+device = "cuda" if torch.cuda.is_available() else "cpu"
+if device == "cuda":  # under torchrun, each process takes another GPU
+    torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count())
+
 images, labels = load_digits(return_X_y=True)
-x, y = torch.tensor(images / 16, dtype=torch.float32), torch.tensor(labels)
+x, y = torch.tensor(images / 16, dtype=torch.float32, device=device), torch.tensor(labels, device=device)
 
 torch.manual_seed(0)
-model = forward = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Dropout(0.1), nn.Linear(128, 10))
+model = forward = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Dropout(0.1), nn.Linear(128, 10)).to(device)
 if "RANK" in os.environ:
     dist.init_process_group("gloo")
     forward = nn.parallel.DistributedDataParallel(model)

@@ -80,20 +80,24 @@ def main():
     parser.add_argument("--ddp", action="store_true", help="use DDP instead of outer steps")
     options = parser.parse_args()
 
+    device = "cuda" if torch.cuda.is_available() else "cpu"
+    if device == "cuda":  # under torchrun, each process takes another GPU
+        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count())
+
     files = sorted(path for path in options.folder.rglob("*") if path.suffix in (".txt", ".md"))
     if not files:
         parser.error(f"{options.folder} holds no .txt or .md files")
     text = "\n".join(path.read_text(encoding="utf-8") for path in files)
     characters = sorted(set(text))
     numbers = {character: number for number, character in enumerate(characters)}
-    tokens = torch.tensor([numbers[character] for character in text])
+    tokens = torch.tensor([numbers[character] for character in text], device=device)
     train, test = tokens[: len(tokens) * 9 // 10], tokens[len(tokens) * 9 // 10 :]
 
     torch.manual_seed(0)
-    model = GPT(len(characters))
+    model = GPT(len(characters)).to(device)
     rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
     if options.ddp:
-        dist.init_process_group("gloo")
+        dist.init_process_group("nccl" if device == "cuda" else "gloo")
         step_model = DistributedDataParallel(model)
     else:
         step_model = model

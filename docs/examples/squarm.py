@@ -1,18 +1,24 @@
 """Train a small network on scikit-learn's digits, print its test accuracy, and save it as model.pt."""
 
+import os
+
 import torch
 from sklearn.datasets import load_digits
 from topokit_trainer.gossip import GossipMixer
 from torch import nn
 from torch.utils import data
 
+device = "cuda" if torch.cuda.is_available() else "cpu"
+if device == "cuda":  # under torchrun, each process takes another GPU
+    torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count())
+
 torch.manual_seed(0)
 digits = load_digits()
-images = torch.tensor(digits.data / 16, dtype=torch.float32)
-labels = torch.tensor(digits.target)
+images = torch.tensor(digits.data / 16, dtype=torch.float32, device=device)
+labels = torch.tensor(digits.target, device=device)
 train, test = data.random_split(data.TensorDataset(images, labels), [0.8, 0.2])
 
-model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
+model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10)).to(device)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, nesterov=True)
 mixer = GossipMixer(model, "ring", every=5, compressor="top-k:0.1+sign", trigger="constant:1000", optimizer=optimizer)
 

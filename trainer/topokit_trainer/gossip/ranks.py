@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import os
+import sys
+import weakref
 from collections.abc import Sequence
+from threading import Event, Thread
 from typing import Any
 
 import torch
@@ -23,8 +26,10 @@ from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.broadcast import pairs_of
 from topokit_trainer.mixer.checks.long_waits import reporting_long_waits
+from topokit_trainer.mixer.checks.shared_gpus import report_shared_gpus
 
 TIMEOUTS = {"cpu": 1800.0, "cuda": 600.0}  # PyTorch's default time-outs for gloo and NCCL, in seconds
+LAST_WAIT = 10.0  # the seconds for which the exit waits for the process group to be destroyed
 
 
 def init_process_group(backend: str = "auto", *, timeout: float | None = None) -> None:
@@ -33,6 +38,7 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
     Call it before anything else creates the group: ``TrainingArguments``, Lightning's ``Trainer``, or a device mesh.
     If some pairs cannot connect, ``all_reduce``, ``all_gather``, ``broadcast`` and ``barrier`` of ``torch.distributed``
     are routed over the working links. Without a launcher such as torchrun, this function does nothing.
+    The group is destroyed at exit.
 
     Parameters
     ----------
@@ -67,9 +73,38 @@ def init_process_group(backend: str = "auto", *, timeout: float | None = None) -
     if torch.cuda.is_available():
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
         torch.cuda.set_device(device)
-    record_errors()
     with reporting_long_waits():
-        make_group(device, backend, timeout or TIMEOUTS[device.type])
+        _create_group(device, backend, timeout)
+
+
+def _create_group(device: torch.device, backend: str = "auto", timeout: float | None = None) -> None:
+    record_errors()
+    make_group(device, backend, timeout or TIMEOUTS[device.type])
+    _destroy_at_exit(device)
+
+
+def _destroy_at_exit(device: torch.device) -> None:
+    """Destroy the default group at exit, unless the script has done so. NCCL warns of a group that is left."""
+    group = weakref.ref(dist.group.WORLD)
+    ends = Event()
+
+    def destroy() -> None:
+        ends.wait()
+        # After an uncaught exception, the peers may be in any operation, and the launcher should hear of it at once.
+        if dist.is_initialized() and dist.group.WORLD is group() and not hasattr(sys, "last_value"):
+            if device.type == "cuda":
+                torch.cuda.set_device(device)  # each thread has a current device of its own
+            dist.destroy_process_group()
+
+    def end() -> None:
+        ends.set()
+        if group() is not None:
+            thread.join(LAST_WAIT)
+
+    # NCCL may wait for a peer forever, so a thread makes the call. Python 3.12 cannot start one during the exit.
+    thread = Thread(target=destroy, name="topokit: exit", daemon=True)
+    thread.start()
+    weakref.finalize(dist.group.WORLD, end)  # unlike with atexit, this follows the finalizers of the mixers
 
 
 def ranks_of(mesh: DeviceMesh | None, place: torch.device) -> World:
@@ -82,8 +117,7 @@ def ranks_of(mesh: DeviceMesh | None, place: torch.device) -> World:
     if mesh is None and not dist.is_initialized():
         if count_ranks() == 1:
             return World(device=device)
-        record_errors()
-        make_group(device, timeout=TIMEOUTS[device.type])  # picks NCCL on GPUs, unless ranks share a GPU
+        _create_group(device)  # picks NCCL on GPUs, unless ranks share a GPU
     if mesh is not None and mesh.ndim != 1:
         names = ", ".join(mesh.mesh_dim_names or ())
         raise InputError(f"mesh has {mesh.ndim} axes ({names}); pass the one along which ranks gossip: mesh[NAME]")
@@ -95,6 +129,8 @@ def ranks_of(mesh: DeviceMesh | None, place: torch.device) -> World:
             'as in init_process_group("cpu:gloo,xpu:xccl"), or let the mixer create the process group'
         )
     world = world_of(group, device)
+    if world.size > 1:
+        report_shared_gpus(device)
     if world.backend == "nccl":  # NCCL needs all ranks in its first operation, and a round may involve only some
         world.sum(torch.zeros(1, device=device))
     return world
