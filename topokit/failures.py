@@ -6,11 +6,13 @@ from topokit.errors import InputError, located
 from topokit.kinds.failing import Failing, check_probability
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.schedule.claims import compute_claims
 
 OUTDATED = ("optimality", "search")  # these parts of the provenance hold only without failures
 
 
+@checks_positions
 def with_failures(
     schedule: ScheduleLike,
     nodes: int | None = None,
@@ -50,8 +52,6 @@ def with_failures(
     >>> [with_failures(name, 8, link_failures=0.1).mixing for name in ("ring", "one-peer-exponential")]
     ['doubly-stochastic', 'row-stochastic']
     """
-    if isinstance(nodes, float):
-        raise InputError(f"the second argument is the number of nodes; for a probability, pass link_failures={nodes}")
     base = as_schedule(schedule, nodes)
     if check_probability(link_failures, "link") + check_probability(node_failures, "node") == 0:
         return base

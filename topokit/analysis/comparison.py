@@ -26,6 +26,7 @@ from topokit.kinds.failing import Failing
 from topokit.names import ScheduleLike
 from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import require_table
 from topokit.system.search import Search, Tell
 from topokit.text.times import RoundLength
@@ -35,6 +36,7 @@ UNDER_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "dri
 Comparable: TypeAlias = ScheduleLike
 
 
+@checks_positions
 def compare(
     what: Comparable | Iterable[Comparable] | Mapping[str, Comparable],
     nodes: int | Iterable[int] | None = None,

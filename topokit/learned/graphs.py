@@ -24,6 +24,7 @@ from topokit.learned.objectives import SPECTRAL, Objective, objective_of
 from topokit.learned.restarts import Found, Report, Restarts
 from topokit.learned.starts import random_start
 from topokit.matrix import IntArray
+from topokit.schedule.arguments import checks_positions
 from topokit.system.search import ENDINGS, News, Stopped, Tell, deadline_of
 
 # Pairs of (maximum number of nodes, number of restarts), used if there is no time limit.
@@ -122,6 +123,7 @@ class LearnedGraph:
         return said
 
 
+@checks_positions
 def learn(
     limits: Limits,
     objective: str = "laplacian",

@@ -12,11 +12,13 @@ from topokit.errors import InputError, LinkError
 from topokit.network.cost import message_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
+from topokit.schedule.arguments import checks_positions
 
 Algorithm = Literal["ring", "tree"]
 SEGMENTS = (1, 4, 16, 64, 256)  # the numbers of segments that are tried for a pipelined tree
 
 
+@checks_positions
 def allreduce_seconds(
     network: Network,
     message_bytes: str | float,

@@ -31,6 +31,7 @@ from topokit.network.parts import Host, Site
 from topokit.network.quantities import parse_size
 from topokit.network.tree_cost import cost_of_trees
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 
 
 @dataclass(frozen=True)
@@ -199,6 +200,7 @@ def exchange_seconds(network: Network, message_bytes: float, allowed: BoolArray 
     return np.where(known, seconds, np.inf)
 
 
+@checks_positions
 def round_seconds(
     what: Schedule | MatrixLike, network: Network, message_bytes: str | float, *, copies: int = 1
 ) -> RoundCost:

@@ -15,6 +15,7 @@ from topokit.network.cost import BytesPerNode, RoundCost, bytes_per_node, round_
 from topokit.network.model import Network
 from topokit.network.quantities import parse_seconds, parse_size
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.schedule.claims import averages
 
 
@@ -89,6 +90,7 @@ class Prediction:
         return {**asdict(self), "bytes_per_node": self.bytes_per_node._asdict()}
 
 
+@checks_positions
 def consensus_seconds(
     schedule: Schedule,
     network: Network,
@@ -116,6 +118,7 @@ def consensus_seconds(
     return _consensus(schedule, round_seconds(schedule, network, message_bytes).seconds, factor, report)
 
 
+@checks_positions
 def predict(
     schedule: Schedule,
     network: Network,

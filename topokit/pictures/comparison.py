@@ -27,6 +27,7 @@ from topokit.pictures.figures import (
 from topokit.pictures.spectra import draw_spectra, spectra_height, spectra_of
 from topokit.pictures.style import DASHES, new_figure, styled
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.text.tables import is_number
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ Line: TypeAlias = tuple[Any, Any, str]  # the name and the weights of a schedule
 Values: TypeAlias = dict[Line, dict[Any, list[float]]]  # for each line and each number of nodes, one value per seed
 
 
+@checks_positions
 def plot_comparison(
     schedules: Schedules,
     nodes: int | None = None,
@@ -95,6 +97,7 @@ def short_labels(schedules: Mapping[str, Schedule]) -> tuple[str, dict[str, Sche
     return title, dict(zip(labels, schedules.values(), strict=True))
 
 
+@checks_positions
 def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "range", ax: Any = None) -> Any:
     """Plot the columns of a comparison against the number of nodes, or else the probability of failures.
 

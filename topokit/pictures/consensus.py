@@ -33,6 +33,7 @@ from topokit.pictures.figures import (
 )
 from topokit.pictures.style import MUTED
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.spectral.periods import mixed, squared_symbols
 from topokit.spectral.products import sums_are_one
 
@@ -69,6 +70,7 @@ FAILING = PredictedCurve(
 )
 
 
+@checks_positions
 def plot_consensus(
     schedules: Schedules,
     nodes: int | None = None,

@@ -64,8 +64,6 @@ def labelled(schedules: Schedules, nodes: int | None = None, weights: Weights = 
     """Return a mapping from label to schedule, with one schedule for each item and each rule for weights."""
     if isinstance(schedules, Analysed) and schedules:
         return schedules
-    if not isinstance(nodes, int | np.integer | None):
-        raise InputError("the second argument is the number of nodes; pass several schedules as a list, as in [a, b]")
     rules = [weights] if weights is None or isinstance(weights, str) else weights
     names, details, made = [], [], []
     for (label, item), rule in product(_items(schedules), rules):
@@ -95,7 +93,7 @@ def _items(schedules: Any) -> list[tuple[str | None, ScheduleLike]]:
             warnings.warn(
                 f"the {len(schedules)} matrices are drawn as the rounds of one period. To compare them, pass a dict "
                 "such as {'a': W1, 'b': W2}; to silence this warning, pass topokit.as_schedule(matrices)",
-                stacklevel=4,  # the caller of the plot function
+                stacklevel=5,  # the caller of the plot function
             )
     return [(None, schedules)]
 

@@ -14,6 +14,7 @@ from topokit.pictures.figures import CAPTIONS, Schedules, Weights, fitted, label
 from topokit.pictures.round_panels import RoundPanel, round_panels, rounds_to_draw
 from topokit.pictures.style import COLOURS, INK
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 
 CELLS_PER_INCH = 60  # smaller cells would vanish between the pixels, so they are merged
 NUMBER_ROOM = 0.28  # inches per cell at which its weight is printed
@@ -22,6 +23,7 @@ ZERO = 1e-9  # a solver can return a weight of 0 with this error
 PALE = "#E3E9EE"  # the colour of tiny weights, which must differ from the white of a missing link
 
 
+@checks_positions
 def plot_weights(
     schedules: Schedules,
     nodes: int | None = None,

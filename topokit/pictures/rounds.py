@@ -27,6 +27,7 @@ from topokit.pictures.layouts import GraphLayout, lay_out, union_edges
 from topokit.pictures.round_panels import is_long_trace, round_panels, rounds_to_draw
 from topokit.pictures.trees import CAPTION, TreePanel, draw_trees, network_layout, tree_panels
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 
 if TYPE_CHECKING:
     from topokit.pictures.panel import Panel
@@ -50,6 +51,7 @@ class Drawing:
     trees: tuple[TreePanel, ...] = ()  # for a schedule of trees: the panels to show instead of rounds
 
 
+@checks_positions
 def plot_graph(
     schedules: Schedules,
     nodes: int | None = None,

@@ -28,6 +28,7 @@ from topokit.pictures.figures import (
 )
 from topokit.pictures.style import FAINT, MUTED
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.spectral.products import reversible_eigenvalues, spectrum_per_round
 
 if TYPE_CHECKING:
@@ -64,6 +65,7 @@ class Row(NamedTuple):
 Spectra = Mapping[str, Row]
 
 
+@checks_positions
 def plot_spectra(
     schedules: Schedules,
     nodes: int | None = None,

@@ -34,6 +34,7 @@ from topokit.planner.plans import SHOWN, Plans
 from topokit.planner.sites import elastic_plans, split_plans
 from topokit.planner.steps import MOST_SPLIT_SITES, MOST_STEPS, NOISE_SCALE, Task
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.system.sizes import PLANS
 
 # One family for each way of mixing; other topologies cost more for the same effect.
@@ -49,6 +50,7 @@ FAMILIES = (
 )
 
 
+@checks_positions
 def plan(
     nodes: int,
     *,

@@ -23,6 +23,7 @@ import numpy as np
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.system.threads import few_threads
 
@@ -53,6 +54,7 @@ class DataDisagreement:
         return f"{self.value:.4g} for these label counts ({self.shuffled:.4g} if the nodes are numbered at random)"
 
 
+@checks_positions
 def data_disagreement(schedule: Schedule, label_counts: LabelCountsLike) -> DataDisagreement:
     """Predict the disagreement at which D-SGD settles, if the nodes hold data with the given labels.
 

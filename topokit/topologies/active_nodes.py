@@ -26,6 +26,7 @@ import numpy as np
 from topokit.errors import InputError, count
 from topokit.matrix import FloatArray, IntArray
 from topokit.registry import TOPOLOGIES
+from topokit.schedule.arguments import checks_positions
 from topokit.system.sizes import ACTIVE_NODES
 from topokit.topologies.inner_mixing import inner_mixing
 from topokit.topologies.teleportation import search_plan
@@ -172,6 +173,7 @@ def candidate_plan(nodes: int) -> CandidatePlan:
     return CandidatePlan(search_plan(nodes), nodes)
 
 
+@checks_positions
 def optimal_active_nodes(
     nodes: int,
     inner: str = "ring",

@@ -30,6 +30,7 @@ from topokit.network.tree_cost import (
     handling_seconds,
     longest_paths,
 )
+from topokit.schedule.arguments import checks_positions
 from topokit.trees.bounds import latency_bound, narrowest_cut
 from topokit.trees.growth import nearest_trees, trees_around_each_other
 from topokit.trees.program import SOLVED, Solution, TreePool, best_shares
@@ -74,6 +75,7 @@ class _Candidate(NamedTuple):
     depth: int
 
 
+@checks_positions
 def pack_trees(network: Network, message_bytes: str | float) -> Packing:
     """Choose the trees and shares that minimise the time until all nodes have the exact mean.
 

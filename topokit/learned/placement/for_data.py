@@ -12,6 +12,7 @@ from topokit.learned.placement.renumbering import checked_pins, renumbered, requ
 from topokit.learned.restarts import DIGITS
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.skew import LabelCountsLike, as_label_counts
 from topokit.skew.disagreement import bias_products, quadratic_form
 from topokit.system.search import ENDINGS, Search, Tell, deadline_of, in_words
@@ -20,6 +21,7 @@ MOST_RESTARTS = 200
 WORK = 2**27  # restarts times nodes^3, since a descent takes about n swaps of n^2 operations
 
 
+@checks_positions
 def place_for_data(
     schedule: Schedule,
     label_counts: LabelCountsLike,

@@ -17,6 +17,7 @@ from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network
 from topokit.network.names import names_on_hosts
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.system.search import Search
 
 MOST_NODES = 512  # at this size, the search takes seconds
@@ -31,6 +32,7 @@ class KeptLinks(NamedTuple):
     links: int
 
 
+@checks_positions
 def keep_links(
     schedule: Schedule, old: Schedule, *, network: Network | None = None, pinned: Iterable[int] = (), seed: int = 0
 ) -> KeptLinks:

@@ -18,6 +18,7 @@ from topokit.matrix.traffic import MessageList
 from topokit.network import Network, parse_size
 from topokit.network.cost import busy_seconds, least_seconds, message_seconds, pair_seconds, require_nodes
 from topokit.schedule import Place, Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.system.search import Search, Tell
 from topokit.system.sizes import PLACEMENT
 
@@ -102,6 +103,7 @@ class Placement:
         return f"placed: {self.seconds:.3g} s per round (before: {before}; lower bound: {self.lower:.3g} s)"
 
 
+@checks_positions
 def place(
     schedule: Schedule,
     network: Network,

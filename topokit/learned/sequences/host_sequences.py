@@ -31,6 +31,7 @@ from topokit.matrix import BoolArray, IntArray, MixingMatrix
 from topokit.network.cost import card_rates, exchange_seconds, message_seconds, round_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
+from topokit.schedule.arguments import checks_positions
 from topokit.system.search import Tell
 from topokit.weights.optimal.period import period_norm
 
@@ -40,6 +41,7 @@ SEARCHED = 16  # if links are missing, a sequence search runs on networks of up 
 STANDSTILL = 1e-6  # a period that reduces the error by less than this fraction counts as not converging
 
 
+@checks_positions
 def host_sequence(
     network: Network,
     message_bytes: str | float,

@@ -24,6 +24,7 @@ from topokit.matrix.traffic import MessageList
 from topokit.network.cost import RoundCost, busy_seconds, message_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
+from topokit.schedule.arguments import checks_positions
 from topokit.system.search import ENDINGS, Search, Stopped, TellValue, deadline_of
 from topokit.weights.optimal.certificate import UNUSED, Certificate
 from topokit.weights.optimal.interior_point import interior_point
@@ -96,6 +97,7 @@ class NetworkWeights:
         )
 
 
+@checks_positions
 def network_weights(
     graph: GraphLike | None,
     network: Network,

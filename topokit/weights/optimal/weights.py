@@ -10,6 +10,7 @@ import numpy as np
 from topokit.errors import ConvergenceError, GraphError, InputError, choices
 from topokit.graphs.adjacency import GraphLike
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
+from topokit.schedule.arguments import checks_positions
 from topokit.spectral import beta
 from topokit.system.search import News, Search, Tell, deadline_of
 from topokit.system.threads import few_threads
@@ -105,6 +106,7 @@ class OptimalWeights:
         return {**figures, "width": self.certificate_width, "certificate": self.certificate.to_dict()}
 
 
+@checks_positions
 def optimal_weights(
     graph: GraphLike | WeightProblem,
     objective: Literal["fdla", "fmmc"] = "fdla",
