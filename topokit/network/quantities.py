@@ -72,8 +72,7 @@ def parse_size(value: str | float, what: str = "the size") -> float:
     meant = float(number if match[2] in "Bb" else parameters)
     raise InputError(
         f"{what} is {match[0]!r}, which looks like a number of parameters; {parameters:,.0f} parameters are "
-        f"{format_size(float(4 * parameters))} in float32, or {format_size(float(2 * parameters))} in bfloat16. If you "
-        f"meant bytes, write {format_size(meant)}"
+        f"{format_size(float(4 * parameters))} in float32. If you meant bytes, write {format_size(meant)}"
     )
 
 

@@ -29,7 +29,9 @@ EXPECTED: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "Iterable[int]": ("several", lambda value: isinstance(value, Iterable) and not isinstance(value, SCHEDULES)),
     "GraphLike": ("a graph", lambda value: not isinstance(value, Real | str | Schedule) and not _is(value, "Network")),
 }
-CLASSES = ("Schedule", "Network", "Limits", "Comparison", "WeightProblem")
+CLASSES = ("Schedule", "Network", "Limits", "Comparison", "WeightProblem", "TrainConfig")
+NO_INPUTS = ("Network", "Limits", "TrainConfig", "Module", "Optimizer")  # often passed beside a schedule or a table
+SUBJECTS = {"nodes": "the number of nodes", "what": "the schedule"}
 
 
 def checks_positions(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
@@ -44,10 +46,9 @@ def checks_positions(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
             raise TypeError(f"{call} takes no more positional arguments{_advice(extra[0], parameters)}")
         for name, value in (*zip(places, values, strict=False), *named.items()):
             if name in places and (fault := _fault(value, places[name])):
-                subject = "the number of nodes" if name == "nodes" else name
                 shown = found_value(value) if isinstance(value, str | Real) else type(value).__name__
                 advice = _advice(value, parameters, name, places[name])
-                raise InputError(f"{call}: {subject} {fault}, got {shown}{advice}")
+                raise InputError(f"{call}: {SUBJECTS.get(name, name)} {fault}, got {shown}{advice}")
         return function(*values, **named)
 
     return checked
@@ -66,7 +67,8 @@ def _fault(value: object, annotation: str) -> str | None:
     """Say how a value differs from its annotation. Any other annotation stands for a schedule or a table."""
     kinds = annotation.split(" | ")
     if not all(kind in EXPECTED or kind in CLASSES for kind in kinds):
-        return "cannot be a number" if isinstance(value, Real) else None
+        is_wrong = isinstance(value, Real) or any(_is(value, kind) for kind in NO_INPUTS if kind not in kinds)
+        return "has the wrong type" if is_wrong else None
     if any(_is(value, kind) if kind in CLASSES else EXPECTED[kind][1](value) for kind in kinds):
         return None
     words = (f"a {kind} object" if kind in CLASSES else EXPECTED[kind][0] for kind in kinds)
