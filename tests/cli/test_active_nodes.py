@@ -125,3 +125,20 @@ def test_the_bound_does_not_load_torch(tmp_path):
     code = "import sys; from topokit_cli.main import main; sys.exit(main(sys.argv[1:]) or 'torch' in sys.modules)"
     words = ["active-nodes", "-n", "8", "-T", "9", "-o", str(tmp_path / "t.json")]
     subprocess.run([sys.executable, "-c", code, *words], check=True, capture_output=True, timeout=120)
+
+
+def test_the_bound_gets_the_constants_of_a_problem(run):
+    words = "active-nodes ring -n 40 -T 9000 --problem quadratic:dimension=2,smoothness=3,sigma=5,zeta=4 --json"
+    [found] = json.loads(run(*words.split()).stdout)
+    gap = np.mean(3 * (np.arange(1, 41) / 40) ** 2)
+    best = optimal_active_nodes(40, iterations=9000, smoothness=3, initial_gap=gap, noise=5, heterogeneity=4)
+    assert (found["basis"], found["active"], found["bound"]) == ("bound", best.active, pytest.approx(best.bound))
+
+
+def test_a_search_on_a_problem_prefers_the_rate_that_reaches_the_target(run):
+    words = "active-nodes ring -n 4 -T 30 --search --problem quadratic:sigma=1,zeta=1 --target-distance 0.1"
+    outcome = run(*words.split(), "--lr", "0.001,0.01,1e30", "--json", "-o", "t.json")
+    best, slow = json.loads(outcome.stdout)
+    steps = {one["active"]: one["steps_to_target"] for one in best["candidates"]}
+    assert (best["lr"], slow["lr"], best["active"]) == (0.01, 0.001, min(steps, key=steps.get))
+    assert json.loads(run(*advised(outcome)[0], "--json").stdout)["steps_to_target"] < 30

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import topokit
 from topokit.errors import listed
+from topokit.system.sizes import ACTIVE_NODES
 from topokit_cli.commands.active_nodes.search import TrialsResult, run_trials
 from topokit_cli.commands.train.sweep_values import values_of
 from topokit_cli.options.formats import ScheduleFormat
@@ -29,6 +30,7 @@ INNER = ["ring", "torus", "exponential", "one-peer-exponential", "base-2", "comp
 SEARCHED = ["base-2"]  # TELEPORTATION's default, which exists for any number of active nodes
 DEFAULT_SAMPLES = 1293  # the default dataset's training samples, without the validation data
 TASK = {f.name for group in (DataSettings, OptimizerSettings) for f in fields(group)} - {"for_data", "validate", "lr"}
+PROBLEM = {"problem", "data_path", "partition", "alpha"}  # the options that the bound accepts too
 Task: Any = settings_options({*TASK, "local_steps", "handover", "device"})
 
 
@@ -110,19 +112,23 @@ def active_nodes(
 
     Otherwise, it minimizes a bound on the gradient after T steps. Unless you pass L, R, SIGMA and ZETA, the result is
     only a starting point. The bound's number can be far smaller than the measured one.
+
+    With --problem, the bound gets the problem's constants, and the search picks the fewest steps to --target-distance,
+    or else the lowest distance to the optimum.
     """
     known, options = _given(vars(constants)), _given({**vars(task), "lr": lr})
     if request.search and known:
         refuse(flag(next(iter(known))), "it is a constant of the bound, which --search does not use")
-    if options and not request.search:
-        refuse(flag(next(iter(options))), "it only applies with --search")
+    of_search = [name for name in options if "problem" not in options or name not in PROBLEM]
+    if of_search and not request.search:
+        refuse(flag(of_search[0]), "it only applies with --search")
     if len(request.seeds) > 1 and not request.search:
         refuse("--seed", "several seeds only apply with --search")
     check_schedule(request.form.out)
     if request.search:
         _by_search(request, options)
     else:
-        _by_bound(request, known)
+        _by_bound(request, _with_those_of_problem(request, known, options) if options else known, options)
 
 
 def _given(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -143,7 +149,20 @@ def _by_search(request: Request, options: Mapping[str, Any]) -> None:
     _advise_training(request.form.out, best.options)
 
 
-def _by_bound(request: Request, known: Mapping[str, float]) -> None:
+def _with_those_of_problem(request: Request, known: Mapping[str, float], task: Mapping[str, Any]) -> dict[str, float]:
+    """Add the problem's constants to those that the user passed."""
+    config = TrainConfig(seed=request.seeds[0], **task)
+    ACTIVE_NODES.check(request.nodes)
+    from topokit_trainer.runner.problems.loading import load_problem
+
+    problem, _ = load_problem(config, _schedule(request, "ring", 1))
+    constants = {**problem.constants(request.nodes), **known}
+    words = [f"{flag(name)} {value:.4g}" for name, value in constants.items()]
+    out.note(f"The bound uses {' '.join(words)}. A problem's noise and heterogeneity are those at its optimum.")
+    return constants
+
+
+def _by_bound(request: Request, known: Mapping[str, float], task: Mapping[str, Any]) -> None:
     from topokit.topologies.active_nodes import best_of, optimal_active_nodes
 
     nodes, seed = request.nodes, request.seeds[0]
@@ -159,7 +178,10 @@ def _by_bound(request: Request, known: Mapping[str, float]) -> None:
         write_schedule(_schedule(request, best.inner, active), request.form.out)
     elif request.form.is_brief:
         out.advise("Save it", command)
-    _advise_after_bound(request, best.inner)
+    if task:
+        out.note("To measure the number, add --search, and learning rates to try (--lr).")
+    else:
+        _advise_after_bound(request, best.inner)
 
 
 def _schedule(request: Request, inner: str, active: int | None) -> topokit.Schedule:

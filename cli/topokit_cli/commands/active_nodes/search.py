@@ -24,6 +24,11 @@ if TYPE_CHECKING:
     from topokit_trainer.runner.search import SearchResult
 
 SHOWN = {"validation_loss": "validation loss", "loss": "test loss", "accuracy": "accuracy"}  # metrics and headings
+OF_PROBLEMS = {
+    "steps_to_target": "steps to target",
+    "distance_to_optimum": "distance",
+    "gradient_norm": "gradient norm",
+}
 CLOSE = 2  # a loss within this percentage of the lowest is pointed out, if it needs fewer active nodes
 
 
@@ -46,13 +51,28 @@ class Trial:
         return next(iter(self.results.values())).schedule.nodes
 
     @property
+    def shown(self) -> dict[str, str]:
+        """The metrics of the table, and their headings."""
+        if "problem" not in self.options:
+            return SHOWN
+        has_target = "target_distance" in self.options
+        return {key: heading for key, heading in OF_PROBLEMS.items() if has_target or key != "steps_to_target"}
+
+    @property
+    def criterion(self) -> str:
+        """The metric that decides. For a problem, it is the first that some number has with all seeds."""
+        if "problem" not in self.options:
+            return "validation_loss"
+        return next((metric for metric in OF_PROBLEMS if any(self.means(metric).values())), "gradient_norm")
+
+    @property
     def losses(self) -> dict[int, Mean]:
-        """The validation loss of each number of active nodes that diverged with no seed."""
-        return {active: loss for active, loss in self.means("validation_loss").items() if loss is not None}
+        """The `criterion` of each number of active nodes that has it with all seeds."""
+        return {active: loss for active, loss in self.means(self.criterion).items() if loss is not None}
 
     @property
     def best(self) -> int:
-        """The number of active nodes with the lowest mean validation loss."""
+        """The number of active nodes with the lowest mean `criterion`."""
         losses = self.losses
         return min(losses, key=lambda active: losses[active].value)
 
@@ -73,7 +93,7 @@ class Trial:
     def to_dict(self) -> dict[str, Any]:
         """Return the object that --json prints."""
         candidates: dict[int, dict[str, Any]] = {}
-        for metric in (*SHOWN, "consensus_distance"):
+        for metric in (*self.shown, "consensus_distance"):
             for active, mean in self.means(metric).items():
                 candidates.setdefault(active, {"active": active})[metric] = None if mean is None else mean.value
         return {
@@ -84,7 +104,7 @@ class Trial:
             "within_spread": self.tied,
             "basis": "search",
             "lr": self.lr,
-            "batch_size": self.options.get("batch_size", TrainConfig.batch_size),
+            "batch_size": None if "problem" in self.options else self.options.get("batch_size", TrainConfig.batch_size),
             "candidates": list(candidates.values()),
             "seeds": {seed: [asdict(one) for one in result.candidates] for seed, result in self.results.items()},
         }
@@ -105,12 +125,12 @@ def run_trials(nodes: int, inner: Sequence[str], options: Mapping[str, Any], see
     tasks = list(method.combinations())
     configs = [config_from_arguments(task) for task in tasks]
     out.status("loading the data")
-    batch = {} if "batch_size" in options else _smaller_batch(nodes, configs[0])
+    batch = {} if options.keys() & {"batch_size", "problem"} else _smaller_batch(nodes, configs[0])
     tried = [_trial(nodes, name, task | batch, seeds) for name, task in product(inner, tasks)]
     trials = [trial for trial in tried if trial is not None]
     if not trials:
         raise InputError("no number of active nodes ended with a finite loss: a lower --lr or --clip may help")
-    return sorted(trials, key=lambda trial: trial.losses[trial.best].value)
+    return sorted(trials, key=lambda trial: (list(trial.shown).index(trial.criterion), trial.losses[trial.best].value))
 
 
 def _smaller_batch(nodes: int, config: TrainConfig) -> dict[str, int]:
@@ -169,18 +189,19 @@ def _fewest_close(trial: Trial) -> int:
 
 
 def _sentence(trial: Trial) -> str:
+    measure = trial.shown[trial.criterion].replace("steps to", "number of steps to the")
     if trial.tied:
         numbers = listed([str(active) for active in sorted([trial.best, *trial.tied])])
         return (
             f"Measured: {numbers} of {trial.nodes} nodes active on {trial.inner} do not differ beyond their spread "
-            f"over {len(trial.results)} seeds; {trial.best} had the lowest mean validation loss."
+            f"over {len(trial.results)} seeds; {trial.best} had the lowest mean {measure}."
         )
-    return f"Measured: {trial.best} of {trial.nodes} nodes active on {trial.inner} gave the lowest validation loss."
+    return f"Measured: {trial.best} of {trial.nodes} nodes active on {trial.inner} gave the lowest {measure}."
 
 
 def _rows(trial: Trial, *, is_best: bool) -> Iterator[list[object]]:
     marks = {trial.best: "best"} | dict.fromkeys(trial.tied, "tied") if is_best else {}
-    validation, *tests = map(trial.means, SHOWN)
+    validation, *tests = map(trial.means, trial.shown)
     for active, loss in validation.items():
         means = [None if mean is None else mean.value for mean in (test[active] for test in tests)]
         yield [trial.inner, trial.lr, active, loss, *means, marks.get(active, "")]
@@ -203,14 +224,15 @@ class TrialsResult(Result):
         out.answer(_sentence(first))
         rows = [row for trial in self.trials for row in _rows(trial, is_best=trial is first)]
         out.text()
-        out.table(["inner", "lr", "active", *SHOWN.values(), ""], rows)
+        out.table(["inner", "lr", "active", *first.shown.values(), ""], rows)
         out.text()
-        if not first.tied and (fewest := _fewest_close(first)) < first.best:
+        if config.target_distance and first.criterion != "steps_to_target":
+            out.text("No number reached --target-distance; try more steps or other rates.")
+        if not config.problem and not first.tied and (fewest := _fewest_close(first)) < first.best:
             out.text(f"With only {count(fewest, 'active node')}, the loss is within {CLOSE} % of the lowest.")
         steps = count(config.steps, "step")
-        out.text(
-            f"Task: {config.model} on {config.data} ({config.partition}), {steps}, batch size {config.batch_size}."
-        )
+        on_data = f"{config.model} on {config.data} ({config.partition}), {steps}, batch size {config.batch_size}"
+        out.text(f"Task: {config.problem}, {steps}." if config.problem else f"Task: {on_data}.")
         if len(first.results) > 1:
             out.text(f"The table shows means ± the standard deviation over {len(first.results)} seeds.")
         else:

@@ -249,7 +249,7 @@ def mix_rows(
     rows, others, columns = shape
     sources = rows + others
     dtype = x[0].dtype
-    kernel = _compiled(dtype.name)
+    kernel = _compiled(f"float{8 * dtype.itemsize}")  # `dtype.name` is slow
     block = min(block_columns(sources, dtype.itemsize), -(-columns // 64) * 64)
     threads = max(1, min(threads, sources * columns // VALUES_PER_THREAD))
     size = -(-columns // (block * threads * PIECES_PER_THREAD)) * block if threads > 1 else columns
@@ -257,7 +257,8 @@ def mix_rows(
     strides, counts = (x[1], received[1], out[1]), (rows, sources, block)
 
     def work() -> None:
-        scratch, total = _aligned(sources * (block + PADDING), dtype), _aligned(block, dtype)
+        memory = _aligned(sources * (block + PADDING) + block, dtype)
+        scratch, total = memory[:-block], memory[-block:]
         while True:
             try:
                 first = pieces.popleft()
@@ -266,7 +267,10 @@ def mix_rows(
             piece = (first, min(first + size, columns))
             kernel(x[0], received[0], out[0], strides, counts, *edges, add, piece, scratch, total)
 
-    others_at_work = [_pool(threads - 1).submit(work) for _ in range(threads - 1)] if threads > 1 else []
+    if threads == 1:
+        work()
+        return
+    others_at_work = [_pool(threads - 1).submit(work) for _ in range(threads - 1)]
     try:
         work()
     finally:

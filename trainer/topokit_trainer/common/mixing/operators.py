@@ -48,10 +48,10 @@ class MixingOperator:
         self.received_rows = max(int(self._index.max(initial=-1)) + 1 - rows, 0)
         self._kept: dict[Any, Any] = {}
 
-    @torch.no_grad()
     def mix_(self, x: Tensor, received: Tensor | None = None, start: Tensor | None = None) -> Tensor:
         """Mix `x` in place and return it. With `start`, add ``sum_j w_ij (start_j - start_i)`` to `x` instead."""
-        self._apply((x if start is None else start).detach(), received, x.detach(), add=True)
+        out = x.detach()
+        self._apply(out if start is None or start is x else start.detach(), received, out, add=True)
         return x
 
     @torch.no_grad()
@@ -76,23 +76,36 @@ class MixingOperator:
             yield row, self._index[edges], self._weight[edges].astype(np.float32)
 
     def _apply(self, x: Tensor, received: Tensor | None, out: Tensor, *, add: bool) -> None:
-        received = x[:0] if received is None else received
         # The kernels do not check bounds, so wrong shapes would make them read past the end of a tensor.
-        assert (x.shape[0], received.shape[1], received.dtype) == (self.rows, x.shape[1], x.dtype)
-        assert received.shape[0] >= self.received_rows
-        if x.numel() == 0:
+        rows, columns = x.shape
+        others = 0 if received is None else received.shape[0]
+        assert rows == self.rows
+        assert others >= self.received_rows
+        assert received is None or (received.shape[1], received.dtype) == (columns, x.dtype)
+        if not rows or not columns:
             return
-        if _flat(x) and _flat(received) and _flat(out) and (kernels := cpu_kernels()):
+        # Each tensor is inspected only once, because PyTorch's calls take longer than mixing small models.
+        if (
+            _flat(x)
+            and (received is None or _flat(received))
+            and (out is x or _flat(out))
+            and (kernels := cpu_kernels())
+        ):
+            own = _as_rows(x)
             kernels.mix_rows(
-                *(_as_rows(t) for t in (x, received, out)),
-                (self.rows, received.shape[0], x.shape[1]),
+                own,
+                own if received is None else _as_rows(received.detach()),
+                own if out is x else _as_rows(out),
+                (rows, others, columns),
                 self._edges(x.dtype),
                 add=add,
                 threads=torch.get_num_threads(),
             )
             if not out.is_inference():
                 torch.autograd.graph.increment_version(out)  # the kernel wrote to `out` without autograd noticing
-        elif x.stride(1) == received.stride(1) == 1 and (kernels := gpu_kernel(x.device, x.dtype)):
+            return
+        received = x[:0] if received is None else received.detach()
+        if x.stride(1) == received.stride(1) == 1 and (kernels := gpu_kernel(x.device, x.dtype)):
             self._on_gpu(kernels, x, received, out, add=add)
         else:
             self._in_blocks(x, received, out, add=add)
@@ -193,6 +206,8 @@ def _flat(tensor: Tensor) -> bool:
 def _as_rows(tensor: Tensor) -> tuple[Any, int]:
     stride = tensor.stride(0)
     rows, columns = tensor.shape  # calling len() on the tensor would take longer than the rest of this function
+    if stride == columns:
+        return tensor.numpy().reshape(-1), stride
     span = (rows - 1) * stride + columns if rows else 0
     return tensor.as_strided((span,), (1,)).numpy(), stride
 

@@ -73,14 +73,13 @@ class RoundPlan:
             change.addcmul_(self.gain.to(change), x.to(change.dtype))
         return change
 
-    @torch.no_grad()
     def mix_(self, x: Tensor, received: Tensor | None = None, start: Tensor | None = None) -> None:
         """Add W s - s to the local rows, where s is `start` (the values at the round's start) or `x` itself."""
         start = x if start is None else start
         if self.gain is None:
             self.operator.mix_(x, received, start)
         else:
-            x.add_(self.change(start, received))
+            x.detach().add_(self.change(start, received))
 
 
 def plan_round(matrix: MixingMatrix, rank: int, size: int, copies: int = 1) -> RoundPlan:

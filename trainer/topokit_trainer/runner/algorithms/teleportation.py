@@ -108,12 +108,13 @@ class Teleportation(LocalUpdates):
         """Return one averaged model per team: the weights of the uniform mean over that team's tokens."""
         result: Averages = {}
         first = 0
+        tokens = np.array(nodes.keys)
         for team in self.kind.teams:
             name = f"k={team.active}" if len(self.kind.teams) > 1 else ""
             if name in result:
                 name += f" ({len(result)})"
-            shares = [1 / team.active if first <= key < first + team.active else 0.0 for key in nodes.keys]
-            result[name] = torch.tensor(shares, dtype=torch.float64, device=nodes.world.device)
+            shares = ((first <= tokens) & (tokens < first + team.active)) / team.active
+            result[name] = torch.from_numpy(shares).to(nodes.world.device)
             first += team.active
         return result
 

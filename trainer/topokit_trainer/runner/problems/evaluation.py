@@ -12,6 +12,7 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.seeding import seeded
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.problems.gradients import as_array
@@ -48,6 +49,7 @@ class ProblemEvaluator:
         return EXACT
 
     @np.errstate(over="ignore", invalid="ignore")
+    @seeded(0)  # for a user's function that draws random numbers
     def __call__(self, averages: Averages, sizes: SampleSizes = EXACT) -> Mapping[str, Metrics]:
         """Return the metrics of each averaged model."""
         found: dict[str, Metrics] = {}

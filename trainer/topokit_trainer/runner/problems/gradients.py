@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
+from functools import cache
 from math import sqrt
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
+from scipy.special import ndtri
 from torch import Tensor, nn
 
+from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
-from topokit_trainer.common.seeding import keyed_generator
+from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded
+from topokit_trainer.runner.local.fingerprint import Fingerprint
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.problems.problem import SIZE, Index, Problem
 
@@ -29,7 +35,7 @@ class Point(nn.Module):
 
 def as_array(tensor: Tensor) -> FloatArray:
     """Return a tensor's values in float64, without a copy if possible."""
-    return tensor.detach().cpu().double().numpy()
+    return (tensor if tensor.dtype == torch.float64 else tensor.cpu().double()).numpy(force=True)
 
 
 class Streams:
@@ -44,15 +50,22 @@ class Streams:
         self._seeds = keyed_generator(seed, purpose).integers(2**64, size=nodes, dtype=np.uint64)
         self._offsets = np.arange(1, width + 1, dtype=np.uint64) * GOLDEN
 
-    def uniform(self, nodes: slice | IntArray, numbers: IntArray) -> FloatArray:
-        """Return a row in the open interval (-1, 1) for gradient ``numbers[k]`` of each node ``nodes[k]``."""
+    def words(self, nodes: slice | IntArray, numbers: IntArray) -> NDArray[np.uint64]:
+        """Return a row of 64-bit words for gradient ``numbers[k]`` of each node ``nodes[k]``."""
         starts = self._seeds[nodes] + numbers.astype(np.uint64) * self._offsets[-1]
         bits = starts[:, None] + self._offsets
         for shift, factor in SCRAMBLE:
             bits ^= bits >> shift
             bits *= factor
-        # The generator's last shift is omitted, because it leaves the leading 31 bits unchanged.
-        return bits.view(np.int64) * ((1 - 2.0**-50) / 2**63)
+        bits ^= bits >> np.uint64(31)
+        return bits
+
+
+@cache
+def _normal_quantiles() -> FloatArray:
+    """Return 2^16 equally likely values with mean 0 and variance 1. Looking them up is much faster than sampling."""
+    values: FloatArray = ndtri((np.arange(2**16) + 0.5) / 2**16)
+    return values / values.std()
 
 
 class ProblemBatches:
@@ -84,9 +97,27 @@ class ProblemGradients:
         self.problem = problem
         self.stacks = stacks
         self._nodes = np.arange(nodes)[:, None]
-        self._noise = Streams(seed, "gradient noise", nodes, problem.dimension)
+        self._noise = Streams(seed, "gradient noise", nodes, -(-problem.dimension // 4))  # four values per word
+        self._noise_values = _normal_quantiles() * problem.sigma / sqrt(problem.dimension)
         self._batches = Streams(seed, "batches", nodes, problem.batch or 1)
         self._no_losses = torch.empty(0)
+        self._samples = np.broadcast_to(np.asarray(problem.samples), nodes)[:, None]
+        self._seed = seed
+        with seeded(0):
+            trials = [problem.gradients_at(np.zeros(problem.dimension), nodes).copy() for _ in range(2)]
+        if not np.isfinite(trials[0]).all():
+            raise InputError("the problem's gradients are not finite at the start, x = 0")
+        self.is_random = not np.allclose(trials[0], trials[1], rtol=1e-9, atol=1e-12)
+
+    def fingerprint(self) -> Fingerprint:
+        """Return numbers that change with the problem, so that a run does not resume with another."""
+        problem = self.problem
+        values = [problem.dimension, problem.sigma, problem.batch or 0]
+        point = np.cos(np.arange(problem.dimension))
+        values.append(0 if problem.optimum is None else float(problem.optimum @ point))
+        if not self.is_random:
+            values += np.nan_to_num(problem.gradients_at(point, len(self._nodes)) @ point).tolist()
+        return {"problem": {"values": values}}
 
     def __call__(self, inputs: Any, targets: Any, step: int) -> Tensor:
         """Store the gradients in the stacks."""
@@ -102,16 +133,19 @@ class ProblemGradients:
     @np.errstate(over="ignore", invalid="ignore")  # the run reports its divergence itself
     def _compute(self, x: Tensor, nodes: slice | IntArray, numbers: IntArray, out: Tensor) -> Tensor:
         problem = self.problem
-        gradients = problem.checked_gradients(as_array(x), self._index(nodes, numbers))
-        out.copy_(torch.from_numpy(np.require(gradients, requirements="CW")))
+        key = (self._nodes[nodes][0, 0], numbers[0]) if self.is_random else ()
+        with seeded(keyed_seed(self._seed, "problem", *key)) if key else nullcontext():
+            gradients = problem.checked_gradients(as_array(x), self._index(nodes, numbers))
         if problem.sigma:
-            noise = torch.from_numpy(self._noise.uniform(nodes, numbers)).erfinv_()  # Gaussian, with variance 1/2
-            out.add_(noise.to(out), alpha=problem.sigma * sqrt(2 / problem.dimension))
+            noise = self._noise_values.take(self._noise.words(nodes, numbers).view(np.uint16)[:, : problem.dimension])
+            gradients = np.add(gradients, noise, out=noise)
+        if out.dtype == torch.float64 and out.device.type == "cpu":
+            out.numpy()[...] = gradients
+        else:
+            out.copy_(torch.from_numpy(gradients.copy()))
         return out
 
     def _index(self, nodes: slice | IntArray, numbers: IntArray) -> Index:
         if not self.problem.batch:
             return nodes
-        column = self._nodes[nodes]
-        sizes = np.broadcast_to(np.asarray(self.problem.samples), len(self._nodes))[column]
-        return column, (np.abs(self._batches.uniform(nodes, numbers)) * sizes).astype(np.int64)
+        return self._nodes[nodes], self._batches.words(nodes, numbers).view(np.int64) % self._samples[nodes]

@@ -33,7 +33,8 @@ class Problem:
     loss : callable, optional
         ``loss(point)`` returns the mean of all nodes' losses at one point, for ``loss`` and ``excess_loss``.
     sigma : float, default 0
-        Adds Gaussian noise to each gradient, whose expected squared norm is ``sigma**2``.
+        Adds Gaussian noise to each gradient, whose expected squared norm is ``sigma**2``. Its entries are drawn from
+        65,536 quantiles, which reach 4.3 standard deviations.
     samples, batch : int, optional
         In each step, each node draws `batch` of its `samples` with replacement. If ``data`` has the shape (nodes,
         samples, ...), then ``data[index]`` has the shape (rows, batch, ...). Evaluations select all samples.
