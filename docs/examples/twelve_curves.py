@@ -7,7 +7,7 @@ methods = {
     "D-SGD": {"schedule": ["ring", "one-peer-exponential", "base-3"]},
     "gradient tracking": {"schedule": graphs, "algorithm": "gradient-tracking"},
     "exact diffusion, ring": {"schedule": "ring", "algorithm": "exact-diffusion"},
-    "RelaySGD, tree": {"schedule": "binary-tree", "algorithm": "relay-sgd"},
+    "RelaySGD, tree": {"schedule": "tree", "algorithm": "relay-sgd"},
     "DSGD-CECA": {"schedule": "ceca-2p"},
     "tree push-pull": {"schedule": "tree-push-pull"},
 }
