@@ -208,6 +208,11 @@ def _assemble_problem(
         raise InputError(f"{type(template).__name__} needs each node's loss, but a problem gives only gradients")
     algorithm.check(schedule, optimizer)
     engine = ProblemGradients(problem, stacks, schedule.nodes, config.seed)
+    if engine.is_random:
+        notes.append(
+            "the problem's function draws random numbers, so gradient_norm is noisy, and results depend on the number "
+            "of ranks; the arguments sigma and batch of Problem avoid that"
+        )
     batches = ProblemBatches(problem, local)
     nodes = Nodes(stacks, engine, optimizer, batches, schedule, world, config.clip, _sharing(config, world))
     evaluator = ProblemEvaluator(problem, stacks, schedule.nodes, world, config.target_distance)
@@ -216,8 +221,18 @@ def _assemble_problem(
     names = _given_names(given, optimizer=template)
     if config.problem == OWN:
         names["problem"] = _name(problem.gradients)
+    checksums = engine.fingerprint() if config.out or world.size > 1 else {}
     return Assembly(
-        None, nodes, evaluator, lambda _: (engine, reason), reason, notes, names, schedule, {}, str(config.problem)
+        None,
+        nodes,
+        evaluator,
+        lambda _: (engine, reason),
+        reason,
+        notes,
+        names,
+        schedule,
+        checksums,
+        str(config.problem),
     )
 
 

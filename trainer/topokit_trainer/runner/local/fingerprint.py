@@ -59,7 +59,11 @@ def _checksum(value: Any) -> float:
 def require_same_data(own: Fingerprint, other: Fingerprint, whose: str, advice: str = "") -> None:
     """Raise `InputError` if the data differ. `whose` names the owner of `other`, which is empty if it is unknown."""
     for part, theirs in other.items():
-        if difference := _difference(own[part], theirs):
+        if part == "problem":
+            mine, values = own[part]["values"], theirs["values"]
+            if len(mine) != len(values) or not np.allclose(mine, values, rtol=1e-9, atol=1e-12):
+                raise InputError(f"the problem differs from that of {whose}; use the same files and seeds{advice}")
+        elif difference := _difference(own[part], theirs):
             raise InputError(
                 f"the {part} data differs from that of {whose} ({difference}), so test samples could be trained on. "
                 "Use the same files, give random splits a fixed seed, and sort sets and lists of files"

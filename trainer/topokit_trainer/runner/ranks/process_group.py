@@ -32,7 +32,8 @@ from topokit_trainer.runner.ranks.liveness import explain_failures
 def kind_of_device(config: TrainConfig) -> torch.device:
     """Return the configured device. The device has an index only if the configuration specifies one, as in cuda:1."""
     available = torch.cuda.is_available()
-    name = ("cuda" if available else "cpu") if config.device == "auto" else config.device
+    # NumPy computes the gradients of a problem, so a GPU would only add copies.
+    name = ("cuda" if available and not config.problem else "cpu") if config.device == "auto" else config.device
     try:
         device = torch.device(name)
     except RuntimeError as error:
