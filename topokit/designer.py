@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -28,10 +28,12 @@ from topokit.kinds.rounding import mixing_of, notes_on_sums
 from topokit.matrix import Graph, MatrixLike, MixingMatrix
 from topokit.network import Network
 from topokit.readers.files import relabel
+from topokit.readers.objects import needs_conversion
 from topokit.registry import WEIGHTS, Topology, Weighting
 from topokit.schedule import Schedule
-from topokit.schedule.given import read_input, require_table
+from topokit.schedule.given import is_simple, read_input, require_table
 from topokit.system.search import in_words
+from topokit.text.frames import Frame, is_frame, matrix_names
 from topokit.topologies.own import find_topology, is_name
 from topokit.weights.by_round import weighted_rounds
 from topokit.weights.optimal.period import period_weights
@@ -50,7 +52,7 @@ __getattr__ = moved_names(__name__, {"ScheduleLike": "topokit.names", "as_schedu
 
 
 def design(
-    topology: str | Path | GraphLike | MatrixLike | Sequence[Any],
+    topology: str | Path | GraphLike | MatrixLike | Frame | Collection[Any],
     nodes: int | None = None,
     *,
     weights: str | None = None,
@@ -185,7 +187,7 @@ def design_links(links: Links, weights: str | None = None, weight_options: Mappi
     form = f"a directed {links.form}" if links.directed else f"an undirected {links.form}"
     rounds = f" and {count(len(links.rounds), 'round')}" if links.rounds else ""
     reading = f"read as {form} of {count(links.nodes, 'node')}{rounds}, with {schedule.provenance['weights']} weights"
-    if form == "an undirected edge list":
+    if form in ("an undirected edge list", "an undirected adjacency list"):
         reading += "; for one-way links, pass --directed"
     notes = [reading, *links.notes, *schedule.notes]
     return replace(schedule, provenance={**schedule.provenance, **links.provenance, "notes": notes})
@@ -283,6 +285,9 @@ def design_graph(
     >>> design_graph(triangle, "uniform", name="triangle").claims.exact_averaging
     True
     """
+    if is_frame(graph) or needs_conversion(graph) or (isinstance(graph, nx.Graph) and not is_simple(graph)):
+        links = _links(graph, None, weights, {})
+        return design_links(replace(links, name=name or links.name), weights, weight_options)
     rule = WEIGHTS[weights or ("balanced" if Links(graph).directed else "metropolis-hastings")]
     title = graph.name if isinstance(graph, nx.Graph) else ""
     provenance = {"topology": name or str(title or "graph"), **_notes(graph, rule.name, is_chosen=weights is not None)}
@@ -344,7 +349,8 @@ def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
     >>> design_matrix(np.full((4, 4), 0.25)).claims.exact_averaging
     True
     """
-    return _repeated([matrix], _mixing("given", rounds_of([matrix])), {"topology": name, "weights": "given"})
+    labels = {"labels": names} if (names := matrix_names(matrix)) else {}
+    return _repeated([matrix], _mixing("given", rounds_of([matrix])), {"topology": name, "weights": "given", **labels})
 
 
 def _repeated(rounds: Sequence[MatrixLike], mixing: Mixing, provenance: dict[str, Any]) -> Schedule:
@@ -418,7 +424,7 @@ def _recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:
     def plain(value: Any) -> Any:
         if isinstance(value, nx.Graph):
             return str(value.name or "graph")
-        if isinstance(value, Network | Path):
+        if isinstance(value, Network | Path) or is_frame(value):
             return "network"  # the trees' certificate stores the full network
         return list(value) if isinstance(value, tuple) else value
 

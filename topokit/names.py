@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -16,6 +16,7 @@ from topokit.matrix import Graph, MatrixLike
 from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
 from topokit.schedule.given import read_input, require_table
+from topokit.text.frames import Frame
 from topokit.text.times import RoundLength
 from topokit.topologies.own import LEARNED, find_topology, is_name, own_path
 
@@ -27,7 +28,7 @@ __all__ = ["LEARNED", "Name", "ScheduleLike", "as_schedule", "is_name"]
 WITH_PARAMETERS = re.compile(r"([\w.:-]+):([\w-]+=\S+)")
 DRAWS = 4  # a function counts as deterministic if this many calls agree
 
-ScheduleLike: TypeAlias = "Schedule | str | Path | Graph | MatrixLike | Sequence[Any]"
+ScheduleLike: TypeAlias = "Schedule | str | Path | Graph | MatrixLike | Frame | Collection[Any]"
 
 
 def as_schedule(
@@ -43,11 +44,12 @@ def as_schedule(
 
     Parameters
     ----------
-    what : Schedule, str, Path, networkx graph, matrix, or sequence of graphs or matrices
+    what : Schedule, str, Path, networkx graph, matrix, DataFrame, edges, or sequence of graphs or matrices
         The name of a topology, optionally with parameters (``"ring-lattice:degree=4"``); your own
         ``"package.module:function"``; a file of a schedule, of matrices or of edges; or a graph or a matrix, or one for
         each round of a period. A matrix of 0 and 1 is an adjacency matrix. In other matrices, W[i, j] is the weight
         that node i gives to the value from node j. `Schedule.notes` says how the input was read and repaired.
+        A frame, a list of edges and ``{node: [neighbours]}`` are read like their files.
     nodes : int, optional
         Number of nodes. Required for the name of a topology, and otherwise ignored.
     weights : str, optional

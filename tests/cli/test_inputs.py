@@ -245,3 +245,15 @@ def test_compare_takes_a_name_that_is_too_long_for_a_file(run):
     done = run("compare", name, "-n", "201", "--columns", "gap", "--json")
     assert done.status == 0, done.stderr
     assert json.loads(done.stdout)[0]["gap_per_round"] == pytest.approx(1)  # the graph is complete
+
+
+@pytest.mark.parametrize("names", ["abcde", "01234"])
+def test_lost_nodes_are_removed_from_the_links_file_too(run, names):
+    ring = [(names[k - 1], names[k]) for k in range(5)]
+    links = [(u, v, "1MB/s" if names[2] in (u, v) else "100MB/s") for u in names for v in names if u != v]
+    Path("ring.csv").write_text(csv("source,target", ring))
+    Path("links.csv").write_text(csv("from,to,bandwidth", links))
+    command = ("analyze", "ring.csv", "--without", names[2], "--model-size", "100MB", "--json")
+    found, expected = (run(*command, *words) for words in (["--links", "links.csv"], ["--bandwidth", "100MB/s"]))
+    seconds = [json.loads(done.stdout)["prediction"]["round"]["seconds"] for done in (found, expected)]
+    assert seconds[0] == seconds[1] < 10

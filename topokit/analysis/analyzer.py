@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -11,20 +11,18 @@ import numpy as np
 
 from topokit.analysis.rates import LOWER_BOUND
 from topokit.analysis.report import Report, rounds_of_answer
-from topokit.analysis.shortcuts import NOT_MATRICES
+from topokit.analysis.shortcuts import are_matrices
 from topokit.analysis.timeline import Timeline
 from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.failures import with_worst_case
 from topokit.errors import InputError, ScheduleError, located
 from topokit.graphs.edge_weights import warn
-from topokit.kinds import Cyclic
 from topokit.kinds.failing import Failing
-from topokit.kinds.faults import mixing_fault
-from topokit.kinds.kind import is_matrix, rounds_of
-from topokit.kinds.rounding import notes_on_rounding, unrounded
+from topokit.kinds.kind import is_matrix
+from topokit.kinds.rounding import unrounded
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
-from topokit.schedule.given import ONES_ARE_LINKS
+from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
 from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
 from topokit.system.threads import few_threads
 from topokit.text.times import RoundLength
@@ -125,6 +123,8 @@ def lazy_report(schedule: Schedule, name: str, seed: int, label_counts: LabelCou
     notes = _advice_on_proof(schedule, report.exact_averaging)
     if counts is not None and counts is not label_counts:  # the caller has not seen how they were read
         notes += [f"label counts: {note}" for note in counts.notes]
+    if counts is not None and counts.names and schedule.labels is None:
+        notes.append("label counts: the schedule's nodes have no names, so they got the rows in their order")
     notes += _unverified_claims(schedule, is_certified=optimality is not None)
     return report.having(notes=(*report.notes, *notes))
 
@@ -136,14 +136,13 @@ def _schedule_of(what: ScheduleLike, nodes: int | None, weights: str | None, **r
     try:
         return as_schedule(what, nodes, weights=weights, **reading)
     except ScheduleError:
-        W = unrounded(rounds_of(what)[0], "doubly-stochastic") if _is_one_matrix(what) else None
-        if W is None or mixing_fault(W, "doubly-stochastic") is not None:
+        if isinstance(what, Iterator) or not isinstance(found := read_disconnected(what), Schedule):
             raise
-        return Schedule(Cyclic([W]), {"notes": notes_on_rounding([W])})
+        return found
 
 
 def _is_one_matrix(what: ScheduleLike) -> bool:
-    return not isinstance(what, NOT_MATRICES) and is_matrix(what)
+    return are_matrices(what) and is_matrix(what)
 
 
 def _advice_on_proof(schedule: Schedule, proof: AveragingProof | None) -> list[str]:

@@ -17,6 +17,7 @@ from topokit.errors import GraphError, InputError, count
 from topokit.graphs.links import Links
 from topokit.kinds.kind import is_matrix
 from topokit.names import Name, ScheduleLike, is_name, name_in_words, parameters_in_words
+from topokit.readers.objects import needs_conversion
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
 from topokit.schedule.given import read_input
@@ -56,7 +57,11 @@ def _labelled(what: Any) -> list[tuple[str | None, ScheduleLike]]:
     """Return the items to compare as (label, item) pairs. The label is None if the item's own name will do."""
     if are_rounds(what):  # the user may have expected one row for each
         return [(f"sequence of {count(len(what), 'graph')}", what)]
-    if isinstance(what, str | nx.Graph) or (not isinstance(what, Mapping) and is_matrix(what)):
+    if (
+        isinstance(what, str | nx.Graph)
+        or needs_conversion(what)
+        or (not isinstance(what, Mapping) and is_matrix(what))
+    ):
         return [(None, what)]
     if isinstance(what, Mapping):
         return list(what.items())

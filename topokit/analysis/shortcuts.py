@@ -20,17 +20,22 @@ from topokit.graphs.edge_weights import warn_if_weighted
 from topokit.kinds import Cyclic, Kind
 from topokit.matrix import FloatArray
 from topokit.names import ScheduleLike, as_schedule
+from topokit.readers.objects import needs_conversion
 from topokit.schedule import Schedule
 from topokit.schedule.given import are_graphs, is_adjacency
+from topokit.text.frames import by_names
 
-NOT_MATRICES = (Schedule, str, PathLike, nx.Graph)
+
+def are_matrices(what: object) -> bool:
+    """Return whether `what` is none of the other forms of a schedule."""
+    return not (isinstance(what, Schedule | str | PathLike | nx.Graph) or are_graphs(what) or needs_conversion(what))
 
 
 def is_several(what: object) -> bool:
     """Return whether `what` is a list of schedules, names or graphs, and not the rounds of one period."""
     if not isinstance(what, list | tuple) or are_rounds(what):
         return False
-    return any(isinstance(item, NOT_MATRICES) or are_graphs(item) for item in what)
+    return not needs_conversion(what) and not all(map(are_matrices, what))
 
 
 def are_rounds(what: Any) -> bool:
@@ -42,7 +47,7 @@ def are_rounds(what: Any) -> bool:
 
 def _are_weights(what: Any) -> bool:
     """Return whether `what` is matrices to use as they are, which allows weights that no schedule may have."""
-    if isinstance(what, NOT_MATRICES) or are_graphs(what):
+    if not are_matrices(what):
         return False
     return isinstance(what, Iterator) or not is_adjacency(what, as_weights=True)
 
@@ -67,7 +72,7 @@ def prove_exact_averaging(
     [True, False]
     """
     period: Any = rounds  # a proof must be about the user's own matrices, even if they hold only 0 and 1
-    if isinstance(rounds, NOT_MATRICES) or are_graphs(rounds):
+    if not are_matrices(rounds):
         period, copies = _period(rounds, nodes, copies)
     period = list(period) if isinstance(period, Iterator) else period
     _warn_if_one_sided(period, "the proof", copies)
@@ -165,10 +170,10 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None) -> float:
     >>> round(fiedler_value(nx.cycle_graph(4)), 12), round(fiedler_value("ring", 4), 12)
     (2.0, 2.0)
     """
-    if not isinstance(graph, Schedule | str | PathLike) and not are_graphs(graph):
+    if isinstance(graph, nx.Graph) or are_matrices(graph):
         warn_if_weighted(graph, "fiedler_value")
         numbered: Any = nx.convert_node_labels_to_integers(graph) if isinstance(graph, nx.Graph) else graph
-        return spectral.fiedler_value(numbered)
+        return spectral.fiedler_value(by_names([numbered])[0])
     schedule = as_schedule(graph, nodes)
     report = Report.of(schedule.rule)
     if report.fiedler_value is None:

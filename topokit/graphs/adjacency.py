@@ -11,6 +11,7 @@ from scipy.sparse import csgraph
 
 from topokit.errors import GraphError, InputError
 from topokit.matrix import BoolArray, FloatArray, Graph, IntArray, MatrixLike, MixingMatrix
+from topokit.text.frames import by_names
 
 GraphLike: TypeAlias = "Graph | sparse.sparray | sparse.spmatrix"
 
@@ -62,7 +63,7 @@ def as_csr(matrix: MatrixLike) -> sparse.csr_array:
     if isinstance(matrix, MixingMatrix):
         W = matrix.to_csr()
     else:
-        entries: Any = matrix if sparse.issparse(matrix) else np.asarray(matrix)
+        entries: Any = matrix if sparse.issparse(matrix) else np.asarray(by_names([matrix])[0])
         if entries.dtype.kind not in "buif" or entries.ndim != 2 or not entries.shape[0]:
             raise InputError(
                 f"a mixing matrix must be a square array of real numbers, got shape {entries.shape} of {entries.dtype}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
@@ -16,6 +17,9 @@ from topokit.matrix import Graph
 
 Edges: TypeAlias = list[tuple[Any, Any, Any]]  # source, target, and the user's weight or None
 
+# Float columns write integers as "1.0"; "07" is a name, not an integer.
+INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
+SCIENTIFIC = re.compile(r"[0-9](\.[0-9]+)?[eE]\+0[0-9]")  # as numpy.savetxt writes integers
 ROWS_SEND = "in an adjacency matrix, A[u, v] is the edge from u to v"
 ONE_WAY_HEADER = "the header makes the links one-way; for two-way links, pass --undirected"
 
@@ -71,22 +75,33 @@ class Links:
         return graph
 
 
-def node_order(graph: Graph) -> list[Any]:
-    """Return the nodes in the order in which `relabel` numbers them."""
-    are_integers = all(isinstance(name, int | np.integer) for name in graph)
-    return sorted(graph) if are_integers else list(graph)
+def integer_of(name: object) -> int | None:
+    """Return the integer that a node's name stands for, such as 7 for "7" and for 7.0, or None."""
+    if isinstance(name, int | np.integer):
+        return int(name)
+    if found := INTEGER.fullmatch(text := str(name)):
+        return int(found[1])
+    return int(float(text)) if SCIENTIFIC.fullmatch(text) and float(text).is_integer() else None
+
+
+def node_order(graph: Graph) -> dict[Any, Any]:
+    """Return the label of each node, in the order in which `relabel` numbers them."""
+    nodes = {number: name for name in graph if (number := integer_of(name)) is not None}
+    if len(nodes) < len(graph):
+        return {name: name for name in graph}
+    return {nodes[number]: number for number in sorted(nodes)}
 
 
 def relabel(graph: Graph) -> Graph:
     """Renumber the nodes 0 to n - 1, keeping the old names as node attribute ``label`` if they change.
 
-    Integers keep their order, and other names keep the order in which the graph lists them.
+    Integers are sorted, even if they are written as text, and other names keep the graph's order.
     """
     names = node_order(graph)
-    same = names == list(range(len(names)))
+    same = list(names.values()) == list(range(len(names)))
     result: Graph = graph.__class__()
-    result.add_nodes_from((i, graph.nodes[name] | ({} if same else {"label": name})) for i, name in enumerate(names))
     number = {name: i for i, name in enumerate(names)}
+    result.add_nodes_from((number[u], graph.nodes[u] | ({} if same else {"label": names[u]})) for u in names)
     result.add_edges_from((number[u], number[v], data) for u, v, data in graph.edges(data=True))
     return result
 

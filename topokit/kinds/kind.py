@@ -15,6 +15,7 @@ import numpy as np
 from topokit.errors import ScheduleError
 from topokit.matrix import INT64_MAX, IntArray, MixingMatrix
 from topokit.matrix.traffic import MessageList, Traffic, messages_of_matrix, traffic
+from topokit.text.frames import by_names
 
 Mixing = Literal["doubly-stochastic", "column-stochastic", "row-stochastic", "push-pull"]
 Number: TypeAlias = Fraction | float
@@ -198,7 +199,7 @@ def is_matrix(what: Any) -> bool:
 def rounds_of(rounds: Any, what: str = "") -> tuple[MixingMatrix, ...]:
     """Validate and return rounds of equal size; a single matrix is one round. `what` is the prefix of errors."""
     listed: Any = [rounds] if is_matrix(rounds) else rounds
-    found = tuple(map(MixingMatrix.from_matrix, listed))
+    found = tuple(map(MixingMatrix.from_matrix, by_names(list(listed))))
     if not found:
         raise ScheduleError(f"{what}a schedule needs at least one round, found none")
     for t, W in enumerate(found):

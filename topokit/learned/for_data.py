@@ -58,7 +58,8 @@ def learn_for_data(
         If the only limit is a common `max_degree`, the graph is directed: each node sends to that many nodes and
         receives from that many, with uniform weights. Otherwise it is undirected, with Metropolis-Hastings weights.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path
-        Anything that `topokit.skew.as_label_counts` accepts. Node i holds row i.
+        Anything that `topokit.skew.as_label_counts` accepts. Node i holds row i, unless the rows have the
+        names in `limits`.
     undirected : bool
         Whether to require a symmetric mixing matrix, as some algorithms do. Directed graphs disagree less.
     seed, time_limit, workers, progress
@@ -88,7 +89,9 @@ def learn_for_data(
     if workers < 1:
         raise InputError(f"workers must be at least 1, got {workers}")
     deadline = deadline_of(time_limit)
-    counts = as_label_counts(label_counts).of_nodes(limits.nodes)
+    counts = as_label_counts(label_counts)
+    shares_names = not set(counts.names or ()).isdisjoint(limits.names or ())
+    counts = counts.of_nodes(limits.nodes, limits.names if shares_names else None)
     limits.require()
     directed = not undirected and _limits_only_the_degree(limits)
     if not directed and limits.regular == 2:  # the only such graph is the ring, which most moves would cut in two

@@ -15,6 +15,7 @@ from topokit.errors import GraphError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges, reached_from
 from topokit.matrix import BoolArray, IntArray
 from topokit.network.model import Network
+from topokit.network.names import are_unnamed, node_names
 from topokit.system.sizes import SEARCH
 
 
@@ -40,6 +41,8 @@ class Limits:
     host_edges : int or array_like of int, shape (hosts,), optional
         Maximum number of edges that leave a host, which is the number of messages that its network card sends, and
         receives, per round.
+    names : sequence of str, optional
+        The name of each node, by which it gets its row of label counts. `of_network` sets them.
 
     Raises
     ------
@@ -62,6 +65,7 @@ class Limits:
     allowed: ArrayLike | Sequence[tuple[int, int]] | None = field(default=None, repr=False)
     hosts: ArrayLike | None = field(default=None, repr=False)
     host_edges: int | ArrayLike | None = None
+    names: Sequence[str] | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         if int(_whole(self.nodes, "the number of nodes", ())) < 2:
@@ -93,6 +97,7 @@ class Limits:
         mask, own = network.linked, limits.pop("allowed", None)
         if own is not None:
             mask &= cls(network.nodes, allowed=own).pairs
+        limits.setdefault("names", None if are_unnamed(network) else tuple(node_names(network)))
         return cls(network.nodes, allowed=mask, hosts=network.host_of, **limits)
 
     @cached_property

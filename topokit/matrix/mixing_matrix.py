@@ -19,6 +19,7 @@ from scipy import sparse
 
 from topokit.errors import InputError
 from topokit.matrix.null_filter import NullFilter
+from topokit.text.frames import by_names
 
 IntArray: TypeAlias = NDArray[np.int64]
 FloatArray: TypeAlias = NDArray[np.float64]
@@ -404,6 +405,7 @@ class MixingMatrix:
 def _dense(matrix: Any) -> NDArray[Any]:
     if hasattr(matrix, "detach"):  # a torch tensor, which may need gradients or have a dtype that NumPy lacks
         matrix = matrix.detach().cpu().double()
+    (matrix,) = by_names([matrix])
     try:
         return np.asarray(matrix)
     except ValueError:

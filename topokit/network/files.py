@@ -18,7 +18,7 @@ from topokit.network.parts import WINDOW, End, Host, Link, LinkTable, Site, inde
 from topokit.network.quantities import format_rate, format_seconds, format_size, parse_rate, parse_seconds, parse_window
 from topokit.network.tables import Rows, once, read_tables
 from topokit.system.sizes import LINKS_FILE, PAIRS
-from topokit.text.files import as_text, read_table
+from topokit.text.files import Table, as_text, read_table
 
 
 def format_tables(
@@ -59,7 +59,7 @@ def _show_nodes(nodes: Iterable[int]) -> str:
 
 
 def parse_network(
-    text: str | bytes,
+    text: str | bytes | Table,
     nodes: int | None,
     bandwidth: str | float | None = None,
     latency: str | float | None = None,
@@ -91,7 +91,9 @@ def parse_network(
     return found | {"window": window, "notes": tuple(dict.fromkeys(notes))}
 
 
-def _read(text: str, measurements: Measurements, header: str | None) -> dict[str, Rows]:
+def _read(text: str | Table, measurements: Measurements, header: str | None) -> dict[str, Rows]:
+    if isinstance(text, Table):
+        return read_tables(text, measurements, header)
     if header is not None or not is_log(text):
         return read_tables(read_table(text), measurements, header)
     read_log(text, measurements)

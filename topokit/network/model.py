@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
+from typing import cast
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -18,6 +19,7 @@ from topokit.network.parts import RESERVED, WINDOW, Duplex, Host, Link, LinkTabl
 from topokit.network.quantities import parse_rate, parse_seconds
 from topokit.system.sizes import NETWORK
 from topokit.text.files import read_bytes, write_text
+from topokit.text.frames import Frame, is_frame, table_of_frame
 
 
 @dataclass(frozen=True)
@@ -142,14 +144,14 @@ class Network:
     @classmethod
     def load(
         cls,
-        path: str | Path,
+        path: str | Path | Frame,
         *,
         nodes: int | None = None,
         bandwidth: str | float | None = None,
         latency: str | float | None = None,
         header: str | None = None,
     ) -> Network:
-        """Read a links file, which docs/network.md describes; an `InputError` names the invalid line.
+        """Read a links file (docs/network.md) or a pandas frame of one; an `InputError` names the invalid line.
 
         Parameters
         ----------
@@ -160,7 +162,11 @@ class Network:
         header : str, optional
             The roles of the columns of a single table of links, such as ``"source,target,-,rtt_ms"``.
         """
-        return cls.loads(read_bytes(path), str(path), nodes=nodes, bandwidth=bandwidth, latency=latency, header=header)
+        if is_frame(path):
+            with located("the frame as CSV"):
+                return cls(**parse_network(table_of_frame(path), nodes, bandwidth, latency, header))
+        data = read_bytes(cast("str | Path", path))
+        return cls.loads(data, str(path), nodes=nodes, bandwidth=bandwidth, latency=latency, header=header)
 
     @classmethod
     def loads(

@@ -90,14 +90,15 @@ def graph_by_name(graph: Graph, network: Network) -> Graph:
 def name_of(network: Network, node: int) -> str:
     """Return the name of a node for messages to the user: the name of its host, if it is the only node there."""
     host = network.hosts[network.host_of[node]]
-    return host.name if len(host.nodes) == 1 and not _are_unnamed(network) else f"node {node}"
+    return host.name if len(host.nodes) == 1 and not are_unnamed(network) else f"node {node}"
 
 
 def _shown(names: Sequence[str]) -> str:
     return ", ".join(names[:SHOWN]) + (", ..." if len(names) > SHOWN else "")
 
 
-def _are_unnamed(network: Network) -> bool:
+def are_unnamed(network: Network) -> bool:
+    """Return whether the hosts have only the default names host0, host1, ..."""
     return all(host.name == f"host{k}" for k, host in enumerate(network.hosts))
 
 
@@ -117,7 +118,7 @@ def _nodes_called(network: Network, labels: Sequence[int | str] | None) -> list[
         return as_numbered
     if len(numbers) == len(labels):
         return numbers
-    if _are_unnamed(network):
+    if are_unnamed(network):
         return as_numbered
     if shared := next((label for label in labels if len(hosts.get(str(label), ())) > 1), None):
         raise InputError(

@@ -21,6 +21,7 @@ from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.names import ScheduleLike, as_schedule
 from topokit.pictures.style import COLOURS, line_styles, new_figure, styled
+from topokit.readers.objects import needs_conversion
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit.text.tables import distinct, split_math
@@ -83,6 +84,8 @@ def _items(schedules: Any) -> list[tuple[str | None, ScheduleLike]]:
         rows = [(row.name, row.schedule) for row in schedules.compared if row.schedule is not None]
         is_sweep = len(dict(rows)) < len(rows)  # its rows share their names, which lack the number of nodes
         return [(None if is_sweep else name, schedule) for name, schedule in rows]
+    if needs_conversion(schedules):
+        return [(None, schedules)]
     if isinstance(schedules, Mapping):
         return list(schedules.items())
     if isinstance(schedules, Iterator | ValuesView | Set | tuple | list):

@@ -34,6 +34,7 @@ class Reading(NamedTuple):
     round_length: RoundLength | None = None
     is_graph: bool = False  # whether the user passed it as a graph, or with a rule for its weights
     merges: bool = False  # whether only the union of all rounds is needed
+    may_be_apart: bool = False  # whether one doubly stochastic matrix need not connect its nodes
 
 
 def edge_columns(table: Table) -> tuple[int, list[Column]]:

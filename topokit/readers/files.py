@@ -24,7 +24,7 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import GraphError, InputError, count, listed, located
-from topokit.graphs.links import ROWS_SEND, Edges, Links, node_order, relabel, renumbered
+from topokit.graphs.links import ROWS_SEND, Edges, Links, integer_of, node_order, relabel, renumbered
 from topokit.matrix import Graph
 from topokit.readers import matrix_files
 from topokit.readers.edge_rows import EdgeTable, attributes_in, is_directed
@@ -35,15 +35,13 @@ from topokit.readers.table_extras import explained, refuse, totals_row
 from topokit.readers.traces import LASTING, rounds_of_table
 from topokit.system.garbage import collector_paused
 from topokit.text.columns import IGNORED, summary
-from topokit.text.files import MISSING, as_text, read_bytes, read_json, read_number
+from topokit.text.files import MISSING, Table, as_text, read_bytes, read_json, read_number
 
 __all__ = ["READERS", "links_of_file", "links_of_matrix", "read_graph", "relabel"]
 
 IDENTIFIERS = {"id", "index", "key", "label", "name"}  # edge attributes whose numbers are no quantities
 GENERATED = re.compile("n?[0-9]+")  # node ids that programs generate, such as "n0"; the real name is then an attribute
-# Float columns write integers as "1.0"; "07" is a name, not an integer.
-INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
-SCIENTIFIC = re.compile(r"[0-9](\.[0-9]+)?[eE]\+0[0-9]")  # as numpy.savetxt writes integers
+TUPLE = re.compile(r"(?m)^\([0-9]+, [0-9]+[0-9, ]*\) \(")  # as networkx writes the nodes of a grid
 
 
 def read_graph(path: str | Path, *, directed: bool | None = None, header: str | None = None) -> Graph:
@@ -54,7 +52,7 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
     path : str or Path
         The suffix, optionally followed by ``.gz``, selects the format: a table of edges ``source,target,weight`` or a
         matrix (``.csv``, ``.tsv``, ``.txt``, ``.dat``, ``.edgelist``, ``.edges``; in UTF-8, UTF-16 or a Windows
-        encoding), ``.graphml``, ``.gml``, ``.net`` (Pajek), ``.json`` (node-link data), or a matrix (``.npy``,
+        encoding), ``.adjlist``, ``.graphml``, ``.gml``, ``.net`` (Pajek), ``.json`` (node-link), or a matrix (``.npy``,
         ``.npz``, ``.mtx``, ``.mat``). An adjacency matrix has the edge u -> v where A[u, v] is not 0. A mixing matrix,
         which is known by its sums of 1, has the edge j -> i where W[i, j] is not 0.
     directed : bool, optional
@@ -83,7 +81,7 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
     ([(0, 1), (0, 2), (1, 2)], {'label': 'c'})
     """
     suffix = _graph_suffix(path)
-    if directed is not None and READERS[suffix] is not _read_table:
+    if directed is not None and READERS[suffix] not in (_read_table, _read_adjlist):
         raise GraphError(f"{path}: a {suffix} file already specifies whether it is directed; omit the option")
     try:
         data = read_bytes(path)
@@ -117,6 +115,16 @@ def links_of_matrix(found: Matrices) -> Links:
     """Read an adjacency matrix, or the edges of a mixing matrix."""
     draft = _Draft()
     draft.add_matrices(found)
+    return draft.finish()
+
+
+def links_of_object(what: Table | Graph, how: Reading) -> Links:
+    """Read a table or a networkx graph as its file would be read."""
+    draft = _Draft(how)
+    if isinstance(what, Table):
+        _add_table(draft, what)
+    else:
+        _read_by_networkx(draft, "networkx", lambda: what)
     return draft.finish()
 
 
@@ -209,18 +217,11 @@ class _Draft:
 
     def _typed_names(self) -> dict[Hashable, Any]:
         """Map each node's name in the file to its name in the graph: an integer if all names are integers."""
-        numbers = {}
-        others = []
-        for name in self.nodes:
-            if found := INTEGER.fullmatch(name) if isinstance(name, str) else None:
-                numbers[name] = int(found[1])
-            elif SCIENTIFIC.fullmatch(str(name)) and float(str(name)).is_integer():
-                numbers[name] = int(float(str(name)))
-            else:
-                others.append(name)
+        numbers = {name: integer_of(name) for name in self.nodes if isinstance(name, str)}
+        others = [name for name in self.nodes if numbers.get(name) is None]
         if not others:
             return dict(numbers)
-        if len(numbers) > len(others):
+        if len(self.nodes) > 2 * len(others):
             self._check_strays(others)
         return {name: name for name in self.nodes}
 
@@ -285,7 +286,29 @@ def _weight(value: Any, place: str) -> Fraction | float:
 
 
 def _read_table(draft: _Draft, data: bytes) -> None:
-    table = table_with_header(as_text(data))
+    _add_table(draft, table_with_header(_text_of_nodes(data)))
+
+
+def _read_adjlist(draft: _Draft, data: bytes) -> None:
+    lines = [line for line in _text_of_nodes(data).split("\n") if line.partition("#")[0].strip()]
+    kind = nx.DiGraph if draft.how.directed else nx.Graph
+    _read_by_networkx(draft, "adjacency list", lambda: nx.parse_adjlist(lines, create_using=kind))
+    draft.form = "adjacency list"
+    if odd := [str(node) for node in draft.nodes if re.search(r"[,;{]|:$", str(node))]:
+        raise GraphError(f"each line must list a node and its neighbours with spaces between them; see {odd[0][:40]!r}")
+
+
+def _text_of_nodes(data: bytes) -> str:
+    text = as_text(data)
+    if TUPLE.search(text[:10_000]):
+        raise GraphError(
+            "the names of the nodes contain commas and spaces, as in (0, 1); save the graph with "
+            "networkx.write_graphml, or number its nodes with networkx.convert_node_labels_to_integers"
+        )
+    return text
+
+
+def _add_table(draft: _Draft, table: Table) -> None:
     with explained(table.rows):
         if draft.how.header is None and is_matrix(table):
             draft.add_matrices(matrix_files.table_matrices(table))
@@ -436,5 +459,6 @@ READERS: dict[str, Callable[[_Draft, bytes], None]] = {
     ".gml": _read_gml,
     ".net": _read_pajek,
     ".json": _read_json,
+    ".adjlist": _read_adjlist,
     **{suffix: partial(_read_matrix, suffix) for suffix in matrix_files.BINARY},
 }

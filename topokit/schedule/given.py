@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -18,17 +18,21 @@ from topokit import __version__
 from topokit.errors import InputError, ScheduleError, by_name, count, located
 from topokit.graphs.adjacency import graph_of_edges
 from topokit.graphs.links import ROWS_SEND, Links, relabel
-from topokit.kinds.faults import symmetry_fault
+from topokit.kinds import Cyclic
+from topokit.kinds.faults import mixing_fault, symmetry_fault
 from topokit.kinds.kind import is_matrix, rounds_of
-from topokit.kinds.rounding import mixing_of, notes_on_sums, unrounded
-from topokit.matrix import MixingMatrix
+from topokit.kinds.rounding import mixing_of, notes_on_rounding, notes_on_sums, unrounded
+from topokit.matrix import Graph, MixingMatrix
 from topokit.readers import matrix_files
 from topokit.readers.edge_tables import Reading, edge_columns, is_long_list, lists_edges, table_with_header
-from topokit.readers.files import READERS, links_of_file, links_of_matrix
+from topokit.readers.edge_tables import is_matrix as is_matrix_table
+from topokit.readers.files import READERS, links_of_file, links_of_matrix, links_of_object
 from topokit.readers.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
+from topokit.readers.objects import converted, has_rows, needs_conversion
 from topokit.readers.traces import links_of_graphs
 from topokit.schedule.model import Schedule
-from topokit.text.files import as_text, read_bytes
+from topokit.text.files import Table, as_text, read_bytes
+from topokit.text.frames import is_frame, matrix_names
 from topokit.text.times import RoundLength
 
 OTHER_FILES = (
@@ -36,6 +40,7 @@ OTHER_FILES = (
     "columns of an edge list as in --header source,target,-"
 )
 ONES_ARE_LINKS = "if the ones are mixing weights, pass --weights given (in Python, weights='given')"
+NEARLY_ONE = 0.1  # twenty weights with two decimals can miss the sum of 1 by this much
 PICKLES = (".pt", ".pth", ".pkl", ".pickle", ".gpickle")
 NODE_LINK = re.compile(rb'"nodes"\s*:\s*\[\s*\{')  # in a schedule file, "nodes" is a number
 
@@ -77,6 +82,11 @@ def read_input(
     return found
 
 
+def read_disconnected(what: Any) -> Schedule | Links:
+    """Like `read_input`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
+    return _read(what, Reading(may_be_apart=True), "given", as_graph=False)
+
+
 def require_table(inputs: Iterable[object], header: str | None, round_length: RoundLength | None) -> None:
     """Refuse a header or a round length that applies to none of the inputs, as `read_input` returned them."""
     entries = {key for found in inputs if isinstance(found, Links) for key in found.provenance}
@@ -92,17 +102,37 @@ def _read(what: Any, how: Reading, weights: str | None, as_graph: bool) -> Sched
     if isinstance(what, Schedule | Links):
         return what
     if isinstance(what, nx.Graph):
-        return Links(relabel(what), name=str(what.name or "graph"))
+        links = Links(relabel(what)) if is_simple(what) else links_of_object(what, how)
+        return replace(links, name=str(what.name or "graph"))
     if isinstance(what, str | os.PathLike):
         found = _read_file(os.fspath(what), how, weights, as_graph)
         return replace(found, name=_stem(os.fspath(what))) if isinstance(found, Links) else found
     what = list(what) if isinstance(what, Iterator) else what
+    has_roles = how.header is not None
+    if needs_conversion(what) or (has_roles and (is_frame(what) or has_rows(what))):
+        return _read_converted(converted(what, how.directed, has_roles), how, weights)
+    if isinstance(what, Mapping):
+        raise InputError("a dictionary must have the form {node: [neighbours]}; for several, use topokit.compare")
     items = [what] if is_matrix(what) else list(what)
     if are_graphs(items):
         return links_of_graphs(items)
     if any(isinstance(item, Schedule | str | os.PathLike | nx.Graph) for item in items):
         raise InputError("expected one schedule and one number of nodes; for several, use topokit.compare")
-    return _read_matrices(Matrices(items), "matrix", weights)
+    if items and needs_conversion(items[0]):
+        raise InputError("for one graph per round, pass [networkx.Graph(edges), ...]; for several, use topokit.compare")
+    names = next((matrix_names(item) for item in items if is_frame(item)), None)
+    return _read_matrices(Matrices(items, names), "matrix", how, weights)
+
+
+def _read_converted(what: Table | Graph, how: Reading, weights: str | None) -> Schedule | Links:
+    if isinstance(what, Table) and how.header is None and is_matrix_table(what):
+        return _read_matrices(matrix_files.table_matrices(what), "matrix", how, weights)
+    return links_of_object(what, how)
+
+
+def is_simple(graph: Graph) -> bool:
+    """Return whether a graph has neither parallel edges to merge, nor self-loops without a weight to drop."""
+    return not graph.is_multigraph() and all("weight" in data for *_, data in nx.selfloop_edges(graph, data=True))
 
 
 def are_graphs(what: object) -> bool:
@@ -137,7 +167,7 @@ def _read_file(path: str, how: Reading, weights: str | None, as_graph: bool) -> 
     if as_graph and not is_adjacency(found.rounds):
         return links_of_file(path, data, how)
     with located(path, ScheduleError):
-        return _read_matrices(found, _stem(path), None if as_graph else weights, is_file=True)
+        return _read_matrices(found, _stem(path), how, None if as_graph else weights, is_file=True)
 
 
 def holds_edges(path: str, data: bytes, has_roles: bool = False) -> bool:
@@ -161,7 +191,9 @@ def holds_edges(path: str, data: bytes, has_roles: bool = False) -> bool:
     return False
 
 
-def _read_matrices(found: Matrices, name: str, weights: str | None, is_file: bool = False) -> Schedule | Links:
+def _read_matrices(
+    found: Matrices, name: str, how: Reading, weights: str | None, is_file: bool = False
+) -> Schedule | Links:
     rounds = rounds_of(found.rounds)
     first = found.rounds[0]
     is_links = is_adjacency(rounds, has_rule=weights is not None, as_weights=weights == "given")
@@ -169,7 +201,7 @@ def _read_matrices(found: Matrices, name: str, weights: str | None, is_file: boo
         notes = list(found.notes)
         if is_file and len(rounds) > 1:
             notes.append(f"the matrices were read as a period of {count(len(rounds), 'round')}")
-        return _schedule_of_weights(rounds, name, found.names, notes)
+        return _schedule_of_weights(rounds, name, found.names, notes, how)
     if mixing_of(rounds) is not None:
         found = found._replace(notes=[*found.notes, ONES_ARE_LINKS])
     if len(rounds) == 1 and sparse.issparse(first) and not is_file:  # it may be too large for networkx
@@ -202,7 +234,7 @@ def is_adjacency(matrices: Any, *, has_rule: bool = False, as_weights: bool = Fa
 
 
 def _schedule_of_weights(
-    rounds: Sequence[MixingMatrix], name: str, labels: Sequence[str] | None, notes: Sequence[str]
+    rounds: Sequence[MixingMatrix], name: str, labels: Sequence[str] | None, notes: Sequence[str], how: Reading
 ) -> Schedule:
     """Create the schedule that repeats one matrix or several. Their sums decide which kind of mixing it is."""
     sums = mixing_of(rounds)
@@ -210,8 +242,19 @@ def _schedule_of_weights(
     notes = [*notes, *notes_on_sums(mixing)]
     provenance: dict[str, Any] = {"topology": name, "weights": "given", "topokit": __version__}
     provenance |= {key: list(value) for key, value in (("labels", labels), ("notes", notes)) if value}
+    rounds = [unrounded(W, mixing) for W in rounds]
     try:
-        return Schedule.cyclic([unrounded(W, mixing) for W in rounds], mixing=mixing, provenance=provenance)
+        return Schedule.cyclic(rounds, mixing=mixing, provenance=provenance)
     except ScheduleError as error:
-        advice = "" if sums else "; if this is a graph, pass a rule such as --weights metropolis (in Python, weights=)"
-        raise ScheduleError(by_name(str(error), labels) + advice) from None
+        message = by_name(str(error), labels)
+    if len(rounds) > 1 or mixing_fault(rounds[0], "doubly-stochastic") is not None:
+        raise ScheduleError(message if sums else message + _advice_on_sums(rounds))
+    if not how.may_be_apart:
+        raise ScheduleError(f"{message}; its spectral gap is 0")
+    return Schedule(Cyclic(rounds), provenance | {"notes": [*notes, *notes_on_rounding(rounds)]})
+
+
+def _advice_on_sums(rounds: Sequence[MixingMatrix]) -> str:
+    if all(min(W.sum_errors) < NEARLY_ONE for W in rounds):
+        return "; if the weights are rounded, write them with at least four decimals, or as fractions such as 1/3"
+    return "; if this is a graph, pass a rule such as --weights metropolis (in Python, weights=)"

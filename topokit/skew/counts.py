@@ -18,9 +18,11 @@ from numpy.typing import ArrayLike
 from topokit.errors import InputError, count, listed, located
 from topokit.matrix import FloatArray
 from topokit.skew.extras import without_extras
-from topokit.skew.tables import Counted, by_class, node_column, table_counts
+from topokit.skew.tables import Counted, by_class, long_roles, node_column, table_counts
 from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES, COUNTS_FILE
+from topokit.text.columns import HEADINGS, are_names
 from topokit.text.files import as_text, read_bytes, read_json, read_table
+from topokit.text.frames import is_frame, table_of_frame
 
 LabelCountsLike: TypeAlias = "LabelCounts | str | Path | ArrayLike | Mapping[Any, Any]"
 SHAPE = "expected one row per node and one column per class"
@@ -114,8 +116,12 @@ def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> Labe
     >>> counts.names, counts.counts.tolist()
     (('oslo', 'lima'), [[30.0, 10.0], [0.0, 20.0]])
     """
+    if is_frame(what):
+        with located("the frame as CSV"):
+            found = _of_frame(what, header)
+        return _validated(found if header else _classes_only(found))
     if header is not None and not isinstance(what, str | os.PathLike):
-        raise InputError("header= applies only to a file of label counts")
+        raise InputError("header= applies only to a file or a frame of label counts")
     if isinstance(what, LabelCounts):
         return what
     if not isinstance(what, str | os.PathLike):
@@ -149,15 +155,24 @@ def _of_file(data: bytes) -> Counted:
         raise
 
 
+def _of_frame(frame: Any, header: str | None) -> Counted:
+    """Read a frame, whose index names the nodes unless a column does."""
+    if header is not None:
+        return table_counts(table_of_frame(frame), roles=header)
+    headings = list(map(str, frame.columns))
+    has_text = any(are_names(list(map(str, cells.dropna()[:100]))) for _, cells in frame.items())
+    has_ids = node_column(headings) is not None or long_roles(headings) or headings[:1] == ["label"]
+    if frame.index.nlevels > 1 or has_text or has_ids:
+        return table_counts(table_of_frame(frame))
+    is_turned = HEADINGS["label"].fullmatch(str(frame.index.name))
+    return table_counts(table_of_frame(frame.rename_axis("label" if is_turned else "node")))
+
+
 def _of_object(what: Any) -> Counted:
     names, classes = None, list[str]()
     if isinstance(what, Mapping):
         names = list(map(str, what))
         what = list(what.values())
-    elif hasattr(what, "columns") and hasattr(what, "index"):  # a DataFrame
-        names, classes = list(map(str, what.index)), list(map(str, what.columns))
-        if all(map(str.isdecimal, names)) and node_column(classes) is not None:  # the index has no names
-            return _of_file(what.to_csv(index=False).encode())
     if isinstance(what, list | tuple) and what and all(isinstance(row, Mapping) for row in what):
         if names is None:
             names, what = _without_ids(what)

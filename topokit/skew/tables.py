@@ -71,7 +71,7 @@ def table_counts(table: Table, lines: Sequence[str] = (), roles: str | None = No
     header, rows = _header_and_rows(table._replace(rows=kept), notes)
     turned = roles is None and bool(header) and _role(header[0]) == "label"
     rows = _without_totals(rows, notes, are_classes=turned)
-    roles = roles or _long_roles(header)
+    roles = roles or long_roles(header)
     if header and all(len(cells) == len(header) + 1 for _, cells in rows):  # R writes no cell above the names
         header = ["", *header]
     if lines:
@@ -123,7 +123,7 @@ def _numbers_classes(rows: list[Row], k: int) -> bool:
     return counts_up(classes) and (len(classes) > 2 or not are_names(below))
 
 
-def _long_roles(header: Sequence[str]) -> str | None:
+def long_roles(header: Sequence[str]) -> str | None:
     """Return the roles of a table with one row per node and class, if the header has just these columns."""
     start = int(len(header) == 4 and not header[0])  # pandas numbers the rows
     roles = [_role(heading) for heading in header[start:]]

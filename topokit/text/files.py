@@ -124,7 +124,7 @@ def read_table(text: str) -> Table:
     separator = "|" if markdown else _separator(kept[:SAMPLE])
     if kept[0].lower() == f"sep={separator}":  # Excel declares the separator in a first line such as "sep=;"
         kept[0] = ""
-    return Table(_rows(kept, separator), separator, _notes_on_comments(lines, separator) if has_comments else [])
+    return Table(split_rows(kept, separator), separator, _notes_on_comments(lines, separator) if has_comments else [])
 
 
 def _without_comment(line: str) -> str:
@@ -133,7 +133,7 @@ def _without_comment(line: str) -> str:
     return line if '"' in line or "#" not in line else REMARK.sub("", line)
 
 
-def _rows(lines: list[str], separator: str) -> list[Row]:
+def split_rows(lines: list[str], separator: str) -> list[Row]:
     """Split the lines into cells. Empty rows, and the empty cells at the end of a row, are dropped."""
     reader = csv.reader((line + "\n" for line in lines), delimiter=separator, skipinitialspace=True, strict=True)
     rows, begin = [], 1

@@ -16,7 +16,7 @@ from topokit.kinds import Kind
 from topokit.readers.files import relabel
 from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
-from topokit.schedule.given import read_input
+from topokit.schedule.given import is_simple, read_input
 from topokit.system.own_code import import_object
 
 LEARNED = "learned"  # the name for the best regular graph that a search finds
@@ -87,7 +87,7 @@ def _family(path: str, function: Callable[..., Any]) -> Topology:
 
 def _checked(path: str, built: Any) -> Any:
     """Convert what a user's function returned to a graph with numbered nodes, to links, or to a `Kind` of rounds."""
-    if isinstance(built, nx.Graph):
+    if isinstance(built, nx.Graph) and is_simple(built):
         return relabel(built)
     if isinstance(built, Kind | Schedule):
         return built.rule if isinstance(built, Schedule) else built

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
 import topokit
@@ -27,12 +27,13 @@ from topokit_cli.options.sources import (
     read_label_counts,
     write_figure,
 )
-from topokit_cli.options.without import removing_or_keeping, survivors_of, with_loss
+from topokit_cli.options.without import on_remaining_hosts, removing_or_keeping, survivors_of, with_loss
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.schedules import LARGE, has_small_matrix, show_matrix
 
 if TYPE_CHECKING:
+    from topokit.analysis.node_loss import NodeLoss
     from topokit.network import Network
     from topokit.skew import LabelCounts
 
@@ -104,15 +105,15 @@ def analyze(
     if (most := max(schedule.nodes for schedule in schedules)) > LARGE:
         out.note(f"analysing {most} nodes, which may take minutes")
     named = labelled(schedules, origins)
-    networks = _networks(schedules, network, linked)
+    networks = _networks(outcomes, network, linked)
     reports = []
-    for (label, schedule), (_, loss) in zip(named.items(), outcomes, strict=True):
+    for (label, schedule), (_, loss), (placed, hosts) in zip(named.items(), outcomes, networks, strict=True):
         report = _report(schedule, label, given.seed, counts, is_short=form.is_brief and not html)
         if form.json or html:
             out.status(f"hashing {label}")
             report = report.having(hash=schedule.content_hash)
-        if (hosts := networks[schedule.nodes]) is not None:
-            report = report.having(prediction=predict(schedule, hosts, network.model_size or "", report=report))
+        if hosts is not None:
+            report = report.having(prediction=predict(placed, hosts, network.model_size or "", report=report))
         reports.append(with_loss(report, loss))
     form.show(ReportsResult(reports, schedules))
     _save(named, reports, plot, html)
@@ -178,16 +179,19 @@ def _nodes_from_files(
         return nodes, None
     if counts is not None:
         return counts.nodes, None
-    # With --without, the links file would describe only the survivors.
+    # With --without, the links file may describe only the survivors.
     linked = network.read(None) if network.links and without is None else None
     return None if linked is None else linked.nodes, linked
 
 
 def _networks(
-    schedules: list[topokit.Schedule], network: NetworkOptions, linked: Network | None
-) -> dict[int, Network | None]:
-    """Return the network for each number of nodes. `linked` is the network if it was already read."""
-    networks = {size: linked or network.read(size) for size in {schedule.nodes for schedule in schedules}}
+    outcomes: list[tuple[topokit.Schedule, NodeLoss | None]], network: NetworkOptions, linked: Network | None
+) -> list[tuple[topokit.Schedule, Network | None]]:
+    """Return each schedule with its network. `linked` is the network if it was already read."""
+    read = cache(network.read)
+    networks = [
+        on_remaining_hosts(left, loss, network) or (left, linked or read(left.nodes)) for left, loss in outcomes
+    ]
     if network.model_size is not None and network.given is None:
         refuse("--model-size", "it requires a network: pass --bandwidth or --links")
     return networks

@@ -17,6 +17,8 @@ from topokit_cli.printing.schedules import LARGE, gap_of
 if TYPE_CHECKING:
     from topokit.analysis.node_loss import NodeLoss
     from topokit.graphs.links import Links
+    from topokit.network import Network
+    from topokit_cli.options.network import NetworkOptions
 
 WITHOUT = option(
     None,
@@ -103,6 +105,33 @@ def survivors_of(
     # The survivors keep their numbers as names, or the report would seem to speak of a lost node.
     after = replace(after, provenance={"labels": list(left.living), **after.provenance})
     return after, _with_gap(NodeLoss.between(schedule, after, left.lost), schedule, left.lost)
+
+
+def on_remaining_hosts(
+    schedule: topokit.Schedule, loss: NodeLoss | None, options: NetworkOptions
+) -> tuple[topokit.Schedule, Network] | None:
+    """Return the survivors and their part of the network, if the links file also describes the lost nodes."""
+    from topokit.network.names import network_by_name, node_names, of_nodes
+
+    if loss is None or options.links is None or options.avoid:
+        return None
+    left = list(schedule.labels or ())
+    names = [*left, *loss.lost]
+    try:
+        options.load_links(schedule.nodes)
+    except InputError:
+        whole = options.read(len(names))
+    else:
+        return None
+    assert whole is not None
+    if all(isinstance(name, int) for name in names):
+        names.sort()
+    elif set(names) != set(node_names(whole)):
+        refuse("--without", f"{options.links} has other names than the graph: pass the lost hosts to --avoid")
+    hosts = of_nodes(network_by_name(whole, names), [names.index(name) for name in left])
+    # Node k now runs on node k of the network, so the names must not be matched again.
+    provenance = {key: value for key, value in schedule.provenance.items() if key != "labels"}
+    return replace(schedule, provenance=provenance), hosts
 
 
 def _with_gap(loss: NodeLoss, before: topokit.Schedule, lost: Sequence[int]) -> NodeLoss:

@@ -1,0 +1,185 @@
+"""Convert frames, edges and dictionaries of neighbours to the tables and graphs that their files would give."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Set
+from numbers import Number
+from typing import Any
+
+import networkx as nx
+
+from topokit.errors import GraphError, InputError
+from topokit.matrix import Graph
+from topokit.readers.edge_tables import edge_columns, lists_edges
+from topokit.text.files import Table, read_number
+from topokit.text.frames import has_same_names, is_frame, is_numbered, table_of_frame
+
+SAMPLE = 1000  # the rows that decide whether a list has edges
+
+
+def needs_conversion(what: Any) -> bool:
+    """Return whether `what` is a table, edges or neighbours, as opposed to matrices or several schedules.
+
+    Examples
+    --------
+    >>> [needs_conversion(what) for what in ([(0, 1), (1, 2)], {0: [1], 1: [0]}, [[0, 1], [1, 0]], {"a": "ring"})]
+    [True, True, False, False]
+    """
+    if _is_edge_view(what):
+        return True
+    if isinstance(what, Mapping):
+        return bool(what) and all(_are_peers(peers, what) for peers in what.values())
+    if is_frame(what):
+        return not _is_matrix_frame(what)
+    return has_rows(what) and (_is_edge_index(what) or _are_edges(what) or _may_be_neighbours(what))
+
+
+def converted(what: Any, directed: bool | None, has_roles: bool) -> Table | Graph:
+    """Convert an object that `needs_conversion`, or any rows if the user has named the roles of their columns."""
+    if _is_edge_view(what):
+        is_directed = type(what).__name__.startswith(("Out", "In")) if directed is None else directed
+        edges = list(what() if callable(what) else what)  # the call omits the keys of a multigraph
+        return _graph([(u, v, *rest[-1:]) for u, v, *rest in edges], is_directed)
+    if isinstance(what, Mapping):
+        return _of_neighbours(what, directed)
+    if is_frame(what):
+        table = table_of_frame(what)
+        return table._replace(rows=table.rows[1:], header_rows=0) if is_numbered(what.columns) else table
+    rows = _listed(what)
+    if not has_roles and _may_be_neighbours(what):
+        raise GraphError(
+            "if row i lists the neighbours of node i, pass dict(enumerate(rows)); if the rows are edges, pass them as "
+            "tuples"
+        )
+    if not has_roles and _is_edge_index(what):  # it lists both directions of a two-way link
+        return _table([("sender", "receiver"), *zip(*rows, strict=True)])._replace(header_rows=1)
+    if all(len(row) == 3 and isinstance(row[2], Mapping) for row in rows):
+        return _graph(rows, bool(directed))
+    return _table(rows)
+
+
+def has_rows(what: Any) -> bool:
+    """Return whether `what` is a dense array with two axes, or a list of rows that begin with a name or a number."""
+    if isinstance(what, list | tuple | Set):
+        rows = (_listed(row[:1]) if _has_axes(row, 1) else row for row in what)
+        return bool(what) and all(isinstance(row, list | tuple) and row and _is_node(row[0], row) for row in rows)
+    return _has_axes(what, 2)
+
+
+def _is_node(cell: Any, row: Any) -> bool:
+    # The nodes of a grid are tuples, and so are its edges. A list of tuples is a list of edges instead.
+    return isinstance(cell, str | Number) or (isinstance(cell, tuple) and isinstance(row, tuple))
+
+
+def _has_axes(what: Any, axes: int) -> bool:
+    return hasattr(what, "tolist") and getattr(what, "ndim", 0) == axes
+
+
+def _listed(items: Any) -> list[Any]:
+    """Convert an array, a tensor or a collection. A set is sorted, because its order may differ between ranks."""
+    if isinstance(items, set | frozenset):
+        return sorted(items, key=str)
+    return list(items.tolist() if hasattr(items, "tolist") else items)
+
+
+def _table(rows: list[Any]) -> Table:
+    cells = (["" if cell is None else str(cell) for cell in _listed(row)] for row in rows)
+    return Table([(line, row) for line, row in enumerate(cells, 1) if any(row)], ",", [], header_rows=0)
+
+
+def _is_edge_view(what: Any) -> bool:
+    return type(what).__module__.startswith("networkx.") and "Edge" in type(what).__name__
+
+
+def _is_edge_index(what: Any) -> bool:
+    """Return whether `what` has two long rows of integers, as in PyTorch Geometric."""
+    if len(what) != 2 or isinstance(what, Set):
+        return False
+    sources, targets = map(_listed, _listed(what))
+    nodes = sources + targets
+    return len(sources) == len(targets) > 3 and all(type(node) is int for node in nodes) and max(nodes) > 1
+
+
+def _are_edges(what: Any) -> bool:
+    """Decide as for a file. Square arrays and square lists of lists of numbers are always matrices."""
+    width = len(next(iter(what), ()))
+    if width not in (2, 3) or getattr(what, "shape", ()) == (2, 3):  # that may be two edges or three
+        return False
+    rows = _listed(what if isinstance(what, Set) else what[:SAMPLE])
+    first = rows[0]
+    if isinstance(first[0], tuple):  # the nodes of a grid, unless a period of small matrices is written with tuples
+        return all(isinstance(part, int | str) for part in first[0]) and (width == 2 or not isinstance(first[2], tuple))
+    if width == len(rows) and not isinstance(first, tuple):
+        return isinstance(first[0], str) and read_number(first[0]) is None
+    table = _table(rows)
+    return bool(table.rows) and ((len(rows) == 1 and isinstance(first, tuple)) or lists_edges(table))
+
+
+def _may_be_neighbours(what: Any) -> bool:
+    """Return whether n rows hold the numbers 0 to n - 1, and row i could list the neighbours of node i."""
+    first = next(iter(what), ())
+    if len(what) < 4 or len(first) >= len(what) or isinstance(first, tuple):
+        return False
+    rows = list(map(_listed, _listed(what)))
+    if {cell if type(cell) is int else None for row in rows for cell in row} != set(range(len(rows))):
+        return False
+    pairs = {(node, peer) for node, row in enumerate(rows) for peer in row}
+    return all(u != v for u, v in pairs) or all((v, u) in pairs for u, v in pairs)
+
+
+def _is_matrix_frame(frame: Any) -> bool:
+    if has_same_names(frame) or any(isinstance(name, str) and name in frame.columns for name in frame.index[:SAMPLE]):
+        return True
+    if len(frame.index) != len(frame.columns) or any(dtype.kind not in "biuf" for dtype in frame.dtypes):
+        return False
+    return not edge_columns(table_of_frame(frame.iloc[:0]))[1]
+
+
+def _are_peers(peers: Any, nodes: Mapping[Any, Any]) -> bool:
+    """Return whether a value of a dictionary lists nodes. In `topokit.compare`, it could also be a schedule."""
+    if isinstance(peers, str | nx.Graph) or not isinstance(peers, Collection) or getattr(peers, "ndim", 1) != 1:
+        return False
+    if isinstance(peers, Mapping) and not all(map(_is_edge_data, peers.values())):
+        return False
+    return all(isinstance(peer, str | Number) or _is_tuple_in(peer, nodes) for peer in _listed(peers))
+
+
+def _is_edge_data(data: Any) -> bool:
+    if isinstance(data, Mapping):
+        return all(isinstance(name, str) and not isinstance(value, Mapping) for name, value in data.items())
+    return isinstance(data, Number)
+
+
+def _is_tuple_in(peer: Any, nodes: Mapping[Any, Any]) -> bool:
+    return isinstance(peer, tuple) and all(isinstance(part, str | Number) for part in peer) and peer in nodes
+
+
+def _of_neighbours(neighbours: Mapping[Any, Any], directed: bool | None) -> Graph:
+    edges = {
+        (node, peer): peers[peer] if isinstance(peers, Mapping) else None
+        for node, peers in neighbours.items()
+        for peer in _listed(peers)
+    }
+    if directed is None and (one_way := next(((u, v) for u, v in edges if (v, u) not in edges), None)):
+        u, v = (str(node)[:40] for node in one_way)
+        raise GraphError(
+            f"{u} lists {v} as a neighbour, but {v} does not list {u}; pass networkx.Graph(neighbours) for two-way "
+            "links, or networkx.DiGraph(neighbours) if each node sends to those in its list"
+        )
+    # The reverse of a two-way link is no duplicate. If its weight differs, it is kept, and then refused.
+    for u, v in () if directed else list(edges):
+        if u != v and (v, u) in edges and edges[v, u] == edges[u, v]:
+            del edges[u, v]
+    return _graph([(*pair, data) for pair, data in edges.items()], bool(directed), neighbours)
+
+
+def _graph(edges: list[Any], directed: bool, nodes: Collection[Any] = ()) -> Graph:
+    """Build a multigraph, so that duplicates are checked as in files. An edge may end in its attributes or weight."""
+    graph: Graph = nx.MultiDiGraph() if directed else nx.MultiGraph()
+    try:
+        graph.add_nodes_from(nodes)
+        for u, v, data, *_ in ((*edge, None) for edge in edges):
+            graph.add_edges_from([(u, v, dict(data) if isinstance(data, Mapping) else {"weight": data})])
+    except (TypeError, ValueError) as error:
+        raise InputError(f"a node must be a name or a number: {error}") from None
+    return graph

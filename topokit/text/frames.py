@@ -1,0 +1,77 @@
+"""Read pandas frames by their names, without importing pandas."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+from topokit.errors import InputError
+from topokit.text.files import Table, as_text, split_rows
+
+
+class Frame(Protocol):
+    """A pandas DataFrame."""
+
+    def to_csv(self) -> str:
+        """Return the frame as CSV."""
+
+
+def is_frame(what: object) -> bool:
+    """Return whether `what` is a pandas DataFrame."""
+    return hasattr(what, "columns") and hasattr(what, "iloc")
+
+
+def is_numbered(axis: Any) -> bool:
+    """Return whether the rows or the columns of a frame are 0, 1, 2, ..., as they are by default."""
+    return list(axis) == list(range(len(axis)))
+
+
+def has_same_names(frame: Any) -> bool:
+    """Return whether the rows have the names of the columns, in any order. The names 1 and "1" are equal."""
+    return len(frame.index) == len(frame.columns) and set(map(str, frame.index)) == set(map(str, frame.columns))
+
+
+def table_of_frame(frame: Any) -> Table:
+    """Return the table that ``to_csv`` writes. An unnamed index of integers is left out."""
+    if frame.columns.nlevels > 1:
+        raise InputError("the frame's columns have several levels; select one, or use frame.droplevel(0, axis=1)")
+    with_index = frame.index.dtype.kind not in "iu" or frame.index.name is not None or has_same_names(frame)
+    text = as_text(frame.to_csv(index=with_index).encode())
+    return Table(split_rows(text.split("\n"), ","), ",", [], header_rows=1)
+
+
+def matrix_names(matrix: Any) -> list[str] | None:
+    """Return the names of the nodes, if a matrix is a frame that has any: those of its columns, or else of its rows."""
+    if not is_frame(matrix):
+        return None
+    # Rows with other numbers than the columns are not their names: a pivot table omits nodes that only send or receive.
+    has_row_names = matrix.index.dtype.kind not in "iu" and not has_same_names(matrix)
+    axes = [matrix.columns, matrix.index] if has_row_names else [matrix.columns]
+    return next((list(map(str, axis)) for axis in axes if not is_numbered(axis)), None)
+
+
+def by_names(matrices: Sequence[Any]) -> list[Any]:
+    """Convert square frames to arrays with the order of nodes of the first one. Other matrices stay as they are."""
+    names = None
+    found = list(matrices)
+    for k, frame in enumerate(matrices):
+        if is_frame(frame) and len(frame.index) == len(frame.columns):
+            own = matrix_names(frame) or list(map(str, frame.columns))
+            names = names or own
+            is_unnamed = is_numbered(frame.index) and frame.index.name is None
+            rows = own if is_unnamed and not has_same_names(frame) else list(map(str, frame.index))
+            ordered = frame.iloc[_places(names, rows), _places(names, own)]
+            found[k] = ordered.to_numpy(na_value=0)  # as in a file, an empty cell is 0
+    return found
+
+
+def _places(names: list[str], own: list[str]) -> list[int]:
+    times = Counter(own)
+    if odd := [name for name in names if times[name] != 1] or sorted(times.keys() - names):
+        raise InputError(
+            f"a matrix needs the same names for its rows and columns, each once, in all rounds; see {odd[0][:40]!r}; "
+            "use frame.reindex(index=nodes, columns=nodes), or frame.to_numpy() to ignore the names"
+        )
+    place = {name: k for k, name in enumerate(own)}
+    return [place[name] for name in names]
