@@ -35,6 +35,7 @@ from topokit_trainer.runner.local.optimizers import (
     PerNodeOptimizer,
     SchedulerFactory,
     StackedOptimizer,
+    StackedSgd,
     configured_optimizer,
     configured_scheduler,
     group_names,
@@ -265,6 +266,8 @@ def _node_optimizer(
     if given.scheduler and config.warmup:
         raise InputError("--warmup does not apply to a scheduler that you pass; make the warm-up a part of it")
     scheduler = given.scheduler or configured_scheduler(config)
+    if given.optimizer is None and config.optimizer == "sgd":
+        return StackedSgd(stacks, template, scheduler)
     # Built-in optimizers other than Muon are known to be elementwise. Skip `is_elementwise` for them, because it makes
     # several float64 copies of the model.
     known = given.optimizer is None and config.optimizer != "muon"

@@ -265,6 +265,20 @@ class StackedOptimizer(NodeOptimizer):
         return [(stack, key) for stack, entries in states for key in sorted(entries) if _has_rows(entries[key], stack)]
 
 
+class StackedSgd(StackedOptimizer):
+    """The configured SGD. Plain steps bypass `torch.optim`, whose bookkeeping takes longer than small steps."""
+
+    def step(self, closures: Sequence[Closure] | None = None) -> None:
+        """Step the optimizer and the scheduler."""
+        (group,) = self.optimizer.param_groups
+        if group["momentum"] or group["weight_decay"] or self.schedulers:
+            super().step(closures)
+            return
+        for stack in self.stacks:
+            if stack.grad is not None:
+                stack.detach().add_(stack.grad, alpha=-group["lr"])
+
+
 class PerNodeOptimizer(NodeOptimizer):
     """One optimizer per node, on parameters with their original shapes."""
 

@@ -137,7 +137,8 @@ class ProblemGradients:
         with seeded(keyed_seed(self._seed, "problem", *key)) if key else nullcontext():
             gradients = problem.checked_gradients(as_array(x), self._index(nodes, numbers))
         if problem.sigma:
-            noise = self._noise_values.take(self._noise.words(nodes, numbers).view(np.uint16)[:, : problem.dimension])
+            quantiles = self._noise.words(nodes, numbers).view(np.uint16)[:, : problem.dimension]
+            noise = self._noise_values.take(quantiles, mode="wrap")  # faster than checking the bounds
             gradients = np.add(gradients, noise, out=noise)
         if out.dtype == torch.float64 and out.device.type == "cpu":
             out.numpy()[...] = gradients
