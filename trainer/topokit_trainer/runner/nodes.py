@@ -11,12 +11,15 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from topokit.errors import InputError
+from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.mixing.consensus import consensus_distance, row_norms, sum_type
 from topokit_trainer.common.mixing.rounding import Rounding, roundings_of
 from topokit_trainer.common.ranks.world import PeerLostError, World
+from topokit_trainer.common.seeding import keyed_seed
 from topokit_trainer.common.transport.broadcast import Branch, BroadcastTrees, pairs_of, receive_tensors_, send_tensors
 from topokit_trainer.common.transport.distributed import ring_bytes
 from topokit_trainer.common.transport.exchange import Exchange
@@ -25,6 +28,7 @@ from topokit_trainer.runner.local.gradients import GradientEngine, LoopGradients
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.local.pace import Pace
 from topokit_trainer.runner.local.stacks import NodeStacks
+from topokit_trainer.runner.own_rounds import Inbox, chosen_matrix, inboxes, plan_chosen, require_links
 from topokit_trainer.runner.ranks.recovery import Recovery
 
 
@@ -79,6 +83,7 @@ class Nodes(RoundEngine):
         self.keys: Sequence[int] = batches.local
         self.draw: Callable[[int], tuple[Any, Tensor]] = batches  # returns a step's batches, one per parameter row
         self.states: dict[str, AlgorithmState] = {}
+        self.seed = 0  # of the run
         self.pace = Pace()
         self.unscaled = False  # see `OuterSteps`
         self.roundings: list[Rounding] | None = None  # of each stack, in `mix` and `start_mixing`
@@ -129,6 +134,20 @@ class Nodes(RoundEngine):
     def hyperparameter(self, name: str) -> list[float]:
         """Return a hyperparameter of the optimizer for each stack, as the next step will use it."""
         return [float(self.optimizer.optimizer.param_groups[group][name]) for group in self.stacks.group_of]
+
+    def generator(self, step: int, node: int | None = None) -> torch.Generator:
+        """Return a new CPU generator that depends only on the run's seed, the step and the node.
+
+        Calls with equal arguments give equal numbers, on every rank and after resuming.
+
+        Parameters
+        ----------
+        step : int
+        node : int, optional
+            The number of any node, such as ``nodes.keys[row]``. Omit it for a choice that all nodes share.
+        """
+        stream = 0 if node is None else int(node) + 1
+        return torch.Generator().manual_seed(keyed_seed(self.seed, "own generator", step, stream))
 
     # The gradient step
 
@@ -216,6 +235,59 @@ class Nodes(RoundEngine):
                 under_way.add_to(tensors)
 
         self.run_round(act, tensors)
+
+    def mix_with(
+        self, round_number: int, weights: Tensor | FloatArray, tensors: Sequence[Tensor] | None = None
+    ) -> None:
+        """Mix in place with weights that the nodes have chosen: x_i <- sum_j w_ij x_j. All ranks must call this.
+
+        Each nonzero weight of another node counts as one message. Telling the senders whom to send to is not counted.
+
+        Parameters
+        ----------
+        round_number : int
+            If the schedule has failures, only the working links of this round may be used. Otherwise any link may.
+        weights : Tensor or ndarray, shape (nodes of this rank, all nodes)
+            Row k has the weights of node ``nodes.keys[k]``, including its own. They need not sum to 1.
+        tensors : sequence of Tensor, optional
+            What to mix, with one row per node of this rank. By default, the parameters.
+        """
+        tensors = self.parameters if tensors is None else tensors
+        tensors = [tensors] if isinstance(tensors, Tensor) else tensors
+        self._require_rows("mix_with", tensors)
+        matrix = chosen_matrix(weights, self.living, self.world)
+        if self.schedule.kind == "failures":
+            require_links(matrix, self.rounds.round(round_number))
+        self.combine((plan_chosen(matrix, self.world), [x.view(len(x), -1) for x in tensors]))
+
+    def messages(self, round_number: int, tensor: Tensor) -> list[Inbox]:
+        """Send each node's row of a tensor to its neighbours in a round of the schedule. All ranks must call this.
+
+        Returns
+        -------
+        list of Inbox
+            What each node of this rank has received. Later changes of `tensor` do not affect it.
+        """
+        self._require_rows("messages", [tensor])
+        sent = tensor.detach().reshape(len(tensor), -1).contiguous()
+        with self.start((self.plans(round_number), [sent])) as under_way:
+            (received,) = under_way.wait()
+            rows = sent.clone() if received is None else torch.cat((sent, received))
+        local = self.world.nodes_of(self.world.rank, self.living)
+        return inboxes(self.rounds.round(round_number), local, rows.view(len(rows), *tensor.shape[1:]))
+
+    def _require_rows(self, operation: str, tensors: Sequence[Tensor]) -> None:
+        if self.recovery is not None or self.schedule.copies != 1:
+            raise InputError(f"{operation} works neither with --on-failure reweight nor with several copies per node")
+        for x in tensors:
+            if not isinstance(x, Tensor) or x.shape[:1] != (len(self.keys),):
+                found = f"shape {tuple(x.shape)}" if isinstance(x, Tensor) else type(x).__name__
+                raise InputError(
+                    f"{operation} needs a tensor with a row for each of this rank's {len(self.keys)} nodes, such as "
+                    f"nodes.parameters[0]; got {found}"
+                )
+            if x.device != self.stacks.stacks[0].device:
+                raise InputError(f"{operation} got a tensor on {x.device}; move it to the device of nodes.parameters")
 
     def run_round(self, act: Callable[[], None], tensors: Sequence[Tensor]) -> None:
         """Call `act`, a round that changes `tensors` in place. With recovery, repeat the round if ranks are lost."""

@@ -77,7 +77,7 @@ def test_it_goes_on_from_a_checkpoint(tmp_path):
             {"algorithm": "damped:function"},
             "--algorithm damped:function must be a class derived from .*Algorithm, not <f",
         ),
-        ({"algorithm": "damped:Idle"}, "damped:Idle is abstract: it must implement check and step$"),
+        ({"algorithm": "damped:Idle"}, "damped:Idle is abstract: it must implement step$"),
         ({"algorithm": "damped:Damped,gamma=1"}, "damped:Damped has no setting 'gamma'; its settings are: beta$"),
         ({"algorithm": "damped:Damped,local_steps=2"}, "has no setting 'local_steps'; its settings are: beta$"),
         ({"algorithm": "damped:Needy,smooth=no"}, "needs a value for 'warmup'; its settings are: warmup, smooth$"),

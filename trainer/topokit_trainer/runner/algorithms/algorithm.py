@@ -20,7 +20,7 @@ from topokit_trainer.runner.record.evaluation import Averages
 class Algorithm(ABC):
     """The base class of training algorithms. It defines what the nodes of this rank do in a step.
 
-    A subclass sets `name`, rejects unsupported schedules and optimizers in `check`, and implements `step`. If it needs
+    A subclass implements `step`, and may reject unsupported schedules and optimizers in `check`. If it needs
     state other than the parameters, it registers that with `Nodes.keep` in `prepare`, and checkpoints then save it.
 
     Attributes
@@ -56,9 +56,13 @@ class Algorithm(ABC):
         _, own = parse_algorithm(config.algorithm)
         return cls(**{name: getattr(config, name) for name in cls.options}, **own)
 
-    @abstractmethod
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
-        """Raise `InputError` if the algorithm does not support this schedule or optimizer."""
+        """Raise `InputError` if the algorithm does not support this schedule or optimizer.
+
+        By default, any weights are accepted, if all nodes take part in the rounds and keep enough `copies`.
+        """
+        require = require_one_state if self.copies(schedule) == 1 else require_rounds
+        require(schedule, getattr(self, "name", type(self).__name__))
 
     @abstractmethod
     def step(self, nodes: Nodes, step: int) -> None:
