@@ -18,6 +18,7 @@ import socket
 import sys
 import tarfile
 import time
+import warnings
 from pathlib import Path
 
 import torch
@@ -179,7 +180,9 @@ def run_trainer(name, out, **callbacks):
 def resume_trainer(name, out):
     """Return the steps that were run now, and all evaluations."""
     steps = []
-    result = run_trainer(name, out, on_step=steps.append)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "cannot check whether model changed")  # releases up to 0.7 have no hash of it
+        result = run_trainer(name, out, on_step=steps.append)
     return steps, result.metrics
 
 

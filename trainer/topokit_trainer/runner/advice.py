@@ -52,6 +52,16 @@ def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConf
     return notes
 
 
+def notes_on_traffic(last: Metrics, schedule: Schedule, config: TrainConfig) -> list[str]:
+    """Return a note if a user's algorithm has ended without a message, probably because it reads other nodes' rows."""
+    if config.algorithm in ALGORITHMS or last["bytes_sent_per_node"] or not (last["round"] and schedule.communicates):
+        return []
+    return [
+        "the algorithm has sent nothing that topokit counts. A rank sees only its own rows of nodes.parameters; reach "
+        "other nodes with nodes.mix, nodes.mix_with or nodes.messages"
+    ]
+
+
 def _has_grown(row: Metrics, initial: float) -> bool:
     return row["loss"] is None or bool(max(row["loss"], row["train_loss"] or 0) > GROWTH * abs(initial))
 

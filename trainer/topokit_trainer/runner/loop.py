@@ -6,7 +6,7 @@ import shutil
 import signal
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import asdict
 from math import sqrt
 from typing import Any, TypeVar
@@ -24,7 +24,7 @@ from topokit_trainer.common.parameters.state_dicts import full_state_dict, write
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import seconds_when_done
-from topokit_trainer.runner.advice import notes_on_divergence, notes_on_rounds
+from topokit_trainer.runner.advice import notes_on_divergence, notes_on_rounds, notes_on_traffic
 from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
 from topokit_trainer.runner.algorithms.algorithm import notes_on_baseline
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb, with_problem
@@ -39,6 +39,7 @@ from topokit_trainer.runner.local.optimizers import OptimizerFactory, SchedulerF
 from topokit_trainer.runner.local.pace import pace_of
 from topokit_trainer.runner.local.stacks import LossFunction
 from topokit_trainer.runner.nodes import Losses
+from topokit_trainer.runner.own_draws import OwnDraws
 from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
 from topokit_trainer.runner.problems.loading import ProblemLike
 from topokit_trainer.runner.ranks.process_group import lines_on_device, open_world
@@ -46,7 +47,7 @@ from topokit_trainer.runner.ranks.recovery import Recovery, require_recoverable
 from topokit_trainer.runner.ranks.signals import stop_request
 from topokit_trainer.runner.record import telemetry
 from topokit_trainer.runner.record.checkpoint import Checkpoints, RunProgress, notes_on_more_steps, schedule_to_resume
-from topokit_trainer.runner.record.code_hashes import partition_hash, require_same_as_first, require_same_code
+from topokit_trainer.runner.record.code_hashes import RunCode, partition_hash, require_same_as_first
 from topokit_trainer.runner.record.evaluation import EvaluationFunction
 from topokit_trainer.runner.record.telemetry import Metrics, Observer, Reporter, RunFolder, RunResult
 
@@ -180,11 +181,15 @@ class Trainer:
         """Build the nodes and the algorithm, and return the notes for the user."""
         config, world, schedule = self.config, self.world, self.schedule
         # Nothing here may wait for another rank: if this rank fails, `World.agreed` must be able to tell the others.
+        self._code = RunCode(config, vars(given), self.folder.path)
+        self.folder.code = self._code.record
         self.algorithm = make_algorithm(config)
         self.checkpoints = self._checkpoints()
         saved = self.checkpoints.progress() if self.checkpoints and not config.overwrite else None
         self.progress = saved or RunProgress()
         self._resumes = saved is not None
+        if saved:
+            self._code.require_same()
         assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
         self._assembly = assembly
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
@@ -209,7 +214,8 @@ class Trainer:
         """Create the algorithm's state, load the checkpoint, and report all notes."""
         config, schedule = self.config, self.schedule
         self.nodes.unscaled = self.progress.unscaled
-        self.algorithm.prepare(self.nodes, self.progress.step)
+        self._draws = OwnDraws(self.algorithm, self.nodes, config, self.given)
+        self._draws.prepare(self.progress.step)
         notes += notes_on_rounds(schedule, config, self.algorithm)
         if schedule.trees is not None and not self.algorithm.uses_trees:
             notes.append(
@@ -231,7 +237,6 @@ class Trainer:
         if out is None:
             return None
         telemetry.refuse_search(out)
-        require_same_code(out, self.config)
         found = (out / "checkpoints").exists()
         if not found and (out / "metrics.jsonl").exists() and not self.config.overwrite:
             raise InputError(
@@ -263,11 +268,9 @@ class Trainer:
         KeyboardInterrupt
             On SIGINT. A single process first finishes and saves the current step (with AWC, the current round).
         """
-        if self.config.on_failure != "reweight" or self.world.size == 1:
-            with closing(self._assembly):
-                return self._run()
-        self.recovery = self.nodes.recovery = Recovery(self.schedule, self.config, self.world, self._go_on_without)
-        with self.recovery, closing(self._assembly):
+        if self.config.on_failure == "reweight" and self.world.size > 1:
+            self.recovery = self.nodes.recovery = Recovery(self.schedule, self.config, self.world, self._go_on_without)
+        with self._code.running(), self.recovery or nullcontext(), closing(self._assembly):
             return self._run()
 
     def _run(self) -> RunResult:
@@ -289,6 +292,8 @@ class Trainer:
                         self.report(f"interrupted after step {self.progress.step}: {saved}")
                         raise KeyboardInterrupt
         self._collectively(self._finish)
+        for note in notes_on_traffic(self.folder.rows[-1], self.schedule, self.config):
+            self.report(f"note: {note}")
         return RunResult(self.folder.rows, self.evaluator.average, self.progress.seconds, self.engine_reason)
 
     def _begin(self) -> None:
@@ -319,7 +324,7 @@ class Trainer:
     def _step(self) -> None:
         """Run one step of the algorithm, and the evaluation that is due after it."""
         self.nodes.measure = self._measures(self.progress.step)
-        self.algorithm.step(self.nodes, self.progress.step)
+        self._draws.step(self.progress.step)
         self.progress.step += 1
         if self.on_step is not None and self.world.rank == 0:
             self.on_step(self.progress.step)

@@ -313,9 +313,11 @@ def test_a_run_leaves_what_is_needed_to_use_it(straight):
         ),
     ],
 )
-def test_another_run_is_refused(broken_off, changes, parts, schedule, message):
+def test_another_run_is_refused(broken_off, tmp_path, changes, parts, schedule, message):
+    folder = shutil.copytree(broken_off, tmp_path / "copy")
+    (folder / "config.json").unlink()  # the checkpoint suffices, without the hashes of the code
     with pytest.raises(InputError, match=message):
-        trainer_for(broken_off, changes, parts, schedule)
+        trainer_for(folder, changes, parts, schedule)
 
 
 @pytest.mark.parametrize("make", [partial(optim.LBFGS, max_iter=1), optim.Adam])
@@ -327,6 +329,9 @@ def test_another_learning_rate_of_an_optimizer_given_from_python_is_refused(tmp_
         }
 
     run_until(trainer_for(tmp_path, parts=parts(0.02)), 7, "interrupt")
+    with pytest.raises(InputError, match=r"the code of optimizer \(lr\) changed"):
+        trainer_for(tmp_path, parts=parts(0.01))
+    (tmp_path / "config.json").unlink()
     with pytest.raises(InputError, match=r"was started with an optimizer with lr 0\.02, not 0\.01; pass the original"):
         trainer_for(tmp_path, parts=parts(0.01))
     assert trainer_for(tmp_path, parts=parts(0.02)).nodes.optimizer.lr == 0.02 / 8

@@ -9,7 +9,7 @@ from typing import cast
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.system.own_code import import_object
-from topokit_trainer.common.seeding import import_seeded
+from topokit_trainer.common.seeding import import_seeded, keyed_seed, seeded
 from topokit_trainer.runner.algorithms.algorithm import (
     Algorithm,
     refuse_closures,
@@ -89,7 +89,8 @@ def make_algorithm(config: TrainConfig) -> Algorithm:
         made = import_object(f"{__name__}.{ALGORITHMS[config.algorithm].home}", "--algorithm")
     else:
         made = _checked_class(config)
-    algorithm: Algorithm = made.of(config)
+    with seeded(keyed_seed(config.seed, "algorithm")):
+        algorithm: Algorithm = made.of(config)
     if config.outer_every == 0:
         return algorithm
     lr, momentum = config.outer_constants()

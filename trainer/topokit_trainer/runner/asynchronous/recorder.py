@@ -24,7 +24,7 @@ from topokit_trainer.common.ranks.world import reason_of
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot, Snapshots
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_data
-from topokit_trainer.runner.record.code_hashes import partition_hash, require_same_as_first, require_same_code
+from topokit_trainer.runner.record.code_hashes import RunCode, partition_hash, require_same_as_first
 from topokit_trainer.runner.record.estimates import SampleSizes, corrected
 from topokit_trainer.runner.record.evaluation import MEASURED, Evaluator, figures
 from topokit_trainer.runner.record.telemetry import (
@@ -52,6 +52,7 @@ class Recorder:
     def __init__(self, schedule: Schedule, config: TrainConfig, out: Path, evaluator: Evaluator, epoch: int) -> None:
         self.schedule, self.config, self.out, self.evaluator, self.epoch = schedule, config, out, evaluator, epoch
         self.snapshots, self.folder = Snapshots(out), RunFolder(out)
+        self.code: RunCode | None = None
         self._averaged = -1  # the step of the snapshots that `evaluator.average` was last computed from
 
     def open(self, store: Store, rank: int, engine: str, given: Mapping[str, str], data: Fingerprint) -> bool:
@@ -75,7 +76,9 @@ class Recorder:
     def _prepare(self, engine: str, given: Mapping[str, str], data: Fingerprint) -> dict[str, Any]:
         config, schedule = self.config, self.schedule
         try:
-            require_same_code(self.out, config)
+            if self.code is not None:
+                self.code.require_same()
+                self.folder.code = self.code.record
             resumed = self.snapshots.begin(
                 config.trajectory() | {"schedule": schedule.content_hash}, config.overwrite, data
             )

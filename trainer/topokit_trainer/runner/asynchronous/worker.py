@@ -34,6 +34,7 @@ from topokit_trainer.runner.local.pace import pace_of
 from topokit_trainer.runner.ranks.process_group import lines_on_device
 from topokit_trainer.runner.ranks.signals import stop_request
 from topokit_trainer.runner.record.checkpoint import notes_on_more_steps
+from topokit_trainer.runner.record.code_hashes import RunCode
 from topokit_trainer.runner.record.telemetry import Reporter, RunResult, describe, interruption, observers
 
 POLL = 0.2  # seconds between checks on the other ranks while idle
@@ -80,6 +81,7 @@ class Worker:
         self.schedule, self.config, self.world = schedule, config, world
         self.report = report or (lambda line: None)
         self.rank, self.goal = world.rank, config.steps * schedule.nodes
+        self.code = RunCode(config, vars(given), self.out if world.rank == 0 else None)
         algorithm = cast(AsyncGossip, make_algorithm(config))
         assembly = self._assembly = assemble(schedule, config, world, given, algorithm)
         assembly.nodes.pace = pace_of(config, schedule.nodes, world)
@@ -95,6 +97,7 @@ class Worker:
         self.rate = 2.0 if self.late else 2 * float(sum(rule.rates)) / schedule.nodes / algorithm.local_steps
         epoch = assembly.nodes.batches.batches_per_epoch
         self.recorder = Recorder(schedule, config, self.out, self.learner.evaluator, epoch)
+        self.recorder.code = self.code
         self.snapshots = self.recorder.snapshots
         self.counts = [0] * world.size  # the number of gradients of each rank, including lost ranks
         self.step = -1  # the step of this rank's last snapshot
@@ -117,7 +120,12 @@ class Worker:
             self.step, self.seconds, self.averagings = saved["mark"], saved["seconds"], saved["averagings"]
         timeout = config.timeout_on(self.world.device.type)
         self.peers = Peers(self.rank, self.world.size, store, lost_after=config.lost_after, timeout=timeout)
-        with closing(self._assembly), closing(self.peers), stop_request(signal.SIGINT, signal.SIGTERM) as self.stop:
+        with (
+            self.code.running(),
+            closing(self._assembly),
+            closing(self.peers),
+            stop_request(signal.SIGINT, signal.SIGTERM) as self.stop,
+        ):
             self._join(resumed)
             try:
                 self._train()

@@ -209,12 +209,17 @@ def require_same_settings(out: Path, then: dict[str, Any], now: dict[str, Any]) 
         if schedule.has_hash(then["schedule"]):  # the run may have stored a hash in the format of topokit 0.1.0
             then["schedule"] = schedule.content_hash
     for name, value in now.items():
-        if then.get(name) != value and not (name == "steps" and then["steps"] < value):
+        if _unnumbered(then.get(name)) != _unnumbered(value) and not (name == "steps" and then["steps"] < value):
             raise InputError(
                 f"{out} holds a run with {name.replace('_', '-')} {then.get(name)!r}, not {value!r}; pass its "
                 "original settings, a different --out, or --overwrite"
             )
     return int(then["steps"])
+
+
+def _unnumbered(setting: Any) -> Any:
+    """Drop the number from ``module:<lambda>#2``, which grows when a cell runs again. `RunCode` compares the code."""
+    return re.sub(r"^([\w.]+:[\w<>]+)#\d+", r"\1", setting) if isinstance(setting, str) else setting
 
 
 def notes_on_more_steps(planned: int, config: TrainConfig, given: Collection[str]) -> list[str]:

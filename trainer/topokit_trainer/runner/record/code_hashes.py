@@ -5,39 +5,147 @@ from __future__ import annotations
 import hashlib
 import inspect
 import json
-import site
+import re
 import sys
-import sysconfig
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from topokit.errors import InputError
+from topokit.errors import InputError, listed
 from topokit.text.files import read_bytes
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.seeding import import_seeded
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.option_values import PARTITIONS
+from topokit_trainer.runner.record.object_hashes import ObjectHashes, is_library
+from topokit_trainer.runner.record.telemetry import CODE
 
-KEY = "code"  # the entry of config.json
+# The record has the hash of each module's file under its name, and those of objects under "part: name".
 PARTITION = "--partition"  # the name of that file's hash, which no module can have
-INSTALLED = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+PYTHON = "--python"  # the version whose bytecode was hashed; topokit 0.7 and before hashed no objects
+SETTINGS = ("algorithm", "problem", "data", "model", "loss")  # in the order in which a new run imports them
+OBSERVERS = ("on_evaluation", "on_step", "report")  # they do not affect the results
 # By module: its spec, which a reload replaces, and its hash. A file may be edited while a sweep runs the old code.
 _LOADED: dict[str, tuple[object, str]] = {}
+# By a variable's name, identity and hash after a run: its hash before the first run that changed it.
+_BEFORE_RUNS: dict[tuple[str, int, str], str] = {}
 
 
-def code_hashes(config: TrainConfig) -> dict[str, str]:
-    """Hash the user's modules that the settings name, those that they import, and the partition's file."""
-    found: dict[str, str] = {}
-    for name in ("algorithm", "data", "model", "loss"):  # in the order in which a new run imports them
-        path = getattr(config, name).partition(",")[0]
-        if ":" in path and not path.startswith("text:"):
-            from topokit_trainer.common.seeding import import_seeded  # imported late, because it loads PyTorch
+class RunCode:
+    """The user's code at the start of a run: what the settings name, and the `parts` that a script passes.
 
+    `out` is the run's folder, on the rank that writes to it. Without a folder, no objects are hashed.
+    """
+
+    def __init__(self, config: TrainConfig, parts: Mapping[str, Any], out: Path | None) -> None:
+        self._config = config
+        self._out = out
+        self._named = _named_objects(config)  # all ranks import them in the same order
+        self._passed = {part: value for part, value in parts.items() if part not in OBSERVERS and _is_given(value)}
+        self._files: dict[str, str] = {}
+        for value in self._named.values():
+            _add(value, self._files)
+        self._objects = self._hash_objects()
+        self.record = self._files | {PYTHON: f"{sys.version_info.major}.{sys.version_info.minor}"}
+        for part, hashes in self._objects.items():
+            self.record = _files_of(hashes.imported) | self.record
+            for name, (digest, identity) in hashes.found.items():
+                self.record[f"{part}: {name}"] = _BEFORE_RUNS.get((name, identity, digest), digest)
+        if out and config.partition not in PARTITIONS:
+            self.record[PARTITION] = partition_hash(config)
+
+    def _hash_objects(self) -> dict[str, ObjectHashes]:
+        parts = self._named | self._passed if self._out else {}
+        return {part: ObjectHashes(value, self._files, is_data=part == "data") for part, value in parts.items()}
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Wrap a block that runs the code. What the code changes itself, such as a counter or a cache, is no edit."""
+        try:
+            yield
+        finally:
+            self._note_own_changes()
+
+    def _note_own_changes(self) -> None:
+        for part, hashes in self._hash_objects().items():
+            for name, (digest, identity) in hashes.found.items():
+                before = self.record.get(f"{part}: {name}", digest)
+                if before != digest:
+                    _BEFORE_RUNS[name, identity, digest] = before
+
+    def require_same(self) -> None:
+        """Raise `InputError` if the folder holds a run of other code, and warn about what cannot be compared."""
+        out = self._out
+        if out is None or self._config.overwrite or not (file := out / "config.json").exists():
+            return
+        then = _stored(file, CODE)
+        if omitted := sorted(_stored(file, "given").keys() - self._objects.keys() - {"data"}):
+            raise InputError(f"{out} holds a run with your own {listed(omitted)}; pass another --out or --overwrite")
+        changed = self._changed(then)
+        if PARTITION in changed:
+            raise InputError(
+                f"--partition {self._config.partition} differs from the file that the run in {out} began with; restore "
+                "that file, or pass another --out or --overwrite"
+            )
+        if changed:
+            names = [re.sub(r"^(\w+): (.+)", r"\1 (\2)", name[:80].removesuffix(": ")) for name in changed]
+            python = then.get(PYTHON, self.record[PYTHON])
+            cause = "" if python == self.record[PYTHON] else f", perhaps only because it used Python {python}"
+            raise InputError(
+                f"the code of {listed(names, 4)} changed since the run in {out}{cause}; pass another --out or "
+                f'--overwrite, or remove "{CODE}" from {file} if the change does not affect the results'
+            )
+        unknown = [f"the {kind} in {part}" for part, each in self._objects.items() for kind in sorted(each.unreadable)]
+        if PYTHON not in then:
+            unknown = [part for part in self._objects if part != "data" and not self._is_in_file(part)]
+        if unknown:
+            warn(f"cannot check whether {listed(unknown, 6)} changed since the run in {out}; if so, pass --overwrite")
+
+    def _changed(self, then: Mapping[str, str]) -> list[str]:
+        now = dict(self.record)
+        version = now.pop(PYTHON)
+        if PYTHON in then:
+            parts = {name for name in then.keys() ^ now.keys() if name.endswith(": ")}
+            if added_or_removed := parts - {"data: "}:  # the fingerprint decides whether the samples are the same
+                return sorted(added_or_removed)
+        else:
+            for value in self._named.values():
+                _add_from_script(value, now)
+        changed = [name for name, digest in now.items() if digest and then.get(name) not in (digest, "", None)]
+        if files := [name for name in changed if ": " not in name]:
+            return files
+        # Bytecode differs between versions of Python, whereas files do not.
+        return [name for name in changed if then[PYTHON] == version or not self._is_in_file(name.partition(":")[0])]
+
+    def _is_in_file(self, part: str) -> bool:
+        """Return whether the hashes of files cover a part."""
+        if part in self._passed or "#" in getattr(self._config, part):  # see `path_of`
+            return False
+        return getattr(self._named[part], "__module__", None) != "__main__"
+
+
+def _stored(file: Path, entry: str) -> dict[str, str]:
+    with suppress(OSError, ValueError, TypeError, KeyError):
+        return dict(json.loads(file.read_bytes())[entry])
+    return {}
+
+
+def _is_given(value: object) -> bool:
+    """Return whether an argument is neither a default nor a name, which the settings record."""
+    return value is not cross_entropy and not isinstance(value, str | None)
+
+
+def _named_objects(config: TrainConfig) -> dict[str, Any]:
+    found = {}
+    for name in SETTINGS:
+        path = (getattr(config, name) or "").partition(",")[0]
+        if ":" in path and "=" not in path and not path.startswith("text:"):
             with suppress(InputError):  # the script may pass its own model or data in place of this setting
-                _add(import_seeded(path, f"--{name}"), found, named=True)
-    if config.partition not in PARTITIONS:
-        found[PARTITION] = partition_hash(config)
+                found[name] = import_seeded(path, f"--{name}")
     return found
 
 
@@ -58,34 +166,18 @@ def require_same_as_first(rank: int, own: Mapping[str, object], first: Mapping[s
 
 def require_same_code(out: Path, config: TrainConfig) -> None:
     """Raise `InputError` if the folder holds a run that was made with another version of the user's code."""
-    file = out / "config.json"
-    then = {}
-    with suppress(OSError, ValueError, TypeError, KeyError):  # without a record, there is nothing to compare
-        then = dict(json.loads(file.read_bytes())[KEY])
-    if config.overwrite or not then:
-        return
-    changed = [name for name, now in code_hashes(config).items() if then.get(name, now) != now]
-    if PARTITION in changed:
-        raise InputError(
-            f"--partition {config.partition} differs from the file that the run in {out} began with; restore that "
-            "file, or pass another --out or --overwrite"
-        )
-    if changed:
-        raise InputError(
-            f"the code of {' and '.join(changed)} changed since the run in {out}; pass another --out or --overwrite, "
-            f'or remove "{KEY}" from {file} if the change does not affect the results'
-        )
+    RunCode(config, {}, out).require_same()
 
 
-def _add(value: Any, found: dict[str, str], named: bool = False) -> None:
+def _add(value: Any, found: dict[str, str]) -> None:
     """Add the hashes of the module that defines a class or function, and of the user's modules that it uses."""
     module = value if isinstance(value, ModuleType) else sys.modules.get(getattr(value, "__module__", ""))
     if module is None or module.__name__ in found:
         return
-    if module.__name__ == "__main__":
-        if named:
-            _add_from_script(value, found)
-    elif _is_own(module):
+    if module.__name__ == "__main__":  # a script has settings, such as the number of steps, that may change
+        for base in getattr(value, "__bases__", ()):
+            _add(base, found)
+    elif _is_own(module.__name__, vars(module).get("__file__")):
         found[module.__name__] = _module_hash(module)
         for used in list(vars(module).values()):
             if isinstance(used, ModuleType | type) or inspect.isfunction(used):
@@ -93,17 +185,31 @@ def _add(value: Any, found: dict[str, str], named: bool = False) -> None:
 
 
 def _add_from_script(value: Any, found: dict[str, str]) -> None:
-    """Hash only the definition: the rest of a script has settings, such as the number of steps, that may change."""
-    with suppress(OSError, TypeError):  # an interactive session keeps no source
-        found[value.__name__] = _hash(inspect.getsource(value).encode())
-    for base in getattr(value, "__bases__", ()):
-        _add(base, found, named=True)
+    """Add the hash of a script's definition, as topokit 0.7 recorded it."""
+    if getattr(value, "__module__", None) == "__main__":
+        with suppress(OSError, TypeError):  # an interactive session keeps no source
+            found[value.__name__] = _hash(inspect.getsource(value).encode())
+        for base in getattr(value, "__bases__", ()):
+            _add_from_script(base, found)
 
 
-def _is_own(module: ModuleType) -> bool:
-    file = vars(module).get("__file__") or ""
-    ours = module.__name__.partition(".")[0] in ("topokit", "topokit_trainer")
-    return not ours and file.endswith(".py") and not file.startswith(INSTALLED) and Path(file).is_file()
+def _files_of(modules: set[str]) -> dict[str, str]:
+    """Hash the files of the user's modules that may not be imported yet."""
+    found = {}
+    for name in modules:
+        with suppress(ImportError, ValueError):
+            package = find_spec(name.partition(".")[0])
+            if package is None or is_library({"__name__": name, "__file__": package.origin}):
+                continue  # looking for a submodule would import the library
+            spec = find_spec(name)
+            if spec is not None and _is_own(name, spec.origin):
+                found[name] = _hash(read_bytes(str(spec.origin)))
+    return found
+
+
+def _is_own(module: str, file: str | None) -> bool:
+    has_source = file is not None and file.endswith(".py") and Path(file).is_file()
+    return has_source and not is_library({"__name__": module, "__file__": file})
 
 
 def _module_hash(module: ModuleType) -> str:

@@ -16,12 +16,12 @@ from topokit.text.files import read_bytes, write_text
 from topokit.text.tables import to_csv
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_file import write_run
-from topokit_trainer.runner.record import code_hashes
 
 if TYPE_CHECKING:
     from torch import nn
 
 Metrics = dict[str, Any]
+CODE = "code"  # the entry of config.json with the hashes of the user's code
 DESIGNED_FILE = "designed-schedule.json"  # the schedule that --for-data made from schedule.json
 METHOD_FILE = "method.json"  # in each run folder of a sweep: the name and the position of the run's row
 Observer = Callable[[Metrics], None]
@@ -97,6 +97,7 @@ class RunFolder:
     def __init__(self, path: Path | None) -> None:
         self.path = path
         self.rows: list[Metrics] = []
+        self.code: dict[str, str] = {}  # see `RunCode`
         self._columns: list[str] = []  # of metrics.csv
 
     def open(
@@ -108,8 +109,7 @@ class RunFolder:
         make_folder(self.path)
         config = config.canonical()
         settings = config.to_dict() | {"engine": engine} | ({"given": dict(given)} if given else {})
-        if hashes := code_hashes.code_hashes(config):
-            settings[code_hashes.KEY] = hashes
+        settings[CODE] = self.code
         write_json(self.path / "config.json", settings)
         schedule.save(self.path / "schedule.json")
         write_run(self.path / "run.toml", config, self.path / "schedule.json", ranks)

@@ -1,0 +1,202 @@
+"""A run folder resumes with unchanged code, and with no other."""
+
+import json
+import os
+import subprocess
+import sys
+from types import ModuleType
+
+import pytest
+
+from topokit.errors import InputError
+from topokit_trainer import TrainConfig
+from topokit_trainer.runner.record.code_hashes import RunCode
+
+IMPORTS = """
+import abc, argparse, collections, dataclasses, enum, functools, logging, pathlib, re, sys, threading
+import networkx as nx, numpy as np, scipy.sparse, torch, topokit, topokit_trainer
+from topokit_trainer import TrainConfig, train
+from topokit_trainer.runner.algorithms import Algorithm
+from support.cases.problems import blobs, linear
+"""
+# Each cell defines f. Replacing 11 by 12 changes what f does, and replacing 77 by 78 does not.
+CELLS = [
+    "f = lambda x: 11 * x",
+    "def f(x):\n 'Text 77.'\n return x in {'a', 'b', 'c', 11}  # 77",
+    "a, b = 11, 77\nf = lambda x: [a * y for y in x]",
+    "make = lambda a, b: lambda x: a * x\nf = make(11, 77)",
+    "make = lambda a: lambda: a\ng, h = make(1), make(11)\nf = lambda: g() + h()",
+    "def f(x, a=11): return a",
+    "def f(x, *, a=[11]): return a",
+    "def g(x): return f(x - 11)\ndef f(x): return g(x)",
+    "f = functools.partial(torch.optim.lr_scheduler.StepLR, step_size=11)",
+    "f = functools.partial(print, 11, file=sys.stdout)",
+    "f = torch.nn.CrossEntropyLoss(torch.tensor([1, 11], dtype=torch.bfloat16))",
+    "f = torch.nn.CrossEntropyLoss(ignore_index=11).forward",
+    "args = argparse.Namespace(lr=11, steps=77)\nf = lambda: args.lr",
+    "args = {'lr': 11, 'steps': 77}\nf = lambda: args['lr']",
+    "args = TrainConfig(lr=11, steps=77)\nf = lambda: print(args)",
+    "a = np.zeros(5000)\na[2500] = 11\nf = lambda x: a.T @ x",
+    "a = scipy.sparse.eye_array(3).tocsr() * 11\nf = lambda x: a @ x",
+    "a = torch.eye(11).to_sparse()\nf = lambda x: a @ x",
+    "a = np.random.default_rng(11)\nf = lambda: a.normal()",
+    "a = torch.Generator().manual_seed(11)\nf = lambda: a",
+    "a = nx.path_graph(11)\n77 % 2 and a.edges\nf = lambda: a.edges",
+    "a = topokit.design('ring', 11)\nf = lambda: a.round(0)",
+    "a = [np.exp, torch.exp, torch.float32, np.float32(11), re.compile('a'), pathlib.Path('a')]\nf = lambda: a",
+    "a = [11, threading.Lock(), logging.getLogger('a'), torch.empty(0)]\na.append(a)\nf = lambda: a",
+    "a = collections.namedtuple('A', 'b')(11)\nf = lambda: a.b",
+    "a = collections.defaultdict(list, b=11)\nf = lambda: a['b']",
+    "class A(enum.Enum):\n b = 11\nf = lambda: A.b.value",
+    "@torch.no_grad()\ndef f(): return 11",
+    "@functools.cache\ndef f(): return 11",
+    "f = torch.func.vmap(torch.func.grad(lambda x: 11 * x))",
+    "f = torch.func.vmap(torch.sin, in_dims=11)",
+    "class A(Algorithm):\n a = 11\nclass f(A):\n 'Text 77.'\n def step(self): super().step()",
+    "class f:\n @staticmethod\n def g(): return 11",
+    "class f:\n @classmethod\n def g(cls): return 11",
+    "class f:\n @property\n def g(self): return 11",
+    "class f:\n @functools.cached_property\n def g(self): return 11",
+    "class A(torch.nn.Module):\n def forward(self, x): return 11 * x\nf = torch.nn.Sequential(A())",
+    "class A(torch.autograd.Function):\n @staticmethod\n def forward(c, x): return 11\nf = A.apply",
+    "@dataclasses.dataclass(slots=True)\nclass A:\n a: int\n b: list = dataclasses.field(default_factory=list)\n"
+    "f = A(11)",
+    "def f():\n class A:\n  b = a\n return A\na = 11",
+    "f = type('A', (Algorithm,), {'step': lambda self: 11})",
+    "class A(Algorithm):\n def step(self): return self.a\nf = type('B', (A,), {'a': 11})",
+]
+MINE = "class Mine(Algorithm):\n def step(self, nodes, step): nodes.descend(step + 11); nodes.mix(step)\n"
+LOSS = "lambda x, y: 11 * torch.nn.functional.cross_entropy(x, y)"
+RUNS = {
+    "algorithm": f"{MINE}named = dict(algorithm=Mine)",
+    "algorithm local": f"{MINE}def make():\n class Local(Mine): pass\n return Local\nnamed = dict(algorithm=make())",
+    "loss": f"parts['loss'] = {LOSS}",
+    "loss named": f"named = dict(loss={LOSS})",
+    "model": "parts['model'] = lambda: torch.nn.Sequential(linear(), torch.nn.LeakyReLU(0.11))",
+    "optimizer": "parts['optimizer'] = lambda model: torch.optim.SGD(model.parameters(), lr=0.11)",
+    "scheduler": "parts['scheduler'] = lambda optimizer: torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.11)",
+    "evaluate": "parts['evaluate'] = lambda model: {'mine': 11}",
+    "problem": "a = np.full(2, 11)\nparts = dict(problem=topokit_trainer.Problem(lambda x, index: x - a, 2))",
+    "problem named": "parts = {}\nnamed = dict(problem=lambda n: topokit_trainer.Problem(lambda x, index: x - 11, 2))",
+    "data": "class Few(list):\n def rarely(self): return 11\nparts['data'] = Few(blobs().train), blobs().test",
+}
+
+
+@pytest.fixture
+def cell(monkeypatch, tmp_path):
+    """Return a function that runs code as a notebook does: in `__main__`, without a file."""
+    module = ModuleType("__main__")
+    monkeypatch.setitem(sys.modules, "__main__", module)
+    monkeypatch.chdir(tmp_path)
+
+    def run(code):
+        exec(code, vars(module))
+        return module
+
+    run(f"{IMPORTS}named = dict()\nparts = dict(model=linear, data=blobs())")
+    return run
+
+
+def train_in(cell, steps=1):
+    cell("if 'model' in parts: named['gradients'] = 'loop'")
+    config = f"TrainConfig(steps={steps}, dtype='float64', out='run', checkpoint_every=1, **named)"
+    return "\n".join(cell(f"lines = []\ntrain('ring', {config}, nodes=2, report=lines.append, **parts)").lines)
+
+
+def store(folder, record):
+    (folder / "config.json").write_text(json.dumps({"code": record}))
+
+
+@pytest.mark.parametrize("code", CELLS)
+def test_only_an_edit_that_matters_is_refused(cell, code, tmp_path):
+    def code_of(text):
+        return RunCode(TrainConfig(), {"loss": cell(text).f}, tmp_path)
+
+    store(tmp_path, code_of(code).record)
+    code_of("\n\n" + code.replace("77", "78")).require_same()
+    with pytest.raises(InputError, match="the code of loss"):
+        code_of(code.replace("11", "12")).require_same()
+
+
+@pytest.mark.slow
+def test_new_processes_give_the_same_hashes():
+    cells = [*CELLS, "f = torch.compile(lambda x: 11 * x)"]
+    script = (
+        f"{IMPORTS}from topokit_trainer.runner.record.code_hashes import RunCode\n"
+        f"for code in {cells}:\n exec(code)\n print(RunCode(TrainConfig(), dict(loss=f), pathlib.Path()).record)"
+    )
+    command = [sys.executable, "-c", script]
+    first, second = (
+        subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": seed}, timeout=200).splitlines()
+        for seed in "12"
+    )
+    assert first == second
+    assert len(first) == len(cells)
+
+
+@pytest.mark.parametrize("part", RUNS)
+def test_a_cell_resumes_until_it_is_edited(cell, part):
+    cell(RUNS[part])
+    train_in(cell)
+    cell(RUNS[part])
+    assert "resuming after step 1" in train_in(cell, 2)
+    cell(RUNS[part].replace("11", "12"))
+    with pytest.raises(InputError, match=f"the code of {part.split()[0]} .*changed since the run in run"):
+        train_in(cell, 2)
+
+
+def test_a_part_cannot_be_added_or_left_out(tmp_path):
+    plain, scheduled = (RunCode(TrainConfig(), parts, tmp_path) for parts in ({"on_step": print}, {"scheduler": print}))
+    for then, now in ((plain, scheduled), (scheduled, plain)):
+        store(tmp_path, then.record)
+        with pytest.raises(InputError, match="the code of scheduler changed"):
+            now.require_same()
+
+
+def test_what_a_run_changes_itself_is_no_edit(cell):
+    code = (
+        "state = dict(a=11, calls=0)\ndef f(model):\n state['calls'] += 1\n return dict(state)\nparts['evaluate'] = f"
+    )
+    cell(code)
+    train_in(cell)
+    assert "resuming" in train_in(cell, 2)
+    cell(code)
+    assert "resuming" in train_in(cell, 3)
+    cell("state['a'] = 12")
+    with pytest.raises(InputError, match=r"evaluate \(state\) changed"):
+        train_in(cell, 3)
+
+
+def test_a_run_that_saved_nothing_starts_again_after_a_fix(cell):
+    cell(RUNS["algorithm"].replace("11", "1 / 0"))
+    with pytest.raises(ZeroDivisionError):
+        train_in(cell)
+    cell(RUNS["algorithm"])
+    assert "step      1" in train_in(cell)
+
+
+def test_what_cannot_be_compared_resumes_with_a_warning(cell, tmp_path):
+    cell("a = (k for k in range(9))\nparts['evaluate'] = lambda model: {'mine': next(a)}")
+    train_in(cell)
+    with pytest.warns(RuntimeWarning, match="cannot check whether the generator in evaluate changed"):
+        assert "resuming" in train_in(cell, 2)
+    store(tmp_path / "run", {})  # as in topokit 0.7
+    with pytest.warns(RuntimeWarning, match="cannot check whether model and evaluate changed"):
+        assert "resuming" in train_in(cell, 3)
+
+
+def test_modules_count_as_files_and_as_they_are_in_memory(cell, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "hashed_late.py").write_text("b = 1")
+    (tmp_path / "hashed.py").write_text("a, folder = 1, 'a'\ndef f():\n import hashed_late\n return a, folder")
+    config = TrainConfig(loss="hashed:f")
+    record = RunCode(config, {}, tmp_path).record
+    store(tmp_path, record | {"--python": "3.0", "loss: ": "other bytecode"})
+    RunCode(config, {}, tmp_path).require_same()
+    store(tmp_path, record)
+    cell("import hashed\nhashed.folder = 'b'\nhashed.a = 2")
+    with pytest.raises(InputError, match=r"the code of loss \(a\) changed"):
+        RunCode(config, {}, tmp_path).require_same()
+    (tmp_path / "hashed_late.py").write_text("b = 2")
+    with pytest.raises(InputError, match="the code of hashed_late changed"):
+        RunCode(config, {}, tmp_path).require_same()

@@ -1,0 +1,59 @@
+"""Seed the global generators for a user's algorithm or optimizer, so that a run repeats, also after resuming."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Mapping
+
+import numpy as np
+import torch
+
+from topokit_trainer.common.messages import warn
+from topokit_trainer.common.seeding import generator_states, keyed_seed, seeded
+from topokit_trainer.runner.algorithms import Algorithm
+from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.nodes import Nodes
+
+GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+DEPENDS_ON_RANKS = (
+    "the algorithm draws from a global random generator, which differs between ranks, so the results depend on the "
+    "number of processes; use nodes.generator(step, node), or nodes.generator(step) for a choice that all nodes share"
+)
+
+
+class OwnDraws:
+    """Calls an algorithm's methods with seeded generators. Built-in code has its own, and skips this cost."""
+
+    def __init__(self, algorithm: Algorithm, nodes: Nodes, config: TrainConfig, given: Mapping[str, str]) -> None:
+        self._algorithm = algorithm
+        self._nodes = nodes
+        nodes.seed = config.seed
+        self._is_own = config.algorithm not in ALGORITHMS
+        self._seeds = self._is_own or not given.get("optimizer", "torch.").startswith("torch.")
+        self._may_warn = self._is_own
+
+    def prepare(self, step: int) -> None:
+        """Prepare the algorithm, with the same draws wherever the run resumes."""
+        self._call(self._algorithm.prepare, step, stream=0)
+        for name, value in vars(self._algorithm).items():
+            if step and self._is_own and isinstance(value, GENERATORS):
+                warn(f"checkpoints do not save the generator self.{name}, so it starts again; use nodes.generator")
+
+    def step(self, step: int) -> None:
+        """Take a step, whose draws do not depend on earlier ones."""
+        self._call(self._algorithm.step, step, stream=step + 1)
+
+    def _call(self, method: Callable[[Nodes, int], None], step: int, stream: int) -> None:
+        nodes = self._nodes
+        if not self._seeds:
+            method(nodes, step)
+            return
+        world = nodes.world
+        # With one seed for all ranks, their nodes would get the same noise.
+        with seeded(keyed_seed(nodes.seed, "own step", stream, world.rank), world.device):
+            before = generator_states(world.device) if self._may_warn and world.size > 1 else None
+            method(nodes, step)
+            if before is not None and before != generator_states(world.device):
+                self._may_warn = False
+                warn(DEPENDS_ON_RANKS)

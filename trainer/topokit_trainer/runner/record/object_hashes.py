@@ -1,0 +1,268 @@
+"""Hash functions, classes and other objects as they are in memory, with the variables that their code reads.
+
+Source text would not do: a notebook has none for classes, and a closure's values are not in it. Pickles would not
+either, because they hold file names and line numbers, which change whenever a cell runs again.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import dis
+import hashlib
+import inspect
+import site
+import sys
+import sysconfig
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from functools import cached_property, partial
+from itertools import count, pairwise
+from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from topokit.schedule import Schedule
+from topokit_trainer.runner.config import TrainConfig
+
+INSTALLED = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+PLAIN = {type(None), bool, int, float, complex, str, bytes}
+LONGEST_SEARCHED = 100  # a longer container holds samples, and is not searched for code
+
+
+class Hashed(NamedTuple):
+    """The hash of a function, class or variable, and the `id` of its value."""
+
+    digest: str
+    identity: int
+
+
+class ObjectHashes:
+    """The hashes of an object, and of the user's functions, classes and variables that it reaches.
+
+    Parameters
+    ----------
+    files : collection of str
+        Modules whose files are hashed too. Of their variables, only code and numbers count.
+    is_data : bool
+        Whether this holds for all variables: data may move to another folder, and has a fingerprint of its own.
+
+    Attributes
+    ----------
+    found : dict
+        The hashes by name. The name of the object itself is empty.
+    imported : set of str
+        The modules that functions import when they are called.
+    unreadable : set of str
+        The classes of the objects that hide their content.
+    """
+
+    def __init__(self, root: object, files: Collection[str] = (), *, is_data: bool = False) -> None:
+        self.found: dict[str, Hashed] = {}
+        self.imported: set[str] = set()
+        self.unreadable: set[str] = set()
+        self._files = files
+        self._is_data = is_data
+        self._named: dict[str, object] = {}
+        self._waiting: deque[tuple[str, object, bool]] = deque()
+        self._add("", root)
+        while self._waiting:
+            name, value, code_only = self._waiting.popleft()
+            self.found[name] = Hashed(self._digest(value, code_only), id(value))
+
+    def _add(self, name: str, value: object, code_only: bool = False) -> str:
+        """Give a value a hash of its own, and return its name, which is numbered if another value has it."""
+        names = (name if k == 1 else f"{name}#{k}" for k in count(1))
+        name = next(each for each in names if self._named.get(each, value) is value)
+        if name not in self._named:
+            self._named[name] = value
+            always_counts = _is_own_code(value) or isinstance(value, int | float)
+            self._waiting.append((name, value, (code_only or self._is_data) and not always_counts))
+        return name
+
+    def _digest(self, root: Any, code_only: bool = False) -> str:
+        digest = hashlib.sha256()
+        seen: dict[int, tuple[int, object]] = {}  # it keeps the objects, so that their ids are not reused
+        stack = self._definition(root) if _is_own_code(root) else [root]
+        while stack:
+            value = stack.pop()
+            if type(value) in PLAIN:
+                digest.update(f"{value!a},".encode())
+            elif _is_own_code(value):
+                stack.append(self._add(value.__qualname__, value))
+            elif id(value) in seen:
+                stack += ["seen", seen[id(value)][0]]
+            else:
+                if not isinstance(value, tuple | frozenset):  # Python may or may not share equal constants
+                    seen[id(value)] = len(seen), value
+                parts = _holders_of_code(value) if code_only else self._parts(value)
+                stack += [*parts, len(parts), type(value).__name__]
+        return "" if code_only else digest.hexdigest()[:16]
+
+    def _definition(self, value: type | FunctionType) -> list[Any]:
+        """Return what defines a class or function of the user."""
+        if isinstance(value, type):
+            members = [self._add(f"{value.__qualname__}.{name}", member) for name, member in _members(value)]
+            return [*value.__bases__, *members]
+        cells = _cells(value)
+        has_file = value.__globals__.get("__name__") in self._files
+        instructions = list(_instructions(value.__code__))
+        read = []
+        for place, (operation, name) in enumerate(instructions):
+            is_global = operation in ("LOAD_GLOBAL", "LOAD_NAME")
+            scope = value.__globals__ if is_global else cells
+            if (is_global or (operation.startswith("LOAD") and operation.endswith("DEREF"))) and name in scope:
+                read.append(self._add(*_narrowed(name, scope[name], instructions[place + 1 :]), is_global and has_file))
+            elif operation == "IMPORT_NAME":
+                self.imported.add(name)
+        defaults = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *vars(value).values()]
+        return [instructions, read, [self._add(f"a default of {value.__qualname__}", each) for each in defaults]]
+
+    def _parts(self, value: Any) -> list[Any]:
+        """Return the values that make up an object."""
+        if type(value) in (list, tuple):
+            return [repr(value)] if set(map(type, value)) <= PLAIN else list(value)
+        if type(value) in (dict, MappingProxyType):
+            return [tuple(value), tuple(value.values())]
+        if isinstance(value, set | frozenset):  # their order differs between processes
+            return sorted(map(self._digest, value))
+        if known := _of_code(value) or _of_numbers(value):
+            return known
+        if hasattr(type(value), "__exit__") and not callable(value) and not _is_own_code(type(value)):
+            return []  # a file, a lock, a progress bar or a writer of logs
+        try:
+            return _as_pickled(value)
+        except Exception:  # an object may refuse to be pickled with any error
+            self.unreadable.add(type(value).__name__)
+            return [type(value)]
+
+
+def is_library(namespace: Mapping[str, Any]) -> bool:
+    """Return whether these are the globals of an installed module, or of one of topokit."""
+    package = str(namespace.get("__name__")).partition(".")[0]
+    if package in ("topokit", "topokit_trainer", *sys.builtin_module_names):
+        return True
+    file = getattr(sys.modules.get(package), "__file__", None) or namespace.get("__file__") or ""
+    return package != "__main__" and file.startswith(INSTALLED)
+
+
+def _is_own_code(value: object) -> bool:
+    if isinstance(value, FunctionType):
+        return not is_library(value.__globals__)
+    if not isinstance(value, type):
+        return False
+    # A class that `type` or `exec` has made can claim to be from a library, so its methods and bases count too.
+    methods = (member for member in vars(value).values() if isinstance(member, FunctionType))
+    module = getattr(sys.modules.get(str(value.__module__)), "__dict__", {})
+    return not is_library(module) or (
+        value.__name__ not in module and any(map(_is_own_code, [*methods, *value.__bases__]))
+    )
+
+
+def _members(owner: type | ModuleType) -> Iterator[tuple[str, Any]]:
+    """Yield what the user has defined in a class or module, without Python's own records, such as line numbers."""
+    for name, member in sorted(vars(owner).items()):
+        if callable(member) or not name.startswith(("__", "_abc_")):
+            yield name, member
+
+
+def _cells(function: FunctionType) -> dict[str, Any]:
+    found = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # the variable has no value yet
+            found[name] = cell.cell_contents
+    return found
+
+
+def _instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
+    """Yield the operations and arguments of code and of the code nested in it, without docstrings or line numbers."""
+    yield "header", (code.co_varnames, code.co_argcount, code.co_exceptiontable)
+    for instruction, following in pairwise([*dis.get_instructions(code), None]):
+        assert instruction is not None
+        if isinstance(instruction.argval, CodeType):
+            yield from _instructions(instruction.argval)
+        elif following is None or following.argrepr != "__firstlineno__":
+            is_subscript = instruction.argrepr == "[]"  # Python 3.14 has no operation of its own for it
+            yield "BINARY_SUBSCR" if is_subscript else instruction.opname, instruction.argval
+
+
+def _narrowed(name: str, value: Any, following: list[tuple[str, Any]]) -> tuple[str, Any]:
+    """Follow ``args.lr`` or ``args["lr"]`` to the one value that is read, so that ``args.steps`` may change."""
+    for (operation, key), (then, _) in pairwise(following):
+        attributes = {} if isinstance(value, type) else getattr(value, "__dict__", {})
+        if isinstance(value, ModuleType) and is_library(attributes):
+            break
+        if operation in ("LOAD_ATTR", "LOAD_METHOD") and key in attributes and not _is_cached(value, key):
+            name, value = f"{name}.{key}", attributes[key]
+        elif (operation, then, type(value), type(key)) == ("LOAD_CONST", "BINARY_SUBSCR", dict, str) and key in value:
+            return f"{name}[{key!r}]", value[key]
+        else:
+            break
+    return name, value
+
+
+def _of_code(value: Any) -> list[Any]:
+    """Return the name of a library's code, and whatever it wraps. The list is empty for other objects."""
+    if isinstance(value, ModuleType):
+        return [value.__name__, *(() if is_library(vars(value)) else _members(value))]
+    if isinstance(value, type):
+        return [value.__module__, value.__qualname__]
+    if isinstance(value, MethodType):
+        return [value.__func__, value.__self__]
+    if isinstance(value, property):
+        return [value.fget, value.fset]
+    if isinstance(value, cached_property):
+        return [value.func]
+    wrapped = [value.__wrapped__] if inspect.getattr_static(value, "__wrapped__", None) else []
+    if isinstance(value, FunctionType):
+        # A decorator's settings count, but not its machinery, such as the caches of torch.compile.
+        cells = [cell for cell in _cells(value).values() if not wrapped or type(cell) in (*PLAIN, tuple)]
+        return [value.__module__, value.__code__.co_qualname, *wrapped, *cells]
+    return [] if _is_own_code(type(value)) else wrapped
+
+
+def _of_numbers(value: Any) -> list[Any]:
+    """Return what identifies an array, a schedule or settings on any machine. The list is empty for other objects."""
+    if isinstance(value, torch.Tensor):
+        if value.layout != torch.strided:
+            sparse = value.detach().to_sparse_coo().coalesce()
+            return [tuple(value.shape), sparse.indices(), sparse.values()]
+        flat = torch.empty(value.shape, dtype=value.dtype, device="cpu").copy_(value.detach()).view(-1)
+        return [tuple(value.shape), str(value.dtype), hashlib.sha256(flat.view(torch.uint8).numpy().data).digest()]
+    if isinstance(value, np.memmap) and value.filename:  # it may be larger than the memory
+        return [value.shape, str(value.filename)]
+    if type(value) is np.ndarray and not value.dtype.hasobject:
+        return [value.shape, str(value.dtype), hashlib.sha256(value.tobytes()).digest()]
+    if isinstance(value, Schedule):
+        return [value.content_hash]
+    if isinstance(value, TrainConfig):
+        return [value.trajectory() | {"steps": None}]
+    return ["any"] if isinstance(value, torch.device) else []
+
+
+def _as_pickled(value: Any) -> list[Any]:
+    """Return the parts from which pickle would rebuild an object, without its cached properties."""
+    reducer = copyreg.dispatch_table.get(type(value))
+    reduced = reducer(value) if reducer else value.__reduce_ex__(4)
+    if isinstance(reduced, str):
+        return [getattr(value, "__module__", None), reduced]
+    make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
+    if isinstance(state, dict):
+        state = {name: each for name, each in state.items() if not _is_cached(value, name)} or None
+    return [make, arguments, state, tuple(items or ()), tuple(pairs or ())]
+
+
+def _is_cached(owner: object, name: object) -> bool:
+    return isinstance(getattr(type(owner), str(name), None), cached_property)
+
+
+def _holders_of_code(value: Any) -> list[Any]:
+    """Return the parts of an object that may lead to code, such as a dataset's transforms. No sample is read."""
+    if isinstance(value, list | tuple | dict):
+        items = value.values() if isinstance(value, dict) else value
+        return [type(value), *(items if len(items) <= LONGEST_SEARCHED else ())]
+    if isinstance(value, partial):
+        return [value.func, value.args, value.keywords]
+    return _of_code(value) or [type(value), getattr(value, "__dict__", None)]
