@@ -31,6 +31,7 @@ from topokit.readers.files import relabel
 from topokit.readers.objects import needs_conversion
 from topokit.registry import WEIGHTS, Topology, Weighting
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import is_simple, read_input, require_table
 from topokit.system.search import in_words
 from topokit.text.frames import Frame, is_frame, matrix_names
@@ -51,6 +52,7 @@ TWO_WAY = (
 __getattr__ = moved_names(__name__, {"ScheduleLike": "topokit.names", "as_schedule": "topokit.names"})
 
 
+@checks_positions
 def design(
     topology: str | Path | GraphLike | MatrixLike | Frame | Collection[Any],
     nodes: int | None = None,
@@ -102,10 +104,7 @@ def design(
     entry, preset = find_topology(topology)
     if nodes is None:
         raise InputError(f"{topology} is a topology: specify the number of nodes, for instance nodes=8")
-    try:
-        size = operator.index(nodes)
-    except TypeError:
-        raise InputError(f"the number of nodes must be an integer, got {nodes!r}") from None
+    size = operator.index(nodes)
     if twice := sorted(set(preset) & set(parameters)):
         raise InputError(
             f"the name {topology} already sets {twice[0]} = {preset[twice[0]]}: omit the parameter, or use the "
@@ -252,6 +251,7 @@ def _reweighted(
     return Cyclic(found.rounds)
 
 
+@checks_positions
 def design_graph(
     graph: GraphLike,
     weights: str | None = None,
@@ -329,6 +329,7 @@ def _weighted(
     return schedule
 
 
+@checks_positions
 def design_matrix(matrix: MatrixLike, *, name: str = "matrix") -> Schedule:
     """Create a schedule that repeats a mixing matrix of your own.
 

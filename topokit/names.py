@@ -15,6 +15,7 @@ from topokit.graphs.links import Links
 from topokit.matrix import Graph, MatrixLike
 from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import read_input, require_table
 from topokit.text.frames import Frame
 from topokit.text.times import RoundLength
@@ -31,6 +32,7 @@ DRAWS = 4  # a function counts as deterministic if this many calls agree
 ScheduleLike: TypeAlias = "Schedule | str | Path | Graph | MatrixLike | Frame | Collection[Any]"
 
 
+@checks_positions
 def as_schedule(
     what: ScheduleLike,
     nodes: int | None = None,

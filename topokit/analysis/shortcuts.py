@@ -22,6 +22,7 @@ from topokit.matrix import FloatArray
 from topokit.names import ScheduleLike, as_schedule
 from topokit.readers.objects import needs_conversion
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import are_graphs, is_adjacency
 from topokit.text.frames import by_names
 
@@ -52,6 +53,7 @@ def _are_weights(what: Any) -> bool:
     return isinstance(what, Iterator) or not is_adjacency(what, as_weights=True)
 
 
+@checks_positions
 def prove_exact_averaging(
     rounds: ScheduleLike, nodes: int | None = None, *, copies: int = 1, max_work: float | None = None
 ) -> averaging.AveragingProof:
@@ -79,6 +81,7 @@ def prove_exact_averaging(
     return averaging.prove_exact_averaging(period, copies=copies, max_work=max_work)
 
 
+@checks_positions
 def worst_case_rounds(
     rounds: ScheduleLike, factor: float = 1000, *, copies: int = 1, nodes: int | None = None
 ) -> int | None:
@@ -96,6 +99,7 @@ def worst_case_rounds(
     return worst_case_of_any(period, factor, copies)
 
 
+@checks_positions
 def simulate_consensus(
     rounds: ScheduleLike | Kind,
     steps: int,
@@ -130,6 +134,7 @@ def simulate_consensus(
     return averaging.simulate_consensus(rule, steps, dim=dim, seed=seed, start=start)
 
 
+@checks_positions
 def slem(matrix: ScheduleLike, nodes: int | None = None) -> float:
     """Return the second largest eigenvalue modulus of a mixing matrix, or of a schedule that repeats one.
 
@@ -149,6 +154,7 @@ def slem(matrix: ScheduleLike, nodes: int | None = None) -> float:
     return report.contraction_per_round
 
 
+@checks_positions
 def beta(matrix: ScheduleLike, nodes: int | None = None) -> float:
     """Return ||W - J||_2, the worst-case factor by which one round multiplies the consensus error; see `slem`.
 
@@ -162,6 +168,7 @@ def beta(matrix: ScheduleLike, nodes: int | None = None) -> float:
     return spectral.beta(W)
 
 
+@checks_positions
 def fiedler_value(graph: ScheduleLike, nodes: int | None = None) -> float:
     """Return the algebraic connectivity of the unweighted graph, or of the union of a schedule's rounds.
 

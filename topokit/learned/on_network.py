@@ -22,6 +22,7 @@ from topokit.matrix import FloatArray
 from topokit.network.cost import card_rates, exchange_seconds, message_seconds, require_nodes
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
+from topokit.schedule.arguments import checks_positions
 from topokit.spectral import slem
 from topokit.system.search import Search, Tell, deadline_of
 from topokit.weights import laplacian_weights
@@ -60,6 +61,7 @@ class NetworkGraph:
         )
 
 
+@checks_positions
 def learn_on_network(
     network: Network,
     message_bytes: str | float,

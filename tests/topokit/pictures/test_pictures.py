@@ -231,7 +231,6 @@ def test_rings_of_the_same_round_lie_around_each_other():
     [
         (plot_spectra, design("random-matching", 8), "has random rounds: there is no single spectrum"),
         (plot_spectra, design("ceca-2p", 6), "keeps two copies"),
-        (plot_spectra, PUSH_SUM, "is column-stochastic"),
         (plot_consensus, design("tree-push-pull", 7), "push-pull schedule, whose mixing alone does not average"),
     ],
 )

@@ -17,6 +17,7 @@ from topokit.convergence.stability import towards_identity
 from topokit.errors import InputError, TopokitError, located
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.schedule.survivors import Survivors
 from topokit.spectral import beta
 from topokit_trainer.common.mixing.operators import load_kernel
@@ -54,6 +55,7 @@ from topokit_trainer.runner.record.telemetry import Metrics, Observer, Reporter,
 Result = TypeVar("Result")
 
 
+@checks_positions
 def train(
     schedule: ScheduleLike, config: TrainConfig | None = None, *, nodes: int | None = None, **parts: Any
 ) -> RunResult:
