@@ -6,12 +6,15 @@ Both do the whole step: fetch the batch, forward, backward, optimizer; the nodes
 exponential graph.
 
 A quadratic problem on a ring is timed against a NumPy loop, with gradient noise and without. Its curve is a whole run
-with 100 evaluations, against one that evaluates only at the ends.
+with 100 evaluations, against one that evaluates only at the ends. A linear model and a small MLP on a ring are
+timed against a hand-written loop of batched products, and a slow dataset against a plain loop with two workers.
 """
 
+import time
+import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from itertools import count
+from itertools import count, pairwise
 from typing import Any
 
 import numpy as np
@@ -19,10 +22,10 @@ import torch
 from timing import Seconds, in_turns, options, over, show
 from torch import nn
 from torch.nn import functional
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 from topokit.designer import design
-from topokit_trainer import TrainConfig, Trainer
+from topokit_trainer import TrainConfig, Trainer, train
 from topokit_trainer.runner.local.models import cnn
 
 
@@ -88,6 +91,64 @@ def measure_curve(nodes: int, steps: int, turns: int) -> dict[str, Any]:
     return compared(f"curve of {steps} steps", nodes, "no curve", in_turns(subjects, -(-turns // 5)))
 
 
+def measure_layers(nodes: int, widths: Sequence[int], share: int, batch: int, turns: int) -> dict[str, Any]:
+    """Time steps of a regression on a `TensorDataset` with `share` samples per node, and the same D-SGD by hand."""
+    torch.manual_seed(0)
+    ring = design("ring", nodes)
+    x, y = torch.randn(nodes, share, widths[0]), torch.randn(nodes, share, widths[-1])
+    shapes = list(pairwise(widths))
+    sizes = [a * b for a, b in shapes]
+    rows = torch.randn(sum(sizes)).div(10).repeat(nodes, 1)
+    node = torch.arange(nodes)[:, None]
+    with warnings.catch_warnings(action="ignore"):  # sparse tensors are in beta
+        matrix = torch.tensor(ring.round(0).to_dense(), dtype=torch.float32).to_sparse_csr()
+
+    def by_hand() -> None:
+        nonlocal rows
+        index = torch.randint(share, (nodes, batch))
+        outputs = x[node, index]
+        for layer, weights in enumerate(rows.requires_grad_().split(sizes, 1)):
+            outputs = torch.bmm(outputs.relu() if layer else outputs, weights.view(nodes, *shapes[layer]))
+        (gradients,) = torch.autograd.grad((outputs - y[node, index]).square().mean() * nodes, rows)
+        rows = matrix @ rows.detach().sub_(gradients, alpha=0.01)
+
+    def model() -> nn.Module:
+        return nn.Sequential(*[layer for shape in shapes for layer in (nn.Linear(*shape, bias=False), nn.ReLU())][:-1])
+
+    data = TensorDataset(x.flatten(0, 1), y.flatten(0, 1))
+    config = TrainConfig(lr=0.01, batch_size=batch, gradients="vmap", steps=10**9, eval_every=10**9)
+    subjects = {"ours": Trainer(ring, config, data=(data, data), model=model)._step, "reference": by_hand}
+    times = in_turns(subjects, turns, steps=max(10, share // batch))  # each turn includes a shuffle
+    return compared(f"layers {'-'.join(map(str, widths))}, batch {batch}", nodes, "batched loop", times)
+
+
+class SlowImages(TensorDataset):
+    """Waits a millisecond for each sample."""
+
+    def __getitem__(self, index: int) -> Any:
+        time.sleep(0.001)
+        return super().__getitem__(index)
+
+
+def measure_loader(nodes: int, steps: int, turns: int) -> dict[str, Any]:
+    """Time whole runs on a slow dataset, since workers would read ahead between turns of a few steps."""
+    config = TrainConfig(steps=steps, eval_every=steps, gradients="vmap", loader_workers=2)
+    batch = nodes * config.batch_size
+    x, y = torch.randn(steps * batch, 1, 8, 8), torch.randint(10, (steps * batch,))
+    data = SlowImages(x, y), TensorDataset(x[:8], y[:8])
+
+    def plain_loop() -> None:
+        model = mlp()
+        optimizer = torch.optim.SGD(model.parameters(), lr=config.lr)
+        for inputs, targets in DataLoader(data[0], batch, shuffle=True, num_workers=2):
+            optimizer.zero_grad()
+            functional.cross_entropy(model(inputs), targets).backward()
+            optimizer.step()
+
+    subjects = {"ours": lambda: train("ring", config, nodes=nodes, data=data, model=mlp), "reference": plain_loop}
+    return compared(f"slow dataset, {steps} steps", nodes, "plain loop", in_turns(subjects, -(-turns // 15)))
+
+
 def compared(case: str, nodes: int, reference: str, times: Seconds) -> dict[str, Any]:
     """Return a row of the table."""
     ratio = over(times, "ours", "reference")
@@ -100,6 +161,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--batches", type=int, nargs="+", default=[8, 32, 128])
     parser.add_argument("--device", default="cpu")
     parser.add_argument("--many", type=int, nargs="*", default=[300, 1000], help="nodes of the small problems")
+    parser.add_argument("--mlp", type=int, nargs="*", default=[32, 300], help="nodes of the small MLP")
+    parser.add_argument("--loader", type=int, nargs="*", default=[8], help="nodes that read the slow dataset")
     parser.add_argument("--steps", type=int, default=2000, help="length of the run with a curve")
     given = parser.parse_args(arguments)
     cases = [(model, nodes, batch) for model in MODELS for nodes in given.nodes for batch in given.batches]
@@ -107,6 +170,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for nodes in given.many if given.device == "cpu" else ():
         rows += [measure_quadratic(nodes, sigma, given.turns) for sigma in (3, 0)]
         rows.append(measure_curve(nodes, given.steps, given.turns))
+        rows += [measure_layers(nodes, (10, 1), 50, batch, given.turns) for batch in (5, 50)]
+    if given.device == "cpu":
+        rows += [measure_layers(nodes, (196, 32, 10), 400, 16, given.turns) for nodes in given.mlp]
+        rows += [measure_loader(nodes, 100, given.turns) for nodes in given.loader]
     show(rows, given.json)
 
 

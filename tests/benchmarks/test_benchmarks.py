@@ -16,7 +16,20 @@ from support.devices.gpus import needs_emulator, require
 pytestmark = pytest.mark.integration
 
 QUICK = {
-    "bench_virtual": ["--nodes", "4", "--batches", "2", "--many", "4", "--steps", "5", "--turns", "1"],
+    "bench_virtual": [
+        "--nodes",
+        "4",
+        "--batches",
+        "2",
+        "--many",
+        "4",
+        "--mlp",
+        "--loader",
+        "--steps",
+        "5",
+        "--turns",
+        "1",
+    ],
     "bench_mixing": ["--nodes", "8", "--values", "8000", "--turns", "1"],
 }
 

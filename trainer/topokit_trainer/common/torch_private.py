@@ -177,3 +177,20 @@ def private_scheduler_settings(scheduler: Any) -> dict[str, Any]:
     # PyTorch's own classes must have their names. Other classes may have copied or inherited some.
     found = {key: name for each in names.values() for key, name in each.items() if hasattr(scheduler, name)}
     return {key: getattr(scheduler, name) for key, name in names.get(type(scheduler), found).items()}
+
+
+def parameter_setter(model: nn.Module, names: Sequence[str]) -> Callable[[Sequence[Tensor]], None]:
+    """Return a function that replaces the named parameters, and those tied to them, by any tensors.
+
+    `functional_call` searches the model in every call, which takes longer than the forward pass of a small one.
+    """
+    parameters = dict(model.named_parameters())
+    numbers = {id(parameters[name]): number for number, name in enumerate(names)}
+    tables: list[Any] = [module._parameters for module in model.modules()]
+    places = [(table, key, numbers[id(x)]) for table in tables for key, x in table.items() if id(x) in numbers]
+
+    def set_parameters(tensors: Sequence[Tensor]) -> None:
+        for table, key, number in places:
+            table[key] = tensors[number]
+
+    return set_parameters

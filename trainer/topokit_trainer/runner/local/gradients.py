@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call, vmap
+from torch.func import vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.functional import linear, scaled_dot_product_attention
 from torch.overrides import TorchFunctionMode
@@ -25,7 +25,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.precision import full_precision, tf32
 from topokit_trainer.common.seeding import seeded
 from topokit_trainer.common.timing import seconds_when_done
-from topokit_trainer.common.torch_private import compile_error
+from topokit_trainer.common.torch_private import compile_error, parameter_setter
 from topokit_trainer.runner.local.calls import Arguments, cloned, outputs_of, stacked
 from topokit_trainer.runner.local.image_layers import faster_rule
 from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks
@@ -112,11 +112,15 @@ class VmapGradients:
         # vmap loops over operators that have no batching rule, and `choose_engine` measures whether it still pays.
         warnings.filterwarnings("ignore", "There is a performance drop because we have not yet implemented")
 
-        def node_loss(parameters: dict[str, Tensor], x: Any, y: Tensor) -> Tensor:
-            def forward(*args: Any, **kwargs: Any) -> Any:
-                return functional_call(model, parameters, args, kwargs)
+        device = stacks.stacks[0].device
+        set_parameters = parameter_setter(model, [slot.name for slot in stacks.slots])
+        self._memory: list[tuple[int, int]] = []  # of the stacks that `_views` has split
 
-            return loss(outputs_of(forward, Arguments(x) if isinstance(x, dict) else x, y.device, autocast), y)
+        def node_loss(x: Any, y: Tensor, *parameters: Tensor) -> Tensor:
+            set_parameters(parameters)
+            with FriendlyToVmap(self._image_rules):
+                outputs = outputs_of(model, Arguments(x) if isinstance(x, dict) else x, device, autocast)
+            return loss(outputs, y)
 
         self._losses = vmap(node_loss)
 
@@ -124,7 +128,7 @@ class VmapGradients:
         """Return the losses, and store the gradients in the stacks."""
         if isinstance(inputs, list):
             return self._loop(inputs, targets, step)
-        return self._differentiate(slice(None), inputs, targets)
+        return self._differentiate(None, inputs, targets)
 
     def some(self, rows: Sequence[int], inputs: Any, targets: Tensor, numbers: Sequence[int]) -> Tensor:
         """Return the losses of the selected rows, and store their gradients in the stacks."""
@@ -132,7 +136,7 @@ class VmapGradients:
             return self._loop.some(rows, inputs, targets, numbers)
         return self._differentiate(torch.tensor(rows, device=targets.device), inputs, targets)
 
-    def _differentiate(self, rows: slice | Tensor, inputs: Any, targets: Tensor) -> Tensor:
+    def _differentiate(self, rows: Tensor | None, inputs: Any, targets: Tensor) -> Tensor:
         if self._image_rules:
             try:
                 return self._forward_and_backward(rows, inputs, targets)
@@ -140,19 +144,30 @@ class VmapGradients:
                 self._image_rules = False
         return self._forward_and_backward(rows, inputs, targets)
 
-    def _forward_and_backward(self, rows: slice | Tensor, inputs: Any, targets: Tensor) -> Tensor:
-        leaves = {name: x[rows].requires_grad_() for name, x in self.stacks.views(self.stacks.stacks).items()}
+    def _forward_and_backward(self, rows: Tensor | None, inputs: Any, targets: Tensor) -> Tensor:
+        leaves, places = self._views()
+        if rows is not None:
+            leaves = [x.detach()[rows].requires_grad_() for x in leaves]
         with torch.enable_grad():
             losses = self._forward(leaves, inputs.values if isinstance(inputs, Arguments) else inputs, targets)
         # Nodes share no parameters, so the gradient of the sum gives each node its own gradient.
-        gradients = torch.autograd.grad(losses.sum(), list(leaves.values()), allow_unused=True)
-        for place, gradient in zip(self.stacks.views(self.stacks.gradients).values(), gradients, strict=True):
-            place[rows] = 0 if gradient is None else gradient
+        gradients = torch.autograd.grad(losses.sum(), leaves, allow_unused=True)
+        for place, gradient in zip(places, gradients, strict=True):
+            place[... if rows is None else rows] = 0 if gradient is None else gradient
         return losses.detach()
 
-    def _forward(self, leaves: dict[str, Tensor], inputs: Any, targets: Tensor) -> Tensor:
-        with FriendlyToVmap(self._image_rules):
-            losses: Tensor = self._losses(leaves, inputs, targets)
+    def _views(self) -> tuple[list[Tensor], list[Tensor]]:
+        """Return each parameter and its gradient for all rows. They are reused until the stacks move or change size."""
+        stacks = self.stacks
+        memory = [(x.data_ptr(), x.shape[0]) for x in (*stacks.stacks, *stacks.gradients)]
+        if memory != self._memory:
+            self._memory = memory
+            self._leaves = [x.detach().requires_grad_() for x in stacks.views(stacks.stacks).values()]
+            self._places = list(stacks.views(stacks.gradients).values())
+        return self._leaves, self._places
+
+    def _forward(self, leaves: list[Tensor], inputs: Any, targets: Tensor) -> Tensor:
+        losses: Tensor = self._losses(inputs, targets, *leaves)
         return losses
 
 
@@ -162,7 +177,7 @@ class CompiledGradients(VmapGradients):
     name = "compiled"
     _shapes: list[torch.Size] | None = None
 
-    def _forward(self, leaves: dict[str, Tensor], inputs: Any, targets: Tensor) -> Tensor:
+    def _forward(self, leaves: list[Tensor], inputs: Any, targets: Tensor) -> Tensor:
         from torch.fx.experimental.proxy_tensor import make_fx  # imported late, because it takes a second
 
         eager = super()._forward
@@ -227,6 +242,8 @@ def _vmap_obstacle(
         return "the model's forward pass draws random numbers, which need a separate seed per node"
     if stacks.copier.has_gradient_hooks or any(p.is_complex() for p in stacks.template.parameters()):
         return "the model's parameters are complex, or have hooks"
+    if isinstance(stacks.template, torch.jit.ScriptModule | nn.DataParallel):
+        return "vmap does not support TorchScript or DataParallel"
     x, y = stacked([(batch[0][0], batch[1][0])] * 2)
     if isinstance(x, list):
         return "the model's arguments and targets are not all tensors"
