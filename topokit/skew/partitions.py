@@ -29,7 +29,7 @@ class SampleLists:
     def of_nodes(self, nodes: int, names: Sequence[int | str] | None, samples: int) -> list[IntArray]:
         """Check that the lists split a dataset of `samples` samples. Return them in the order of a schedule's nodes."""
         if len(self.lists) != nodes:
-            raise InputError(f"the file has sample indices for {count(len(self.lists), 'node')}, but there are {nodes}")
+            raise InputError(f"found sample indices for {count(len(self.lists), 'node')}, but there are {nodes}")
         called = list(map(str, self.names or range(nodes)))
         for name, indices in zip(called, self.lists, strict=True):
             _require_indices(name, indices, samples)
@@ -68,6 +68,20 @@ def read_partition(path: str, classes: Callable[[], int]) -> LabelCounts | Sampl
             raise
         return found
     return found if _is_too_long(max(lengths), classes) else counts
+
+
+def partition_of_json(data: bytes, classes: Callable[[], int]) -> tuple[LabelCounts | SampleLists, bool]:
+    """Read a split that has no extra columns. Also return whether it was read as counts, but could be indices."""
+    found = _lists(data)
+    may_be_indices = False
+    if found is not None:
+        lengths = {len(numbers) for numbers in found.lists}
+        numbers = np.concatenate(found.lists)
+        may_be_indices = len(np.unique(numbers)) == len(numbers) and not (numbers % 1).any()
+        is_certain = may_be_indices and (max(lengths) >= FEWEST_INDICES or numbers.max(initial=-1) < len(numbers))
+        if is_certain or len(lengths) > 1 or max(lengths) > classes():
+            return found, False
+    return as_label_counts(read_json(as_text(data))), may_be_indices
 
 
 def _is_too_long(length: int, classes: Callable[[], int]) -> bool:

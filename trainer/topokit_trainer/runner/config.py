@@ -9,17 +9,18 @@ import argparse
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import Field, asdict, dataclass, fields, replace
 from numbers import Real
-from pathlib import Path, PurePath
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
 
 from topokit.errors import InputError, listed
 from topokit_trainer.runner import config_groups as groups
 from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.given_partition import as_partition
 from topokit_trainer.runner.option_values import (
     parse_outer_step,
 )
 from topokit_trainer.runner.problem_specs import check_problem
-from topokit_trainer.runner.settings import NameOrCode, checked, flag
+from topokit_trainer.runner.settings import NameOrCode, NameOrSplit, abridged, checked, flag
 
 __all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_arguments"]
 
@@ -66,16 +67,17 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         data: NameOrCode = NameOrCode()
         model: NameOrCode = NameOrCode()
         loss: NameOrCode = NameOrCode()
+        partition: NameOrSplit = NameOrSplit()
         algorithm: NameOrCode = NameOrCode()
 
     def __post_init__(self) -> None:
         """Validate the values, and convert them to the types of their fields."""
         if isinstance(self.consensus_step, Real) and not isinstance(self.consensus_step, bool):
             vars(self)["consensus_step"] = repr(float(self.consensus_step))
-        if isinstance(self.partition, PurePath):
-            vars(self)["partition"] = str(self.partition)
+        vars(self)["partition"] = as_partition(self.partition)
         for f in fields(self):
-            vars(self)[f.name] = checked(f, getattr(self, f.name), TYPES[f.name], CHOICES.get(f.name, ()))
+            with abridged(vars(self)[f.name]):
+                vars(self)[f.name] = checked(f, getattr(self, f.name), TYPES[f.name], CHOICES.get(f.name, ()))
         if self.dtype == "auto" or isinstance(vars(self)["dtype"], _Automatic):
             vars(self)["dtype"] = _Automatic("float64" if self.problem else "float32")
         if self.problem:

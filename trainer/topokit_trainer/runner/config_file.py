@@ -14,7 +14,7 @@ from topokit.errors import InputError
 from topokit.text.files import read_bytes, write_bytes
 from topokit_trainer.runner.config import DILOCO_KIND, SLOWMO, TYPES, TrainConfig, stored_settings
 from topokit_trainer.runner.option_values import parse_outer_step
-from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.settings import abridged, flag
 
 FAILURES = {"link_failures": float, "node_failures": float}
 READING = {"directed": bool, "header": str, "round_length": str}
@@ -82,7 +82,8 @@ def _table(entries: dict[str, Any], where: str) -> dict[str, Any]:
             settings[name] = value
             continue
         for each in value if several else [value]:
-            _check_type(name, each, f"{where}: {key!r}")
+            with abridged(each):
+                _check_type(name, each, f"{where}: {key!r}")
         settings[name] = value
     return settings
 

@@ -19,7 +19,7 @@ from topokit_trainer.runner.option_values import (
     text_length,
 )
 from topokit_trainer.runner.problem_specs import parse_problem
-from topokit_trainer.runner.settings import NameOrCode, option
+from topokit_trainer.runner.settings import NameOrCode, NameOrSplit, option
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,7 +80,7 @@ class DataSettings:
     target_distance: float | None = option(
         None, "stop when the nodes are this close to the problem's optimum, and report steps_to_target", above=0
     )
-    partition: str = option(
+    partition: NameOrSplit = option(
         "iid",
         "split of the training data: 'iid', 'dirichlet', 'sorted' (by label), or a file of label counts or indices",
         read=check_partition,

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import Field, field
 from difflib import get_close_matches
 from inspect import isfunction
@@ -23,8 +24,18 @@ if TYPE_CHECKING:
 
         def __set__(self, instance: object, value: str | Callable[..., Any]) -> None: ...
 
+    class NameOrSplit:
+        """The type of a setting that also accepts a path, lists, arrays or a dictionary, and stores a name."""
+
+        def __get__(self, instance: object, owner: object) -> str: ...
+
+        def __set__(self, instance: object, value: Path | Iterable[Any]) -> None: ...
+
 else:
-    NameOrCode = str
+    NameOrCode = NameOrSplit = str
+
+SHOWN = 60  # characters of a value in a message
+LONGEST_MESSAGE = 700
 
 
 def option(
@@ -60,6 +71,20 @@ def option(
 def flag(name: str) -> str:
     """Return the command-line spelling of a field."""
     return "--" + name.replace("_", "-")
+
+
+@contextmanager
+def abridged(value: Any) -> Iterator[None]:
+    """Shorten a long value in the message of an `InputError`, whichever parser raises it."""
+    try:
+        yield
+    except InputError as error:
+        whole = repr(value)
+        if len(whole) > SHOWN:
+            message = str(error).replace(whole, f"{whole[:SHOWN]}...")
+            half = LONGEST_MESSAGE // 2  # a parser may also quote a long part of the value
+            error.args = (message if len(message) <= LONGEST_MESSAGE else f"{message[:half]} ... {message[-half:]}",)
+        raise
 
 
 def checked(setting: Field[Any], value: Any, kind: type, choices: Sequence[str]) -> Any:

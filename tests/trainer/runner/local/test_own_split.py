@@ -142,7 +142,7 @@ def test_validation_data_is_that_of_other_partitions_and_no_node_trains_on_it(tm
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (UNEQUAL[1:], "the file has sample indices for 2 nodes, but there are 3"),
+        (UNEQUAL[1:], "found sample indices for 2 nodes, but there are 3"),
         ([[7, 2], [0, 9]], "the label counts have 2 rows, but there are 3 nodes"),
         ([[], *UNEQUAL[1:]], "node 0 has no samples"),
         ([[7, 2], [0, 0], [30, 1]], "node 1 has no samples"),
@@ -209,3 +209,46 @@ def test_a_run_resumes_only_with_the_same_file(tmp_path):
     written(tmp_path, rows[::-1])
     with pytest.raises(InputError, match=r"differs from the file that the run in .* began with"):
         Trainer(RING, config, **parts)
+
+
+def given_split(partition):
+    return [share.tolist() for share in own_split(DATA, RING, settings(partition=partition)).shares]
+
+
+def test_a_script_passes_indices_without_a_file():
+    for form in (UNEQUAL, list(map(torch.tensor, UNEQUAL)), {k: np.array(UNEQUAL[k]) for k in (2, 0, 1)}):
+        assert given_split(form) == UNEQUAL
+    short = np.arange(3 * CLASSES).reshape(3, CLASSES)  # as wide as label counts
+    assert given_split(short) == short.tolist()
+    with pytest.raises(InputError, match=r"^partition: sample 20 is listed for node 0 and again for node 1"):
+        given_split([range(21), range(20, 41), range(41, 62)])
+
+
+def test_a_script_passes_label_counts_without_a_file():
+    counts = [{0: 5, 1: 4}, {0: 4, 1: 9}, {0: 1, 1: 7}]
+    assert counted(given_split(dict(enumerate(counts)))) == counts
+    assert counted(given_split(np.array([[5, 4], [4, 9], [1, 7]]))) == counts
+    with pytest.warns(RuntimeWarning, match="read as label counts, but could be sample indices"):
+        given_split([[5, 4], [3, 9], [1, 7]])
+
+
+def test_a_run_keeps_the_split_of_its_script(tmp_path):
+    def run(**changes):
+        trainer = Trainer(RING, settings(checkpoint_every=2, **changes), data=blobs(), model=linear)
+        trainer.run()
+        return final_parameters(trainer)
+
+    split = [range(5), range(5, 20), range(20, 30)]
+    run(partition=split, steps=2, out=tmp_path)
+    stored = json.loads((tmp_path / "config.json").read_text())["partition"]
+    assert np.array_equal(run(partition=stored, steps=4, out=tmp_path), run(partition=split, steps=4))
+    with pytest.raises(InputError, match="partition"):
+        run(partition=split[::-1], steps=6, out=tmp_path)
+
+
+@pytest.mark.parametrize("value", [[[ORDER]], "x" * 5000, "top-k:" + "x" * 5000], ids=["list", "text", "spec"])
+def test_no_setting_repeats_a_long_value(value):
+    for name in ("partition", "lr", "steps", "order", "validate", "compressor", "speeds", "trigger", "optimizer"):
+        with pytest.raises(InputError) as refusal:
+            TrainConfig(**{name: value})
+        assert len(str(refusal.value)) < 800, name

@@ -25,4 +25,4 @@ def check_run(
     if config.algorithm not in ASYNCHRONOUS:
         pace_of(config, schedule.nodes, World(size=processes))
     with warnings.catch_warnings(action="ignore"):  # the run itself will warn
-        assemble(schedule, config, World(), Overrides(**parts), make_algorithm(config), engine="loop")
+        assemble(schedule, config, World(), Overrides(**parts), make_algorithm(config), engine="loop").close()

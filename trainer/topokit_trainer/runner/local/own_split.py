@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sized
+from collections.abc import Callable, Sized
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -14,9 +15,12 @@ from topokit.errors import InputError, count, listed, located
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
-from topokit.skew.partitions import read_partition
+from topokit.skew.partitions import SampleLists, partition_of_json, read_partition
+from topokit.text.files import read_bytes
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.given_partition import GivenPartition, is_given
 from topokit_trainer.runner.local.data import Data, labels_of, validation_samples
 from topokit_trainer.runner.local.samples import Samples
 
@@ -36,8 +40,9 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig) -> OwnSplit:
     is_held = np.zeros(size, dtype=bool)
     if config.validate:
         is_held[validation_samples(data)] = True
-    found = read_partition(config.partition, lambda: _count_classes(data.train))
-    with located(config.partition):
+    found = _read(config, lambda: _count_classes(data.train))
+    name = "partition" if isinstance(config.partition, GivenPartition) else config.partition
+    with located(name):
         if isinstance(found, LabelCounts):
             counts = found.of_nodes(schedule.nodes, schedule.labels)
             shares, notes = _drawn(counts, data.train, is_held, config.seed)
@@ -46,7 +51,23 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig) -> OwnSplit:
         position = np.cumsum(~is_held) - 1  # of each sample, once the validation samples are removed
         shares = [position[share[~is_held[share]]] for share in shares]
         notes += _notes_on_sizes([len(share) for share in shares], config)
-    return OwnSplit(shares, [f"{config.partition}: {note}" for note in notes])
+    return OwnSplit(shares, [f"{name}: {note}" for note in notes])
+
+
+def _read(config: TrainConfig, classes: Callable[[], int]) -> LabelCounts | SampleLists:
+    name = config.partition
+    if not is_given(name):
+        return read_partition(name, classes)
+    path = config.out / name if config.out and not Path(name).exists() else name
+    content = name.content if isinstance(name, GivenPartition) else read_bytes(path)
+    with located("partition"):
+        found, is_ambiguous = partition_of_json(content, classes)
+    if is_ambiguous:
+        warn(
+            "partition is read as label counts, but could be sample indices; pass counts as {node: {label: count}}, or "
+            "save indices with np.savez, one array per node, and pass that file"
+        )
+    return found
 
 
 def _count_classes(dataset: Dataset[Any]) -> int:

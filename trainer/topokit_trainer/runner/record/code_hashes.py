@@ -19,6 +19,7 @@ from topokit.text.files import read_bytes
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.seeding import import_seeded
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.given_partition import is_given
 from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.record.object_hashes import ObjectHashes, is_library
@@ -151,6 +152,8 @@ def _named_objects(config: TrainConfig) -> dict[str, Any]:
 
 def partition_hash(config: TrainConfig) -> str:
     """Return the hash of the partition's file, or the name of a built-in partition."""
+    if is_given(config.partition):
+        return Path(config.partition).name  # which has a hash in it
     return config.partition if config.partition in PARTITIONS else _hash(read_bytes(config.partition))
 
 

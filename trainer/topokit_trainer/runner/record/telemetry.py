@@ -16,6 +16,7 @@ from topokit.text.files import read_bytes, write_text
 from topokit.text.tables import to_csv
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_file import write_run
+from topokit_trainer.runner.given_partition import save_partition
 
 if TYPE_CHECKING:
     from torch import nn
@@ -112,6 +113,7 @@ class RunFolder:
         settings[CODE] = self.code
         write_json(self.path / "config.json", settings)
         schedule.save(self.path / "schedule.json")
+        save_partition(config.partition, self.path)
         write_run(self.path / "run.toml", config, self.path / "schedule.json", ranks)
         if step < config.steps:
             (self.path / "summary.json").unlink(missing_ok=True)  # the run is being extended or replaced

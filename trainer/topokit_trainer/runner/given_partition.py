@@ -1,0 +1,65 @@
+"""A split of the data that a script passes as lists, arrays or dictionaries.
+
+Settings are short texts. So the split becomes JSON, and its setting is a file name with the hash of that JSON. A run
+saves the file in its folder.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path, PurePath
+from typing import Any
+
+from topokit.errors import InputError
+from topokit.text.files import write_bytes
+
+NAME = re.compile(r"partition-[0-9a-f]{16}\.json")
+FORMS = "each node's sample indices or label counts, as lists, arrays or a dictionary"
+
+
+class GivenPartition(str):
+    """The file name of a split, which carries the file's content."""
+
+    content: bytes
+
+
+def as_partition(value: Any) -> str:
+    """Return the setting for a name, a path or a split."""
+    if isinstance(value, str | PurePath):
+        return value if isinstance(value, str) else str(value)
+    plain = _plain(value)
+    if not isinstance(plain, list | dict) or not plain:
+        raise InputError(f"partition must be a name, a file, or {FORMS}; got {plain}")
+    content = json.dumps(plain).encode()
+    name = GivenPartition(f"partition-{hashlib.sha256(content).hexdigest()[:16]}.json")
+    name.content = content
+    return name
+
+
+def save_partition(partition: str, folder: Path) -> None:
+    """Write the file of a split that a script has passed."""
+    if isinstance(partition, GivenPartition):
+        write_bytes(folder / partition, partition.content)
+
+
+def is_given(partition: str) -> bool:
+    """Return whether a setting names such a split, also after it was read back as plain text."""
+    return bool(NAME.fullmatch(PurePath(partition).name))
+
+
+def _plain(value: Any, depth: int = 0) -> Any:
+    """Convert to the types of JSON."""
+    if hasattr(value, "iterrows"):  # a DataFrame
+        value = value.to_dict("index")
+    elif hasattr(value, "tolist"):
+        value = value.tolist()
+    if isinstance(value, int | float | str):
+        return value
+    if depth > 1 or not isinstance(value, Iterable):
+        raise InputError(f"partition must be a name, a file, or {FORMS}; found {type(value).__name__} in it")
+    if isinstance(value, Mapping):
+        return {str(key): _plain(entry, depth + 1) for key, entry in value.items()}
+    return [_plain(entry, depth + 1) for entry in (sorted(value) if isinstance(value, set) else value)]
