@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 import torch
 from torch import Tensor
@@ -23,7 +23,6 @@ from topokit_trainer.common.seeding import keyed_seed
 from topokit_trainer.common.transport.broadcast import Branch, BroadcastTrees, pairs_of, receive_tensors_, send_tensors
 from topokit_trainer.common.transport.distributed import ring_bytes
 from topokit_trainer.common.transport.exchange import Exchange
-from topokit_trainer.runner.local.data import NodeBatches
 from topokit_trainer.runner.local.gradients import GradientEngine, LoopGradients
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.local.pace import Pace
@@ -40,6 +39,8 @@ class Losses:
     count: int = 0
 
     def __add__(self, losses: Tensor) -> Losses:
+        if not losses.numel():
+            return self
         return Losses(self.total + losses.sum(dtype=torch.float64), self.count + losses.numel())
 
 
@@ -58,6 +59,25 @@ class AlgorithmState:
         return [tensor[self.rows[row]] for tensor in self.tensors]
 
 
+class Batches(Protocol):
+    """The batches of the `local` nodes, from a dataset or a problem."""
+
+    local: range
+
+    @property
+    def batches_per_epoch(self) -> float:
+        """The length of an average node's epoch."""
+
+    def __call__(self, step: int) -> tuple[Any, Tensor]:
+        """Return the inputs and the targets of one step."""
+
+    def of(self, nodes: Sequence[int], numbers: Sequence[int]) -> tuple[Any, Tensor]:
+        """Return batch ``numbers[k]`` of each local node ``nodes[k]``."""
+
+    def close(self) -> None:
+        """End any workers."""
+
+
 class Nodes(RoundEngine):
     """The parameters, optimizers and data of this rank's nodes, with the operations on them."""
 
@@ -66,7 +86,7 @@ class Nodes(RoundEngine):
         stacks: NodeStacks,
         engine: GradientEngine,
         optimizer: NodeOptimizer,
-        batches: NodeBatches,
+        batches: Batches,
         schedule: Schedule,
         world: World,
         clip: float | None = None,
@@ -229,6 +249,12 @@ class Nodes(RoundEngine):
     def mix(self, round_number: int, *others: Sequence[Tensor]) -> None:
         """Average with the neighbours of one round: X <- W X. The stacks in `others` are mixed in the same messages."""
         tensors = [*self.parameters, *(tensor for stack in others for tensor in stack)]
+        if self.world.size == 1 and not (self.measure or self.roundings or self.recovery):
+            plan = self.plans(round_number)  # nothing is sent, so skip the exchange, which would slow small steps
+            self.count_messages(plan.messages, tensors)
+            for tensor in tensors:
+                plan.mix_(tensor)
+            return
 
         def act() -> None:
             with self.measured(), self.start_rounded(self.plans(round_number), tensors, self.roundings) as under_way:

@@ -12,6 +12,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms.allreduce import GradientAllReduce
 from topokit_trainer.runner.assembly import Overrides, assemble
+from topokit_trainer.runner.local.data import NodeBatches
 from topokit_trainer.runner.problems.loading import load_problem
 from topokit_trainer.runner.record.runs import read_record
 
@@ -36,6 +37,7 @@ def gradient_spread(folder: Path, batches: int = 16) -> dict[str, float]:
     for model in nodes.stacks.modules:
         model.load_state_dict(state)
     mean, squares = torch.zeros(()), 0.0
+    assert isinstance(nodes.batches, NodeBatches)
     longest_epoch = max(map(len, nodes.batches.shares.values())) // config.batch_size
     for epoch in range(batches):  # use one batch per epoch, because the batches of an epoch are not independent
         nodes.compute_gradients(epoch * longest_epoch)
