@@ -1,4 +1,4 @@
-"""Runs that are saved with torch.distributed.checkpoint. Two releases have run this file, and stored the results:
+"""Runs that are saved with torch.distributed.checkpoint. Three releases have run this file, and stored the results:
 
 PYTHONPATH=OLD:OLD/trainer:OLD/cli:tests python -m support.released.flattened COMMIT
 """
@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.checkpoint.state_dict import get_state_dict
 
 from topokit_trainer.ddp import register_hook
 from topokit_trainer.elastic import ElasticMixer
@@ -25,6 +26,7 @@ from topokit_trainer.gossip import GossipMixer, OuterStep
 from support.released.runs import RELEASED, SAVED_AT, samples, small_model, weights_of
 
 RELEASES = ["d91614f", "f4f9db4"]
+PACKED = "63d21be"  # the first release whose states have fixed keys
 STEPS = 16
 TREES = {"schedule": "tree-packing"}
 CHOCO = {"compressor": "top-k:0.3", "consensus_step": 0.3}
@@ -56,11 +58,13 @@ OF_LAST = OF_BOTH | {
     "quasi-global": {"momentum_mixing": "quasi-global", "every": 3},
     "quasi-global,unfrozen": {"momentum_mixing": "quasi-global"},
 }
-CASES = OF_LAST | {"drift": {"correct_drift": True}, "drift,unfrozen": {"correct_drift": True}}
+DRIFT = {name: {"correct_drift": True} for name in ("drift", "drift,unfrozen", "drift,adam,start")}
+CASES = OF_LAST | DRIFT
+OF_PACKED = [*DRIFT, "int8,start,under-way", "top-k,unfrozen", "auto,under-way", "teleportation", "acid", "hook,int4"]
 
 
 def cases_of(release):
-    return OF_BOTH if release == RELEASES[0] else OF_LAST
+    return {RELEASES[0]: OF_BOTH, RELEASES[1]: OF_LAST, PACKED: OF_PACKED}[release]
 
 
 @contextmanager
@@ -86,6 +90,9 @@ class Run:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.5)
         for parameter in self.model.parameters():  # or the momentum would not be loaded
             self.optimizer.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
+        if "adam" in name:
+            self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.01)
+            get_state_dict(self.model, self.optimizer)  # creates the moments
         if "hook" in name:
             self.forward = nn.parallel.DistributedDataParallel(self.model)
             self.mixer = register_hook(self.forward, **CASES[name])
@@ -135,6 +142,8 @@ class Run:
         if self.name == "acid":
             self.mixer.consensus_distance()  # no averaging is under way while the ranks save
         dcp.save({self.key: self}, checkpoint_id=folder)
+        if self.name in DRIFT:
+            torch.save(self.state_dict(), f"{folder}/{self.key}.pt")
         return self
 
     def result(self):

@@ -1,5 +1,6 @@
 """The ways to resume the runs of `flattened`."""
 
+import re
 import warnings
 from contextlib import nullcontext
 
@@ -29,11 +30,14 @@ def resumed(name, folder, how=(), changes=()):
             if "converts" in how:
                 run.parts.pop("mixer").load_state_dict(read_state(folder / name, f"{run.key}.mixer"))
             planner = dcp.DefaultLoadPlanner(allow_partial_load="partial" in how)
-            dcp.load({run.key: run}, checkpoint_id=folder / name, planner=planner)
+            if "torch.load" in how:
+                run.load_state_dict(torch.load(folder / name / f"{run.key}.pt"))
+            else:
+                dcp.load({run.key: run}, checkpoint_id=folder / name, planner=planner)
             result = run.result()
         except (InputError, dcp.CheckpointException) as error:
             result = str(error)
-    return result, [str(each.message) for each in caught if "state" in str(each.message)]
+    return result, [str(each.message) for each in caught if re.search("state|saved|loaded", str(each.message))]
 
 
 def saved_and_resumed(name, folder):

@@ -11,7 +11,7 @@ from topokit_trainer.compat.flattened import read_state
 from topokit_trainer.gossip import GossipMixer
 
 from support.gossip.workers import run_all
-from support.released.flattened import CASES, RELEASES, STEPS, cases_of, in_one_process, run_site
+from support.released.flattened import CASES, DRIFT, PACKED, RELEASES, STEPS, cases_of, in_one_process, run_site
 from support.released.reloaded import after_choosing_a_compressor, resumed, resumed_shards, saved_and_resumed
 from support.released.runs import SAVED_AT, unpack
 
@@ -32,11 +32,14 @@ REFUSED = {
 STORED = [(release, name) for release in RELEASES for name in cases_of(release)]
 CONVERTED = [(release, name) for release, name in STORED if name in REFUSED or name == "buffer"]
 PARTIAL = [(release, name) for release, name in STORED if REFUSED.get(name) == "Missing key"]
+WITH_FIXED_KEYS = [(name, "dcp.load") for name in cases_of(PACKED)] + [(name, "torch.load") for name in DRIFT]
 
 
 @pytest.fixture(scope="module")
 def stored(tmp_path_factory):
-    return {release: unpack(f"flattened-{release}", tmp_path_factory.mktemp(release)) for release in RELEASES}
+    return {
+        release: unpack(f"flattened-{release}", tmp_path_factory.mktemp(release)) for release in [*RELEASES, PACKED]
+    }
 
 
 @pytest.fixture(scope="module")
@@ -47,6 +50,7 @@ def found(stored, tmp_path_factory):
     calls["converted"] = (resumed, "auto,unfrozen", folder, ["converts"])
     for how, cases in {(): STORED, ("converts",): CONVERTED, ("partial",): PARTIAL}.items():
         calls |= {(release, name, *how): (resumed, name, stored[release], how) for release, name in cases}
+    calls |= {(name, how): (resumed, name, stored[PACKED], [how]) for name, how in WITH_FIXED_KEYS}
     return run_all(2, calls, timeout=300)
 
 
@@ -81,6 +85,19 @@ def test_the_unchanged_script_resumes_a_released_file_or_fails(found, stored, re
         else:
             assert result == pytest.approx(read(stored[release] / f"{rank}.json")[name], **close)
             assert [ADVICE in warning for warning in warnings] == [True] * (name == "buffer")
+
+
+@pytest.mark.parametrize(("name", "how"), WITH_FIXED_KEYS)
+def test_a_released_file_with_fixed_keys_resumes(found, stored, name, how):
+    for rank, (result, warnings) in enumerate(found[name, how]):
+        assert result == pytest.approx(read(stored[PACKED] / f"{rank}.json")[name], **CLOSE)
+        assert warnings == []
+
+
+def test_a_released_site_with_fixed_keys_resumes(stored):
+    weights, steps = run_site(lambda mixer: dcp.load({"mixer": mixer}, checkpoint_id=stored[PACKED] / "site"))
+    assert steps == STEPS - SAVED_AT
+    assert weights == pytest.approx(read(stored[PACKED] / "site.json"), **CLOSE)
 
 
 @pytest.mark.parametrize(("release", "name"), CONVERTED)
