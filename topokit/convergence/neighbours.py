@@ -7,7 +7,7 @@ exact averaging. Unlike the spectral gap, it measures the value of a topology *d
 before it has spread does not count, so a large ring and an infinite ring are equivalent.
 
 Because rows sum to 1, mixing preserves the mean of the noise, which contributes 1/(1 - decay) to the total variance of
-all nodes. The remaining variance is called the *excess*, and is what this module computes.
+all nodes. The remaining variance is called the *excess*, and is what this module computes for each node.
 """
 
 from __future__ import annotations
@@ -60,6 +60,9 @@ class EffectiveNeighbours:
         methods are exact up to rounding. "Lyapunov" solves the linear equation of the stationary covariance.
     interval, confidence, probes
         For "stochastic trace": a confidence interval, its level, and the number of sampled vectors.
+    worst : float or None
+        The value of the node with the largest variance, which Vogels et al. use. `value` comes from the mean variance.
+        It is None for "stochastic trace".
     """
 
     value: float
@@ -68,6 +71,7 @@ class EffectiveNeighbours:
     interval: tuple[float, float] | None = None
     confidence: float | None = None
     probes: int | None = None
+    worst: float | None = None
 
     def sentence(self) -> str:
         """Describe the value and how it was computed.
@@ -82,7 +86,10 @@ class EffectiveNeighbours:
         how = longer.get(self.method, self.method)
         if self.interval is not None:
             how += f"; {self.interval[0]:.4g} to {self.interval[1]:.4g} with confidence {self.confidence:g}"
-        return f"noise from {rounds} is effectively averaged over {self.value:.4g} nodes (by {how})"
+        nodes = f"{self.value:.4g} nodes"
+        if self.worst is not None and f"{self.worst:.4g}" != f"{self.value:.4g}":
+            nodes += f", and over {self.worst:.4g} at the worst node"
+        return f"noise from {rounds} is effectively averaged over {nodes} (by {how})"
 
 
 def effective_neighbours(
@@ -133,6 +140,9 @@ def effective_neighbours(
     [17.8, 50.2, 56.8, 64.0]
     >>> effective_neighbours(design("random-matching", 64)).method
     'closed form'
+    >>> tree = effective_neighbours(design("tree", 31), decay=0.9)
+    >>> round(tree.value, 1), round(tree.worst, 1)
+    (5.1, 3.9)
     """
     if not 0 <= decay < 1:
         raise InputError(f"decay must be at least 0 and below 1, got {decay}")
@@ -146,7 +156,10 @@ def effective_neighbours(
         return _by_trace(only, decay, probes, confidence, seed)
     per_round = decay ** (1 / sum(map(float, kind.rates))) if isinstance(kind, Pairwise) else decay
     method, excess = _excess(kind, per_round)
-    return EffectiveNeighbours(kind.nodes / (1 + (1 - per_round) * excess), float(decay), method)
+    if isinstance(kind, Drawn):  # a sampler treats all nodes alike, so they differ only by the error of a simulation
+        excess = float(np.mean(excess))
+    value, worst = (kind.nodes / (1 + (1 - per_round) * float(each)) for each in (np.mean(excess), np.max(excess)))
+    return EffectiveNeighbours(value, float(decay), method, worst=worst)
 
 
 def neighbours_by_decay(
@@ -190,8 +203,8 @@ def _kind(what: HasRule | Kind | MatrixLike) -> Kind:
     return kind
 
 
-def _excess(kind: Kind, decay: float) -> tuple[Method, float]:
-    """Compute the excess variance by the first method that the kind of schedule allows."""
+def _excess(kind: Kind, decay: float) -> tuple[Method, FloatArray | float]:
+    """Compute n times each node's excess variance, or one number if all are equal, by the first method that applies."""
     if isinstance(kind, Cyclic) and (squares := squared_symbols(kind.rounds)) is not None:
         return "Fourier", _by_modes(squares, decay)
     if (squares := expected_squares(kind)) is not None:
@@ -209,8 +222,9 @@ def _excess(kind: Kind, decay: float) -> tuple[Method, float]:
         )
     if (only := _symmetric_round(kind)) is not None:
         # Subtracting J turns the constant vector's eigenvalue 1 into 0, which adds nothing to the excess.
-        values = np.linalg.eigvalsh(only.to_dense() - 1 / kind.nodes)
-        return "eigenvalues", _by_modes(values[None] ** 2, decay)
+        values, vectors = np.linalg.eigh(only.to_dense() - 1 / kind.nodes)
+        _require_stationary(bool(decay * (values**2).max() < 1), decay)
+        return "eigenvalues", kind.nodes * vectors**2 @ (values**2 / (1 - decay * values**2))
     if rounds is not None:
         return "Lyapunov", _by_covariance(rounds, kind.nodes, decay)
     drawn = [kind.round(t) for t in range(DRAWS)]
@@ -282,8 +296,8 @@ def _by_modes(squares: FloatArray, decay: float) -> float:
     return total / len(squares)
 
 
-def _by_covariance(rounds: Sequence[Round], nodes: int, decay: float) -> float:
-    """Return the excess variance of a period, computed from its stationary covariance."""
+def _by_covariance(rounds: Sequence[Round], nodes: int, decay: float) -> FloatArray:
+    """Return n times each node's excess variance in a period, computed from the stationary covariance."""
     centre = np.eye(nodes) - 1 / nodes
 
     def period(X: FloatArray, noise: FloatArray | float) -> FloatArray:
@@ -304,10 +318,10 @@ def _by_covariance(rounds: Sequence[Round], nodes: int, decay: float) -> float:
     X = found.reshape(nodes, nodes)
     # The maps are positive, so the solution is positive semidefinite if and only if the sum over past noise converges.
     _require_stationary(bool(np.linalg.eigvalsh(X + X.T + 2 / nodes)[0] > 1), decay)
-    total = 0.0
+    total = np.zeros(nodes)
     for expected in rounds:
         after = expected(X)
-        total += float(np.trace(after))
+        total += nodes * after.diagonal()
         X = decay * after + centre
     return total / len(rounds)
 
@@ -318,12 +332,12 @@ def _forgets_soon(trace: Trace, decay: float) -> bool:
     return is_short and trace.nodes <= MAX_EXACT and first_fault(trace, "nonnegative") is None
 
 
-def _by_contacts(trace: Trace, decay: float) -> float:
-    """Return the excess variance of a trace, by changing only the rows and columns of the nodes that meet."""
+def _by_contacts(trace: Trace, decay: float) -> FloatArray:
+    """Return n times each node's excess variance in a trace, by changing only the entries of the nodes that meet."""
     covariance = np.zeros((trace.nodes, trace.nodes))
     diagonal = covariance.ravel()[:: trace.nodes + 1]
     noise = 1.0  # new noise grows instead of old noise decaying, which would change all entries
-    total = 0.0
+    total = np.zeros(trace.nodes)
     for t in range(-ceil(log(ROUNDING, decay)), len(trace)):
         noise /= decay
         diagonal += noise
@@ -333,11 +347,11 @@ def _by_contacts(trace: Trace, decay: float) -> float:
         covariance[members] = rows
         covariance[:, members] = rows.T
         if t >= 0:
-            total += diagonal.sum() / noise
+            total += diagonal / noise
         if noise > 1e100:
             covariance /= noise
             noise = 1.0
-    return float(total / len(trace) - 1 / (1 - decay))
+    return trace.nodes * total / len(trace) - 1 / (1 - decay)
 
 
 def _expected_rounds(kind: Kind) -> list[Round] | None:

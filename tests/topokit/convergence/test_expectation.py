@@ -69,15 +69,16 @@ def by_definition(steps, decay):
     for t in range(-(-rounds // len(steps)) * len(steps) + len(steps)):
         noisy = decay * C + np.eye(nodes)
         C = sum(p * W @ noisy @ W.T for p, W in steps[t % len(steps)])
-        variances.append(np.trace(C) / nodes)
-    return 1 / (1 - decay) / np.mean(variances[-len(steps) :])
+        variances.append(C.diagonal())
+    by_node = (1 - decay) * np.mean(variances[-len(steps) :], axis=0)
+    return 1 / by_node.mean(), 1 / by_node.max()
 
 
 def check_neighbours(kind, steps, decays):
     """Return the method, having held the values to the definition. A decay of `Pairwise` is that of a unit of time."""
     events = float(sum(kind.rates)) if isinstance(kind, Pairwise) else 1
     for found in neighbours_by_decay(kind, decays):
-        assert found.value == pytest.approx(by_definition(steps, found.decay ** (1 / events)), rel=1e-10)
+        assert (found.value, found.worst) == pytest.approx(by_definition(steps, found.decay ** (1 / events)), rel=1e-10)
         assert found.interval is None
     return found.method
 
