@@ -20,6 +20,7 @@ Fewest = Literal["rounds", "messages", "seconds"]
 
 LEARNED = "learned-sequence"
 FACTOR = 1000
+DRAWN = 20  # number of rounds that are sampled to measure a random schedule
 SHOWN = 8  # number of candidates that a notebook displays
 
 
@@ -46,6 +47,9 @@ class Candidate:
     failures
         The result with failing links or nodes, if the ranking has any. The costs then follow from it, while
         `schedule` and its claims are without failures.
+    steady_distance, messages_per_round : float or None
+        In a ranking for training, these replace the costs: `topokit.skew.steady_distance`, and the mean number of
+        messages that a node sends in a round.
     """
 
     name: str
@@ -62,6 +66,8 @@ class Candidate:
     contraction: float | None = None
     symmetric: bool | None = None
     failures: UnderFailures | None = None
+    steady_distance: float | None = None
+    messages_per_round: float | None = None
 
     def _release_schedule(self) -> None:
         """Free the memory of the schedule; `__getattribute__` builds it again on demand."""
@@ -87,6 +93,8 @@ class Candidate:
         found = {part.name: getattr(self, part.name) for part in fields(self) if part.name != "schedule"}
         if (failures := found.pop("failures")) is not None:
             found["failures"] = asdict(failures)
+        if self.steady_distance is None:
+            del found["steady_distance"], found["messages_per_round"]
         return found | {"parameters": dict(self.parameters)}
 
 
@@ -187,3 +195,36 @@ class Recommendation:
 def cost_of(candidate: Candidate, fewest: Fewest) -> float:
     """Return the cost of a candidate in the metric of a ranking, or 0 if it has none."""
     return {"rounds": candidate.rounds, "messages": candidate.score, "seconds": candidate.seconds}[fewest] or 0
+
+
+def described(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
+    """Return a candidate with the properties of its schedule, but without its costs."""
+    claims = schedule.claims
+    found = Candidate(name, parameters, True, "", schedule, schedule.period, most_peers(schedule))
+    return replace(
+        found, exact=claims.exact_averaging, contraction=claims.period_contraction, symmetric=claims.symmetric
+    )
+
+
+def most_peers(schedule: Schedule) -> int:
+    """Return the maximum in-degree or out-degree in a round. Random schedules are measured on 20 rounds."""
+    flows = [schedule.rule.traffic(t) for t in range(schedule.period or DRAWN)]
+    return max(int(max(flow.in_degree.max(), flow.out_degree.max())) for flow in flows)
+
+
+def is_plain(schedule: Schedule) -> bool:
+    """Return whether plain D-SGD can use a schedule."""
+    return schedule.copies == 1 and schedule.mixing == "doubly-stochastic"
+
+
+def misfit(found: Candidate, max_degree: int | None, undirected: bool) -> str | None:
+    """Return why a candidate does not fit plain D-SGD or the user's limits, or None if it fits."""
+    schedule, most = found.schedule, found.max_degree or 0
+    if schedule is not None and not is_plain(schedule):
+        what = f"keeps {schedule.copies} copies of the model" if schedule.copies > 1 else f"is {schedule.mixing}"
+        return f"{what}, which plain D-SGD cannot use"
+    if max_degree is not None and most > max_degree:
+        return f"a node sends {count(most, 'message')} per round, more than the limit of {max_degree}"
+    if undirected and not found.symmetric:
+        return "it is directed, but an undirected topology was requested"
+    return None

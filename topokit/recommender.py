@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from math import inf
-from typing import Any, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple, get_args
 
 from topokit.convergence.averaging import worst_case_rounds
 from topokit.convergence.consensus import MAX_APPLIED
@@ -24,13 +24,15 @@ from topokit.convergence.messages import busiest_messages, expected_rounds
 from topokit.designer import design  # which fills the registry
 from topokit.errors import ConvergenceError, GraphError, InputError, LinkError, count
 from topokit.kinds.failing import Failing, check_probability
+from topokit.learned.for_training import TrainingRequest
 from topokit.learned.schedules import sequence_schedule
 from topokit.learned.sequences.sequences import learn_sequence
 from topokit.network import Network, round_seconds
 from topokit.network.allreduce import linked_allreduce_seconds
-from topokit.ranking import FACTOR, LEARNED, Candidate, Fewest, Recommendation, cost_of
+from topokit.ranking import FACTOR, LEARNED, Candidate, Fewest, Recommendation, cost_of, described, is_plain, misfit
 from topokit.registry import TOPOLOGIES, Topology
 from topokit.schedule import Schedule
+from topokit.skew import LabelCountsLike, as_label_counts
 from topokit.spectral import DENSE_LIMIT, centred, iterative_norm
 from topokit.spectral.periods import squared_symbols
 from topokit.system.search import Search, Tell
@@ -43,7 +45,6 @@ Family = Callable[[Candidate | None], Iterable[Candidate]]  # builds its candida
 
 MAX_PEERS = 4
 MAX_PERIOD = 200  # topologies with a longer period, in rounds, are not ranked
-DRAWN = 20  # number of rounds that are sampled to measure a random schedule
 SEARCHED = 10  # sequences are searched only up to this many nodes, where a search takes about a second
 STEPS = 50  # number of moves in each chain of that sequence search
 MAX_COMPLETE = 300  # above this many nodes, the complete graph is not built, because all its metrics are known
@@ -67,6 +68,9 @@ def recommend(
     link_failures: float = 0.0,
     node_failures: float = 0.0,
     round_time: Callable[[Schedule], float] | None = None,
+    goal: Literal["agreement", "training"] = "agreement",
+    label_counts: LabelCountsLike | None = None,
+    time_limit: float | None = None,
 ) -> Recommendation:
     """Rank every topology that exists for a number of nodes (at least 2) and fits the limits.
 
@@ -91,6 +95,12 @@ def recommend(
         As in `topokit.with_failures`. The ranking then uses the expected squared error from random initial values.
     round_time : callable, optional
         Returns the seconds of a schedule's round on the network. By default, node k runs on the network's node k.
+    goal : {"agreement", "training"}, default "agreement"
+        "training" ranks by `topokit.skew.steady_distance`, with up to 32 peers, and returns a `TrainingRecommendation`.
+        Without `max_degree`, it tries up to log2 n peers, and recommends the number after which more hardly help.
+    label_counts, time_limit : optional
+        For training: each node's samples per class (see `topokit.skew.as_label_counts`). Placed and learned graphs then
+        compete too, and their searches share `time_limit` seconds (default: 30).
 
     Returns
     -------
@@ -109,6 +119,8 @@ def recommend(
     'base-3'
     >>> recommend(20, fewest="rounds", max_degree=1).best.label
     'euclid'
+    >>> recommend(10, goal="training", max_degree=2).best.max_degree
+    2
     """
     if nodes < 2:
         raise InputError(f"a topology needs at least 2 nodes, got {nodes}")
@@ -116,15 +128,13 @@ def recommend(
         raise InputError(
             f"max_degree must be at least 1, got {max_degree}: a node that sends nothing cannot reach consensus"
         )
-    if (network is None) != (message_bytes is None):
-        raise InputError("predicting seconds requires both a network and a message size")
-    by: Fewest = fewest or ("messages" if network is None else "seconds")
-    if by not in get_args(Fewest):
-        raise InputError(f"the argument 'fewest' is {by!r}; expected one of {', '.join(get_args(Fewest))}")
-    if by == "seconds" and network is None:
-        raise InputError("ranking by seconds requires a network: pass one, or rank by 'messages' or 'rounds'")
-    RANKING.check(nodes)
     failures = check_probability(link_failures, "link"), check_probability(node_failures, "node")
+    _check_goal(goal, (network, message_bytes, fewest, round_time), (label_counts, time_limit))
+    if goal == "training":
+        counts = None if label_counts is None else as_label_counts(label_counts).of_nodes(nodes)
+        return TrainingRequest(nodes, max_degree, undirected, seed, failures, counts).ranking(time_limit, progress)
+    by = _metric(fewest, network, message_bytes)
+    RANKING.check(nodes)
     asked = _Request(nodes, max_degree, undirected, seed, by, network, message_bytes, failures, round_time)
     families: dict[str, Family] = {e.name: partial(asked.of_family, e) for e in TOPOLOGIES.values() if e.ranked}
     families[LEARNED] = lambda _: asked.searched()
@@ -134,6 +144,28 @@ def recommend(
             families[TREE_PACKING] = lambda _: [asked.packed_trees()]
         all_reduce = linked_allreduce_seconds(network, message_bytes)
     return Recommendation(nodes, _best_of_each(families, asked, progress), all_reduce, by)
+
+
+def _check_goal(goal: str, for_agreement: Iterable[object], for_training: Iterable[object]) -> None:
+    """Reject the arguments that belong to the other goal."""
+    if goal not in ("agreement", "training"):
+        raise InputError("the argument 'goal' must be 'agreement' or 'training'")
+    if goal == "training" and any(value is not None for value in for_agreement):
+        raise InputError("goal='training' uses neither 'fewest' nor a network; to train on a network, use topokit.plan")
+    if goal == "agreement" and any(value is not None for value in for_training):
+        raise InputError("label_counts and time_limit only apply with goal='training'")
+
+
+def _metric(fewest: Fewest | None, network: Network | None, message_bytes: str | float | None) -> Fewest:
+    """Return the cost by which to rank for agreement."""
+    if (network is None) != (message_bytes is None):
+        raise InputError("predicting seconds requires both a network and a message size")
+    by: Fewest = fewest or ("messages" if network is None else "seconds")
+    if by not in get_args(Fewest):
+        raise InputError(f"the argument 'fewest' is {by!r}; expected one of {', '.join(get_args(Fewest))}")
+    if by == "seconds" and network is None:
+        raise InputError("ranking by seconds requires a network: pass one, or rank by 'messages' or 'rounds'")
+    return by
 
 
 def _best_of_each(families: Mapping[str, Family], asked: _Request, progress: Tell | None) -> tuple[Candidate, ...]:
@@ -317,8 +349,8 @@ class _Request(NamedTuple):
                 RANKED_PERIOD.check(promise.nonzeros(self.nodes))
             schedule = design(name, self.nodes, **shown)
             if _is_slow_to_measure(schedule):
-                found = _described(name, shown, schedule)
-                if against := self.misfit(found) or self.beaten(schedule, leader):
+                found = described(name, shown, schedule)
+                if against := misfit(found, self.max_degree, self.undirected) or self.beaten(schedule, leader):
                     return replace(found, ranked=False, why=against)
             return self.judged(_measured(name, shown, schedule))
         except (GraphError, ConvergenceError) as error:
@@ -362,21 +394,9 @@ class _Request(NamedTuple):
             return replace(candidate, ranked=False, why=str(error)) if candidate.ranked else candidate
         return candidate if seconds is None else replace(candidate, seconds=candidate.rounds * seconds)
 
-    def misfit(self, found: Candidate) -> str | None:
-        """Return why a candidate does not fit plain D-SGD or the user's limits, or None if it fits."""
-        schedule, most = found.schedule, found.max_degree or 0
-        if schedule is not None and not _is_plain(schedule):
-            what = f"keeps {schedule.copies} copies of the model" if schedule.copies > 1 else f"is {schedule.mixing}"
-            return f"{what}, which plain D-SGD cannot use"
-        if self.max_degree is not None and most > self.max_degree:
-            return f"a node sends {count(most, 'message')} per round, more than the limit of {self.max_degree}"
-        if self.undirected and not found.symmetric:
-            return "it is directed, but an undirected topology was requested"
-        return None
-
     def judged(self, found: Candidate) -> Candidate:
         """Check a candidate against the user's limits, and return it with `ranked` and `why` set accordingly."""
-        schedule, against = found.schedule, self.misfit(found)
+        schedule, against = found.schedule, misfit(found, self.max_degree, self.undirected)
         if against is None and found.rounds is None:
             known = found.period is not None or schedule is None or schedule.claims.expected_contraction is not None
             against = "does not converge for all initial values" if known else "its expected contraction is not known"
@@ -404,14 +424,10 @@ class _Request(NamedTuple):
         return f"each round {left}" if found.period == 1 else f"each period of {after} {left}"
 
 
-def _is_plain(schedule: Schedule) -> bool:
-    return schedule.copies == 1 and schedule.mixing == "doubly-stochastic"
-
-
 def _is_slow_to_measure(schedule: Schedule) -> bool:
     """Return whether a schedule is large, and has no structure from which its worst-case rounds follow."""
     claims = schedule.claims
-    if schedule.nodes <= DENSE_LIMIT or schedule.period is None or not _is_plain(schedule):
+    if schedule.nodes <= DENSE_LIMIT or schedule.period is None or not is_plain(schedule):
         return False
     if claims.exact_averaging or (schedule.period == 1 and claims.symmetric):
         return False
@@ -435,21 +451,6 @@ def _measured(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> C
         expected = claims.expected_contraction
         rounds = None if expected is None else expected_rounds(expected, FACTOR)
     elif not (claims.exact_averaging or _needs_one_period(schedule)):
-        rounds = worst_case_rounds(schedule.rounds, FACTOR) if _is_plain(schedule) else None
+        rounds = worst_case_rounds(schedule.rounds, FACTOR) if is_plain(schedule) else None
     score = None if rounds is None else busiest_messages(schedule.rule, rounds)
-    return replace(_described(name, parameters, schedule), rounds=rounds, score=score)
-
-
-def _described(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
-    """Return a candidate with the properties of its schedule, but without its costs."""
-    claims = schedule.claims
-    found = Candidate(name, parameters, True, "", schedule, schedule.period, most_peers(schedule))
-    return replace(
-        found, exact=claims.exact_averaging, contraction=claims.period_contraction, symmetric=claims.symmetric
-    )
-
-
-def most_peers(schedule: Schedule) -> int:
-    """Return the maximum in-degree or out-degree in a round. Random schedules are measured on 20 rounds."""
-    flows = [schedule.rule.traffic(t) for t in range(schedule.period or DRAWN)]
-    return max(int(max(flow.in_degree.max(), flow.out_degree.max())) for flow in flows)
+    return replace(described(name, parameters, schedule), rounds=rounds, score=score)

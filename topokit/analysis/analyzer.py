@@ -113,7 +113,8 @@ def lazy_report(schedule: Schedule, name: str, seed: int, label_counts: LabelCou
     counts = None if label_counts is None else as_label_counts(label_counts)
     report = Report.of(schedule.rule, name=name, seed=seed, optimality=optimality, trees=trees, notes=schedule.notes)
     if counts is not None:
-        report = report.having(disagreement=data_disagreement(schedule, counts))
+        ordered = counts.of_nodes(schedule.nodes, schedule.labels)
+        report = report.having(disagreement=data_disagreement(schedule, counts), _label_counts=ordered)
     if isinstance(rule := schedule.provenance.get("weights"), str) and rule != "given":
         report = report.having(weighting=rule)
     if isinstance(schedule.rule, Failing) and report.failures is not None:

@@ -14,14 +14,15 @@ from topokit.convergence.consensus import MAX_SIMULATED
 from topokit.convergence.messages import busiest_messages, expected_rounds
 from topokit.convergence.neighbours import EffectiveNeighbours, effective_neighbours
 from topokit.convergence.transient import MixingTime, Transient, effective_mixing_time, transient_iterations
-from topokit.errors import InputError
+from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.kinds import Cyclic, Kind
 from topokit.matrix.trace import blocks_of, union_of
 from topokit.network import Prediction
-from topokit.skew import DataDisagreement
+from topokit.skew import DataDisagreement, LabelCounts, steady_distance
 from topokit.spectral import DENSE_LIMIT, fiedler_value, is_symmetric
 from topokit.spectral.periods import squared_symbols
+from topokit.system.sizes import TRAINING_RANKING
 from topokit.trees.proof import TreeBounds, TreeProof
 
 # Limits for metrics that have no closed form or other shortcut. Beyond these limits, they would take minutes.
@@ -35,6 +36,7 @@ class Costs(Rates):
     prediction: Prediction | None
     trees: TreeProof | None
     disagreement: DataDisagreement | None
+    _label_counts: LabelCounts | None = None  # in the order of the nodes
 
     @property
     @figure("trees")
@@ -86,6 +88,25 @@ class Costs(Rates):
             return self._attempt("the effective number of neighbours", effective_neighbours, self._plain_rule)
         except InputError:
             return None  # negative weights leave no stationary variance, or the linear system is too large
+
+    @cached_property
+    @figure(
+        "steady distance",
+        Column("steady_distance", "steady distance", "steady distance", last=True),
+        say=lambda value: f"{value:.3g} in training (0 is best, 1 never mixes)",
+    )
+    def steady_distance(self) -> float | None:
+        """How far apart the nodes' models stay in training, from 0 (complete graph) to 1 (no communication).
+
+        It combines the effects of gradient noise and of different data: the worst differences, or those of the label
+        counts. A lower value predicts a lower loss of the nodes' own models, but values within 10 % count as equal.
+        """
+        if self.nodes > TRAINING_RANKING.most:
+            return None
+        try:
+            return steady_distance(self._rule, self._label_counts)
+        except (InputError, ConvergenceError):
+            return None  # D-SGD cannot use the schedule, or its period is too large
 
     @cached_property
     @figure("effective mixing time", say=lambda found: found.sentence().removeprefix("effective mixing time "))

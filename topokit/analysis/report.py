@@ -37,7 +37,7 @@ __all__ = ["Degree", "Report", "RoundReport", "answer", "main_lines"]
 # These lines come before the spectral gap.
 FIRST_LINES = ("lost nodes", "added links", "remaining links", "trace", "expected rounds", "drift")
 MAIN_LINES = (
-    "smallest eigenvalue",
+    *("steady distance", "smallest eigenvalue"),
     *("exact averaging", "push-pull", "trees", "peers per node", "messages", "weights", "optimal weights"),
     *("seconds", "disagreement", "note"),
 )
@@ -122,6 +122,7 @@ class Report(Costs):
     prediction: Prediction | None = None
     trees: TreeProof | None = None
     effective_neighbours: EffectiveNeighbours | None = _computed()
+    steady_distance: float | None = _computed()
     mixing_time: MixingTime | None = _computed()
     worst_case_rounds: int | None = _computed()
     simulated_rounds: int | None = _computed()

@@ -49,6 +49,7 @@ def learn_for_data(
     time_limit: float | None = None,
     workers: int = 1,
     progress: Tell | None = None,
+    restarts: int | None = None,
 ) -> Schedule:
     """Search for the graph within the limits that minimises the disagreement of `topokit.skew.data_disagreement`.
 
@@ -64,6 +65,8 @@ def learn_for_data(
         Whether to require a symmetric mixing matrix, as some algorithms do. Directed graphs disagree less.
     seed, time_limit, workers, progress
         As in `learn`.
+    restarts : int, optional
+        Number of searches. Default: one to four, or as many as fit into the time limit.
 
     Returns
     -------
@@ -88,6 +91,8 @@ def learn_for_data(
         raise InputError(f"limits must be a topokit.learned.Limits, such as Limits(16, max_degree=4); got {limits!r}")
     if workers < 1:
         raise InputError(f"workers must be at least 1, got {workers}")
+    if restarts is not None and restarts < 1:
+        raise InputError(f"restarts must be at least 1, got {restarts}")
     deadline = deadline_of(time_limit)
     counts = as_label_counts(label_counts)
     shares_names = not set(counts.names or ()).isdisjoint(limits.names or ())
@@ -99,19 +104,19 @@ def learn_for_data(
 
     def report(found: Found) -> None:
         if progress is not None:
-            progress(News(restarts.seconds, f"search {found.number}: disagreement {found.cost:.4g}"))
+            progress(News(searches.seconds, f"search {found.number}: disagreement {found.cost:.4g}"))
 
     usual = next(usual for most, usual in SEARCHES if limits.nodes <= most)
-    restarts = Restarts(usual if time_limit is None else 10**9, EXACT, deadline, report)
+    searches = Restarts(restarts or (usual if time_limit is None else 10**9), EXACT, deadline, report)
     annealing = _Annealing(limits, bias_products(counts), directed, seed)
-    restarts.run(annealing, min(workers, restarts.count), limits.nodes)
-    linked, value = restarts.best.what, restarts.best.cost
+    searches.run(annealing, min(workers, searches.count), limits.nodes)
+    linked, value = searches.best.what, searches.best.cost
     symmetric = np.array_equal(linked, linked.T)
     weights = "metropolis-hastings" if symmetric else "uniform"
     schedule = design_graph(sparse.csr_array(linked.T.astype(np.int64)), weights, name="learned")
     kind = f"{'an undirected' if symmetric else 'a directed'} graph of degree {linked.sum(axis=1).max()}"
-    summary = f"{kind} for the data: disagreement {value:.4g}{ENDINGS.get(restarts.stopped, '')}"
-    said = {"objective": "disagreement", "value": value, "seed": seed, "stopped": restarts.stopped, "summary": summary}
+    summary = f"{kind} for the data: disagreement {value:.4g}{ENDINGS.get(searches.stopped, '')}"
+    said = {"objective": "disagreement", "value": value, "seed": seed, "stopped": searches.stopped, "summary": summary}
     names = {"labels": list(counts.names)} if counts.names else {}
     return replace(schedule, provenance={**schedule.provenance, "search": said, **names})
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from topokit.pictures.comparison import plot_comparison, plot_sweep
 from topokit.pictures.consensus import plot_consensus
+from topokit.pictures.distances import plot_steady_distance
 from topokit.pictures.figures import caption
 from topokit.pictures.heat_maps import plot_weights
 from topokit.pictures.rounds import plot_graph
@@ -25,6 +26,7 @@ __all__ = [
     "plot_consensus",
     "plot_graph",
     "plot_spectra",
+    "plot_steady_distance",
     "plot_sweep",
     "plot_weights",
     "save_figure",

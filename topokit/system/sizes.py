@@ -42,6 +42,7 @@ UNPACKED = SizeLimit("a compressed graph or matrix", 2_000_000_000, "bytes when 
 RANKING = SizeLimit("a ranking of topologies", 300_000, advice="name one topology, such as one-peer-exponential")
 # A ranking marks larger topologies as out, and ranks the others.
 RANKED_PERIOD = SizeLimit("a period in a ranking", 30_000_000, "nonzero weights", error=GraphError)
+TRAINING_RANKING = SizeLimit("a ranking for training", 5000, advice="use new random peers, as in epidemic:peers=4")
 PLANS = SizeLimit("a ranking of plans", 300_000, advice="count machines, not GPUs, as nodes")
 SEARCH = SizeLimit("a search", 20_000, advice="at this size, the topology random-regular is nearly optimal")
 PLACEMENT = SizeLimit("a placement", 20_000)

@@ -16,6 +16,7 @@ LARGE = 20_000  # above this many nodes, an analysis can take minutes
 SMALL = 32  # up to this many nodes, --all shows the mixing matrix
 ROUNDING = 1e-6  # a solver can return a weight of 0 with this error
 COSTS = "Rounds and messages: what the busiest node needs for a 1000-fold smaller error."
+DISTANCE = "Distance: how far apart the models stay in training (0 is best, 1 never mixes)."
 
 
 def gap_of(schedule: Schedule | None) -> float | None:

@@ -90,7 +90,8 @@ def compare(
       topokit compare ring euclid base-2 -n 25 --link-failures 0,0.1,0.3
 
     With a network (--bandwidth or --links), the table shows predicted seconds, and adds all-reduce algorithms as
-    baselines. --plot draws the consensus error and the spectra.
+    baselines. --plot draws the consensus error and the spectra, or with --columns steady, the steady distance against
+    the messages.
 
     With several node counts (--nodes 8:1024) or seeds, only the gap is computed, unless you pass --columns. The table,
     --latex and the plot show the mean, minimum and maximum over the seeds. --csv and --json have one row per seed.
@@ -109,6 +110,8 @@ def compare(
       exact            whether a period averages exactly, and if that is proved
       eff. neighbours  number of nodes whose gradient noise a node effectively
                        averages, if the noise persists for 100 rounds
+      steady distance  how far apart the nodes' models stay in training, from 0
+                       (complete graph) to 1 (no communication)
       1000x            rounds to reduce the consensus error 1000-fold, in the
                        worst case and in a simulation
       messages, bytes  mean per node and round; with 1000x, the total that the
@@ -221,10 +224,13 @@ def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) 
 
 def _figure(table: Comparison, swept: bool, width: float | None, seed: int, band: Band, *, shorten: bool) -> Any:
     from topokit.pictures.comparison import plot_comparison, plot_sweep, short_labels
+    from topokit.pictures.distances import plot_steady_distance
 
     width = width or 7.2
     if swept:
         return plot_sweep(table, width=width, band=band)
+    if table.selected and any(column.key == "steady_distance" for column in table.columns):
+        return plot_steady_distance(table, width=width)
     schedules = {row.name: row.schedule for row in table.compared if row.schedule is not None}
     title = ""
     if shorten:

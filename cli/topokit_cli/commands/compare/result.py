@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from topokit.text.answers import finite_means, winner
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import TableResult
-from topokit_cli.printing.schedules import COSTS, note_negative_weights
+from topokit_cli.printing.schedules import COSTS, DISTANCE, note_negative_weights
 
 if TYPE_CHECKING:
     from topokit.analysis.table import Comparison
@@ -17,6 +17,7 @@ PAGE = 8  # the most columns of a LaTeX table that fit on a page
 MAIN_COLUMNS = {
     "name": "schedule",
     "gap_per_round": "spectral gap",
+    "steady_distance": "distance",
     "max_degree": "peers",
     "worst_case_rounds": "rounds",
     "expected_rounds": "expected rounds",
@@ -77,7 +78,10 @@ class ComparisonResult(TableResult):
 def _show_main_columns(table: Comparison) -> None:
     main = [replace(c, heading=heading) for key, heading in MAIN_COLUMNS.items() for c in table.columns if c.key == key]
     out.table(*replace(table, columns=tuple(main)).table())
-    out.text(f"\n{COSTS}\nSee {len(table.columns) - len(main)} more columns with --all.")
+    out.text(f"\n{COSTS}")
+    if any(column.key == "steady_distance" for column in main):
+        out.text(DISTANCE)
+    out.text(f"See {len(table.columns) - len(main)} more columns with --all.")
 
 
 def _comparison_sentence(table: Comparison) -> str | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from dataclasses import fields, replace
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import topokit
 from topokit.errors import InputError
@@ -13,16 +13,27 @@ from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.commands.design.placement import advise_placing, on_machines, pinned_nodes, placed, placed_for_data
 from topokit_cli.commands.design.ranking import RankingResult, ranked
 from topokit_cli.commands.design.result import ScheduleResult
+from topokit_cli.commands.design.training import TrainingResult
 from topokit_cli.commands.plan.command import plan
 from topokit_cli.commands.plan.options import TaskOptions
 from topokit_cli.options.help import Command
 from topokit_cli.options.shared import TableOptions, refuse
-from topokit_cli.options.sources import check_schedule, noted, read_label_counts, read_links, topologies, write_schedule
+from topokit_cli.options.sources import (
+    check_figure,
+    check_schedule,
+    noted,
+    read_label_counts,
+    read_links,
+    topologies,
+    write_figure,
+    write_schedule,
+)
 from topokit_cli.printing.output import out
 from topokit_cli.printing.schedules import has_small_matrix, numbered
 
 if TYPE_CHECKING:
     from topokit.graphs.links import Links
+    from topokit.learned.for_training import TrainingRecommendation
     from topokit.learned.graphs import LearnedGraph
     from topokit.matrix import Graph
     from topokit.network import Network
@@ -50,8 +61,12 @@ def design(options: DesignOptions) -> None:
 
     Without --topology, --graph and --learn, the command ranks all topologies that fit N nodes and your limits, and
     picks the best. It counts the messages that the busiest node sends to reduce the consensus error 1000-fold. With a
-    network, it predicts the seconds instead. The fastest agreement need not give the lowest training loss. With
-    --link-failures, the ranking uses the expected error. No file is written unless you pass -o.
+    network, it predicts the seconds instead. With --link-failures, the ranking uses the expected error. No file is
+    written unless you pass -o.
+
+    With --for training, it ranks by the steady distance between the nodes' models, which predicts the order of their
+    losses. Without --max-degree, it tries up to log2 N peers, and stops where more hardly help. With --label-counts,
+    placed and learned graphs compete too; their searches share --time-limit (default: 30 s).
 
     With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
     weights sdp, fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. After Ctrl-C or
@@ -61,6 +76,7 @@ def design(options: DesignOptions) -> None:
 
     \b
     More examples:
+      topokit design -n 32 --max-degree 4 --for training -o schedule.json
       topokit design --graph cluster.csv --weights fmmc -o schedule.json
       topokit design -n 8 --model-size 100MB --bandwidth 1Gbit/s
     """
@@ -72,10 +88,11 @@ def design(options: DesignOptions) -> None:
         plan(options.as_plan())
         return
     check_schedule(options.form.out)
+    check_figure(options.plot)
     links = _own_links(options)
     nodes, network, counts = _nodes_network_and_counts(options, None if links is None else links.merged())
     pinned = pinned_nodes(options.pin, nodes, network, None if counts is None else counts.names)
-    ranking = ranked(nodes, options, network, pinned) if options.ranks else None
+    ranking = ranked(nodes, options, network, counts, pinned) if options.ranks else None
     schedule, search = _schedule(nodes, options, links, network, counts, ranking)
     if options.place and counts is not None and not was_interrupted(schedule):
         schedule = placed_for_data(schedule, counts, options, pinned)
@@ -169,6 +186,8 @@ def _save_and_show(
         schedule.save(form.out)  # first, so that Ctrl-C during the analysis for the answer does not lose it
     if ranking is None:
         form.show(ScheduleResult(schedule, form.out, search))
+    elif options.for_training:
+        form.show(TrainingResult(schedule, cast("TrainingRecommendation", ranking), form.out))
     else:
         form.show(RankingResult(schedule, ranking, options))
         _note_best_gossip(ranking, options)
@@ -182,6 +201,10 @@ def _save_and_show(
         out.note("no file was written: add -o FILE to save the schedule")
         if ranking is not None:
             out.advise("to create the best schedule directly, run", _command(ranking.candidates[0], options))
+    if ranking is not None and options.plot is not None:
+        from topokit.pictures import plot_steady_distance
+
+        write_figure(plot_steady_distance(ranking), options.plot)
 
 
 def _advise_next(schedule: Schedule, file: str | None) -> None:
@@ -265,7 +288,7 @@ def _without_output() -> str:
 
 
 def _check_limits(schedule: Schedule, options: DesignOptions) -> None:
-    from topokit.recommender import most_peers
+    from topokit.ranking import most_peers
 
     most, limit = most_peers(schedule), options.max_degree
     if limit is not None and most > limit:
@@ -285,7 +308,13 @@ def _command(best: Candidate, options: DesignOptions) -> str:
     from topokit.page.command import design_command
 
     assert best.schedule is not None
-    if best.schedule.trees is not None or options.place or options.keep or options.network.avoid:
+    if (
+        best.schedule.trees is not None
+        or options.place
+        or options.keep
+        or options.network.avoid
+        or options.label_counts
+    ):
         return f"{out.command} -o {best.schedule.name}.json"
     if (command := design_command(best.schedule)) is not None:
         return command

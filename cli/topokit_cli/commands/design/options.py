@@ -71,6 +71,9 @@ class DesignOptions:
 
     max_degree: int | None = MAX_DEGREE
     undirected: bool = SYMMETRIC
+    goal: Literal["agreement", "training"] = option(
+        "agreement", "--for", "Rank topologies for fast 'agreement', or for a low loss in 'training'.", "GOAL"
+    )
     fewest: Literal["rounds", "messages", "seconds"] | None = option(
         None,
         "--fewest",
@@ -155,6 +158,9 @@ class DesignOptions:
     task: TaskOptions  # hidden: with --step-time, the command is `topokit plan`
 
     form: ScheduleFormat
+    plot: str | None = option(
+        None, "--plot", "With --for training, also plot the ranking (.png, .svg or .pdf).", "FILE"
+    )
 
     def spelled_out(self) -> DesignOptions:
         """Return the options with the argument, and any parameters in the topology's name, moved to their flags."""
@@ -200,6 +206,11 @@ class DesignOptions:
         return self.topology is None and self.graph is None and not self.learn
 
     @property
+    def for_training(self) -> bool:
+        """Whether topologies are ranked by their steady distance."""
+        return self.goal == "training"
+
+    @property
     def failures(self) -> dict[str, Any]:
         """The probabilities that were passed, as arguments of `topokit.with_failures`."""
         given = LinkOptions(link_failures=self.link_failures, node_failures=self.node_failures).failures
@@ -222,6 +233,7 @@ class DesignOptions:
     def check(self) -> None:
         """Reject incompatible options before anything is read or computed."""
         self._check_size()
+        self._check_goal()
         self._check_plans()
         self._check_needs()
         self._check_topology()
@@ -233,6 +245,20 @@ class DesignOptions:
         for name in self.failures:
             if self.task.step_time or self.learn:
                 refuse(flag(name), "--learn and --step-time assume reliable links; use `topokit analyze` on the result")
+
+    def _check_goal(self) -> None:
+        if not self.for_training:
+            if self.plot is not None:
+                refuse("--plot", "it only applies with --for training; to draw a schedule, run `topokit plot`")
+            return
+        if self.network.given or self.network.model_size or self.task.step_time:
+            refuse("--for", "this ranking assumes equally fast links; to train on your network, run `topokit plan`")
+        if not self.ranks:
+            refuse("--for", "it only applies when topologies are ranked: omit --topology, --graph and --learn")
+        for name in _passed(self, ("fewest", "place", "keep")):
+            refuse(
+                flag(name), "--for training chooses and places the topology by its steady distance: omit this option"
+            )
 
     def _check_plans(self) -> None:
         if self.task.step_time and (self.round_length or header_for("edges", self.header)):
@@ -288,8 +314,12 @@ class DesignOptions:
             return
         if self.network.given:
             refuse("--label-counts", f"a search is either for the data or for a network: omit {self.network.given}")
-        if self.keep or not (self.place or self.learns_for_data):
-            refuse("--label-counts", "pass --place to renumber a schedule, or --learn without --period to find a graph")
+        if self.keep or not (self.place or self.learns_for_data or self.for_training):
+            refuse(
+                "--label-counts",
+                "pass --place to renumber a schedule, or --learn without --period to find a graph, or --for training "
+                "to rank both",
+            )
         if self.learns_for_data and self.weights is not None:
             refuse("--weights", "a graph for the data has Metropolis-Hastings or uniform weights: omit --weights")
         if self.learns_for_data and self.place:

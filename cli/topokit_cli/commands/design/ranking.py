@@ -20,17 +20,20 @@ if TYPE_CHECKING:
     from topokit import Schedule
     from topokit.network import Network
     from topokit.ranking import Candidate, Recommendation
+    from topokit.skew import LabelCounts
     from topokit_cli.commands.design.options import DesignOptions
 
 LEADERS = 4  # rows of a ranking, not counting the baselines
 BASELINES = ("one-peer-exponential", "ring")
-NOT_THE_LOSS = "The fastest agreement need not give the lowest training loss."
+FOR_TRAINING = "To rank by what predicts the training loss, add --for training."
 EQUAL_LINKS = "this ranking assumes that all links are equally fast; to plan training on your network"
 AVERAGING_ONLY = "this ranking covers averaging only; to rank complete training plans by time"
 DRIFT = "Drift: how far lost messages move the mean, relative to the initial error."
 
 
-def ranked(nodes: int, options: DesignOptions, network: Network | None, pinned: Sequence[int]) -> Recommendation:
+def ranked(
+    nodes: int, options: DesignOptions, network: Network | None, counts: LabelCounts | None, pinned: Sequence[int]
+) -> Recommendation:
     """Rank the topologies. If none fits, print why, and raise `InputError`."""
     from topokit.recommender import recommend
 
@@ -46,6 +49,9 @@ def ranked(nodes: int, options: DesignOptions, network: Network | None, pinned: 
         trees=not (options.place or options.keep),
         progress=Ticker() if is_terminal(sys.stderr) else None,
         round_time=placed_seconds(network, options, pinned) if options.place and network is not None else None,
+        goal=options.goal,
+        label_counts=counts if options.for_training else None,
+        time_limit=options.time_limit if options.for_training else None,
         **options.failures,
     )
     if found.best is None:
@@ -103,7 +109,9 @@ class RankingResult(Result):
             out.text(DRIFT)
         links = ", for equally fast links" if best.seconds is None else ""
         more = "" if everything else f" See {len(ranking.candidates) - len(shown)} more with --all."
-        out.text(f"Ranked by {ranking.fewest} to agree{links}.{more}\n{NOT_THE_LOSS}")
+        out.text(f"Ranked by {ranking.fewest} to agree{links}.{more}")
+        if best.seconds is None:
+            out.text(FOR_TRAINING)
         if any(candidate.name == "complete" for candidate in (fitting if everything else shown)) and ranking.nodes > 3:
             out.text("The complete graph comes last, because an all-reduce is cheaper.")
         if ranking.all_reduce is not None:

@@ -1,0 +1,80 @@
+"""How ``topokit design --for training`` prints its ranking."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from topokit.errors import count, listed
+from topokit_cli.commands.design.ranking import BASELINES
+from topokit_cli.commands.design.result import described
+from topokit_cli.printing.output import out
+from topokit_cli.printing.result import Result
+from topokit_cli.printing.schedules import DISTANCE, show_matrix
+
+if TYPE_CHECKING:
+    from topokit import Schedule
+    from topokit.learned.for_training import TrainingRecommendation
+
+
+@dataclass(frozen=True)
+class TrainingResult(Result):
+    """A ranking for training, and the recommended schedule."""
+
+    schedule: Schedule
+    ranking: TrainingRecommendation
+    file: str | None
+
+    def print_json(self) -> None:
+        """Print the descriptions of the schedule and of all candidates."""
+        ranking = self.ranking
+        by_peers = [c.to_dict() | {"equal": [other.label for other in ranking.equals(c)]} for c in ranking.by_peers]
+        found = {
+            "best": ranking.candidates[0].name,
+            "why": ranking.sentence(),
+            "enough_peers": ranking.enough.max_degree,
+            "by_peers": by_peers,
+            "ranking": [candidate.to_dict() for candidate in ranking.candidates],
+        }
+        out.json(described(self.schedule, self.file) | found, indent=2)
+
+    def print_report(self) -> None:
+        """Print the whole ranking."""
+        out.table(*self.ranking.table(), keys=2)
+        out.text(self.ranking.sentence())
+        self._print_advice()
+
+    def print_answer(self, everything: bool) -> None:
+        """Print the best topology for each number of peers, and the usual baselines."""
+        ranking = self.ranking
+        out.answer(f"Best for training on {ranking.nodes} nodes{ranking.condition}: {ranking.candidates[0].label}.\n")
+        shown = {c.label: (c, count(c.max_degree or 0, "peer")) for c in ranking.by_peers}
+        for candidate in ranking.candidates:
+            if candidate.ranked and candidate.name in BASELINES:
+                shown.setdefault(candidate.label, (candidate, "(baseline)"))
+        if everything:
+            out.table(*ranking.table(), keys=2)
+        else:
+            rows = [[c.label, role, c.messages_per_round, c.steady_distance] for c, role in shown.values()]
+            out.table(["topology", "best with", "messages per round", "distance"], rows)
+        out.text(f"\n{DISTANCE}")
+        self._print_advice()
+        if everything:
+            show_matrix(self.schedule)
+        else:
+            out.text(f"See {len(ranking.candidates) - len(shown)} more with --all.")
+
+    def _print_advice(self) -> None:
+        ranking = self.ranking
+        best = ranking.candidates[0]
+        if equals := ranking.equals(best):
+            out.text(f"Equal to the best: {listed((other.label for other in equals), most=3)}.")
+        enough = ranking.enough.max_degree or 0
+        if enough < ranking.most_peers:
+            out.text(
+                f"More than {count(enough, 'peer')} per round would hardly help (tried up to {ranking.most_peers})."
+            )
+        elif enough < ranking.nodes - 1:
+            out.text(f"More than {count(enough, 'peer')} per round may still help; raise --max-degree to see.")
+        if best.steady_distance == 0 and ranking.nodes > 3:
+            out.text("An all-reduce computes the same exact mean with fewer bytes.")

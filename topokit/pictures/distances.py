@@ -1,0 +1,68 @@
+"""The plot of the steady distance against the messages that it costs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from topokit.analysis.table import Comparison
+from topokit.errors import InputError
+from topokit.pictures.figures import CAPTIONS, add_legend, canvas, scale_to
+from topokit.pictures.style import MUTED, line_styles
+from topokit.ranking import Recommendation
+
+Points = dict[str, tuple[float, float]]  # messages and distance by label
+
+
+def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 7.2, ax: Any = None) -> Any:
+    """Plot the steady distance of schedules against their messages per node and round.
+
+    Parameters
+    ----------
+    result : Recommendation or Comparison
+        The result of ``recommend(..., goal="training")``, or of `topokit.compare` for one number of nodes.
+    width, ax
+        As in `plot_consensus`.
+
+    Examples
+    --------
+    >>> from topokit import compare
+    >>> plot_steady_distance(compare(["ring", "torus"], 9, columns=["steady"])).axes[0].get_ylabel()
+    'steady distance'
+    """
+    named, others = (_of_comparison(result), {}) if isinstance(result, Comparison) else _of_ranking(result)
+    if not named:
+        raise InputError("there is nothing to plot: no schedule has a steady distance")
+    with canvas(ax, width, min(3.6, 0.7 * width)) as (axes,):
+        marks = {}
+        for (label, point), style in zip(named.items(), line_styles(len(named)), strict=True):
+            (marks[label],) = axes.plot(*point, linestyle="", markersize=7, zorder=3, **style)
+        if others:
+            (marks["other candidates"],) = axes.plot(*zip(*others.values(), strict=True), ".", color=MUTED)
+        for axis, values in zip((axes.xaxis, axes.yaxis), zip(*(named | others).values(), strict=True), strict=True):
+            if min(values) > 0:
+                scale_to(axis, values)
+        axes.set(xlabel="messages per node and round", ylabel="steady distance")
+        add_legend(axes, marks, ax is None)
+        CAPTIONS[axes] = "A lower steady distance predicts a lower loss of the nodes' own models."
+    return axes.figure if ax is None else ax
+
+
+def _of_comparison(table: Comparison) -> Points:
+    reports = [(row.label or row.name, row.report) for row in table.compared if row.report is not None]
+    if len(dict(reports)) < len(reports):
+        raise InputError("a schedule has several rows in this comparison; draw it with plot_sweep")
+    return {
+        label: (report.messages_per_node_and_round, report.steady_distance)
+        for label, report in reports
+        if report.steady_distance is not None
+    }
+
+
+def _of_ranking(ranking: Recommendation) -> tuple[Points, Points]:
+    """Return the best candidate for each number of peers, and the others."""
+    from topokit.learned.for_training import TrainingRecommendation  # slow to import
+
+    if not isinstance(ranking, TrainingRecommendation):
+        raise InputError("expected the result of topokit.compare, or of topokit.recommend with goal='training'")
+    points = {c.label: (c.messages_per_round or 0, c.steady_distance or 0) for c in ranking.candidates if c.ranked}
+    return {c.label: points.pop(c.label) for c in ranking.by_peers}, points
