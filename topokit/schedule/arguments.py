@@ -15,6 +15,7 @@ from topokit.errors import InputError
 from topokit.kinds.kind import found_value
 from topokit.registry import WEIGHTS
 from topokit.schedule.model import Schedule
+from topokit.text.frames import is_frame
 
 P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
@@ -39,15 +40,17 @@ def checks_positions(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
     parameters = inspect.signature(function).parameters
     places = {name: each.annotation for name, each in parameters.items() if each.kind is each.POSITIONAL_OR_KEYWORD}
     call = f"{function.__name__}({', '.join(places)})"
+    # A file or a frame is often passed in place of a network, also by keyword.
+    expected = places | {name: each.annotation for name, each in parameters.items() if name == "network"}
 
     @wraps(function)
     def checked(*values: P.args, **named: P.kwargs) -> ResultT:
         if extra := values[len(places) :]:
             raise TypeError(f"{call} takes no more positional arguments{_advice(extra[0], parameters)}")
         for name, value in (*zip(places, values, strict=False), *named.items()):
-            if name in places and (fault := _fault(value, places[name])):
+            if name in expected and (fault := _fault(value, expected[name])):
                 shown = found_value(value) if isinstance(value, str | Real) else type(value).__name__
-                advice = _advice(value, parameters, name, places[name])
+                advice = _advice(value, parameters, name, expected[name])
                 raise InputError(f"{call}: {SUBJECTS.get(name, name)} {fault}, got {shown}{advice}")
         return function(*values, **named)
 
@@ -83,6 +86,8 @@ def _advice(value: object, parameters: Collection[str], place: str = "", annotat
         return f"; for a probability, pass link_failures={value}"
     if isinstance(value, int) and "nodes" in parameters:
         return f"; for the number of nodes, pass nodes={value}"
+    if place == "network" and (isinstance(value, PathLike) or is_frame(value)):
+        return "; read it with topokit.network.Network.load"
     if annotation == "Schedule" and isinstance(value, SCHEDULES):
         return "; convert it with topokit.as_schedule"
     if place in ("nodes", "name") and place != next(iter(parameters)) and isinstance(value, SCHEDULES | Iterable):

@@ -107,7 +107,11 @@ def _read(what: Any, how: Reading, weights: str | None, as_graph: bool) -> Sched
     if isinstance(what, str | os.PathLike):
         found = _read_file(os.fspath(what), how, weights, as_graph)
         return replace(found, name=_stem(os.fspath(what))) if isinstance(found, Links) else found
-    what = list(what) if isinstance(what, Iterator) else what
+    return _read_collection(list(what) if isinstance(what, Iterator) else what, how, weights)
+
+
+def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule | Links:
+    """Read a table, edges, neighbours, a list of graphs, or matrices."""
     has_roles = how.header is not None
     if needs_conversion(what) or (has_roles and (is_frame(what) or has_rows(what))):
         return _read_converted(converted(what, how.directed, has_roles), how, weights)

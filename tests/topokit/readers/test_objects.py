@@ -114,6 +114,11 @@ def test_an_unclear_object_is_refused_with_a_way_out(what, message):
         as_schedule(what)
 
 
+def test_a_frame_in_place_of_a_network_is_told_how_to_load_it():
+    with pytest.raises(InputError, match=r"Network\.load"):
+        topokit.compare("ring", 4, network=TABLE, message_bytes="1MB")
+
+
 def test_lists_of_neighbours_need_their_suffix(tmp_path):
     nx.write_adjlist(GRAPH, tmp_path / "kite.adjlist")
     np.testing.assert_allclose(as_schedule(tmp_path / "kite.adjlist").round(0).to_dense(), W)
