@@ -8,6 +8,9 @@ exponential graph.
 A quadratic problem on a ring is timed against a NumPy loop, with gradient noise and without. Its curve is a whole run
 with 100 evaluations, against one that evaluates only at the ends. A linear model and a small MLP on a ring are
 timed against a hand-written loop of batched products, and a slow dataset against a plain loop with two workers.
+
+The quadratic is also timed against decent-bench's DGD, which is installed into .venv-peers/decent-bench unless
+--peers names a Python that has it.
 """
 
 import time
@@ -19,6 +22,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from decent_bench_peer import dgd, peer_python
 from timing import Seconds, in_turns, options, over, show
 from torch import nn
 from torch.nn import functional
@@ -27,6 +31,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from topokit.designer import design
 from topokit_trainer import TrainConfig, Trainer, train
 from topokit_trainer.runner.local.models import cnn
+from topokit_trainer.runner.problems.quadratic import Quadratic
 
 
 def mlp() -> nn.Module:
@@ -80,6 +85,20 @@ def measure_quadratic(nodes: int, sigma: float, turns: int) -> dict[str, Any]:
 
     times = in_turns({"ours": Trainer(ring, config)._step, "reference": by_hand}, turns, steps=50)
     return compared(f"quadratic, sigma {sigma}", nodes, "NumPy", times)
+
+
+def measure_peer(nodes: int, python: str, turns: int) -> dict[str, Any]:
+    """Time steps of DGD here and in decent-bench, and check that both reach the same point."""
+    problem = Quadratic(nodes, seed=0, zeta=3)
+    shifts = problem.gradients_at(np.zeros(problem.dimension), nodes)
+    curvature = problem.gradients_at(np.ones(problem.dimension), nodes) - shifts
+    config = TrainConfig(order="awc", lr=0.001, steps=10**9, eval_every=10**9)
+    trainer = Trainer(design("ring", nodes), config, problem=problem)
+    with dgd(python, curvature, shifts, config.lr) as step:
+        times = in_turns({"ours": trainer._step, "reference": step}, turns, steps=5)
+        trainer._step()
+        np.testing.assert_allclose(trainer.nodes.parameters[0][0], step(), atol=1e-9)
+    return compared("quadratic, DGD", nodes, "decent-bench", times)
 
 
 def measure_curve(nodes: int, steps: int, turns: int) -> dict[str, Any]:
@@ -164,12 +183,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--mlp", type=int, nargs="*", default=[32, 300], help="nodes of the small MLP")
     parser.add_argument("--loader", type=int, nargs="*", default=[8], help="nodes that read the slow dataset")
     parser.add_argument("--steps", type=int, default=2000, help="length of the run with a curve")
+    parser.add_argument("--peers", metavar="PYTHON", help="a Python that has decent-bench, or 'none' to skip it")
     given = parser.parse_args(arguments)
     cases = [(model, nodes, batch) for model in MODELS for nodes in given.nodes for batch in given.batches]
     rows = [measure(*case, given.device, given.turns) for case in cases]
     for nodes in given.many if given.device == "cpu" else ():
         rows += [measure_quadratic(nodes, sigma, given.turns) for sigma in (3, 0)]
         rows.append(measure_curve(nodes, given.steps, given.turns))
+        if given.peers != "none" and (python := given.peers or peer_python()):
+            rows.append(measure_peer(nodes, python, given.turns))
         rows += [measure_layers(nodes, (10, 1), 50, batch, given.turns) for batch in (5, 50)]
     if given.device == "cpu":
         rows += [measure_layers(nodes, (196, 32, 10), 400, 16, given.turns) for nodes in given.mlp]

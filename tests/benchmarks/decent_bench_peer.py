@@ -19,13 +19,13 @@ def peer_python() -> str | None:
     python, ready = str(FOLDER / "bin" / "python"), FOLDER / "ready"
     if ready.exists():
         return python
-    if recent := sys.executable if sys.version_info >= (3, 13) else shutil.which("python3.13"):
-        create = [recent, "-m", "venv", FOLDER]
+    if sys.version_info >= (3, 13):
+        create = [sys.executable, "-m", "venv", FOLDER]
     elif shutil.which("micromamba"):
         create = ["micromamba", "create", "-qy", "-p", FOLDER, "--override-channels", "-c", "conda-forge"]
         create += ["python=3.13", "pip"]
     else:
-        print("decent-bench is skipped: it needs python3.13, micromamba or --peers", file=sys.stderr)
+        print("decent-bench is skipped: it needs Python 3.13, micromamba or --peers", file=sys.stderr)
         return None
     for command in (create, [python, "-m", "pip", "install", "--quiet", "--no-compile", PACKAGE]):
         subprocess.run(command, check=True, stdout=sys.stderr)

@@ -17,6 +17,8 @@ pytestmark = pytest.mark.integration
 
 QUICK = {
     "bench_virtual": [
+        "--peers",
+        "none",
         "--nodes",
         "4",
         "--batches",

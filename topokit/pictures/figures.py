@@ -179,9 +179,10 @@ def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") 
     """Add a legend: inside axes that the caller passed, otherwise beside or below the plot."""
     figure, size = axes.figure.figure, font_size(axes)
     width, height = figure.get_size_inches()
-    labels = [fitted(label, 2.0 if width >= WIDE else width - 0.7, size, 3) for label in lines]
     place: dict[str, Any] = {"loc": "outside right upper"} if own else {}
     below = own and (width < WIDE or len(lines) > 2 * height or axes.get_gridspec().ncols > 1)
+    in_wide_figure = width / 2 - 0.7 if below else 2.0  # below the curves, there is room for two wide columns
+    labels = [fitted(label, in_wide_figure if width >= WIDE else width - 0.7, size, 3) for label in lines]
     if below:
         place = {
             "loc": "outside lower left",

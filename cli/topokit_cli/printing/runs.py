@@ -49,11 +49,7 @@ class RunsResult(TableResult):
         if everything or self.columns:
             out.table(headings, rows)
             return
-        hidden = {"nodes' mean", "loss", "excess loss", "consensus", "seconds"} - {self.runs.quality}
-        if "distance to optimum" in headings:
-            hidden.add("gradient norm")
-        if "steps to target" in headings and all(run.finished for run in self.runs.records):
-            hidden.add("steps")
+        hidden = {"nodes' mean", *self.runs.minor_columns}
         main = [heading for heading in headings[1:] if heading not in hidden]
         out.table(*self.runs.table(main, labelled=True))
         out.text(f"\nSee {len(headings) - 1 - len(main)} more columns with --all.")

@@ -17,6 +17,7 @@ from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.record.plots import plot_details
 
 from support.cases.problems import blobs, dropout, linear, settings
+from support.processes.ranks import run_ranks
 
 # All nodes have the loss (x - 1)^2 / 2, so the distance after t steps is |1 - lr|^t.
 PARABOLA = Problem(lambda x, index: x - 1, 1, optimum=[1])
@@ -87,6 +88,22 @@ def test_own_algorithms_models_and_data_give_what_train_gives():
     alone = train("ring", settings(steps=2, algorithm=Alone), nodes=4, model=dropout, data=data)
     assert runs.records[-1].rows[-1]["loss"] == alone.final["loss"]
     assert runs.further_metrics == []
+
+
+def test_an_own_metric_hides_no_column():
+    runs = sweep("ring", nodes=4, problem=PARABOLA, steps=1, evaluate=lambda model: {"steps": 7})
+    assert runs.table(["steps", "own steps"])[1] == [["ring", 1, 7]]
+
+
+def curve_on_a_rank(world, folder):
+    runs = sweep("ring", nodes=4, problem="quadratic", lr=[0.01, 1e200], steps=5, out=folder)
+    return runs.curves("distance_to_optimum")["ring"]
+
+
+@pytest.mark.slow
+@pytest.mark.dist
+def test_all_ranks_get_the_curves_of_one_process(tmp_path):
+    np.testing.assert_allclose(run_ranks(curve_on_a_rank, 2, tmp_path), [curve_on_a_rank(None, None)] * 2)
 
 
 def test_schedules_may_be_objects():

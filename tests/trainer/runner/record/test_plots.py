@@ -163,3 +163,5 @@ def test_rounding_errors_do_not_stretch_the_consensus_axis():
     figure = plot_runs(both, "consensus_distance")
     assert 0.005 < figure.axes[0].get_ylim()[0] < 0.01
     assert "rounding errors" in caption(figure)
+    converging = Runs([record("ring", [0, 0.5, 1e-3, 1e-7]), record("complete", [0, 1e-9, 1e-9, 1e-9])])
+    assert 1e-8 < plot_runs(converging, "consensus_distance").axes[0].get_ylim()[0] < 1e-7

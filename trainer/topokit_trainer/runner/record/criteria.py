@@ -8,6 +8,9 @@ from statistics import mean
 from typing import Any, NamedTuple
 
 from topokit.errors import InputError, choices
+from topokit.text.tables import show
+
+Finals = Sequence[Mapping[str, Any]]  # the last evaluation of each seed
 
 QUALITIES = ("loss", "accuracy", "perplexity")
 OF_MODELS = (
@@ -53,14 +56,43 @@ class Criterion(NamedTuple):
         if self.metric not in row:
             raise InputError(f"there is no metric {self.metric!r}; {choices(self.metric, row)}")
 
-    def mean(self, finals: Sequence[Mapping[str, Any]]) -> float | None:
+    def mean(self, finals: Finals) -> float | None:
         """Return the mean over the seeds' last evaluations, or None if a seed diverged or missed its target."""
         values: list[Any] = [row.get(self.metric) for row in finals]
         return None if None in values or not all(map(isfinite, values)) else float(mean(values))
 
-    def cost(self, finals: Sequence[Mapping[str, Any]]) -> float:
+    def cost(self, finals: Finals) -> float:
         """Return a number that is lowest for the best runs."""
         value = self.mean(finals)
         if value is None:
             return inf
         return -value if self.maximize else value
+
+
+class Choice(NamedTuple):
+    """What is tuned for a method."""
+
+    lr: float
+    active: int  # the number of active nodes, or 0 without a search
+
+
+def choose(finals: Mapping[Choice, Finals], criteria: Sequence[Criterion]) -> tuple[Choice, str]:
+    """Return the best choice, and a sentence with the best value at each learning rate."""
+    ranked = sorted(finals, key=lambda choice: [criterion.cost(finals[choice]) for criterion in criteria])
+    best = ranked[0]
+    decisive = next((criterion for criterion in criteria if criterion.cost(finals[best]) < inf), None)
+    if decisive is None:
+        criteria[-1].require_in(finals[best][0])
+        return best, f"no lr ended with a finite {in_words(criteria[-1].metric)}; try a lower lr than {best.lr:g}"
+    at_rate = {choice.lr: choice for choice in reversed(ranked)}
+    found = ", ".join(_outcome(choice, decisive, finals[choice]) for choice in sorted(at_rate.values()))
+    edges = {min(at_rate): "; also try a lower lr", max(at_rate): "; also try a higher lr"} if len(at_rate) > 1 else {}
+    active = f" with {best.active} active" if best.active else ""
+    return best, f"lr {best.lr:g}{active} chosen by {in_words(decisive.metric)} ({found}){edges.get(best.lr, '')}"
+
+
+def _outcome(choice: Choice, criterion: Criterion, finals: Finals) -> str:
+    value = criterion.mean(finals)
+    missing = "not reached" if criterion.metric == TO_TARGET else "diverged"
+    active = f" with {choice.active}" if choice.active else ""
+    return f"{choice.lr:g}: {missing if value is None else show(value)}{active}"

@@ -191,12 +191,16 @@ def plot_runs(
         add_legend(
             panels[0], {method.label: line for method, line in zip(methods, lines, strict=True)}, ax is None, title
         )
+    _add_caption(panels[0], runs, keys, against)
+    return panels[0].figure if ax is None else ax
+
+
+def _add_caption(axes: Any, runs: Runs, keys: Sequence[str], against: str) -> None:
     if note := _note_on_estimates((row for run in runs.records for row in run.rows), keys):
-        CAPTIONS[panels[0]] = f"{CAPTIONS.get(panels[0], '')} {note}".strip()
+        CAPTIONS[axes] = f"{CAPTIONS.get(axes, '')} {note}".strip()
     if against == "predicted":
         predicted = "Seconds are predicted as computation plus communication, without overlap."
-        CAPTIONS[panels[0]] = f"{predicted} {CAPTIONS.get(panels[0], '')}".strip()
-    return panels[0].figure if ax is None else ax
+        CAPTIONS[axes] = f"{predicted} {CAPTIONS.get(axes, '')}".strip()
 
 
 class _Method(NamedTuple):

@@ -12,11 +12,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
-from math import inf
 from operator import attrgetter
 from pathlib import Path
 from statistics import fmean, stdev
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -32,13 +31,20 @@ from topokit.text.tables import (
     format_table,
     is_number,
     latex_text,
-    show,
     to_csv,
     to_html,
     to_latex,
 )
 from topokit_trainer.runner.config import TrainConfig, config_from_arguments, stored_settings
-from topokit_trainer.runner.record.criteria import OF_PROBLEMS, TO_TARGET, Criterion, further_metrics, in_words
+from topokit_trainer.runner.record.criteria import (
+    OF_PROBLEMS,
+    TO_TARGET,
+    Choice,
+    Criterion,
+    choose,
+    further_metrics,
+    in_words,
+)
 from topokit_trainer.runner.record.telemetry import (
     DESIGNED_FILE,
     METHOD_FILE,
@@ -51,13 +57,6 @@ from topokit_trainer.runner.record.telemetry import (
 OLD_COLUMNS = {"MB sent a node": "MB sent per node"}  # earlier names that `Runs.table` still accepts
 SENT = "MB sent per node"
 ACTIVE = "active nodes"
-
-
-class Choice(NamedTuple):
-    """What is tuned for a method."""
-
-    lr: float
-    active: int  # the number of active nodes, or 0 without a search
 
 
 @dataclass(frozen=True)
@@ -245,7 +244,8 @@ class Runs:
         best = next(iter(choices))
         if len(choices) == 1:
             return re.sub(r"-seed\d+$", "", choices[best][0].name), choices[best]
-        best, reason = _choose(choices)
+        finals = {choice: [run.rows[-1] for run in choices[choice]] for choice in sorted(choices)}
+        best, reason = choose(finals, choices[best][0].criteria)
         first = choices[best][0]
         folder = re.sub(r"(-lr[\d.e+-]+)?-seed\d+$", "", first.name)
         name = first.method or folder
@@ -309,10 +309,23 @@ class Runs:
         finals = [run.rows[-1] for run in self.records if not run.is_problem]
         return quality_of(finals) if finals else None
 
+    @property
+    def minor_columns(self) -> set[str]:
+        """The headings that a narrow table leaves out."""
+        results = self._results()
+        minor = {"loss", "excess loss", "consensus", "seconds"} - {self.quality}
+        if "distance to optimum" in results:
+            minor.add("gradient norm")
+        if "steps to target" in results and all(run.finished for run in self.records):
+            minor.add("steps")
+        return minor
+
     def _results(self) -> dict[str, str]:
         """Return the metrics that say how good a run is, by their headings."""
         has_target = any(TO_TARGET in run.rows[-1] for run in self.records)
-        further = {in_words(key): key for key in [TO_TARGET] * has_target + self.further_metrics}
+        keys = [TO_TARGET, *self.further_metrics] if has_target else self.further_metrics
+        taken = ("run", "seeds", "steps", "worst node", "consensus", ACTIVE)
+        further = {in_words(f"own {key}" if in_words(key) in taken else key): key for key in keys}
         if (quality := self.quality) is None:
             return further
         nodes = {"nodes' mean": f"node_{quality}_mean", "worst node": f"node_{quality}_worst"}
@@ -335,13 +348,13 @@ class Runs:
         """Return the default columns in LaTeX. Rates and steps are shown if they differ, or if a run is unfinished."""
         read = self._columns()
         values = {key: {read[key](run) for run in self.records} for key in read}
-        shown = dict.fromkeys({"worst node", "loss", "excess loss", "consensus", "seconds"} - {self.quality}, False)
-        shown |= {
+        shown = {
+            "worst node": False,
             "lr": len(values["lr"]) > 1,
             "steps": len(values["steps"]) > 1 or not all(map(is_number, values["steps"])),
             "nodes' mean": values.get("nodes' mean") != {None},
         }
-        return [key for key in read if shown.get(key, True)]
+        return [key for key in read if shown.get(key, True) and key not in self.minor_columns]
 
     def _cells(self, columns: Sequence[str] | None, *, labelled: bool = False) -> tuple[list[str], list[list[Any]]]:
         usual = self._columns()
@@ -386,30 +399,6 @@ def _by_method_and_choice(records: Sequence[Record]) -> list[dict[Choice, list[R
         joined = replace(run, method=method) if repeat == 1 else run
         rows.setdefault((key, method, repeat), {}).setdefault(Choice(run.config.lr, run.active or 0), []).append(joined)
     return list(rows.values())
-
-
-def _choose(choices: dict[Choice, list[Record]]) -> tuple[Choice, str]:
-    """Return the best choice, and a sentence with the best value at each learning rate."""
-    criteria = next(iter(choices.values()))[0].criteria
-    finals = {choice: [run.rows[-1] for run in choices[choice]] for choice in sorted(choices)}
-    ranked = sorted(finals, key=lambda choice: [criterion.cost(finals[choice]) for criterion in criteria])
-    best = ranked[0]
-    decisive = next((criterion for criterion in criteria if criterion.cost(finals[best]) < inf), None)
-    if decisive is None:
-        criteria[-1].require_in(finals[best][0])
-        return best, f"no lr ended with a finite {in_words(criteria[-1].metric)}; try a lower lr than {best.lr:g}"
-    at_rate = {choice.lr: choice for choice in reversed(ranked)}
-    found = ", ".join(_outcome(choice, decisive, finals[choice]) for choice in sorted(at_rate.values()))
-    edges = {min(at_rate): "; also try a lower lr", max(at_rate): "; also try a higher lr"} if len(at_rate) > 1 else {}
-    active = f" with {best.active} active" if best.active else ""
-    return best, f"lr {best.lr:g}{active} chosen by {in_words(decisive.metric)} ({found}){edges.get(best.lr, '')}"
-
-
-def _outcome(choice: Choice, criterion: Criterion, finals: Sequence[Metrics]) -> str:
-    value = criterion.mean(finals)
-    missing = "not reached" if criterion.metric == TO_TARGET else "diverged"
-    active = f" with {choice.active}" if choice.active else ""
-    return f"{choice.lr:g}: {missing if value is None else show(value)}{active}"
 
 
 def _inner(schedule: Schedule) -> str:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from topokit.analysis.shortcuts import is_several
-from topokit.errors import InputError, TopokitError, did_you_mean
+from topokit.errors import InputError, TopokitError, did_you_mean, listed
 from topokit.text.tables import distinct
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.default_group import count_ranks
@@ -107,17 +107,21 @@ def sweep(
         notes.append(f"{run.name} failed: {error if isinstance(error, TopokitError) else format_exc()}")
         warn(notes[-1])
 
-    done = train_missing(runs, lambda run: _train(run, notes), report or (lambda line: None), failed)
+    remarks: dict[str, list[str]] = {}
+    done = train_missing(runs, lambda run: _train(run, remarks), report or (lambda line: None), failed)
     result = SweepResult([record_of(run, rows) for run, rows in done.items()])
     result.notes += dict.fromkeys(note.removeprefix("note: ") for note in notes)
+    result.notes += [f"{listed(names, most=3)}: {text}" for text, names in remarks.items()]
     return result
 
 
-def _train(run: Run, notes: list[str]) -> Evaluations:
-    """Train a run, and add its notes to `notes`."""
+def _train(run: Run, remarks: dict[str, list[str]]) -> Evaluations:
+    """Train a run. `remarks` maps each note to the names of the runs that it is about."""
     lines: list[str] = []
     result = train(run.schedule, run.config, report=lines.append, **run.parts)
-    notes += [line.replace("note", run.name, 1) for line in lines if line.startswith("note: ")]
+    for line in lines:
+        if line.startswith("note: "):
+            remarks.setdefault(line.removeprefix("note: "), []).append(run.name)
     if run.criterion:
         run.criterion.require_in(result.final)
     return result.metrics
