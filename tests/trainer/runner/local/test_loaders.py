@@ -89,3 +89,13 @@ def test_padded_batches_of_many_nodes_need_few_open_files():
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     np.testing.assert_array_equal(found, run(data, case.model, **options)[0])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_workers_can_be_spawned(tmp_path):
+    options = {"num_workers": 1, "worker_init_fn": open_in_worker, "multiprocessing_context": "spawn"}
+    loader = DataLoader(OnFile("memory map", tmp_path, is_lazy=False), 2, **options)
+    assert (
+        run((loader, PAIRS), out=tmp_path / "run", partition="sorted")[0] == run((PAIRS, PAIRS), partition="sorted")[0]
+    )

@@ -79,3 +79,14 @@ def test_a_loss_of_the_hardest_targets_has_no_accuracy():
     found = before_training(X, Y, loss=lambda z, y: each(z, y).flatten().topk(9).values.mean())
     assert found["loss"] > 0
     assert found["accuracy"] is found["perplexity"] is None
+
+
+def test_labels_of_embeddings_are_not_taken_for_padding():
+    def contrastive(z, y):
+        return ((z[:, None] - z).square().sum(2) * (y[:, None] == y)).mean()
+
+    x, y = X[:, 0], 7 - Y[:, 0]
+    found = before_training(x, y, loss=contrastive)
+    batches = zip(torch.tensor(TABLE[x]).split(10), torch.tensor(y).split(10), strict=True)
+    assert found["loss"] == pytest.approx(np.mean([contrastive(*batch) for batch in batches]))
+    assert found["accuracy"] is None

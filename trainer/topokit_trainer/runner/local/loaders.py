@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, cast
 from weakref import WeakValueDictionary
 
-from torch.utils.data import DataLoader, SequentialSampler, Subset
+from torch.utils.data import DataLoader, SequentialSampler, Subset, TensorDataset
 
 from topokit.errors import listed
 from topokit_trainer.common.messages import warn
@@ -16,7 +16,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_seed
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.data import Data
-from topokit_trainer.runner.local.samples import Samples
+from topokit_trainer.runner.local.samples import Samples, is_plain
 
 _READ_HERE: WeakValueDictionary[int, Any] = WeakValueDictionary()  # the datasets of runs without workers, by their ids
 
@@ -70,7 +70,7 @@ def _was_read_without_workers(samples: Samples) -> bool:
     while isinstance(dataset, Subset):
         dataset = dataset.dataset
     if samples.workers:
-        return id(dataset) in _READ_HERE
+        return id(dataset) in _READ_HERE and not is_plain(dataset, TensorDataset)
     with suppress(TypeError):  # a list has no weak references, and opens no file
         _READ_HERE[id(dataset)] = dataset
     return False

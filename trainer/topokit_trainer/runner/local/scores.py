@@ -7,6 +7,7 @@ The loss's gradient shows which those are: it is zero for the logits of a target
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cached_property
 from math import nan
 from typing import Any
@@ -19,6 +20,8 @@ from topokit_trainer.common.seeding import seeded
 from topokit_trainer.runner.local.calls import Batch, autocasting, call, cloned
 from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.losses import Loss, axes_of_classes, cross_entropy, logits_of
+
+IGNORED = -100  # by PyTorch's losses
 
 # Flattens logits and targets into single predictions, of the shapes (predictions, classes) and (predictions,).
 Reading = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
@@ -57,13 +60,15 @@ class Scorer:
         rows, classes = self.reading(logits, targets)
         if self.reading is _binary and not ((classes == 0) | (classes == 1)).all():
             return None, len(classes)
-        counted = is_class = _is_class(classes.long(), max(2, rows.shape[1]))
-        if self.loss.of_logits is not cross_entropy:  # which counts all classes
-            counted = is_class & self._has_slope(batch, logits)
+        is_class = _is_class(classes.long(), max(2, rows.shape[1]))
+        counted = None if self.loss.of_logits is cross_entropy else self._has_slope(batch, logits)
+        if counted is None or (counted.equal(is_class) and counted.any()):
+            return is_class, int(is_class.sum())
         # A loss may also pick targets by their logits, such as the hardest ones. Then each model has other targets.
-        if counted.equal(is_class) or counted.equal(is_class & self._has_slope(batch, logits, vary=True)):
+        varied = self._has_slope(batch, logits, vary=True)
+        if varied is not None and counted.equal(varied) and is_class[counted].all():
             return counted, int(counted.sum())
-        return None, int(is_class.sum())
+        return None, int((classes.long() != IGNORED).sum())
 
     def scores(self, logits: Tensor, targets: Tensor, counted: Tensor) -> tuple[float, float]:
         """Return the accuracy, and for tokens the cross entropy, of the `counted` predictions."""
@@ -76,20 +81,22 @@ class Scorer:
         entropy = float(functional.cross_entropy(logits.to(wide), targets.long())) if self.has_tokens else nan
         return float((predicted == targets).double().mean()), entropy
 
-    def _has_slope(self, batch: Batch, like: Tensor, vary: bool = False) -> Tensor | bool:
-        slopes = self._slopes(batch, like, vary)
+    def _has_slope(self, batch: Batch, like: Tensor, vary: bool = False) -> Tensor | None:
+        slopes = None
+        with suppress(RuntimeError, ValueError):  # a loss of embeddings may fail if they are all equal
+            slopes = self._slopes(batch, like, vary)
         if slopes is None or self.reading is None:
-            return True
-        rows, _ = self.reading(slopes, self.loss.prepared(batch[1]))
-        return rows.abs().amax(1) > 0  # false for NaN, which a mean over no targets gives
+            return None
+        rows, classes = self.reading(slopes, self.loss.prepared(batch[1]))
+        return (rows.abs().amax(1) > 0) & (classes.long() != IGNORED)  # false for NaN, the mean over no targets
 
     def _slopes(self, batch: Batch, like: Tensor, vary: bool = False) -> Tensor | None:
         """Return the loss's gradient at almost equal logits, or None if the loss is not computed from the logits."""
         inputs, targets = cloned(batch)
         with torch.enable_grad(), seeded(0, self.device):
             if self.loss.of_logits is None:
-                for parameter in self._undecided.parameters():
-                    if vary and parameter.requires_grad:
+                for parameter in self._undecided.parameters() if vary else ():
+                    if parameter.requires_grad:  # the others are shared with the nodes
                         parameter.detach().neg_()
                 with autocasting(self.device, self.autocast):
                     outputs = call(self._undecided, inputs)
@@ -101,7 +108,8 @@ class Scorer:
             value = self.loss(outputs, targets)
         if not (logits.requires_grad and value.requires_grad):
             return None
-        return torch.autograd.grad(value, logits, allow_unused=True)[0]
+        slopes: Tensor | None = torch.autograd.grad(value, logits, allow_unused=True)[0]
+        return slopes
 
     @cached_property
     def _undecided(self) -> nn.Module:

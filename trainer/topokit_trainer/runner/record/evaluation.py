@@ -83,8 +83,6 @@ class Evaluator:
         targets = tensors_in(Samples.of(dataset).read(Request([0]))[1])
         self._example = targets[0] if targets else torch.zeros(1)  # the targets of a batch with one sample
         self.chunk = min(SAMPLES_AT_ONCE, max(1, TARGETS_AT_ONCE // max(1, self._example.numel())))
-        if loss.of_logits is None:
-            self.chunk = min(self.chunk, SAMPLES_WITH_GRADIENTS)
         self.autocast = autocast
         self.average = stacks.copier.independent()
         self.average_only = self.split_eval = False
@@ -215,6 +213,8 @@ class Evaluator:
         batch = placed(samples.read(first), self.world.device, self.dtype)
         scorer = Scorer(self.loss, self.stacks.copier, self.world.device, self.autocast)
         scorer.inspect(batch, self._forward(self.average.eval(), batch, 0)[0])
+        if scorer.reading and self.loss.of_logits is None:
+            self.chunk = min(self.chunk, SAMPLES_WITH_GRADIENTS)
         return scorer
 
     def _forward(self, model: nn.Module, batch: Batch, number: int) -> tuple[Any, float]:
