@@ -63,7 +63,7 @@ def test_a_terminal_shows_how_far_a_run_is_on_a_line_that_is_gone_in_the_end(run
     said = run("train", "ring.json", *OPTIONS).stderr
     assert "\rstep 2 of 6  " in said
     for line in said.rstrip("\n").split("\n"):
-        assert line.rpartition("\r")[2].startswith(("loss: ", "gradients", "step      "))
+        assert line.rpartition("\r")[2].startswith(("device: cpu", "loss: ", "gradients", "step      "))
     assert "\r" not in run("--quiet", "train", "ring.json", *OPTIONS).stderr
 
 

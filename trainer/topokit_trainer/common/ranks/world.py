@@ -196,8 +196,9 @@ class World:
     def barrier(self) -> None:
         """Wait for all ranks."""
         if self.backend is not None:
+            index = self.device.index if self.backend == "nccl" else None  # without it, PyTorch guesses and warns
             with collective("a barrier"):
-                dist.barrier(group=self.group)
+                dist.barrier(group=self.group, device_ids=None if index is None else [index])
 
     def notify(self, name: str) -> None:
         """Set the store key `name`, to wake a rank that is blocked in `wait_for`."""
