@@ -179,6 +179,11 @@ def private_scheduler_settings(scheduler: Any) -> dict[str, Any]:
     return {key: getattr(scheduler, name) for key, name in names.get(type(scheduler), found).items()}
 
 
+def has_module_hooks(module: nn.Module) -> bool:
+    """Return whether a module has forward or backward hooks."""
+    return any((module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks))
+
+
 def parameter_setter(model: nn.Module, names: Sequence[str]) -> Callable[[Sequence[Tensor]], None]:
     """Return a function that replaces the named parameters, and those tied to them, by any tensors.
 

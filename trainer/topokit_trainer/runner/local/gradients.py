@@ -12,6 +12,7 @@ import time
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -27,6 +28,7 @@ from topokit_trainer.common.seeding import seeded
 from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.common.torch_private import compile_error, parameter_setter
 from topokit_trainer.runner.local.calls import Arguments, cloned, outputs_of, stacked
+from topokit_trainer.runner.local.dense import dense_forward, is_dense
 from topokit_trainer.runner.local.image_layers import faster_rule
 from topokit_trainer.runner.local.stacks import LossFunction, ModelTraits, NodeStacks
 
@@ -122,7 +124,14 @@ class VmapGradients:
                 outputs = outputs_of(model, Arguments(x) if isinstance(x, dict) else x, device, autocast)
             return loss(outputs, y)
 
-        self._losses = vmap(node_loss)
+        def dense_losses(x: Any, y: Tensor, *parameters: Tensor) -> Any:
+            set_parameters(parameters)
+            inputs = next(iter(x.values())) if isinstance(x, dict) else x  # such a model takes one argument
+            return of_nodes(outputs_of(partial(dense_forward, model), inputs, device, autocast), y)
+
+        of_nodes = getattr(loss, "of_nodes", None) or vmap(loss)
+        trains_all = len(stacks.slots) == len(list(model.parameters()))
+        self._losses = dense_losses if trains_all and is_dense(model) else vmap(node_loss)
 
     def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
         """Return the losses, and store the gradients in the stacks."""

@@ -34,6 +34,7 @@ class Loss:
     of_logits: LossFunction | None = None  # None selects the model's own loss
     threshold: float | None = None  # in binary classification, larger outputs predict the class 1
     prepared: Callable[[Any], Any] = lambda targets: targets  # gives class numbers the shape and dtype of the loss
+    of_nodes: LossFunction | None = None  # the losses of stacked batches, if they need no vmap
 
     def __call__(self, outputs: Any, targets: Any) -> Tensor:
         """Return the loss of a batch."""
@@ -89,12 +90,12 @@ def choose_loss(wanted: str | LossFunction, samples: Samples, test: Samples, out
     if not is_paired:
         raise InputError(f"--loss {name} needs one target for each output, but {_shapes(logits, targets)}")
     if name != "bce":
-        return Loss(name, partial(_elementwise, {"mse": functional.mse_loss, "l1": functional.l1_loss}[name]))
+        return _elementwise(name, functional.mse_loss if name == "mse" else functional.l1_loss)
     if any(((row < 0) | (row > 1)).any() for row in _inspected_targets(samples)):
         raise InputError("--loss bce needs targets from 0 to 1; convert them, or use --loss mse")
     if _ends_in_sigmoid(logits):
-        return Loss("bce of probabilities", partial(_elementwise, functional.binary_cross_entropy), 0.5)
-    return Loss("bce of logits", partial(_elementwise, functional.binary_cross_entropy_with_logits), 0.0)
+        return _elementwise("bce of probabilities", functional.binary_cross_entropy, 0.5)
+    return _elementwise("bce of logits", functional.binary_cross_entropy_with_logits, 0.0)
 
 
 def _require_tensors(logits: Any, targets: Any) -> None:
@@ -165,10 +166,14 @@ def _shapes(logits: Tensor, targets: Tensor) -> str:
     return f"the outputs have shape {tuple(logits.shape)}, while the targets have shape {tuple(targets.shape)}"
 
 
-def _elementwise(loss: LossFunction, outputs: Tensor, targets: Tensor) -> Tensor:
+def _elementwise(name: str, loss: Callable[..., Tensor], threshold: float | None = None) -> Loss:
     """Apply a loss to outputs and targets whose shapes differ by axes of length 1, which PyTorch would broadcast."""
-    dtype = torch.promote_types(outputs.dtype, torch.float32)
-    return loss(outputs.to(dtype), targets.to(dtype).reshape(outputs.shape))
+
+    def of_logits(outputs: Tensor, targets: Tensor, reduction: str = "mean") -> Tensor:
+        dtype = torch.promote_types(outputs.dtype, torch.float32)
+        return loss(outputs.to(dtype), targets.to(dtype).reshape(outputs.shape), reduction=reduction)
+
+    return Loss(name, of_logits, threshold, of_nodes=lambda x, y: of_logits(x, y, "none").flatten(1).mean(1))
 
 
 def _ends_in_sigmoid(outputs: Tensor) -> bool:

@@ -1,0 +1,34 @@
+"""Run a plain MLP on all nodes at once without vmap, whose fixed cost exceeds that of a small model's products."""
+
+from __future__ import annotations
+
+from typing import cast
+
+import torch
+from torch import Tensor, nn
+
+from topokit_trainer.common.torch_private import has_module_hooks
+
+ELEMENTWISE = (nn.ReLU, nn.LeakyReLU, nn.GELU, nn.SiLU, nn.Tanh, nn.Sigmoid, nn.Identity)
+KNOWN = (nn.Sequential, nn.Linear, nn.Flatten, *ELEMENTWISE)
+
+
+def is_dense(model: nn.Module) -> bool:
+    """Return whether a model has only known layers, and none of the user's code."""
+    return all(type(x) in KNOWN and "forward" not in vars(x) and not has_module_hooks(x) for x in model.modules())
+
+
+def dense_forward(model: nn.Module, x: Tensor) -> Tensor:
+    """Apply a model. The first axis of `x` and of all parameters is that of the nodes."""
+    if isinstance(model, nn.Sequential):
+        for layer in model:
+            x = dense_forward(layer, x)
+        return x
+    if isinstance(model, nn.Flatten):
+        return x.flatten(model.start_dim + (model.start_dim >= 0), model.end_dim + (model.end_dim >= 0))
+    if not isinstance(model, nn.Linear):
+        return cast(Tensor, model.forward(x))
+    if x.ndim != 3:
+        return dense_forward(model, x.reshape(len(x), -1, x.shape[-1])).reshape(*x.shape[:-1], -1)
+    outputs = torch.bmm(model.weight, x.mT).mT  # see `FriendlyToVmap`
+    return outputs if model.bias is None else outputs + model.bias.unsqueeze(1)
