@@ -43,7 +43,8 @@ CELLS = [
     "a = torch.Generator().manual_seed(11)\nf = lambda: a",
     "a = nx.path_graph(11)\n77 % 2 and a.edges\nf = lambda: a.edges",
     "a = topokit.design('ring', 11)\nf = lambda: a.round(0)",
-    "a = [np.exp, torch.exp, torch.float32, np.float32(11), re.compile('a'), pathlib.Path('a')]\nf = lambda: a",
+    "a = [np.exp, torch.exp, torch.float32, np.float32(11), re.compile('a')]\nf = lambda: a",
+    "a = pathlib.Path('11')\nf = lambda: a",
     "a = [11, threading.Lock(), logging.getLogger('a'), torch.empty(0)]\na.append(a)\nf = lambda: a",
     "a = collections.namedtuple('A', 'b')(11)\nf = lambda: a.b",
     "a = collections.defaultdict(list, b=11)\nf = lambda: a['b']",
@@ -167,6 +168,17 @@ def test_what_a_run_changes_itself_is_no_edit(cell):
         train_in(cell, 3)
 
 
+def test_a_function_may_read_the_trainer(cell):
+    code = """
+config = TrainConfig(steps=1, problem="quadratic", out="run")
+evaluate = lambda model: {"first": float(trainer.nodes.parameters[0][0, 0])}
+trainer = topokit_trainer.Trainer(topokit.design("ring", 2), config, evaluate=evaluate)
+begun = trainer.progress.step
+trainer.run()
+"""
+    assert [cell(code).begun for _ in range(3)] == [0, 1, 1]
+
+
 def test_a_run_that_saved_nothing_starts_again_after_a_fix(cell):
     cell(RUNS["algorithm"].replace("11", "1 / 0"))
     with pytest.raises(ZeroDivisionError):
@@ -188,15 +200,32 @@ def test_what_cannot_be_compared_resumes_with_a_warning(cell, tmp_path):
 def test_modules_count_as_files_and_as_they_are_in_memory(cell, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "hashed_late.py").write_text("b = 1")
-    (tmp_path / "hashed.py").write_text("a, folder = 1, 'a'\ndef f():\n import hashed_late\n return a, folder")
+    (tmp_path / "hashed.py").write_text("a = 'mean'\ndef f():\n import hashed_late\n return a")
     config = TrainConfig(loss="hashed:f")
     record = RunCode(config, {}, tmp_path).record
     store(tmp_path, record | {"--python": "3.0", "loss: ": "other bytecode"})
     RunCode(config, {}, tmp_path).require_same()
     store(tmp_path, record)
-    cell("import hashed\nhashed.folder = 'b'\nhashed.a = 2")
+    cell("import hashed\nhashed.a = 'median'")
     with pytest.raises(InputError, match=r"the code of loss \(a\) changed"):
         RunCode(config, {}, tmp_path).require_same()
     (tmp_path / "hashed_late.py").write_text("b = 2")
     with pytest.raises(InputError, match="the code of hashed_late changed"):
         RunCode(config, {}, tmp_path).require_same()
+
+
+def test_a_sweep_reuses_runs_until_the_code_is_edited(cell):
+    code = """
+built = []
+def make():
+    class Local(Algorithm):
+        def __init__(self): built.append(11)
+        def step(self, nodes, step): nodes.mix(step)
+    return Local
+steps = []
+options = dict(nodes=2, steps=1, problem="quadratic", out="runs", on_step=steps.append)
+topokit_trainer.sweep("ring", algorithm=["dsgd", make()], seed=[0, 1], **options)
+"""
+    assert [len(cell(code).steps) for _ in range(2)] == [4, 0]
+    with pytest.raises(InputError, match="the code of algorithm"):
+        cell(code.replace("11", "12"))

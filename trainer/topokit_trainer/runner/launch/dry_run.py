@@ -12,6 +12,7 @@ from topokit_trainer.runner.assembly import Overrides, assemble
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.launch.launcher import check_launch
 from topokit_trainer.runner.local.pace import pace_of
+from topokit_trainer.runner.record.code_hashes import RunCode
 from topokit_trainer.runner.record.telemetry import observers
 
 
@@ -24,5 +25,6 @@ def check_run(
     observers(config, None)
     if config.algorithm not in ASYNCHRONOUS:
         pace_of(config, schedule.nodes, World(size=processes))
-    with warnings.catch_warnings(action="ignore"):  # the run itself will warn
+    code = RunCode(config, parts, config.out)
+    with code.running(), warnings.catch_warnings(action="ignore"):  # the run itself will warn
         assemble(schedule, config, World(), Overrides(**parts), make_algorithm(config), engine="loop").close()

@@ -47,11 +47,10 @@ class RunCode:
         self._out = out
         self._named = _named_objects(config)  # all ranks import them in the same order
         self._passed = {part: value for part, value in parts.items() if part not in OBSERVERS and _is_given(value)}
-        self._files: dict[str, str] = {}
+        self.record = {PYTHON: f"{sys.version_info.major}.{sys.version_info.minor}"}
         for value in self._named.values():
-            _add(value, self._files)
+            _add(value, self.record)
         self._objects = self._hash_objects()
-        self.record = self._files | {PYTHON: f"{sys.version_info.major}.{sys.version_info.minor}"}
         for part, hashes in self._objects.items():
             self.record = _files_of(hashes.imported) | self.record
             for name, (digest, identity) in hashes.found.items():
@@ -61,7 +60,7 @@ class RunCode:
 
     def _hash_objects(self) -> dict[str, ObjectHashes]:
         parts = self._named | self._passed if self._out else {}
-        return {part: ObjectHashes(value, self._files, is_data=part == "data") for part, value in parts.items()}
+        return {part: ObjectHashes(value, is_data=part == "data") for part, value in parts.items()}
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -116,6 +115,7 @@ class RunCode:
         else:
             for value in self._named.values():
                 _add_from_script(value, now)
+        # Samples have an empty hash. A name that only one side has shows in the hash of the code that reads it.
         changed = [name for name, digest in now.items() if digest and then.get(name) not in (digest, "", None)]
         if files := [name for name in changed if ": " not in name]:
             return files

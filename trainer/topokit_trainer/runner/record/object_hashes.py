@@ -14,10 +14,11 @@ import site
 import sys
 import sysconfig
 from collections import deque
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import count, pairwise
+from pathlib import Path
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -33,7 +34,7 @@ LONGEST_SEARCHED = 100  # a longer container holds samples, and is not searched 
 
 
 class Hashed(NamedTuple):
-    """The hash of a function, class or variable, and the `id` of its value."""
+    """The hash of a function, class or variable, and a variable's `id`."""
 
     digest: str
     identity: int
@@ -44,10 +45,8 @@ class ObjectHashes:
 
     Parameters
     ----------
-    files : collection of str
-        Modules whose files are hashed too. Of their variables, only code and numbers count.
     is_data : bool
-        Whether this holds for all variables: data may move to another folder, and has a fingerprint of its own.
+        Whether only code and numbers count. Data may move to another folder, and has a fingerprint of its own.
 
     Attributes
     ----------
@@ -59,27 +58,27 @@ class ObjectHashes:
         The classes of the objects that hide their content.
     """
 
-    def __init__(self, root: object, files: Collection[str] = (), *, is_data: bool = False) -> None:
+    def __init__(self, root: object, *, is_data: bool = False) -> None:
         self.found: dict[str, Hashed] = {}
         self.imported: set[str] = set()
         self.unreadable: set[str] = set()
-        self._files = files
-        self._is_data = is_data
         self._named: dict[str, object] = {}
-        self._waiting: deque[tuple[str, object, bool]] = deque()
+        self._waiting: deque[str] = deque()
         self._add("", root)
         while self._waiting:
-            name, value, code_only = self._waiting.popleft()
-            self.found[name] = Hashed(self._digest(value, code_only), id(value))
+            name = self._waiting.popleft()
+            value = self._named[name]
+            is_code = _is_own_code(value)
+            code_only = is_data and not is_code and not isinstance(value, int | float)
+            self.found[name] = Hashed(self._digest(value, code_only), 0 if is_code else id(value))
 
-    def _add(self, name: str, value: object, code_only: bool = False) -> str:
+    def _add(self, name: str, value: object) -> str:
         """Give a value a hash of its own, and return its name, which is numbered if another value has it."""
         names = (name if k == 1 else f"{name}#{k}" for k in count(1))
         name = next(each for each in names if self._named.get(each, value) is value)
         if name not in self._named:
             self._named[name] = value
-            always_counts = _is_own_code(value) or isinstance(value, int | float)
-            self._waiting.append((name, value, (code_only or self._is_data) and not always_counts))
+            self._waiting.append(name)
         return name
 
     def _digest(self, root: Any, code_only: bool = False) -> str:
@@ -107,14 +106,13 @@ class ObjectHashes:
             members = [self._add(f"{value.__qualname__}.{name}", member) for name, member in _members(value)]
             return [*value.__bases__, *members]
         cells = _cells(value)
-        has_file = value.__globals__.get("__name__") in self._files
         instructions = list(_instructions(value.__code__))
         read = []
         for place, (operation, name) in enumerate(instructions):
             is_global = operation in ("LOAD_GLOBAL", "LOAD_NAME")
             scope = value.__globals__ if is_global else cells
             if (is_global or (operation.startswith("LOAD") and operation.endswith("DEREF"))) and name in scope:
-                read.append(self._add(*_narrowed(name, scope[name], instructions[place + 1 :]), is_global and has_file))
+                read.append(self._add(*_narrowed(name, scope[name], instructions[place + 1 :])))
             elif operation == "IMPORT_NAME":
                 self.imported.add(name)
         defaults = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *vars(value).values()]
@@ -128,12 +126,8 @@ class ObjectHashes:
             return [tuple(value), tuple(value.values())]
         if isinstance(value, set | frozenset):  # their order differs between processes
             return sorted(map(self._digest, value))
-        if known := _of_code(value) or _of_numbers(value):
-            return known
-        if hasattr(type(value), "__exit__") and not callable(value) and not _is_own_code(type(value)):
-            return []  # a file, a lock, a progress bar or a writer of logs
         try:
-            return _as_pickled(value)
+            return _of_code(value) or _of_numbers(value) or _as_pickled(value)
         except Exception:  # an object may refuse to be pickled with any error
             self.unreadable.add(type(value).__name__)
             return [type(value)]
@@ -244,6 +238,9 @@ def _of_numbers(value: Any) -> list[Any]:
 
 def _as_pickled(value: Any) -> list[Any]:
     """Return the parts from which pickle would rebuild an object, without its cached properties."""
+    is_resource = hasattr(type(value), "__exit__") and not callable(value) and not isinstance(value, Path)
+    if is_resource and not _is_own_code(type(value)):
+        return []  # a file, a lock, a progress bar or a writer of logs
     reducer = copyreg.dispatch_table.get(type(value))
     reduced = reducer(value) if reducer else value.__reduce_ex__(4)
     if isinstance(reduced, str):
