@@ -29,6 +29,8 @@ class OwnDraws:
         self._algorithm = algorithm
         self._nodes = nodes
         nodes.seed = config.seed
+        # With one seed for all ranks, their nodes would get the same noise.
+        self._first_seed = keyed_seed(config.seed, "own step", nodes.world.rank)
         self._is_own = config.algorithm not in ALGORITHMS
         self._seeds = self._is_own or not given.get("optimizer", "torch.").startswith("torch.")
         self._may_warn = self._is_own
@@ -50,8 +52,7 @@ class OwnDraws:
             method(nodes, step)
             return
         world = nodes.world
-        # With one seed for all ranks, their nodes would get the same noise.
-        with seeded(keyed_seed(nodes.seed, "own step", stream, world.rank), world.device):
+        with seeded(self._first_seed + 3 * stream, world.device):  # it uses three consecutive seeds
             before = generator_states(world.device) if self._may_warn and world.size > 1 else None
             method(nodes, step)
             if before is not None and before != generator_states(world.device):

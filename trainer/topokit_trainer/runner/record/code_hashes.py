@@ -167,9 +167,9 @@ def require_same_as_first(rank: int, own: Mapping[str, object], first: Mapping[s
             )
 
 
-def require_same_code(out: Path, config: TrainConfig) -> None:
+def require_same_code(out: Path, config: TrainConfig, parts: Mapping[str, Any] | None = None) -> None:
     """Raise `InputError` if the folder holds a run that was made with another version of the user's code."""
-    RunCode(config, {}, out).require_same()
+    RunCode(config, parts or {}, out).require_same()
 
 
 def _add(value: Any, found: dict[str, str]) -> None:

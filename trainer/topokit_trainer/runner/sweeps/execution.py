@@ -66,10 +66,10 @@ def _check_folder(run: Run) -> None:
     from topokit_trainer.runner.record.runs import read_record
 
     folder = run.config.out
-    if folder is None or run.config.overwrite or run.parts:  # only the run itself can compare a script's objects
+    if folder is None or run.config.overwrite:
         return
     if (folder / "summary.json").exists() or any(folder.glob("checkpoints/step-*")):
-        require_same_code(folder, run.config)
+        require_same_code(folder, run.config, run.parts)
         before = read_record(folder)
         then = before.config.trajectory() | {"schedule": before.topology}
         require_same_settings(folder, then, settled(run).trajectory() | {"schedule": _schedule_hash(run)})
