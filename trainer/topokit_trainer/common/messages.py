@@ -9,8 +9,8 @@ import warnings
 
 from tqdm import tqdm
 
-# A warning skips the frames of these packages. Decorators and hooks put the last two between topokit's frames.
-NOT_THE_CALLER = frozenset({"topokit_trainer", "torch", "contextlib"})
+# A warning skips the frames of these packages. Decorators and hooks put the last three between the trainer's frames.
+NOT_THE_CALLER = frozenset({"topokit_trainer", "topokit", "torch", "contextlib"})
 
 
 class _AboveProgressBars(logging.Handler):
