@@ -32,6 +32,7 @@ from topokit.network.allreduce import linked_allreduce_seconds
 from topokit.ranking import FACTOR, LEARNED, Candidate, Fewest, Recommendation, cost_of, described, is_plain, misfit
 from topokit.registry import TOPOLOGIES, Topology
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.skew import LabelCountsLike, as_label_counts
 from topokit.spectral import DENSE_LIMIT, centred, iterative_norm
 from topokit.spectral.periods import squared_symbols
@@ -54,6 +55,7 @@ HOPELESS = 1.25  # the others are skipped if they cost this many times the leade
 MAX_ITERATED = 10_000  # above this many weights in a period, counting rounds with an eigensolver can take minutes
 
 
+@checks_positions
 def recommend(
     nodes: int,
     *,

@@ -7,8 +7,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-import numpy as np
-
 from topokit.analysis.rates import LOWER_BOUND
 from topokit.analysis.report import Report, rounds_of_answer
 from topokit.analysis.shortcuts import are_matrices
@@ -21,7 +19,9 @@ from topokit.kinds.failing import Failing
 from topokit.kinds.kind import is_matrix
 from topokit.kinds.rounding import unrounded
 from topokit.names import ScheduleLike, as_schedule
+from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions, is_rule
 from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
 from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
 from topokit.system.threads import few_threads
@@ -32,6 +32,7 @@ from topokit.weights.optimal.recheck import check_optimality
 MANY_ROUNDS = 50  # for fewer, limiting the threads of BLAS takes longer than they can lose
 
 
+@checks_positions
 def analyze(
     what: ScheduleLike,
     name: str | int | None = None,
@@ -93,11 +94,25 @@ def analyze(
             raise InputError(f"the number of nodes was given twice, as {name} and as nodes={nodes}")
         name, nodes = None, name
     one_matrix = _is_one_matrix(what)
+    if isinstance(what, str) and what in TOPOLOGIES and name in TOPOLOGIES and name != what:
+        raise InputError(f"the second argument is the report's name; use topokit.compare([{what!r}, {name!r}], nodes)")
+    gets_default_weights = weights is None and not isinstance(what, Schedule)
     what = _schedule_of(what, nodes, weights=weights, header=header, round_length=round_length)
+    if name and gets_default_weights:
+        _refuse_other_rule(name, what)
     with threads_for(what):
         lazy = lazy_report(what, name or ("matrix" if one_matrix else what.name), seed, label_counts)
         figures: dict[str, Any] = lazy.figures() | {"hash": None if one_matrix else what.content_hash}
     return Report(**figures)  # a new report, because the lazy one keeps all mixing matrices in memory
+
+
+def _refuse_other_rule(name: str, schedule: Schedule) -> None:
+    """Refuse to report the weights of one rule under the name of another."""
+    used = schedule.provenance.get("weights", "given")
+    if is_rule(name) and used not in ("given", WEIGHTS[name].name):
+        raise InputError(
+            f"{name!r} would only be the name of a report on {used} weights; to choose the rule, pass weights={name!r}"
+        )
 
 
 def threads_for(schedule: Schedule) -> AbstractContextManager[object]:
@@ -132,8 +147,6 @@ def lazy_report(schedule: Schedule, name: str, seed: int, label_counts: LabelCou
 
 def _schedule_of(what: ScheduleLike, nodes: int | None, weights: str | None, **reading: Any) -> Schedule:
     """Like `as_schedule`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
-    if not isinstance(nodes, int | np.integer | None):
-        raise InputError("expected one schedule and one number of nodes; for several, use topokit.compare")
     try:
         return as_schedule(what, nodes, weights=weights, **reading)
     except ScheduleError:
@@ -167,6 +180,7 @@ def _unverified_claims(schedule: Schedule, *, is_certified: bool) -> tuple[str, 
     return tuple(notes)
 
 
+@checks_positions
 def spectral_gap(matrix: ScheduleLike, nodes: int | None = None, *, weights: str | None = None) -> float:
     """Return the spectral gap per round, `Report.gap_per_round`. For one symmetric matrix, that is 1 - SLEM.
 
@@ -205,5 +219,5 @@ def spectral_gap(matrix: ScheduleLike, nodes: int | None = None, *, weights: str
         why = measured.notes[-1] if measured.notes else f"its rounds are for {schedule.mixing} methods"
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
     if LOWER_BOUND in measured.notes:
-        warnings.warn(f"{schedule.name}: {LOWER_BOUND}", RuntimeWarning, stacklevel=2)
+        warnings.warn(f"{schedule.name}: {LOWER_BOUND}", RuntimeWarning, stacklevel=3)
     return measured.gap_per_round

@@ -26,6 +26,7 @@ from topokit.learned.restarts import Found, Report, Restarts
 from topokit.learned.starts import random_start
 from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
 from topokit.skew import LabelCountsLike, as_label_counts
 from topokit.skew.disagreement import MEMORY, bias_products
 from topokit.system.search import ENDINGS, News, Tell, deadline_of
@@ -40,6 +41,7 @@ TRIES = 6  # proposals per step
 HOT, COLD = 0.15, 0.002  # the first and the last temperature, in units of the disagreement divided by the nodes
 
 
+@checks_positions
 def learn_for_data(
     limits: Limits,
     label_counts: LabelCountsLike,

@@ -1,0 +1,55 @@
+"""An argument in the wrong place gets an error that shows the right call."""
+
+import inspect
+
+import networkx as nx
+import numpy as np
+import pytest
+
+import topokit
+from topokit import InputError
+from topokit.learned import learn, place
+from topokit.network import Network, predict
+from topokit.trees import pack_trees
+
+GRAPH = nx.path_graph(5)
+RING = topokit.design("ring", 5)
+NETWORK = Network.uniform(5, "1Gbit/s")
+FUNCTIONS = [name for name in topokit.__all__ if inspect.isfunction(getattr(topokit, name))]
+
+
+@pytest.mark.parametrize("name", sorted(set(FUNCTIONS) - {"design_graph", "read_graph", "optimal_active_nodes"}))
+def test_no_function_ignores_a_rule_in_the_second_place(name):
+    with pytest.raises((InputError, TypeError), match="weights='laplacian'"):
+        getattr(topokit, name)(GRAPH, "laplacian")
+
+
+@pytest.mark.parametrize(
+    ("function", "arguments", "message"),
+    [
+        (topokit.design, (8, "ring"), r"design\(topology, nodes\).*nodes=8"),
+        (topokit.analyze, (8, "ring"), "nodes=8"),
+        (topokit.analyze, (RING, RING), "topokit.compare"),
+        (topokit.compare, ("ring", "torus"), "as a list"),
+        (topokit.slem, (np.eye(2), "fdla"), "weights='fdla' to topokit.as_schedule"),
+        (topokit.design_graph, ("ring", 8), "graph must be a graph"),
+        (topokit.with_failures, (RING, 0.1), "link_failures=0.1"),
+        (topokit.recommend, (GRAPH,), "the number of nodes must be an integer, got Graph$"),
+        (predict, (NETWORK, RING, "1MB"), r"predict\(schedule, network"),
+        (place, (GRAPH, NETWORK, "1MB"), "convert it with topokit.as_schedule"),
+        (pack_trees, ("1MB", NETWORK), "network must be a Network"),
+        (learn, (16, 3), "limits must be a Limits"),
+    ],
+)
+def test_the_error_shows_the_right_call(function, arguments, message):
+    with pytest.raises(InputError, match=message):
+        function(*arguments)
+
+
+def test_a_title_is_refused_only_if_it_misleads():
+    schedule = topokit.design(GRAPH, weights="laplacian")
+    assert topokit.analyze(GRAPH, "laplacian", weights="laplacian").spectral_gap == pytest.approx(0.1910, abs=1e-4)
+    for given, title in ((schedule, "laplacian"), (schedule.round(0), "laplacian"), (GRAPH, "metropolis")):
+        assert topokit.analyze(given, title).name == title
+    with pytest.raises(InputError, match=r"topokit\.compare"):
+        topokit.analyze("ring", "torus", nodes=9)
