@@ -20,7 +20,7 @@ from topokit.text.frames import is_frame
 P = ParamSpec("P")
 ResultT = TypeVar("ResultT")
 
-SCHEDULES = str | PathLike | Schedule | nx.Graph
+SCHEDULES: Any = str | PathLike | Schedule | nx.Graph
 # Annotations, with their meaning in words and the test of a value. Classes of higher layers are known only by name.
 EXPECTED: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "None": ("", lambda value: value is None),
