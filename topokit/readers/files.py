@@ -217,10 +217,10 @@ class _Draft:
 
     def _typed_names(self) -> dict[Hashable, Any]:
         """Map each node's name in the file to its name in the graph: an integer if all names are integers."""
-        numbers = {name: integer_of(name) for name in self.nodes if isinstance(name, str)}
+        numbers: dict[Hashable, Any] = {name: integer_of(name) for name in self.nodes if isinstance(name, str)}
         others = [name for name in self.nodes if numbers.get(name) is None]
         if not others:
-            return dict(numbers)
+            return numbers
         if len(self.nodes) > 2 * len(others):
             self._check_strays(others)
         return {name: name for name in self.nodes}
@@ -291,7 +291,7 @@ def _read_table(draft: _Draft, data: bytes) -> None:
 
 def _read_adjlist(draft: _Draft, data: bytes) -> None:
     lines = [line for line in _text_of_nodes(data).split("\n") if line.partition("#")[0].strip()]
-    kind = nx.DiGraph if draft.how.directed else nx.Graph
+    kind: Any = nx.DiGraph if draft.how.directed else nx.Graph
     _read_by_networkx(draft, "adjacency list", lambda: nx.parse_adjlist(lines, create_using=kind))
     draft.form = "adjacency list"
     if odd := [str(node) for node in draft.nodes if re.search(r"[,;{]|:$", str(node))]:
