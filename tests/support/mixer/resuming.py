@@ -59,8 +59,8 @@ class Loop:
             self.optimizer.step()
             if not self.overlaps:
                 self.mixer.mix()
-            if step in (0, steps - 1):
-                self.mixer.consensus_distance()  # asynchronous ranks meet
+            if self.mixer.is_asynchronous and step in (0, steps - 1):
+                self.mixer.consensus_distance()  # the ranks meet
         return self
 
     def states(self):
@@ -101,6 +101,9 @@ def _resume(loop, script, sources):
             get_state_dict(loop.model, loop.optimizer)
         elif action == "clamp weights":
             loop.model[0].weight.data.clamp_(-0.1, 0.1)
+        elif action == "uneven epoch":
+            with loop.mixer.join():
+                loop.train(rank())
         elif part == "tensors":
             for name, tensor in loop.model.state_dict().items():
                 tensor.copy_(sources[source]["model"][name])
@@ -145,7 +148,9 @@ def with_rate_of_last_rank(factor):
     loop = Loop("overlapped drift").train(10)
     if rank() == loop.mixer.size - 1:
         loop.optimizer.param_groups[0]["lr"] *= factor
-    return caught(loop.train, 32)[1]
+    loop.train(10)
+    dist.barrier()  # all ranks have published their rates
+    return caught(loop.train, 22)[1]
 
 
 # Copies of the model

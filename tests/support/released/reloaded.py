@@ -120,5 +120,6 @@ def resumed_shards(folder, options, has_own_key):
     dist.all_gather_object(messages, message)
     if any(messages):
         return " ".join(messages)
-    with run.joined:
+    with run.joined, warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*saved with its mixer")
         return run.train() == expected

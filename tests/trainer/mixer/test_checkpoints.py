@@ -21,6 +21,7 @@ IN_ALL_MODES = {
 SCRIPTS = IN_ALL_MODES | {", ".join(f"own {part}" for part in order): SILENT for order in permutations(PARTS)}
 SCRIPTS |= {
     "own mixer, own model, own optimizer, clamp weights": SILENT,
+    "own mixer, own tensors, own optimizer, uneven epoch": SILENT,
     "own mixer, averaged tensors": SILENT,
     "inside mixer, own model, own optimizer": SILENT,
     "own mixer, own model": SILENT,

@@ -353,7 +353,7 @@ class GossipMixer(Mixer[FixedGroup]):
 
     def _before_round(self, *, has_stepped: bool) -> None:
         if self._checkpoints is not None and not (self._checkpoints.is_published or self._replica.training.paused):
-            self._checkpoints.before_round(has_stepped=has_stepped, active=self.active)
+            self._checkpoints.before_round(self._group.steps, has_stepped=has_stepped, active=self.active)
 
     def _step(self, count_step: Callable[[], bool], run_round: Callable[[], None], measure: bool) -> Round:
         rounds = self.rounds
@@ -465,7 +465,8 @@ class GossipMixer(Mixer[FixedGroup]):
         if self._checkpoints is not None:
             # A state of step 0 fits any weights, and ranks that average gradients may get those of another rank.
             fits_any = not state["steps"] or (share is not None and share.sync.is_on)
-            self._checkpoints.load_state_dict(state.get("saved with") if is_own and not fits_any else None)
+            saved_with = state.get("saved with") if is_own and not fits_any else None
+            self._checkpoints.load_state_dict(saved_with, state["steps"])
         if not (is_own or are_equal):
             warn(
                 f"rank {self.rank} has loaded the mixer's state of rank {state['rank']}, so the run does not resume "

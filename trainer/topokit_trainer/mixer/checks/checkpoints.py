@@ -13,6 +13,7 @@ from weakref import WeakKeyDictionary, finalize
 
 import numpy as np
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -62,6 +63,7 @@ class Checkpoints:
         self._notes = notes
         self._declared = declared
         self._loads = 0
+        self._loaded_steps = 0
         self._expect(self._weights() if compares_start else None, {})
 
     def _expect(self, weights: Weights | None, states: dict[tuple[int, str], list[str]]) -> None:
@@ -85,16 +87,22 @@ class Checkpoints:
             for name, value in self._states(optimizer).items():
                 states.setdefault(name, []).append(value)
         # While the model holds the average, the script may save either that or the rank's own weights.
-        return {"weights": None if training.suspended else list(self._weights()), "optimizers": states}
+        weights = None if training.suspended else list(self._weights())
+        return {"weights": weights, "optimizers": states, "shard": self._shard()}
 
-    def load_state_dict(self, saved: dict[str, Any] | None) -> None:
-        """Expect the model and optimizers that `saved` describes. With None, accept any."""
+    def _shard(self) -> list[int]:
+        return [*self._replica.tensors.shard(), dist.get_world_size()]
+
+    def load_state_dict(self, saved: dict[str, Any] | None, steps: int) -> None:
+        """Expect the model and optimizers that `saved` describes, after so many `steps`. With None, accept any."""
         owner = self._replica.tensors.owner
         if owner is not None and not self._loads:
             hook = owner.register_load_state_dict_post_hook(WeakHook(self._after_load))
             finalize(self, remove_lone_hooks, never_copied(hook))
         self._loads += 1
-        saved = saved or {"weights": None, "optimizers": {}}
+        self._loaded_steps = steps
+        if saved is None or saved["shard"] != self._shard():  # the state of plain gossip fits all shards
+            saved = {"weights": None, "optimizers": {}}
         self._expect(saved["weights"] and Weights(*saved["weights"]), saved["optimizers"])
         self._after_load()
 
@@ -115,8 +123,10 @@ class Checkpoints:
         if self._optimizer_steps > PATIENCE:
             self._replica.training.on_step = None
 
-    def before_round(self, *, has_stepped: bool, active: bool) -> None:
+    def before_round(self, steps: int, *, has_stepped: bool, active: bool) -> None:
         """Unless `is_published`, call this before the mixer may change the model or the declared optimizers."""
+        if steps != self._loaded_steps:  # the rank has already taken part in rounds, without data
+            self._expect(None, {})
         self.is_published = True
         for optimizer in [*self._declared, *self._found]:
             if not has_stepped:
