@@ -2,6 +2,7 @@
 
 import logging
 import os
+import pickle
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass
@@ -90,6 +91,7 @@ class Regression(LightningModule):
         self.batches.append((self.current_epoch, number))
 
     def validation_step(self, numbers):
+        assert b"topokit" not in pickle.dumps(self.count)
         self.validated += len(numbers)
         self.log("held out", self.loss(numbers))
 

@@ -7,6 +7,7 @@ import pytest
 from support.gossip.workers import run_all
 from support.mixer import resuming
 from support.mixer.resuming import MODES, PARTS, changes_in_copies
+from support.processes.ranks import run_ranks
 
 pytestmark = [pytest.mark.dist, pytest.mark.integration, pytest.mark.timeout(400)]
 
@@ -40,8 +41,7 @@ COPIED = {mode: ("mixer", options) for mode, options in MODES.items()} | {
 @pytest.fixture(scope="module")
 def found(tmp_path_factory):
     folder = tmp_path_factory.mktemp("checkpoints")
-    calls = {mode: (resuming.blamed_parts, mode, SCRIPTS if mode == "plain" else IN_ALL_MODES) for mode in MODES}
-    calls["shared keys"] = (resuming.with_shared_keys, folder / "shared")
+    calls = {"shared keys": (resuming.with_shared_keys, folder / "shared")}
     calls |= {("manual", mode): (resuming.as_in_the_manual, mode, folder / mode) for mode in STARTS[:3]}
     calls |= {("start", mode): (resuming.loaded_on, mode, [0]) for mode in STARTS}
     calls |= {"all load": (resuming.loaded_on, "plain", range(3)), "sent": (resuming.loaded_on, "plain", [0], True)}
@@ -51,10 +51,12 @@ def found(tmp_path_factory):
     return run_all(3, calls, timeout=380)
 
 
-@pytest.mark.parametrize("mode", MODES)
-def test_only_parts_that_were_not_saved_with_the_mixer_are_reported(found, mode):
-    for script in found[mode][0]:
-        blamed = [own[script] for own in found[mode]]
+@pytest.mark.parametrize("mode", [pytest.param(mode, marks=[pytest.mark.slow] * (mode != "plain")) for mode in MODES])
+def test_only_parts_that_were_not_saved_with_the_mixer_are_reported(mode):
+    scripts = SCRIPTS if mode == "plain" else IN_ALL_MODES
+    everyone = run_ranks(resuming.blamed_parts, 3, mode, scripts)
+    for script in scripts:
+        blamed = [own[script] for own in everyone]
         if mode == "teleportation" and "earlier model" in script:  # the inactive rank's model does not matter
             assert sorted(blamed) == [[], ["model"], ["model"]]
         else:

@@ -226,8 +226,9 @@ def _is_average(saved: Sequence[Weights], loaded: Sequence[Weights | None]) -> b
     if not models or any(each != models[0] for each in models):
         return False
     hashes, values = models[0]
-    if (len(hashes), len(values)) != tuple(map(len, saved[0])):
+    if len(hashes) != len(saved[0].hashes) or len(values) != len(saved[0].values):
         return False
+    # With a shared key, each tensor comes from one of the ranks.
     if all(any(value == each.hashes[k] for each in saved) for k, value in enumerate(hashes)):
         return False
     own = np.array([each.values for each in saved])
