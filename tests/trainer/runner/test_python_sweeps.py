@@ -95,7 +95,7 @@ def test_an_own_metric_hides_no_column():
     assert runs.table(["steps", "own steps"])[1] == [["ring", 1, 7]]
 
 
-def curve_on_a_rank(world, folder):
+def curve_on_a_rank(folder):
     runs = sweep("ring", nodes=4, problem="quadratic", lr=[0.01, 1e200], steps=5, out=folder)
     return runs.curves("distance_to_optimum")["ring"]
 
@@ -103,7 +103,7 @@ def curve_on_a_rank(world, folder):
 @pytest.mark.slow
 @pytest.mark.dist
 def test_all_ranks_get_the_curves_of_one_process(tmp_path):
-    np.testing.assert_allclose(run_ranks(curve_on_a_rank, 2, tmp_path), [curve_on_a_rank(None, None)] * 2)
+    np.testing.assert_allclose(run_ranks(curve_on_a_rank, 2, tmp_path), [curve_on_a_rank(None)] * 2)
 
 
 def test_schedules_may_be_objects():
