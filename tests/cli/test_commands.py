@@ -167,7 +167,7 @@ def test_compare_says_what_analyze_says(run, monkeypatch):
     names = ["ring", "one-peer-exponential", "mine.json"]
     outcome = run("compare", *names, "--nodes", 16, "--plot", "c.svg")
     labels = ["ring-16 (ring)", "one-peer-exponential-16", "ring-16 (mine.json)"]
-    assert [" ".join(row.split()[:-13]) for row in outcome.stdout.splitlines()[1:]] == labels
+    assert [" ".join(row.split()[:-14]) for row in outcome.stdout.splitlines()[1:]] == labels
     assert outcome.stderr.endswith("wrote c.svg\n")
     reports = json.loads(run("compare", *names, "--nodes", 16, "--json").stdout)
     assert reports[2] == json.loads(run("analyze", "mine.json", "--json").stdout) | {"name": labels[2]}

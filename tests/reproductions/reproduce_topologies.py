@@ -2,7 +2,7 @@
 
 ``make reproduce NAME=topologies`` computes the tables, and writes them into docs/topologies.md or, where that has no
 marks for them, into tests/reproductions/results. For the table of losses, it trains the runs that
-results/topologies.jsonl lacks. Delete that file to repeat them all, which takes about seven minutes.
+results/topologies.jsonl lacks. Delete that file to repeat them all, which takes about 40 minutes.
 """
 
 from collections.abc import Callable, Sequence
@@ -10,8 +10,9 @@ from functools import cache
 
 from reproduce_ways import Runs
 from results_page import documented
-from topology_runs import RESULTS, perform, training_table
-from training_runs import DOCS, Results, Table
+from topology_measures import gain_on_digits, loss_figure, training_tables
+from topology_runs import RESULTS, perform
+from training_runs import DOCS, FIGURES, Results, Table
 
 from topokit.convergence.averaging import worst_case_rounds
 from topokit.convergence.proofs.numerical import run_contraction
@@ -20,6 +21,7 @@ from topokit.designer import design
 from topokit.errors import GraphError
 from topokit.matrix import MixingMatrix
 from topokit.matrix.traffic import traffic
+from topokit.pictures.style import SCREEN_DPI, save_figure
 from topokit.registry import TOPOLOGIES
 from topokit.spectral import beta
 from topokit.topologies.equitopo import d_equistatic, u_equistatic
@@ -109,6 +111,9 @@ def tables() -> dict[str, Table]:
 
 
 if __name__ == "__main__":
-    slow = {"equistatic": equistatic(), "training": training_table(Runs(Results(RESULTS), perform))}
+    runs = Runs(Results(RESULTS), perform)
+    slow = {"equistatic": equistatic(), **training_tables(runs)}
     for path, text in documented(tables() | slow, PAGE).items():
         path.write_text(text)
+    save_figure(loss_figure(runs), FIGURES / "loss-against-measures.png", SCREEN_DPI)
+    print(f"On sorted digits with three peers, --for training lowers the loss by {gain_on_digits(runs):.0%}.")

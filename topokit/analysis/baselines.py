@@ -49,6 +49,7 @@ def _all_reduces(network: Network, size: float, sigma: float, zeta: float) -> It
             "contraction": 0.0,
             "exact_averaging": "proved",
             "effective_neighbours": float(n),
+            "steady_distance": 0.0,
             "worst_case_rounds": 1,
             "simulated_rounds": 1,
             "messages_per_node_and_round": share,

@@ -77,6 +77,8 @@ class ComparisonResult(TableResult):
 
 def _show_main_columns(table: Comparison) -> None:
     main = [replace(c, heading=heading) for key, heading in MAIN_COLUMNS.items() for c in table.columns if c.key == key]
+    if any(column.key == "seconds_to_shrink" for column in main):  # 80 characters have no room for both
+        main = [column for column in main if column.key != "steady_distance"]
     out.table(*replace(table, columns=tuple(main)).table())
     out.text(f"\n{COSTS}")
     if any(column.key == "steady_distance" for column in main):

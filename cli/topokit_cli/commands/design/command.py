@@ -77,7 +77,6 @@ def design(options: DesignOptions) -> None:
     \b
     More examples:
       topokit design -n 32 --max-degree 4 --for training -o schedule.json
-      topokit design --graph cluster.csv --weights fmmc -o schedule.json
       topokit design -n 8 --model-size 100MB --bandwidth 1Gbit/s
     """
     options = options.spelled_out()

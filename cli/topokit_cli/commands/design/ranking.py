@@ -95,12 +95,7 @@ class RankingResult(Result):
         out.answer(f"Best for {ranking.nodes} nodes{ranking.condition}: {best.label}. It {_pace(best)}.\n")
         shown = [each for place, each in enumerate(fitting) if place < LEADERS or each.name in BASELINES]
         if everything:
-            headings, cells = ranking.table()
-            if best.failures is None:
-                gaps: list[Any] = ["spectral gap", *map(_gap, ranking.candidates)]
-                for line, gap in zip([headings, *cells], gaps, strict=True):
-                    line.insert(2, gap)
-            out.table(headings, cells, keys=2)
+            _show_all(ranking)
         else:
             rows = [_row(candidate) for candidate in shown]
             out.table(list(rows[0]), [list(row.values()) for row in rows])
@@ -122,6 +117,15 @@ class RankingResult(Result):
     def _note_scope(self) -> None:
         if self.options.form.out is None:
             out.note(f"{AVERAGING_ONLY if self.options.network.given else EQUAL_LINKS}, run `topokit plan`")
+
+
+def _show_all(ranking: Recommendation) -> None:
+    headings, cells = ranking.table()
+    if ranking.candidates[0].failures is None:
+        gaps: list[Any] = ["spectral gap", *map(_gap, ranking.candidates)]
+        for line, gap in zip([headings, *cells], gaps, strict=True):
+            line.insert(2, gap)
+    out.table(headings, cells, keys=2)
 
 
 def _pace(best: Candidate) -> str:
