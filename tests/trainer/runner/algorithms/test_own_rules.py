@@ -160,6 +160,7 @@ def test_generators_differ_by_seed_step_and_node():
 @pytest.mark.parametrize(
     ("library", "workers"), [*((name, 0) for name in DRAWS), pytest.param("torch", 1, marks=pytest.mark.slow)]
 )
+@pytest.mark.integration
 def test_global_draws_repeat_after_resuming(library, workers, tmp_path):
     config = own(f"Noisy,library={library}", steps=4, lr=0.0, loader_workers=workers)
     parts = PARTS | {"data": (list(blobs().train), list(blobs().test))} if workers else PARTS

@@ -136,6 +136,7 @@ def test_new_processes_give_the_same_hashes():
 
 
 @pytest.mark.parametrize("part", RUNS)
+@pytest.mark.integration
 def test_a_cell_resumes_until_it_is_edited(cell, part):
     cell(RUNS[part])
     train_in(cell)
@@ -214,6 +215,7 @@ def test_modules_count_as_files_and_as_they_are_in_memory(cell, tmp_path, monkey
         RunCode(config, {}, tmp_path).require_same()
 
 
+@pytest.mark.integration
 def test_a_sweep_reuses_runs_until_the_code_is_edited(cell):
     code = """
 built = []
