@@ -13,7 +13,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -201,7 +201,16 @@ class CompiledGradients(VmapGradients):
             raise InputError(f"--gradients compiled failed ({str(error).splitlines()[0]}); use 'auto'") from error
 
 
-GradientEngine = LoopGradients | VmapGradients
+class GradientEngine(Protocol):
+    """Computes the nodes' gradients on their batches."""
+
+    name: str
+
+    def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
+        """Return the losses, and store the gradients in the stacks."""
+
+    def some(self, rows: Sequence[int], inputs: Any, targets: Tensor, numbers: Sequence[int]) -> Tensor:
+        """Do the same for the selected rows."""
 
 
 def choose_engine(
