@@ -49,7 +49,7 @@ SENTENCES = {
 class Recorder:
     """Evaluates the snapshots in a folder. ``epoch`` is the number of batches per epoch of a node."""
 
-    def __init__(self, schedule: Schedule, config: TrainConfig, out: Path, evaluator: Evaluator, epoch: int) -> None:
+    def __init__(self, schedule: Schedule, config: TrainConfig, out: Path, evaluator: Evaluator, epoch: float) -> None:
         self.schedule, self.config, self.out, self.evaluator, self.epoch = schedule, config, out, evaluator, epoch
         self.snapshots, self.folder = Snapshots(out), RunFolder(out)
         self.code: RunCode | None = None

@@ -53,7 +53,7 @@ class Streams:
     def words(self, nodes: slice | IntArray, numbers: IntArray) -> NDArray[np.uint64]:
         """Return a row of 64-bit words for gradient ``numbers[k]`` of each node ``nodes[k]``."""
         starts = self._seeds[nodes] + numbers.astype(np.uint64) * self._offsets[-1]
-        bits = starts[:, None] + self._offsets
+        bits: NDArray[np.uint64] = starts[:, None] + self._offsets
         for shift, factor in SCRAMBLE:
             bits ^= bits >> shift
             bits *= factor
@@ -65,7 +65,7 @@ class Streams:
 def _normal_quantiles() -> FloatArray:
     """Return 2^16 equally likely values with mean 0 and variance 1. Looking them up is much faster than sampling."""
     values: FloatArray = ndtri((np.arange(2**16) + 0.5) / 2**16)
-    return values / values.std()
+    return values / float(values.std())
 
 
 class ProblemBatches:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf, nan, sqrt
-from numbers import Integral
 from typing import Any
 
 import numpy as np
@@ -59,7 +58,7 @@ class Problem:
         samples: int | IntArray | None = None,
         batch: int | None = None,
     ) -> None:
-        if not isinstance(dimension, Integral) or dimension < 1:
+        if np.ndim(dimension) or not _is_count(dimension):
             raise InputError("a problem's dimension must be a whole number above 0")
         if not 0 <= sigma < inf:
             raise InputError(f"a problem's sigma must be a finite number of at least 0, got {sigma}")
