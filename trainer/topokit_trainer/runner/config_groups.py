@@ -75,7 +75,6 @@ class DataSettings:
         "as in 'quadratic:dimension=50,sigma=3,zeta=3'; or 'package.module:name'",
         read=parse_problem,
         own="package.module:name",
-        everyday=True,
     )
     target_distance: float | None = option(
         None, "stop when the nodes are this close to the problem's optimum, and report steps_to_target", above=0

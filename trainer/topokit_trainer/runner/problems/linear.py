@@ -63,7 +63,7 @@ class Linear(Problem):
         super().__init__(self._gradients, features.shape[1], loss=self._loss, sigma=sigma, samples=sizes, batch=batch)
         order = np.concatenate(shares)
         # Unequal shares cannot be stacked.
-        self._features = sparse.csr_array(features[order]) if np.ptp(sizes) else features[order]
+        self._features: Any = sparse.csr_array(features[order]) if np.ptp(sizes) else features[order]
         self._targets = targets[order]
         self._sizes = sizes
         self._starts = np.cumsum(sizes) - sizes

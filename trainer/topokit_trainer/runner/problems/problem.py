@@ -72,7 +72,7 @@ class Problem:
         self.samples = samples
         self.batch = batch
         if self.optimum is not None and not (len(self.optimum) == dimension and np.isfinite(self.optimum).all()):
-            raise InputError(f"the optimum must be {dimension} finite numbers; it has the shape {np.shape(optimum)}")
+            raise InputError(f"the optimum must be {dimension} finite numbers; it has {len(self.optimum)} entries")
 
     def checked_gradients(self, x: FloatArray, index: Index) -> FloatArray:
         """Call `gradients`, and reject a result that would be broadcast silently."""
