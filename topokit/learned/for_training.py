@@ -37,13 +37,13 @@ class TrainingRecommendation(Recommendation):
 
     Attributes
     ----------
-    most_peers : int
-        The largest number of peers that was allowed.
+    peers_tried : tuple of int
+        The numbers of peers at which the families were tried, in ascending order.
     failures : tuple of float
         The probabilities with which links and nodes fail.
     """
 
-    most_peers: int
+    peers_tried: tuple[int, ...]
     failures: tuple[float, float] = (0.0, 0.0)
 
     @property
@@ -53,12 +53,10 @@ class TrainingRecommendation(Recommendation):
 
     @property
     def by_peers(self) -> list[Candidate]:
-        """The best candidate for each number of peers, if it beats all with fewer peers."""
-        found: list[Candidate] = []
-        for candidate in sorted(self.candidates, key=_place):
-            if candidate.ranked and (not found or _peers(candidate) < _peers(found[0])):
-                found.insert(0, candidate)
-        return found
+        """The best candidate for each number of peers that was tried, if it beats all with fewer peers."""
+        ranked = sorted((c for c in self.candidates if c.ranked), key=_place)
+        best = (next((c for c in ranked if _peers(c) <= peers), None) for peers in self.peers_tried)
+        return list({c.label: c for c in best if c is not None}.values())
 
     @property
     def enough(self) -> Candidate:
@@ -119,10 +117,10 @@ class TrainingRequest:
         return ceil(log2(self.nodes))
 
     @property
-    def _peer_counts(self) -> list[int]:
+    def _peer_counts(self) -> tuple[int, ...]:
         """The numbers of peers to try: all up to log2 n, and then only powers of two and the limit."""
         most = self._most_peers
-        return [k for k in range(1, most + 1) if k <= self._usual_peers or k.bit_count() == 1 or k == most]
+        return tuple(k for k in range(1, most + 1) if k <= self._usual_peers or k.bit_count() == 1 or k == most)
 
     def ranking(self, time_limit: float | None, progress: Tell | None) -> TrainingRecommendation:
         """Measure all candidates. Without a limit on the peers, recommend the one after which more hardly help."""
@@ -138,7 +136,9 @@ class TrainingRequest:
                 deadline = deadline_of(SEARCH_SECONDS if time_limit is None else time_limit)
                 found += self._for_data(self.counts, tuple(found), deadline, search)
         found.sort(key=_place)
-        ranking = TrainingRecommendation(self.nodes, tuple(found), most_peers=self._most_peers, failures=self.failures)
+        ranking = TrainingRecommendation(
+            self.nodes, tuple(found), peers_tried=self._peer_counts, failures=self.failures
+        )
         if self.max_degree is None and ranking.best is not None:
             enough = _peers(ranking.enough)
             found.sort(key=lambda candidate: (not candidate.ranked, _peers(candidate) > enough))

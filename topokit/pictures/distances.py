@@ -38,9 +38,11 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
             (marks[label],) = axes.plot(*point, linestyle="", markersize=7, zorder=3, **style)
         if others:
             (marks["other candidates"],) = axes.plot(*zip(*others.values(), strict=True), ".", color=MUTED)
-        for axis, values in zip((axes.xaxis, axes.yaxis), zip(*(named | others).values(), strict=True), strict=True):
-            if min(values) > 0:
-                scale_to(axis, values)
+        messages, distances = zip(*(named | others).values(), strict=True)
+        if min(messages) > 0:  # a logarithmic axis would hide a zero
+            scale_to(axes.xaxis, messages)
+        if min(distances) > 0:
+            scale_to(axes.yaxis, distances)
         axes.set(xlabel="messages per node and round", ylabel="steady distance")
         add_legend(axes, marks, ax is None)
         CAPTIONS[axes] = "A lower steady distance predicts a lower loss of the nodes' own models."

@@ -63,7 +63,8 @@ def steady_distance(schedule: Schedule | Kind, label_counts: LabelCountsLike | N
 
     Notes
     -----
-    The value is an estimate, within a few percent, above 128 nodes and for random rounds without a closed form.
+    Above 128 nodes, and for random rounds without a closed form, the value is an estimate. Its error is usually a few
+    percent, and can reach 10 % or more for small or row-stochastic random rounds.
 
     Examples
     --------
@@ -201,5 +202,5 @@ def _label_bias(counts: LabelCounts, rng: np.random.Generator) -> FloatArray:
     """Return a factor of `topokit.skew.disagreement.bias_products`, with one row per node."""
     bias = counts.bias
     if bias.shape[1] > counts.nodes:
-        bias = np.linalg.qr(bias.T, mode="r").T  # the same products with fewer columns
+        bias = np.linalg.qr(bias.T)[1].T  # the same products with fewer columns
     return np.hstack((bias, np.sqrt(OWN_BIAS) * _directions(counts.nodes, rng)))

@@ -32,6 +32,13 @@ def test_without_a_limit_it_stops_where_more_peers_hardly_help():
     assert ranking.best.max_degree == 1 + np.count_nonzero(-np.diff(distances) > 0.05 * distances[0]) < 6
 
 
+@pytest.mark.slow
+def test_no_best_is_named_for_peers_that_only_some_families_have():
+    ranking = recommend(100, goal="training", max_degree=16)
+    assert 14 in {c.max_degree for c in ranking.candidates if c.ranked}
+    assert [c.max_degree for c in ranking.by_peers] == [*range(1, 9), 16]
+
+
 def test_placed_and_learned_graphs_compete():
     counts = 9 * np.eye(3, dtype=int).repeat(4, axis=0)
     ranking = recommend(12, goal="training", max_degree=2, label_counts=counts)

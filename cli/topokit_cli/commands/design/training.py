@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from topokit.errors import count, listed
+from topokit.system.search import ENDINGS
 from topokit_cli.commands.design.ranking import BASELINES
 from topokit_cli.commands.design.result import described
 from topokit_cli.printing.output import out
@@ -70,11 +71,12 @@ class TrainingResult(Result):
         if equals := ranking.equals(best):
             out.text(f"Equal to the best: {listed((other.label for other in equals), most=3)}.")
         enough = ranking.enough.max_degree or 0
-        if enough < ranking.most_peers:
-            out.text(
-                f"More than {count(enough, 'peer')} per round would hardly help (tried up to {ranking.most_peers})."
-            )
+        most = ranking.peers_tried[-1]
+        if enough < most:
+            out.text(f"More than {count(enough, 'peer')} per round would hardly help (tried up to {most}).")
         elif enough < ranking.nodes - 1:
             out.text(f"More than {count(enough, 'peer')} per round may still help; raise --max-degree to see.")
+        if any(candidate.why.endswith(ENDINGS["time"]) for candidate in ranking.candidates):
+            out.text("Some searches for the data were cut short; raise --time-limit for better graphs.")
         if best.steady_distance == 0 and ranking.nodes > 3:
             out.text("An all-reduce computes the same exact mean with fewer bytes.")
