@@ -26,6 +26,7 @@ NODES = 32
 STEPS = 100
 TASK = "--partition sorted --batch-size 16 --momentum 0.9 --lr-schedule cosine"
 LR = 0.2  # at or near the best rate of every run
+PROBLEM = "--problem quadratic:sigma=3,zeta=3 --target-distance 0.1 --lr 0.003,0.01,0.03"
 
 Parts = dict[str, list[str]]  # each explanation, with its commands
 
@@ -33,6 +34,9 @@ Parts = dict[str, list[str]]  # each explanation, with its commands
 def _design(nodes: int) -> Parts:
     """Return the parts of the demo that design and analyse schedules."""
     return {
+        f"Design for training. Rank all schedules for {nodes} nodes with two peers each, and save the best.": [
+            f"design -n {nodes} --max-degree 2 --for training -o best.json",
+        ],
         "Weights. lab.csv lists the links between eight machines. The spectral gap is the fraction of their "
         "disagreement that a round of gossip removes. Compare three ways to weight the links, and save the best.": [
             "--quiet compare lab.csv --weights metropolis,laplacian,sdp",
@@ -50,7 +54,7 @@ def _design(nodes: int) -> Parts:
         f"A counterexample. The one-peer exponential graph is exact on {nodes} nodes, but not on 6.": [
             "analyze one-peer-exponential -n 6",
         ],
-        "Spectra. Plot the eigenvalues of a ring and of both designs, and the rounds of the exact schedule.": [
+        "Spectra. Plot the eigenvalues of a ring and of the last two designs, and the rounds of the exact one.": [
             f"plot ring learned.json exact.json -n {nodes} --spectra -o spectra.png",
             "plot exact.json -o rounds.png",
         ],
@@ -62,19 +66,21 @@ def _training(nodes: int, steps: int, processes: int) -> Parts:
     # One thread: the model is so small that more threads would mostly wait for each other.
     options = f"--steps {steps} {TASK} --lr {LR} --eval-every 10 --checkpoint-every 0 --threads 1 --overwrite"
     return {
+        "A convex problem. Count the steps to the optimum of a quadratic, each schedule at its best learning rate.": [
+            f"--quiet train ring best.json -n {nodes} {PROBLEM} --steps {2 * steps} --threads 1",
+        ],
         f"Training. One process simulates {nodes} nodes that classify digits. The data is sorted by class, which is "
         "hard for a ring: its neighbours see the same digits. Each node either keeps its momentum local, or mixes "
         "it with its peers, which doubles the bytes.": [
-            f"--quiet train ring learned.json exact.json -n {nodes} --momentum-mixing local,mixed {options} "
+            f"--quiet train ring learned.json best.json -n {nodes} --momentum-mixing local,mixed {options} "
             "--out runs --plot training.png",
         ],
         "Real processes. Repeat the last run with torch.distributed. The accuracy should be about the same.": [
-            f"train exact.json --processes {processes} --momentum-mixing mixed {options} --out processes",
+            f"train best.json --processes {processes} --momentum-mixing mixed {options} --out processes",
         ],
         "Active nodes. TELEPORTATION trains on a smaller ring, whose nodes it draws at random in each step. Measure "
-        "how many nodes are best for the same task, and train with that many.": [
-            f"active-nodes ring -n {nodes} -T {steps} --search {TASK} --lr {LR / 2},{LR} -o active.json",
-            f"--quiet train active.json {options} --out active",
+        "how many nodes are best for the quadratic, and save that schedule.": [
+            f"active-nodes ring -n {nodes} -T {steps} --search {PROBLEM} -o active.json",
         ],
     }
 

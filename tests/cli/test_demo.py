@@ -5,6 +5,7 @@ import shlex
 
 import pytest
 
+from topokit import Schedule
 from topokit_cli.demo import LR, NODES, STEPS, TASK, run_demo
 from topokit_cli.main import main
 
@@ -36,16 +37,18 @@ def test_the_demonstration_designs_proves_plots_and_trains(tmp_path, monkeypatch
         assert line.isprintable()
     for picture in ("spectra", "rounds", "training"):
         assert (folder / f"{picture}.png").exists()
-    ring, learned, exact = (
-        final_metrics(folder / "runs" / f"{name}-momentum-mixing=mixed-seed0") for name in ("ring", "learned", "exact")
+    ring, learned, best = (
+        final_metrics(folder / "runs" / f"{name}-momentum-mixing=mixed-seed0") for name in ("ring", "learned", "best")
     )
-    assert {row["step"] for row in (ring, learned, exact, final_metrics(folder / "active"))} == {3}
+    assert {row["step"] for row in (ring, learned, best)} == {3}
+    assert "Best for training on 8 nodes" in printed
+    assert Schedule.load(folder / "active.json").kind == "teleport"
     gaps, rounds, accuracies = printed.splitlines()[-3:]
     assert gaps.endswith("the ring one of 0.2.")  # 2/3 (1 - cos(2 pi / 8))
     assert "8 nodes in 3 rounds" in rounds
     assert f"{learned['accuracy']:.0%} accuracy, and the ring {ring['accuracy']:.0%}" in accuracies
     assert learned["consensus_distance"] < ring["consensus_distance"]
-    assert final_metrics(folder / "processes")["loss"] == pytest.approx(exact["loss"], rel=1e-5)
+    assert final_metrics(folder / "processes")["loss"] == pytest.approx(best["loss"], rel=1e-5)
 
 
 def run(command):
