@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import numpy as np
+
 from topokit.graphs.adjacency import graph_of_edges
 from topokit.graphs.edge_colouring import decompose
-from topokit.kinds import Matchings
+from topokit.graphs.links import integer_of
+from topokit.kinds import Cyclic, Matchings
 from topokit.schedule import Schedule
 from topokit.topologies.matcha import matcha_rounds
 
@@ -17,3 +20,16 @@ def as_released(schedule: Schedule) -> Schedule:
     matchings = decompose(graph_of_edges(schedule.nodes, rule.edges))
     rounds = matcha_rounds(matchings, schedule.nodes, schedule.provenance["parameters"]["budget"], rule.seed)
     return Schedule.of(rounds, provenance={**schedule.provenance, **rounds.remarks})
+
+
+def is_unsorted_form(stored: Schedule, schedule: Schedule) -> bool:
+    """Return whether `stored` is `schedule` with nodes such as "2", "0", "1" in the graph's order, as up to 0.7."""
+    numbers = [number for label in stored.labels or () if (number := integer_of(label)) is not None]
+    if numbers == sorted(numbers) or sorted(numbers) != list(schedule.labels or range(schedule.nodes)):
+        return False
+    old, new = stored.rule, schedule.rule
+    if not (isinstance(old, Cyclic) and isinstance(new, Cyclic)) or old.copies * new.copies > 1:
+        return False
+    order = np.argsort(numbers)
+    differences = (A.to_csr()[order][:, order] - B.to_csr() for A, B in zip(old.rounds, new.rounds, strict=True))
+    return stored.period == schedule.period and all(np.allclose(each.data, 0) for each in differences)

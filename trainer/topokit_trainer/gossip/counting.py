@@ -151,7 +151,8 @@ class FixedGroup(Group):
         if not fits:
             raise InputError(
                 f"the state was saved with the schedule {state['name']} ({saved}), but this mixer has {own}; use "
-                "the schedule that the run was started with, or begin with a new mixer"
+                "the schedule that the run was started with, or begin with a new mixer. Up to topokit 0.7, a graph's "
+                "nodes '0', '1', ... were not sorted; networkx.convert_node_labels_to_integers(graph) gives that order"
             )
 
     def _continue_with(self, schedule: Schedule) -> None:

@@ -252,3 +252,9 @@ def test_no_setting_repeats_a_long_value(value):
         with pytest.raises(InputError) as refusal:
             TrainConfig(**{name: value})
         assert len(str(refusal.value)) < 800, name
+
+
+def test_a_note_says_that_names_could_not_be_matched(tmp_path):
+    counts = "node,0,1\nlima,5,1\noslo,2,7\nrome,4,4"
+    assert "rows in order (lima, oslo" in split_of(tmp_path, counts)[1]
+    assert "rows in order" not in split_of(tmp_path, counts, design(nx.path_graph(["oslo", "rome", "lima"])))[1]

@@ -7,6 +7,7 @@ import time
 from functools import cache, partial
 from pathlib import Path
 
+import networkx as nx
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -385,3 +386,14 @@ def test_ranks_that_share_no_folder_say_so_at_the_start(tmp_path):
     config = settings(out=Path("run"), checkpoint_every=10)
     errors = run_ranks(train_in_own_folder, 2, tmp_path, design("ring", 4), config)
     assert all(e.startswith("rank 1: --out run is not the folder in which rank 0 writes") for e in errors), errors
+
+
+@pytest.mark.integration
+def test_a_run_on_numbers_as_text_keeps_the_order_of_its_nodes(tmp_path):
+    graph = nx.path_graph("201")
+    unsorted = design(nx.convert_node_labels_to_integers(graph, label_attribute="label"))  # as 0.7 numbered them
+    assert unsorted.content_hash != design(graph).content_hash
+    trainer_for(tmp_path, {}, {}, unsorted).run()
+    assert trainer_for(tmp_path, {"steps": 12}, {}, design(graph)).schedule.content_hash == unsorted.content_hash
+    with pytest.raises(InputError, match="holds a run with schedule"):
+        trainer_for(tmp_path, {"steps": 12}, {}, design(nx.path_graph("021")))
