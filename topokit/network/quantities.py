@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import re
+import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
@@ -52,10 +53,11 @@ def parse_rate(value: str | float, what: str = "the bandwidth") -> float:
     return rate
 
 
-def parse_size(value: str | float, what: str = "the size") -> float:
+def parse_size(value: str | float, what: str = "the size", *, of_model: bool = False) -> float:
     """Parse a size, and return bytes. A plain number means bytes.
 
-    Text that looks like a number of parameters, such as ``"7B"`` or ``"124M"``, raises `InputError`.
+    Text that looks like a number of parameters, such as ``"7B"`` or ``"124M"``, raises `InputError`. A few
+    float32 values, such as ``"8B"``, are read as bytes with a warning, unless they are the size `of_model`.
 
     Examples
     --------
@@ -70,10 +72,14 @@ def parse_size(value: str | float, what: str = "the size") -> float:
     if not 1000 <= parameters < 10**13 or (match[2] == "B" and number >= 1000):
         return _parse(value, BYTES, what, SIZE)
     meant = float(number if match[2] in "Bb" else parameters)
-    raise InputError(
+    doubt = (
         f"{what} is {match[0]!r}, which looks like a number of parameters; {parameters:,.0f} parameters are "
         f"{format_size(float(4 * parameters))} in float32. If you meant bytes, write {format_size(meant)}"
     )
+    if of_model or match[2] != "B" or number % 4:
+        raise InputError(doubt)
+    warnings.warn(f"{doubt}; it was read as {number} bytes", stacklevel=2)
+    return meant
 
 
 def parse_window(value: str | float, what: str = "the TCP window") -> float:

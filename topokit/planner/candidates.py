@@ -94,8 +94,8 @@ def checked_workload(
     device: str = "cpu",
 ) -> Workload:
     """Parse and check these arguments of `topokit.plan`."""
-    size = parse_size(message_bytes, "the size of the model")
-    frozen = parse_size(frozen_bytes, "the size of the frozen parameters")
+    size = parse_size(message_bytes, "the size of the model", of_model=True)
+    frozen = parse_size(frozen_bytes, "the size of the frozen parameters", of_model=True)
     step = parse_seconds(step_seconds, "the time of a step")
     if not step > 0 or not size > 0:
         raise InputError("the time of a step and the size of the model must be above 0")

@@ -76,7 +76,7 @@ class NetworkOptions:
             return None
         if self.model_size is None:
             refuse(self.given, "pass --model-size too, because the predicted times depend on it")
-        if parse_size(self.model_size, "the size of the model") <= 0:
+        if parse_size(self.model_size, "the size of the model", of_model=True) <= 0:
             raise InputError("the size of the model must be positive, for instance 100MB")
         if self.links is not None:
             return self._from_file(self.links, nodes)

@@ -1,4 +1,4 @@
-"""A number of parameters is never read as bytes."""
+"""A number of parameters is never silently read as bytes."""
 
 import pytest
 
@@ -26,3 +26,12 @@ def test_the_error_spells_the_size(text, size):
 def test_small_sizes_can_still_be_written():
     assert [parse_size(format_size(size)) for size in (0, 7, 999, 4096)] == [0, 7, 999, 4096]
     assert (parse_size(7), parse_size("4096B"), parse_window("512B")) == (7, 4096, 512)
+
+
+@pytest.mark.parametrize("size", [8, 100, 512])
+def test_a_message_may_have_a_few_values_but_a_model_may_not(size):
+    network, ring = Network.uniform(4, "1Gbit/s"), topokit.design("ring", 4)
+    with pytest.warns(UserWarning, match=f"parameters.*read as {size} bytes"):
+        assert predict(ring, network, f"{size}B") == predict(ring, network, size)
+    with pytest.raises(InputError, match="number of parameters"):
+        topokit.plan(4, network=network, message_bytes=f"{size}B", step_seconds=1)
