@@ -112,6 +112,8 @@ def design(
         )
     # Defaults are included, so that the schedule file records them.
     arguments = entry.arguments({**preset, **parameters}, seed)
+    if entry.takes_graph:
+        arguments["graph"] = _as_graph(arguments["graph"])
     entry.require(size, **arguments)
     provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _recorded(arguments)}
     if "seed" in arguments:
@@ -148,6 +150,16 @@ def _of_built(
     if weights is not None:
         kind = _reweighted(kind, provenance["topology"], WEIGHTS[weights], weight_options, provenance)
     return Schedule.of(kind, provenance=_signed({**provenance, **kind.remarks}))
+
+
+def _as_graph(what: Any) -> Any:
+    """Read the parameter ``graph`` of a topology such as MATCHA, unless it is a name or a numbered graph."""
+    if isinstance(what, str | int | None) or (isinstance(what, nx.Graph) and set(what) == set(range(len(what)))):
+        return what
+    links = _links(what, None, "metropolis-hastings", {})  # with a rule, an adjacency matrix may have any values
+    if isinstance(links.graph, nx.Graph):
+        return links.merged()
+    return nx.from_scipy_sparse_array(links.graph, create_using=nx.DiGraph if links.directed else nx.Graph)
 
 
 def _links(what: Any, nodes: int | None, weights: str | None, parameters: Mapping[str, Any]) -> Links:

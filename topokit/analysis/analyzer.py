@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import wraps
 from typing import Any
 
 from topokit.analysis.rates import LOWER_BOUND
@@ -21,7 +22,7 @@ from topokit.kinds.rounding import unrounded
 from topokit.names import ScheduleLike, as_schedule
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
-from topokit.schedule.arguments import checks_positions, is_rule
+from topokit.schedule.arguments import P, checks_positions, is_rule
 from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
 from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
 from topokit.system.threads import few_threads
@@ -32,7 +33,28 @@ from topokit.weights.optimal.recheck import check_optimality
 MANY_ROUNDS = 50  # for fewer, limiting the threads of BLAS takes longer than they can lose
 
 
+def _checks_name(function: Callable[P, Report]) -> Callable[P, Report]:
+    """Refuse a second positional argument that was meant as a topology or a rule. With ``name=``, any name will do."""
+
+    @wraps(function)
+    def checked(*values: P.args, **named: P.kwargs) -> Report:
+        what, name, *_ = (*values, None, None)
+        if all(isinstance(each, str) and each in TOPOLOGIES for each in (what, name)) and name != what:
+            raise InputError(f"the second argument is the report's name; use topokit.compare({[what, name]}, nodes)")
+        report = function(*values, **named)
+        has_default_weights = named.get("weights") is None and not isinstance(what, Schedule)
+        if has_default_weights and is_rule(name) and report.weighting not in (None, WEIGHTS[report.name].name):
+            raise InputError(
+                f"{name!r} would only be the name of a report on {report.weighting} weights; pass weights={name!r} to "
+                f"choose the rule, or name={name!r}"
+            )
+        return report
+
+    return checked
+
+
 @checks_positions
+@_checks_name
 def analyze(
     what: ScheduleLike,
     name: str | int | None = None,
@@ -94,25 +116,11 @@ def analyze(
             raise InputError(f"the number of nodes was given twice, as {name} and as nodes={nodes}")
         name, nodes = None, name
     one_matrix = _is_one_matrix(what)
-    if isinstance(what, str) and what in TOPOLOGIES and name in TOPOLOGIES and name != what:
-        raise InputError(f"the second argument is the report's name; use topokit.compare([{what!r}, {name!r}], nodes)")
-    gets_default_weights = weights is None and not isinstance(what, Schedule)
     what = _schedule_of(what, nodes, weights=weights, header=header, round_length=round_length)
-    if name and gets_default_weights:
-        _refuse_other_rule(name, what)
     with threads_for(what):
         lazy = lazy_report(what, name or ("matrix" if one_matrix else what.name), seed, label_counts)
         figures: dict[str, Any] = lazy.figures() | {"hash": None if one_matrix else what.content_hash}
     return Report(**figures)  # a new report, because the lazy one keeps all mixing matrices in memory
-
-
-def _refuse_other_rule(name: str, schedule: Schedule) -> None:
-    """Refuse to report the weights of one rule under the name of another."""
-    used = schedule.provenance.get("weights", "given")
-    if is_rule(name) and used not in ("given", WEIGHTS[name].name):
-        raise InputError(
-            f"{name!r} would only be the name of a report on {used} weights; to choose the rule, pass weights={name!r}"
-        )
 
 
 def threads_for(schedule: Schedule) -> AbstractContextManager[object]:
@@ -150,9 +158,10 @@ def _schedule_of(what: ScheduleLike, nodes: int | None, weights: str | None, **r
     try:
         return as_schedule(what, nodes, weights=weights, **reading)
     except ScheduleError:
-        if isinstance(what, Iterator) or not isinstance(found := read_disconnected(what), Schedule):
-            raise
-        return found
+        with suppress(InputError):  # the first error names the cause
+            if not isinstance(what, Iterator) and isinstance(found := read_disconnected(what), Schedule):
+                return found
+        raise
 
 
 def _is_one_matrix(what: ScheduleLike) -> bool:

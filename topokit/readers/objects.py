@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Set
-from numbers import Number
+from numbers import Integral, Number
 from typing import Any
 
 import networkx as nx
+import numpy as np
 
 from topokit.errors import GraphError, InputError
 from topokit.matrix import Graph
 from topokit.readers.edge_tables import edge_columns, lists_edges
+from topokit.registry import TOPOLOGIES
 from topokit.text.files import Table, read_number
 from topokit.text.frames import has_same_names, is_frame, is_numbered, table_of_frame
 
 SAMPLE = 1000  # the rows that decide whether a list has edges
+AS_TUPLES = "if the rows are edges, pass them as tuples"
 
 
 def needs_conversion(what: Any) -> bool:
@@ -46,16 +49,35 @@ def converted(what: Any, directed: bool | None, has_roles: bool) -> Table | Grap
         table = table_of_frame(what)
         return table._replace(rows=table.rows[1:], header_rows=0) if is_numbered(what.columns) else table
     rows = _listed(what)
-    if not has_roles and _may_be_neighbours(what):
-        raise GraphError(
-            "if row i lists the neighbours of node i, pass dict(enumerate(rows)); if the rows are edges, pass them as "
-            "tuples"
-        )
+    if not has_roles:
+        _refuse_other_meanings(rows)
     if not has_roles and _is_edge_index(what):  # it lists both directions of a two-way link
         return _table([("sender", "receiver"), *zip(*rows, strict=True)])._replace(header_rows=1)
     if all(len(row) == 3 and isinstance(row[2], Mapping) for row in rows):
         return _graph(rows, bool(directed))
     return _table(rows)
+
+
+def _refuse_other_meanings(rows: list[Any]) -> None:
+    """Refuse rows that look like edges, but may be neighbours, a short ``edge_index``, or several schedules."""
+    if _may_be_neighbours(rows):
+        raise GraphError(f"if row i lists the neighbours of node i, pass dict(enumerate(rows)); {AS_TUPLES}")
+    if not isinstance(rows[0], tuple) and [list(map(type, _listed(row))) for row in rows[:3]] == [[int] * 3] * 2:
+        raise GraphError(f"if the two rows are sources and targets, pass list(zip(*rows)); {AS_TUPLES}")
+    for cells in list(zip(*map(_listed, rows[:SAMPLE]), strict=False))[:2]:
+        are_topologies = all(isinstance(cell, str) and TOPOLOGIES.knows(cell) for cell in cells)
+        if are_topologies or not all(isinstance(cell, str | Number | tuple | None) for cell in cells):
+            raise InputError(
+                "a list of pairs is read as edges; for several schedules, pass [a, b] or {label: schedule} to "
+                "topokit.compare or a plot, and for a graph with such nodes, pass networkx.Graph(edges)"
+            )
+
+
+def require_matrix(what: Any) -> None:
+    """Refuse a small adjacency matrix that may as well be two edges, or three with weights."""
+    rows = what.to_numpy() if is_frame(what) and is_numbered(what.columns) else what
+    if has_rows(rows) and len(rows) in (2, 3) and _are_edges([tuple(_listed(row)) for row in _listed(rows)]):
+        raise GraphError(f"if the {len(rows)} rows are an adjacency matrix, write it with 0 and 1; {AS_TUPLES}")
 
 
 def has_rows(what: Any) -> bool:
@@ -103,16 +125,37 @@ def _is_edge_index(what: Any) -> bool:
 def _are_edges(what: Any) -> bool:
     """Decide as for a file. Square arrays and square lists of lists of numbers are always matrices."""
     width = len(next(iter(what), ()))
-    if width not in (2, 3) or getattr(what, "shape", ()) == (2, 3):  # that may be two edges or three
+    if width not in (2, 3):
         return False
     rows = _listed(what if isinstance(what, Set) else what[:SAMPLE])
     first = rows[0]
-    if isinstance(first[0], tuple):  # the nodes of a grid, unless a period of small matrices is written with tuples
-        return all(isinstance(part, int | str) for part in first[0]) and (width == 2 or not isinstance(first[2], tuple))
+    if isinstance(first[0], tuple):
+        return all(map(_is_grid_edge, rows))
     if width == len(rows) and not isinstance(first, tuple):
         return isinstance(first[0], str) and read_number(first[0]) is None
+    if width == len(rows) and _is_small_adjacency(rows):
+        return False
     table = _table(rows)
     return bool(table.rows) and ((len(rows) == 1 and isinstance(first, tuple)) or lists_edges(table))
+
+
+def _is_grid_edge(row: Any) -> bool:
+    """Return whether a row links nodes such as (0, 1), and is not a small matrix that is written with tuples."""
+    nodes = [cell for cell in row if isinstance(cell, tuple)]
+    return len(nodes) < 3 and all(isinstance(part, Integral | str) for node in nodes for part in node)
+
+
+def _is_small_adjacency(rows: list[Any]) -> bool:
+    """Return whether two or three rows have only 0 and 1, or a symmetry or a diagonal that edges would hardly have."""
+    if not all(len(row) == len(rows) and all(isinstance(cell, Number | np.bool_) for cell in row) for row in rows):
+        return False
+    matrix = np.array(rows)
+    is_symmetric = (matrix == matrix.T).all()
+    is_hollow = not matrix.diagonal().any()
+    if len(rows) == 2:
+        return bool(np.isin(matrix, (0, 1)).all() or (is_symmetric and is_hollow))
+    is_regular = len(set(matrix.diagonal())) == 1  # the edges (0, 1, 2), (1, 2, 3), (2, 3, 4) are symmetric too
+    return bool(np.isin(matrix, (0, 1)).all() or is_hollow or (is_symmetric and (is_regular or matrix.min() < 0)))
 
 
 def _may_be_neighbours(what: Any) -> bool:

@@ -28,7 +28,7 @@ from topokit.readers.edge_tables import Reading, edge_columns, is_long_list, lis
 from topokit.readers.edge_tables import is_matrix as is_matrix_table
 from topokit.readers.files import READERS, links_of_file, links_of_matrix, links_of_object
 from topokit.readers.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
-from topokit.readers.objects import converted, has_rows, needs_conversion
+from topokit.readers.objects import converted, has_rows, needs_conversion, require_matrix
 from topokit.readers.traces import links_of_graphs
 from topokit.schedule.model import Schedule
 from topokit.text.files import Table, as_text, read_bytes
@@ -117,6 +117,8 @@ def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule |
         return _read_converted(converted(what, how.directed, has_roles), how, weights)
     if isinstance(what, Mapping):
         raise InputError("a dictionary must have the form {node: [neighbours]}; for several, use topokit.compare")
+    if weights is not None:  # without a rule, its sums decide
+        require_matrix(what)
     items = [what] if is_matrix(what) else list(what)
     if are_graphs(items):
         return links_of_graphs(items)

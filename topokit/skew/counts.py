@@ -157,6 +157,7 @@ def _of_file(data: bytes) -> Counted:
 
 def _of_frame(frame: Any, header: str | None) -> Counted:
     """Read a frame, whose index names the nodes unless a column does."""
+    frame = frame.astype({name: float for name, dtype in frame.dtypes.items() if dtype.kind == "b"})
     if header is not None:
         return table_counts(table_of_frame(frame), roles=header)
     headings = list(map(str, frame.columns))

@@ -79,7 +79,9 @@ def table_counts(table: Table, lines: Sequence[str] = (), roles: str | None = No
     columns = filled(list(map(Column, header)), rows)
     columns = with_roles(columns, roles, COUNTS) if roles else _with_wide_roles(columns, header, turned)
     notes += [summary(columns)] if roles else []
-    return _of_columns(columns, [line for line, _ in rows], header)._replace(notes=notes)
+    counted = [column.cells for column in columns if column.role == "count"]
+    counts = _numbers([(row[0], [cells[k] for cells in counted]) for k, row in enumerate(rows)], is_file=bool(lines))
+    return _of_columns(columns, counts, [line for line, _ in rows], header)._replace(notes=notes)
 
 
 def _header_and_rows(table: Table, notes: list[str]) -> tuple[list[str], list[Row]]:
@@ -170,12 +172,10 @@ def _has_only_words(column: Column) -> bool:
     return not any(map(is_number, column.cells)) and not {*map(str.casefold, column.cells)} <= {"", *MISSING}
 
 
-def _of_columns(columns: list[Column], lines: list[int], header: Sequence[str]) -> Counted:
+def _of_columns(columns: list[Column], counts: FloatArray, lines: list[int], header: Sequence[str]) -> Counted:
     """Read a table whose columns have roles: with one row per node, per class, or per node and class."""
     last = {column.role: column.cells for column in columns}
     cells = {role: [cell.removesuffix(".0") for cell in own] for role, own in last.items()}
-    counted = [column for column in columns if column.role == "count"]
-    counts = _numbers([(line, [column.cells[k] for column in counted]) for k, line in enumerate(lines)])
     headings = [heading for heading, column in zip(header, columns, strict=False) if column.role == "count"]
     if "label" not in cells:
         return Counted(counts, cells["node"] if any(cells.get("node", ())) else None, classes=headings)
@@ -183,7 +183,7 @@ def _of_columns(columns: list[Column], lines: list[int], header: Sequence[str]) 
         return Counted(counts.T, headings or None, classes=cells["label"])
     nodes: dict[str, dict[str, float]] = {}
     for k, (node, label) in enumerate(zip(cells["node"], cells["label"], strict=True)):
-        if len(counted) != 1 or not (node and label and cells["count"][k]):
+        if counts.shape[1] != 1 or not (node and label and cells["count"][k]):
             raise InputError(f"line {lines[k]}: expected a node, a label and one count")
         if label in nodes.setdefault(node, {}):
             raise InputError(f"line {lines[k]}: node {node} already has a count for the label {label}")
@@ -225,8 +225,8 @@ def _require_counts(rows: list[Row], values: Mapping[str, Any]) -> None:
             raise InputError(f"line {line}: {wrong[:40]!r} is not a count; expected a number of at least 0{advice}")
 
 
-def _numbers(rows: list[Row]) -> FloatArray:
-    """Convert the cells to numbers. An empty cell is 0, and 1.200 is 1200 if all other cells are whole numbers."""
+def _numbers(rows: list[Row], is_file: bool) -> FloatArray:
+    """Convert the cells to numbers. An empty cell is 0. In a file, 1.200 is 1200 if all other cells are whole."""
     cells = {cell for _, row in rows for cell in row}
     grouped = {cell: float(re.sub(r"\D", "", cell)) for cell in cells if THOUSANDS.fullmatch(cell)}
     values: dict[str, Any] = {cell: read_number(cell.removesuffix("%").strip() or "0") for cell in cells}
@@ -234,6 +234,6 @@ def _numbers(rows: list[Row]) -> FloatArray:
     _require_counts(rows, values)
     numbers = np.array([[values[cell] for cell in row] for _, row in rows], dtype=np.float64)
     are_shares = any(np.allclose(numbers.sum(axis=1), whole, rtol=ROUNDED) for whole in (1, 100))
-    if are_shares or not all(map(str.isdecimal, cells - {"", *grouped})):
+    if are_shares or not is_file or not all(map(str.isdecimal, cells - {"", *grouped})):
         return numbers
     return np.array([[grouped.get(cell, values[cell]) for cell in row] for _, row in rows], dtype=np.float64)

@@ -34,6 +34,8 @@ def has_same_names(frame: Any) -> bool:
 
 def table_of_frame(frame: Any) -> Table:
     """Return the table that ``to_csv`` writes. An unnamed index of integers is left out."""
+    while frame.columns.nlevels > 1 and len(frame.columns.unique(0)) == 1:  # `unstack` puts the values' name on top
+        frame = frame.droplevel(0, axis=1)
     if frame.columns.nlevels > 1:
         raise InputError("the frame's columns have several levels; select one, or use frame.droplevel(0, axis=1)")
     with_index = frame.index.dtype.kind not in "iu" or frame.index.name is not None or has_same_names(frame)

@@ -171,3 +171,52 @@ def test_links_and_label_counts_in_different_orders_give_the_schedule_of_their_f
     assert schedule == learn_for_data(limits, tmp_path / "counts.csv")
     used = np.argwhere(np.triu(schedule.round(0).to_dense(), 1))
     assert {(schedule.labels[u], schedule.labels[v]) for u, v in used} < set(NAMED)
+
+
+@pytest.mark.parametrize(
+    ("rows", "weights"),
+    [
+        ([(False, True, True), (True, False, False), (True, False, False)], None),
+        ([(0, 2), (2, 0)], "metropolis"),
+        ([(0, 2, 0), (0, 0, 3), (4, 1, 0)], "balanced"),
+        ([((1, 0), (0, 1)), ((0.5, 0.5), (0.5, 0.5))], None),
+    ],
+)
+def test_small_matrices_may_be_written_with_tuples(rows, weights):
+    schedule = as_schedule(rows, weights=weights)
+    assert (schedule.content_hash, schedule.labels) == (as_schedule(np.array(rows), weights=weights).content_hash, None)
+
+
+@pytest.mark.parametrize("rows", [[[0, 1], [1, 2]], [[0, 1, 2], [1, 2, 3], [2, 3, 4]], [[0, 1, 2], [1, 2, 3]]])
+def test_few_edges_must_be_tuples(rows):
+    for form in (rows, np.array(rows)):
+        with pytest.raises(InputError, match="pass them as tuples"):
+            as_schedule(form, weights="metropolis")
+    assert as_schedule(list(map(tuple, rows)), weights="metropolis").nodes == len(rows) + 1
+
+
+@pytest.mark.parametrize("pairs", [[("ring", 8), ("star", 8)], [("a", GRAPH), ("b", GRAPH)], [("a", "ring")]])
+def test_pairs_with_schedules_are_not_edges(pairs):
+    with pytest.raises(InputError, match="label: schedule"):
+        topokit.compare(pairs)
+
+
+@pytest.mark.parametrize("topology", ["pairwise", pytest.param("matcha", marks=pytest.mark.integration)])
+def test_random_rounds_take_every_form_of_a_graph(topology):
+    expected = topokit.design(topology, 4, graph=GRAPH).content_hash
+    for form in (EDGES, nx.to_dict_of_lists(GRAPH), nx.to_scipy_sparse_array(GRAPH, range(4)), nx.Graph(NAMED), TABLE):
+        schedule = topokit.design(topology, 4, graph=form)
+        assert schedule.content_hash == expected
+    assert schedule.labels == tuple(NAMES)
+
+
+@pytest.mark.parametrize("frame", [COUNTS > 0, COUNTS + 1.125, pd.concat({"samples": COUNTS}, axis=1)])
+def test_frames_of_label_counts_keep_their_values(frame):
+    assert as_label_counts(frame).counts.tolist() == frame.to_numpy().tolist()
+
+
+def test_analyze_names_the_fault_of_a_function(tmp_path, monkeypatch):
+    (tmp_path / "wrong_sums.py").write_text("def halves(nodes):\n    return [[0.5] * nodes] * nodes\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(InputError, match="sums to 2"):
+        topokit.analyze("wrong_sums:halves", 4)

@@ -53,3 +53,8 @@ def test_a_title_is_refused_only_if_it_misleads():
         assert topokit.analyze(given, title).name == title
     with pytest.raises(InputError, match=r"topokit\.compare"):
         topokit.analyze("ring", "torus", nodes=9)
+
+
+def test_any_name_can_be_passed_by_keyword():
+    assert topokit.analyze(GRAPH, name="laplacian").weighting == "metropolis-hastings"
+    assert topokit.analyze("ring", name="torus", nodes=9).name == "torus"
