@@ -131,20 +131,14 @@ def quantity(column: Column, cell: str, decimal_comma: bool, notes: list[str]) -
 
     A number without a unit gets the unit of its column. Other text is returned unchanged, except for a decimal comma.
     """
-    text = _with_point(column.role, cell) if decimal_comma else cell
+    if decimal_comma and (found := THOUSAND.fullmatch(cell)):
+        whole, digits, unit = found.groups()
+        meanings = f"{whole}{digits}{unit} or {float(f'{whole}.{digits}'):g}{unit}"
+        raise InputError(f"the column {column.role} is {cell!r}, which may mean {meanings}; write one of these")
+    text = cell.replace(",", ".") if decimal_comma else cell
     found = NUMBER_AND_UNIT.fullmatch(text)
     if found is None:
         return "inf" if text.lower() == "inf" else text
     if found[2] is None:
         return text + column.unit
     return found[1] + (usual_unit(found[2], notes) or found[2])
-
-
-def _with_point(name: str, text: str) -> str:
-    """Replace a decimal comma by a point. Reject a number whose separator could also mark thousands."""
-    if found := THOUSAND.fullmatch(text):
-        whole, digits, unit = found.groups()
-        decimal = f"{whole}.{digits}".rstrip("0").rstrip(".")
-        meanings = f"{whole}{digits}{unit} or {decimal}{unit}"
-        raise InputError(f"the column {name} is {text!r}, which may mean {meanings}; write one of these")
-    return text.replace(",", ".")

@@ -46,14 +46,10 @@ SLOWEST = 1000  # bytes per second. If only a column's name implies bit/s, a low
 
 def read_tables(table: Table, measurements: Measurements, header: str | None = None) -> dict[str, Rows]:
     """Return the rows of the tables of hosts, sites and the fabric, and add the links to `measurements`."""
-    rows, separator = table.rows, table.separator
-    decimal_comma = separator == ";" or (
-        separator == "\t" and any(re.search("[0-9],[0-9]", cell) for _, cells in rows for cell in cells)
-    )
-    reader = _Reader(rows, decimal_comma, measurements)
-    position = 0 if header is None else reader.name_columns(table, header)
-    with explained(rows, units_row):
-        while position < len(rows):
+    reader = _Reader(table, measurements)
+    position = 0 if header is None else reader.name_columns(header)
+    with explained(table.rows, units_row):
+        while position < len(table.rows):
             position += reader.read(position)
     reader.finish()
     return reader.tables
@@ -69,9 +65,11 @@ def once(lines: dict[Any, int], key: Any, line: int, what: str) -> None:
 class _Reader:
     """A parser that reads the rows of a links file in order, and tracks which table the current row belongs to."""
 
-    def __init__(self, rows: list[Row], decimal_comma: bool, measurements: Measurements) -> None:
-        self.rows = rows
-        self.decimal_comma = decimal_comma
+    def __init__(self, file: Table, measurements: Measurements) -> None:
+        self.file = file
+        self.rows = file.rows
+        commas = (re.search("[0-9],[0-9]", cell) for _, cells in file.rows for cell in cells)
+        self.decimal_comma = file.separator == ";" or (file.separator == "\t" and any(commas))
         self.measurements = measurements
         self.notes = measurements.notes
         self.tables: dict[str, Rows] = {"host": [], "site": [], "fabric": []}
@@ -80,13 +78,12 @@ class _Reader:
         self.columns: list[Column] = []
         self.is_given = False  # whether the user named the roles of the columns
         self.listed: dict[Any, int] = {}  # the line number of each link, to detect duplicates
-        # Times from matrices that do not say whether they are one-way latencies or round trips.
-        self.unnamed_times: list[tuple[Measured, float]] = []
+        self.times: list[tuple[Measured, str, float]] = []  # each with its role, which a matrix may leave empty
         self.says_only_latency = False  # cloud providers also call a round trip "latency"
 
-    def name_columns(self, table: Table, header: str) -> int:
+    def name_columns(self, header: str) -> int:
         """Take the rows as one table of links, with the roles of ``--header``. Return the number of rows to skip."""
-        first = find_header(table, lambda rows, k: table_named(rows[k][1]))
+        first = find_header(self.file, _begins_table)
         if first > 1:
             self.notes.append(f"the lines above the header in line {self.rows[first - 1][0]} were skipped")
         own = by_headings(self.rows[first - 1][1], LINKS) if first else []
@@ -108,8 +105,9 @@ class _Reader:
                 self.table = table
                 once(self.headers, self.table, line, f"the table with the column {self.table}")
                 self.columns = checked_columns(table, by_headings(cells, TABLES[table]), self.notes)
-            elif self._is_title(position):
-                self.notes.append(f"the title above the header in line {self.rows[position + 1][0]} was skipped")
+            elif titles := self._titles(position):
+                self.notes.append(f"the title above the header in line {self.rows[position + titles][0]} was skipped")
+                return titles
             else:
                 self._refuse_broken_matrix(position)
                 self._read_row(line, cells)
@@ -123,25 +121,25 @@ class _Reader:
         self.measurements.header = self.headers.get("from")
         # Times without bandwidths usually come from ping or a cloud provider's table, which both report round trips.
         alone = not any(measured.bandwidths for measured in self.measurements.pairs.values())
-        if alone and self.unnamed_times:
+        if alone and not all(role for _, role, _ in self.times):
             self.notes.append(
                 "the times were read as round trips; write latency into the first cell if they are one way"
             )
         if alone and self.says_only_latency:
             self.notes.append("the times were read as one way; write RTT into the first cell if they are round trips")
-        for measured, seconds in self.unnamed_times:
-            if alone:
+        for measured, role, seconds in self.times:
+            if role == "rtt" or (alone and not role):
                 self.measurements.add_round_trip(measured, seconds)
             else:
                 measured.latencies.append(seconds)
 
-    def _is_title(self, position: int) -> bool:
-        if len(self.rows[position][1]) > 1 or position + 1 == len(self.rows):
-            return False
-        # The fabric's row may have a single cell, like a title.
-        if self.table == "fabric" and not self.tables["fabric"]:
-            return False
-        return bool(table_named(self.rows[position + 1][1]) or matrix_rows(self.rows, position + 1))
+    def _titles(self, position: int) -> int:
+        """Count the rows of one cell between `position` and a header. The fabric's row may also have a single cell."""
+        if len(self.rows[position][1]) > 1 or (self.table == "fabric" and not self.tables["fabric"]):
+            return 0
+        rows = self.rows[position:]
+        titles = max(0, find_header(self.file._replace(rows=rows), _begins_table) - 1)
+        return titles if _begins_table(rows, titles) and all(len(cells) == 1 for _, cells in rows[:titles]) else 0
 
     def _read_row(self, line: int, cells: Sequence[str]) -> None:
         name = next(filter(None, cells))
@@ -182,10 +180,8 @@ class _Reader:
         values = {name: named[name] for name in MEASURED if named.get(name, "").lower() not in NOT_MEASURED}
         if "bandwidth" in values:
             measured.bandwidths.append(self._bandwidth(values["bandwidth"]))
-        if "latency" in values:
-            measured.latencies.append(parse_seconds(values["latency"], "the column latency"))
-        elif "rtt" in values:
-            self.measurements.add_round_trip(measured, parse_seconds(values["rtt"], "the column rtt"))
+        if role := next((role for role in MEASURED[1:] if role in values), None):
+            self.times.append((measured, role, parse_seconds(values[role], f"the column {role}")))
 
     def _bandwidth(self, text: str) -> float:
         rate = parse_rate(text, "the column bandwidth")
@@ -230,14 +226,9 @@ class _Reader:
         if text.lstrip("0123456789.,eE+- ") not in TIMES:
             measured.bandwidths.append(parse_rate(text, what))
             return
-        seconds = parse_seconds(text, what)
-        if any(map(HEADINGS["rtt"].fullmatch, corner_words)):
-            self.measurements.add_round_trip(measured, seconds)
-        elif any(map(HEADINGS["latency"].fullmatch, corner_words)):
-            measured.latencies.append(seconds)
-            self.says_only_latency |= "way" not in corner_words
-        else:
-            self.unnamed_times.append((measured, seconds))
+        role = next((role for role in ("rtt", "latency") if any(map(HEADINGS[role].fullmatch, corner_words))), "")
+        self.says_only_latency |= role == "latency" and "way" not in corner_words
+        self.times.append((measured, role, parse_seconds(text, what)))
 
     def _refuse_broken_matrix(self, position: int) -> None:
         """Raise `InputError` if the rows look like a matrix, but its row names differ from its column names."""
@@ -263,6 +254,10 @@ class _Reader:
                 f"a matrix needs the same names for its rows and its columns, each once; see {odd!r}; "
                 "give a host that only sends or only receives an empty column or row, or remove it"
             )
+
+
+def _begins_table(rows: list[Row], k: int) -> bool:
+    return bool(table_named(rows[k][1]) or matrix_rows(rows, k))
 
 
 def _share_names(above: Sequence[str], beside: Sequence[str]) -> bool:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
 from topokit.errors import GraphError, count
+from topokit.graphs.links import integer_of
 from topokit.text.files import Row
 
-COUNT = re.compile(r"[0-9]{1,15}(\.[0-9]+)?([eE]\+0[0-9])?")
 SETTLE = "if it holds counts, delete it; if it is an edge, add a header with the columns source and target"
 
 
@@ -23,9 +22,9 @@ def without_counts(rows: list[Row], notes: list[str]) -> list[Row]:
     [(2, ['a', 'b']), (3, ['b', 'c'])]
     """
     (line, cells), *edges = rows
-    if not edges or len(cells) > 3 or not all(map(_is_count, cells)):
+    numbers = [number for number in map(integer_of, cells) if number is not None and number >= 0]
+    if not edges or not len(numbers) == len(cells) <= 3:
         return rows
-    numbers = [int(float(cell)) for cell in cells]
     names = {name for _, row in edges for name in _ends(row)}
     if len(numbers) == 1:  # as DecentralizePy writes it
         if numbers[0] != len(names):
@@ -60,14 +59,9 @@ def _nearly_fit(counts: list[int], nodes: int, sizes: tuple[int, int]) -> bool:
     return (counts[0] == nodes <= counts[1] + 1) or (counts[1] in sizes and counts[0] > nodes)
 
 
-def _is_count(cell: str) -> bool:
-    """Return whether a cell is a whole number. Spreadsheets and NumPy write 5 as 5.0 or 5.0e+00."""
-    return bool(COUNT.fullmatch(cell)) and float(cell).is_integer()
-
-
 def _ends(cells: Sequence[str]) -> list[str]:
     """Return the two nodes of an edge, with one spelling for each number."""
-    return [str(int(float(cell))) if _is_count(cell) else cell for cell in cells[:2]]
+    return [cell if (number := integer_of(cell)) is None else str(number) for cell in cells[:2]]
 
 
 def _cannot_be_edge(cells: Sequence[str], edges: list[Row], names: set[str]) -> bool:

@@ -217,8 +217,7 @@ def lists_edges(table: Table) -> bool:
     rows = table.rows
     if named_rows(rows):
         return False
-    first, columns = edge_columns(table)
-    if columns and not _may_be_weights(rows[first:], columns):
+    if columns := _edge_header(table):
         return _has_clock(columns) or not MEASURED & {column.heading.lower() for column in columns}
     if is_long_list(table) and not _has_unusual_weights(rows):
         return True
@@ -238,20 +237,19 @@ def _has_unusual_weights(rows: list[Row]) -> bool:
     return any(cell.startswith("-") for cell in ends) and all(0.98 < total < 1.02 for total in sums)
 
 
-def _may_be_weights(rows: list[Row], columns: list[Column]) -> bool:
-    """Return whether the columns of nodes hold weights, as in a matrix whose nodes are named u and v."""
-    if SURE & {column.heading.lower() for column in columns}:
-        return False
+def _edge_header(table: Table) -> list[Column]:
+    """Return the header of edges, unless its columns of nodes hold weights, as in a matrix of the nodes u and v."""
+    first, columns = edge_columns(table)
     ends = [k for k, column in enumerate(columns) if column.role in ENDS]
-    return _begins_with_weights([(line, [cells[k] for k in ends if k < len(cells)]) for line, cells in rows[:1000]])
+    rows = [(line, [cells[k] for k in ends if k < len(cells)]) for line, cells in table.rows[first : first + 1000]]
+    return columns if SURE & {column.heading.lower() for column in columns} or not _begins_with_weights(rows) else []
 
 
 def is_matrix(table: Table) -> bool:
     """Return whether a table is a matrix and not a list of edges. Raise `GraphError` if it could be either."""
     if named_rows(table.rows):
         return True
-    first, columns = edge_columns(table)
-    if (_has_clock(columns) and not _may_be_weights(table.rows[first:], columns)) or is_long_list(table):
+    if _has_clock(_edge_header(table)) or is_long_list(table):
         return False
     first = find_header(table, numbers_columns, of_numbers=True)
     above, rows = table.rows[:first], table.rows[first:]

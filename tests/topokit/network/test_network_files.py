@@ -259,3 +259,8 @@ def test_a_row_without_effect_is_told():
     assert note.startswith("line 2 has no effect: line 4 overrides it")
     rows = text.splitlines(keepends=True)
     assert not Network.loads(rows[0] + rows[3] + rows[1] + rows[2], nodes=2).notes
+
+
+def test_a_table_may_have_several_titles():
+    table = "from,to,bandwidth\na,b,1Gbit/s\nb,a,1Gbit/s"
+    assert Network.loads(f"Our sites\nMeasured in May\n{table}") == Network.loads(table)
