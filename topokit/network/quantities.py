@@ -69,7 +69,8 @@ def parse_size(value: str | float, what: str = "the size", *, of_model: bool = F
         return _parse(value, BYTES, what, SIZE)
     number = Decimal(match[1])
     parameters = number * COUNTS[match[2].lower()]
-    if not 1000 <= parameters < 10**13 or (match[2] == "B" and number >= 1000):
+    are_bytes = match[2] == "B" and (number >= 1000 or len(match[1]) > 8)  # `format_size` writes long fractions so
+    if are_bytes or not 1000 <= parameters < 10**13:
         return _parse(value, BYTES, what, SIZE)
     meant = float(number if match[2] in "Bb" else parameters)
     doubt = (

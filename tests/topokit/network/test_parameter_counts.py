@@ -24,7 +24,7 @@ def test_the_error_spells_the_size(text, size):
 
 
 def test_small_sizes_can_still_be_written():
-    assert [parse_size(format_size(size)) for size in (0, 7, 999, 4096)] == [0, 7, 999, 4096]
+    assert [parse_size(format_size(size)) for size in (0, 1 / 3, 7, 999, 4096)] == [0, 1 / 3, 7, 999, 4096]
     assert (parse_size(7), parse_size("4096B"), parse_window("512B")) == (7, 4096, 512)
 
 

@@ -187,7 +187,7 @@ def test_small_matrices_may_be_written_with_tuples(rows, weights):
     assert (schedule.content_hash, schedule.labels) == (as_schedule(np.array(rows), weights=weights).content_hash, None)
 
 
-@pytest.mark.parametrize("rows", [[[0, 1], [1, 2]], [[0, 1, 2], [1, 2, 3], [2, 3, 4]], [[0, 1, 2], [1, 2, 3]]])
+@pytest.mark.parametrize("rows", [[[0, 1], [1, 2]], [[0, 1, 0.5], [1, 2, 0.3], [2, 3, 0.2]], [[0, 1, 2], [1, 2, 3]]])
 def test_few_edges_must_be_tuples(rows):
     for form in (rows, np.array(rows)):
         with pytest.raises(InputError, match="pass them as tuples"):
