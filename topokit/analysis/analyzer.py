@@ -38,7 +38,7 @@ def _checks_name(function: Callable[P, Report]) -> Callable[P, Report]:
 
     @wraps(function)
     def checked(*values: P.args, **named: P.kwargs) -> Report:
-        what, name, *_ = (*values, None, None)
+        what, name = (values[k] if k < len(values) else None for k in range(2))
         if all(isinstance(each, str) and each in TOPOLOGIES for each in (what, name)) and name != what:
             raise InputError(f"the second argument is the report's name; use topokit.compare({[what, name]}, nodes)")
         report = function(*values, **named)

@@ -12,7 +12,6 @@ import numpy as np
 from topokit.errors import GraphError, InputError
 from topokit.matrix import Graph
 from topokit.readers.edge_tables import edge_columns, lists_edges
-from topokit.registry import TOPOLOGIES
 from topokit.text.files import Table, read_number
 from topokit.text.frames import has_same_names, is_frame, is_numbered, table_of_frame
 
@@ -59,18 +58,11 @@ def converted(what: Any, directed: bool | None, has_roles: bool) -> Table | Grap
 
 
 def _refuse_other_meanings(rows: list[Any]) -> None:
-    """Refuse rows that look like edges, but may be neighbours, a short ``edge_index``, or several schedules."""
+    """Refuse rows that look like edges, but may be neighbours or a short ``edge_index``."""
     if _may_be_neighbours(rows):
         raise GraphError(f"if row i lists the neighbours of node i, pass dict(enumerate(rows)); {AS_TUPLES}")
     if not isinstance(rows[0], tuple) and [list(map(type, _listed(row))) for row in rows[:3]] == [[int] * 3] * 2:
         raise GraphError(f"if the two rows are sources and targets, pass list(zip(*rows)); {AS_TUPLES}")
-    for cells in list(zip(*map(_listed, rows[:SAMPLE]), strict=False))[:2]:
-        are_topologies = all(isinstance(cell, str) and TOPOLOGIES.knows(cell) for cell in cells)
-        if are_topologies or not all(isinstance(cell, str | Number | tuple | None) for cell in cells):
-            raise InputError(
-                "a list of pairs is read as edges; for several schedules, pass [a, b] or {label: schedule} to "
-                "topokit.compare or a plot, and for a graph with such nodes, pass networkx.Graph(edges)"
-            )
 
 
 def require_matrix(what: Any) -> None:

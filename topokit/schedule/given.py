@@ -28,8 +28,9 @@ from topokit.readers.edge_tables import Reading, edge_columns, is_long_list, lis
 from topokit.readers.edge_tables import is_matrix as is_matrix_table
 from topokit.readers.files import READERS, links_of_file, links_of_matrix, links_of_object
 from topokit.readers.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
-from topokit.readers.objects import converted, has_rows, needs_conversion, require_matrix
+from topokit.readers.objects import SAMPLE, converted, has_rows, needs_conversion, require_matrix
 from topokit.readers.traces import links_of_graphs
+from topokit.registry import TOPOLOGIES
 from topokit.schedule.model import Schedule
 from topokit.text.files import Table, as_text, read_bytes
 from topokit.text.frames import is_frame, matrix_names
@@ -114,6 +115,7 @@ def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule |
     """Read a table, edges, neighbours, a list of graphs, or matrices."""
     has_roles = how.header is not None
     if needs_conversion(what) or (has_roles and (is_frame(what) or has_rows(what))):
+        _refuse_pairs_with_schedules(what)
         return _read_converted(converted(what, how.directed, has_roles), how, weights)
     if isinstance(what, Mapping):
         raise InputError("a dictionary must have the form {node: [neighbours]}; for several, use topokit.compare")
@@ -128,6 +130,18 @@ def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule |
         raise InputError("for one graph per round, pass [networkx.Graph(edges), ...]; for several, use topokit.compare")
     names = next((matrix_names(item) for item in items if is_frame(item)), None)
     return _read_matrices(Matrices(items, names), "matrix", how, weights)
+
+
+def _refuse_pairs_with_schedules(what: Any) -> None:
+    """Refuse a list such as ``[("ring", 8), ("star", 8)]`` or ``[("a", graph)]``, which would pass for edges."""
+    columns = list(zip(*what[:SAMPLE], strict=False)) if isinstance(what, list | tuple) else []
+    for cells in columns[:2]:
+        are_topologies = all(isinstance(cell, str) and TOPOLOGIES.knows(cell) for cell in cells)
+        if are_topologies or any(isinstance(cell, Schedule | nx.Graph | MixingMatrix | np.ndarray) for cell in cells):
+            raise InputError(
+                "a list of pairs is read as edges; for several schedules, pass [a, b] or {label: schedule} to "
+                "topokit.compare or a plot, and for a graph with such nodes, pass networkx.Graph(edges)"
+            )
 
 
 def _read_converted(what: Table | Graph, how: Reading, weights: str | None) -> Schedule | Links:

@@ -79,9 +79,7 @@ def table_counts(table: Table, lines: Sequence[str] = (), roles: str | None = No
     columns = filled(list(map(Column, header)), rows)
     columns = with_roles(columns, roles, COUNTS) if roles else _with_wide_roles(columns, header, turned)
     notes += [summary(columns)] if roles else []
-    counted = [column.cells for column in columns if column.role == "count"]
-    counts = _numbers([(row[0], [cells[k] for cells in counted]) for k, row in enumerate(rows)], is_file=bool(lines))
-    return _of_columns(columns, counts, [line for line, _ in rows], header)._replace(notes=notes)
+    return _of_columns(columns, [line for line, _ in rows], header, is_file=bool(lines))._replace(notes=notes)
 
 
 def _header_and_rows(table: Table, notes: list[str]) -> tuple[list[str], list[Row]]:
@@ -172,10 +170,12 @@ def _has_only_words(column: Column) -> bool:
     return not any(map(is_number, column.cells)) and not {*map(str.casefold, column.cells)} <= {"", *MISSING}
 
 
-def _of_columns(columns: list[Column], counts: FloatArray, lines: list[int], header: Sequence[str]) -> Counted:
+def _of_columns(columns: list[Column], lines: list[int], header: Sequence[str], is_file: bool) -> Counted:
     """Read a table whose columns have roles: with one row per node, per class, or per node and class."""
     last = {column.role: column.cells for column in columns}
     cells = {role: [cell.removesuffix(".0") for cell in own] for role, own in last.items()}
+    counted = [column for column in columns if column.role == "count"]
+    counts = _numbers([(line, [column.cells[k] for column in counted]) for k, line in enumerate(lines)], is_file)
     headings = [heading for heading, column in zip(header, columns, strict=False) if column.role == "count"]
     if "label" not in cells:
         return Counted(counts, cells["node"] if any(cells.get("node", ())) else None, classes=headings)
