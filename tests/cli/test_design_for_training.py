@@ -15,10 +15,24 @@ def test_the_answer_the_json_and_the_file_agree(run, screen):
     found = json.loads(run(*DESIGN, "--json", "-o", "best.json").stdout)
     distance = steady_distance(Schedule.load("best.json"))
     assert found["by_peers"][-1]["steady_distance"] == found["ranking"][0]["steady_distance"] == distance
+    assert all((row["steady_distance"] is not None) == row["ranked"] for row in found["ranking"])
     shown = screen(*DESIGN).stdout
     assert shown.startswith(f"Best for training on 12 nodes: {found['best']}")
     assert f"{distance:.4g}" in shown.split()
     assert max(map(len, shown.splitlines())) <= 80
+
+
+@pytest.mark.integration
+def test_the_time_limit_reaches_the_searches_for_label_counts(run, monkeypatch):
+    limits = []
+    monkeypatch.setattr("topokit.learned.for_training.deadline_of", lambda seconds: limits.append(seconds) or 0)
+    Path("counts.csv").write_text("cats,dogs\n" + "9,1\n" * 6 + "1,9\n" * 6)
+    assert run(*DESIGN, "--label-counts", "counts.csv", "--time-limit", 90).status == 0
+    assert limits == [90]
+
+
+def test_too_many_nodes_are_refused_with_the_limit_for_training(run):
+    assert "5,000 nodes" in run("design", "-n", 10**6, "--for", "training").stderr
 
 
 def test_the_default_ranking_only_points_to_it(run, screen):
@@ -45,6 +59,7 @@ def test_both_commands_plot_it(run, command):
         ("--for training --bandwidth 1Gbit/s --model-size 1MB", "topokit plan"),
         ("--for training ring", "omit --topology"),
         ("--for training --fewest rounds", "--fewest"),
+        ("--for training --time-limit 5", "--label-counts"),
         ("--plot a.png", "--for training"),
     ],
 )

@@ -125,6 +125,8 @@ class TrainingRequest:
     def ranking(self, time_limit: float | None, progress: Tell | None) -> TrainingRecommendation:
         """Measure all candidates. Without a limit on the peers, recommend the one after which more hardly help."""
         TRAINING_RANKING.check(self.nodes)
+        if time_limit is not None and self.counts is None:
+            raise InputError("time_limit only applies to the searches for label_counts: omit it")
         search: Search[None] = Search(tell=progress)
         families = [entry for entry in TOPOLOGIES.values() if entry.ranked]
         found: list[Candidate] = []

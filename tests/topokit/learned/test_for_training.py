@@ -59,6 +59,7 @@ def test_failures_and_symmetry():
     [
         ({"goal": "train"}, "'agreement' or 'training'"),
         ({"goal": "training", "message_bytes": "1MB"}, "topokit.plan"),
+        ({"goal": "training", "time_limit": 5}, "searches for label_counts"),
         ({"label_counts": [[1, 2]] * 4}, "only apply with goal='training'"),
         ({"goal": "training", "nodes": 10**6}, "limited to 5,000 nodes"),
     ],

@@ -255,6 +255,8 @@ class DesignOptions:
             refuse("--for", "this ranking assumes equally fast links; to train on your network, run `topokit plan`")
         if not self.ranks:
             refuse("--for", "it only applies when topologies are ranked: omit --topology, --graph and --learn")
+        if self.time_limit is not None and self.label_counts is None:
+            refuse("--time-limit", "--for training only searches with --label-counts: omit this option")
         for name in _passed(self, ("fewest", "place", "keep")):
             refuse(
                 flag(name), "--for training chooses and places the topology by its steady distance: omit this option"
@@ -368,7 +370,7 @@ class DesignOptions:
         elif self.place:
             limit = sizes.PLACEMENT
         elif self.ranks:
-            limit = sizes.RANKING
+            limit = sizes.TRAINING_RANKING if self.for_training else sizes.RANKING
         else:
             limit = sizes.SCHEDULE
         limit.check(self.nodes or 0)
@@ -376,7 +378,7 @@ class DesignOptions:
     @cached_property
     def weight_options(self) -> dict[str, Any]:
         """The solver options for optimal weights; empty for other weights."""
-        searched = self.learn or self.place  # --learn and --place share the time limit with the weight solver
+        searched = self.learn or self.place or self.for_training  # their searches use the time limit too
         options = weight_options(
             self.weights,
             time_limit=None if searched else self.time_limit,

@@ -30,12 +30,13 @@ class TrainingResult(Result):
         """Print the descriptions of the schedule and of all candidates."""
         ranking = self.ranking
         by_peers = [c.to_dict() | {"equal": [other.label for other in ranking.equals(c)]} for c in ranking.by_peers]
+        keys = dict.fromkeys(ranking.candidates[0].to_dict())  # so that unranked candidates have a null distance
         found = {
             "best": ranking.candidates[0].name,
             "why": ranking.sentence(),
             "enough_peers": ranking.enough.max_degree,
             "by_peers": by_peers,
-            "ranking": [candidate.to_dict() for candidate in ranking.candidates],
+            "ranking": [keys | candidate.to_dict() for candidate in ranking.candidates],
         }
         out.json(described(self.schedule, self.file) | found, indent=2)
 
