@@ -200,3 +200,12 @@ def changes_in_copies_of_ddp():
     plain = _names_in_copies(model)
     register_hook(model, compressor="bf16")
     return (plain ^ _names_in_copies(model)) - {"builtins", "list"}
+
+
+def saves_after_the_group_has_ended():
+    loop = Loop("plain")
+    loop.train(2)
+    keys = loop.mixer.state_dict().keys()
+    dist.barrier()
+    dist.destroy_process_group()
+    return loop.mixer.state_dict().keys() == keys

@@ -99,3 +99,7 @@ def test_copies_of_the_model_have_nothing_of_the_mixer(found, name):
 @pytest.mark.parametrize("options", [{"every": 2}, {"split_batch": True}])
 def test_copies_of_the_model_have_nothing_of_a_site(options):
     assert changes_in_copies("elastic", options) == set()
+
+
+def test_a_script_may_save_after_it_has_destroyed_its_group():
+    assert run_ranks(resuming.saves_after_the_group_has_ended, 2) == [True, True]

@@ -62,6 +62,7 @@ class Checkpoints:
         self._replica = replica
         self._notes = notes
         self._declared = declared
+        self._shard = [*replica.tensors.shard(), dist.get_world_size()]  # a script may save after its group has ended
         self._loads = 0
         self._loaded_steps = 0
         self._expect(self._weights() if compares_start else None, {})
@@ -88,10 +89,7 @@ class Checkpoints:
                 states.setdefault(name, []).append(value)
         # While the model holds the average, the script may save either that or the rank's own weights.
         weights = None if training.suspended else list(self._weights())
-        return {"weights": weights, "optimizers": states, "shard": self._shard()}
-
-    def _shard(self) -> list[int]:
-        return [*self._replica.tensors.shard(), dist.get_world_size()]
+        return {"weights": weights, "optimizers": states, "shard": self._shard}
 
     def load_state_dict(self, saved: dict[str, Any] | None, steps: int) -> None:
         """Expect the model and optimizers that `saved` describes, after so many `steps`. With None, accept any."""
@@ -101,7 +99,7 @@ class Checkpoints:
             finalize(self, remove_lone_hooks, never_copied(hook))
         self._loads += 1
         self._loaded_steps = steps
-        if saved is None or saved["shard"] != self._shard():  # the state of plain gossip fits all shards
+        if saved is None or saved["shard"] != self._shard:  # the state of plain gossip fits all shards
             saved = {"weights": None, "optimizers": {}}
         self._expect(saved["weights"] and Weights(*saved["weights"]), saved["optimizers"])
         self._after_load()
