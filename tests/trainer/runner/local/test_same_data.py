@@ -207,3 +207,19 @@ def test_labels_are_those_that_getitem_returns():
 
 def test_the_labels_of_a_regression_are_deciles():
     assert labels_of(TensorDataset(X[:20], torch.arange(20) / 20)).tolist() == [k // 2 for k in range(20)]
+
+
+class Negated(Subset):
+    """PyTorch 2.6 allows a subclass without `__getitems__`; later versions refuse it in `__init__`."""
+
+    def __init__(self):
+        self.dataset = PAIRS
+        self.indices = range(SIZE)
+
+    def __getitem__(self, index):
+        return -X[index], Y[index]
+
+
+def test_a_part_of_a_subclass_of_subset_keeps_its_transform():
+    inputs, _ = Samples(Subset(Subset(Negated(), [3, 2, 1]), [2, 0])).read(Request([0, 1]))
+    assert torch.equal(inputs, -X[[1, 3]])

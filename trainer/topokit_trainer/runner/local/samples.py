@@ -182,7 +182,10 @@ def _collated(source: Samples, indices: Iterable[int]) -> tuple[Any, int]:
     """Return a batch as a DataLoader would, and its size."""
     dataset = source.dataset
     chosen = list(indices)
-    # The method of `Subset` would bypass the `__getitem__` of a subclass.
+    # The method of `Subset` would bypass the `__getitem__` of a subclass, also inside another subset.
+    while is_plain(dataset, Subset):
+        chosen = [dataset.indices[index] for index in chosen]
+        dataset = dataset.dataset
     bypasses = _inherits(dataset, Subset, "__getitems__") and not _inherits(dataset, Subset, "__getitem__")
     if getattr(dataset, "__getitems__", None) and not bypasses:
         return source.collate_fn(dataset.__getitems__(chosen)), len(chosen)
