@@ -15,6 +15,7 @@ from topokit_trainer.runner.record.code_hashes import RunCode
 IMPORTS = """
 import abc, argparse, collections, dataclasses, enum, functools, logging, pathlib, re, sys, threading
 import networkx as nx, numpy as np, scipy.sparse, torch, topokit, topokit_trainer
+from copy import deepcopy
 from topokit_trainer import TrainConfig, train
 from topokit_trainer.runner.algorithms import Algorithm
 from support.cases.problems import blobs, linear
@@ -35,6 +36,9 @@ CELLS = [
     "f = torch.nn.CrossEntropyLoss(ignore_index=11).forward",
     "args = argparse.Namespace(lr=11, steps=77)\nf = lambda: args.lr",
     "args = {'lr': 11, 'steps': 77}\nf = lambda: args['lr']",
+    "args = dict(a=1, b=11)\nf = lambda: print(args['a'], **args)",
+    "args = argparse.Namespace(a=1, b=11)\nf = lambda: print(args.a, vars(args))",
+    "args = argparse.Namespace(b=11)\nf = lambda: print(args)",
     "args = TrainConfig(lr=11, steps=77)\nf = lambda: print(args)",
     "a = np.zeros(5000)\na[2500] = 11\nf = lambda x: a.T @ x",
     "a = scipy.sparse.eye_array(3).tocsr() * 11\nf = lambda x: a @ x",
@@ -165,7 +169,7 @@ def test_what_a_run_changes_itself_is_no_edit(cell):
     cell(code)
     assert "resuming" in train_in(cell, 3)
     cell("state['a'] = 12")
-    with pytest.raises(InputError, match=r"evaluate \(state\) changed"):
+    with pytest.raises(InputError, match=r"evaluate \(state\['a'\]\) changed"):
         train_in(cell, 3)
 
 
@@ -231,3 +235,59 @@ topokit_trainer.sweep("ring", algorithm=["dsgd", make()], seed=[0, 1], **options
     assert [len(cell(code).steps) for _ in range(2)] == [4, 0]
     with pytest.raises(InputError, match="the code of algorithm"):
         cell(code.replace("11", "12"))
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "args = argparse.Namespace(lr=11, epochs=77)\ng = lambda a: a.lr\nf = lambda: g(args)",
+        "f = functools.partial(lambda a: a.lr, argparse.Namespace(lr=11, epochs=[77]))",
+        "args = dict(lr=11, epochs=77)\nf = lambda: args.get('lr')",
+        "@dataclasses.dataclass\nclass A:\n lr: int\n epochs: int\nf = lambda a=A(11, 77): a.lr",
+    ],
+)
+def test_options_that_the_code_never_names_may_change(cell, code, tmp_path):
+    def code_of(text):
+        return RunCode(TrainConfig(), {"model": cell(text).f}, tmp_path)
+
+    store(tmp_path, code_of(code).record)
+    with pytest.warns(RuntimeWarning, match="epochs.* changed since the run"):
+        code_of(code.replace("77", "78")).require_same()
+    with pytest.raises(InputError, match=r"the code of model \(.*lr"):
+        code_of(code.replace("11", "12")).require_same()
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "began = 11\nparts['evaluate'] = lambda model: {'elapsed': 20 - began}",
+        "base = linear()\nnext(base.parameters()).data += 11\nparts['model'] = lambda: deepcopy(base)",
+    ],
+)
+@pytest.mark.integration
+def test_what_cannot_affect_later_steps_stops_only_a_finished_run(cell, code):
+    cell(code)
+    train_in(cell)
+    cell(code.replace("11", "12"))
+    with pytest.raises(InputError, match="changed since the run"):
+        train_in(cell)
+    with pytest.warns(RuntimeWarning, match=r"(began|initial weights)\) changed"):
+        assert "resuming" in train_in(cell, 2)
+
+
+@pytest.mark.integration
+def test_a_scheduler_may_read_the_steps_of_a_run_that_is_extended(cell):
+    cell("steps = 1\nparts['scheduler'] = lambda x: torch.optim.lr_scheduler.CosineAnnealingLR(x, steps)")
+    train_in(cell)
+    cell("steps = 2")
+    with pytest.raises(InputError, match=r"scheduler \(steps\) changed"):
+        train_in(cell, 3)
+    assert "keeps the learning-rate schedule" in train_in(cell, 2)
+
+
+def test_sets_may_lead_back_to_themselves(cell, tmp_path):
+    f = cell("class A: pass\nf = [A() for _ in range(20)]\nfor a in f: a.peers = set(f)").f
+    code = RunCode(TrainConfig(), {"loss": f}, tmp_path)
+    store(tmp_path, code.record)
+    with pytest.warns(RuntimeWarning, match="cannot check whether the set in loss"):
+        code.require_same()

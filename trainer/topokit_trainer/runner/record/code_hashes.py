@@ -22,7 +22,7 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.given_partition import is_given
 from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.option_values import PARTITIONS
-from topokit_trainer.runner.record.object_hashes import ObjectHashes, is_library
+from topokit_trainer.runner.record.object_hashes import WEIGHTS, ObjectHashes, is_library
 from topokit_trainer.runner.record.telemetry import CODE
 
 # The record has the hash of each module's file under its name, and those of objects under "part: name".
@@ -91,14 +91,32 @@ class RunCode:
                 f"--partition {self._config.partition} differs from the file that the run in {out} began with; restore "
                 "that file, or pass another --out or --overwrite"
             )
-        if changed:
-            names = [re.sub(r"^(\w+): (.+)", r"\1 (\2)", name[:80].removesuffix(": ")) for name in changed]
+        steps = _stored(file).get("steps")
+        # A scheduler may read the number of steps, which may grow: see `notes_on_more_steps`.
+        grown = [ObjectHashes(each).found[""].digest for each in (steps, self._config.steps)]
+        changed = [x for x in changed if not x.startswith("scheduler: ") or [then.get(x), self.record.get(x)] != grown]
+        tolerated = self._tolerated(goes_on=steps != self._config.steps or not (out / "summary.json").exists())
+        if refused := [name for name in changed if name not in tolerated]:
             python = then.get(PYTHON, self.record[PYTHON])
             cause = "" if python == self.record[PYTHON] else f", perhaps only because it used Python {python}"
             raise InputError(
-                f"the code of {listed(names, 4)} changed since the run in {out}{cause}; pass another --out or "
+                f"the code of {_shown(refused)} changed since the run in {out}{cause}; pass another --out or "
                 f'--overwrite, or remove "{CODE}" from {file} if the change does not affect the results'
             )
+        if changed:
+            warn(f"{_shown(changed)} changed since the run in {out}; if that affects the results, pass --overwrite")
+        self._warn_of_unknown(out, then)
+
+    def _tolerated(self, goes_on: bool) -> set[str]:
+        """Return the names of the values that often differ between two starts of an unchanged script."""
+        names = {f"{part}: {name}" for part, each in self._objects.items() for name in each.unnamed_options()}
+        if goes_on:  # no later step depends on these, which may be random or a time
+            variables = self._objects["evaluate"].found if "evaluate" in self._objects else {}
+            names.update(f"evaluate: {name}" for name, each in variables.items() if name and each.identity)
+            names.add(f"model: {WEIGHTS}")
+        return names
+
+    def _warn_of_unknown(self, out: Path, then: Mapping[str, str]) -> None:
         unknown = [f"the {kind} in {part}" for part, each in self._objects.items() for kind in sorted(each.unreadable)]
         if PYTHON not in then:
             unknown = [part for part in self._objects if part != "data" and not self._is_in_file(part)]
@@ -129,9 +147,14 @@ class RunCode:
         return getattr(self._named[part], "__module__", None) != "__main__"
 
 
-def _stored(file: Path, entry: str) -> dict[str, str]:
+def _shown(names: list[str]) -> str:
+    return listed([re.sub(r"^(\w+): (.+)", r"\1 (\2)", name[:80].removesuffix(": ")) for name in names], 4)
+
+
+def _stored(file: Path, entry: str | None = None) -> dict[str, Any]:
     with suppress(OSError, ValueError, TypeError, KeyError):
-        return dict(json.loads(file.read_bytes())[entry])
+        content = json.loads(file.read_bytes())
+        return dict(content[entry] if entry else content)
     return {}
 
 

@@ -13,13 +13,15 @@ import inspect
 import site
 import sys
 import sysconfig
+from argparse import Namespace
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import is_dataclass
 from functools import cached_property, partial
 from itertools import count, pairwise
 from pathlib import Path
-from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
+from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -31,6 +33,9 @@ from topokit_trainer.runner.config import TrainConfig
 INSTALLED = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
 PLAIN = {type(None), bool, int, float, complex, str, bytes}
 LONGEST_SEARCHED = 100  # a longer container holds samples, and is not searched for code
+# Code with one of these names or operations can read options without naming them.
+READS_ALL = {"vars", "getattr", "__dict__", "asdict", "astuple", "dict", "items", "values", "DICT_MERGE", "DICT_UPDATE"}
+WEIGHTS = "initial weights"  # the name of the hash of all trainable parameters
 
 
 class Hashed(NamedTuple):
@@ -62,15 +67,27 @@ class ObjectHashes:
         self.found: dict[str, Hashed] = {}
         self.imported: set[str] = set()
         self.unreadable: set[str] = set()
-        self._named: dict[str, object] = {}
+        self._named: dict[str, Any] = {}
         self._waiting: deque[str] = deque()
+        self._words: set[str] = set()  # the operations, names and strings in the code
+        self._options: list[dict[str, str]] = []  # for each group of options, the names of their hashes by their keys
+        self._weights: list[str] = []
         self._add("", root)
         while self._waiting:
             name = self._waiting.popleft()
             value = self._named[name]
             is_code = _is_own_code(value)
             code_only = is_data and not is_code and not isinstance(value, int | float)
-            self.found[name] = Hashed(self._digest(value, code_only), 0 if is_code else id(value))
+            self.found[name] = Hashed(self._digest(value, name, code_only), 0 if is_code else id(value))
+        if self._weights:
+            self.found[WEIGHTS] = Hashed(self._digest(sorted(self._weights)), id(root))
+
+    def unnamed_options(self) -> set[str]:
+        """Return the options that the code is given, as in ``Net(args)``, but never names, although it names others."""
+        if self._words & READS_ALL:
+            return set()
+        groups = [group for group in self._options if self._words & group.keys()]
+        return {name for group in groups for key, name in group.items() if key not in self._words}
 
     def _add(self, name: str, value: object) -> str:
         """Give a value a hash of its own, and return its name, which is numbered if another value has it."""
@@ -81,7 +98,8 @@ class ObjectHashes:
             self._waiting.append(name)
         return name
 
-    def _digest(self, root: Any, code_only: bool = False) -> str:
+    def _digest(self, root: Any, name: str | None = None, code_only: bool = False) -> str:
+        """Hash an object. Members of sets have no `name`."""
         digest = hashlib.sha256()
         seen: dict[int, tuple[int, object]] = {}  # it keeps the objects, so that their ids are not reused
         stack = self._definition(root) if _is_own_code(root) else [root]
@@ -96,7 +114,7 @@ class ObjectHashes:
             else:
                 if not isinstance(value, tuple | frozenset):  # Python may or may not share equal constants
                     seen[id(value)] = len(seen), value
-                parts = _holders_of_code(value) if code_only else self._parts(value)
+                parts = _holders_of_code(value) if code_only else self._parts(value, name)
                 stack += [*parts, len(parts), type(value).__name__]
         return "" if code_only else digest.hexdigest()[:16]
 
@@ -107,6 +125,8 @@ class ObjectHashes:
             return [*value.__bases__, *members]
         cells = _cells(value)
         instructions = list(_instructions(value.__code__))
+        if "__create_fn__" not in value.__code__.co_qualname:  # the generated methods of a dataclass name every field
+            self._words.update(word for each in instructions for word in each if isinstance(word, str))
         read = []
         for place, (operation, name) in enumerate(instructions):
             is_global = operation in ("LOAD_GLOBAL", "LOAD_NAME")
@@ -118,14 +138,32 @@ class ObjectHashes:
         defaults = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *vars(value).values()]
         return [instructions, read, [self._add(f"a default of {value.__qualname__}", each) for each in defaults]]
 
-    def _parts(self, value: Any) -> list[Any]:
-        """Return the values that make up an object."""
+    def _of_options(self, options: dict[str, Any], name_of: Callable[[str], str]) -> list[Any]:
+        """Give each simple option a hash of its own."""
+        if len(self._options) > LONGEST_SEARCHED:  # so many namespaces are samples
+            return [tuple(options), tuple(options.values())]
+        names = {key: self._add(name_of(key), value) for key, value in options.items() if _is_simple(value)}
+        self._options.append(names)
+        return [tuple(options), tuple((options | names).values())]
+
+    def _parts(self, value: Any, name: str | None) -> list[Any]:
+        """Return the values that make up an object, which is the variable `name` or a part of it."""
+        if name is not None and _is_namespace(value):
+            return [type(value), *self._of_options(vars(value), lambda key: f"{name}.{key}".lstrip("."))]
+        if name and value is self._named[name] and _is_dict_of_options(value):
+            return self._of_options(value, lambda key: f"{name}[{key!r}]")
+        if type(value) is torch.nn.Parameter and value.requires_grad:
+            self._weights.append(self._digest([0 if name is None else len(self._weights), value.detach()]))
+            return [tuple(value.shape)]
         if type(value) in (list, tuple):
             return [repr(value)] if set(map(type, value)) <= PLAIN else list(value)
         if type(value) in (dict, MappingProxyType):
             return [tuple(value), tuple(value.values())]
         if isinstance(value, set | frozenset):  # their order differs between processes
-            return sorted(map(self._digest, value))
+            if name is not None or all(map(_is_simple, value)):
+                return sorted(map(self._digest, value))
+            self.unreadable.add("set")  # within another set, it may lead back to that one
+            return [len(value)]
         try:
             return _of_code(value) or _of_numbers(value) or _as_pickled(value)
         except Exception:  # an object may refuse to be pickled with any error
@@ -153,6 +191,21 @@ def _is_own_code(value: object) -> bool:
     return not is_library(module) or (
         value.__name__ not in module and any(map(_is_own_code, [*methods, *value.__bases__]))
     )
+
+
+def _is_simple(value: Any) -> bool:
+    return isinstance(value, Path) or set(map(type, value if type(value) in (list, tuple) else [value])) <= PLAIN
+
+
+def _is_namespace(value: object) -> bool:
+    kind = type(value)
+    if is_dataclass(kind) and kind.__bases__ == (object,):
+        return _is_own_code(kind) and hasattr(value, "__dict__")
+    return kind in (Namespace, SimpleNamespace)
+
+
+def _is_dict_of_options(value: object) -> bool:
+    return type(value) is dict and len(value) <= LONGEST_SEARCHED and set(map(type, value)) == {str}
 
 
 def _members(owner: type | ModuleType) -> Iterator[tuple[str, Any]]:
