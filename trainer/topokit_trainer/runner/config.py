@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Collection, Mapping, Sequence
+from copy import copy
 from dataclasses import Field, asdict, dataclass, fields, replace
 from numbers import Real
 from pathlib import Path
@@ -20,7 +21,7 @@ from topokit_trainer.runner.option_values import (
     parse_outer_step,
 )
 from topokit_trainer.runner.problem_specs import check_problem
-from topokit_trainer.runner.settings import NameOrCode, NameOrSplit, abridged, checked, flag
+from topokit_trainer.runner.settings import Automatic, NameOrCode, NameOrSplit, abridged, checked, flag
 
 __all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_arguments"]
 
@@ -29,10 +30,6 @@ DILOCO_KIND = tuple(name for name, facts in ALGORITHMS.items() if "outer_step" i
 WITH_NESTEROV = tuple(name for name, facts in ALGORITHMS.items() if facts.nesterov)
 SLOWMO = {"outer_lr": 1.0, "outer_momentum": 0.5}  # the defaults of the outer steps that --outer-every adds
 FEW = 5  # an option's help text names the algorithms that use it, if there are at most this many
-
-
-class _Automatic(str):
-    """The value that 'auto' stands for. `dataclasses.replace` chooses it again, unlike a value that was passed."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,10 +75,10 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         for f in fields(self):
             with abridged(vars(self)[f.name]):
                 vars(self)[f.name] = checked(f, getattr(self, f.name), TYPES[f.name], CHOICES.get(f.name, ()))
-        if self.dtype == "auto" or isinstance(vars(self)["dtype"], _Automatic):
-            vars(self)["dtype"] = _Automatic("float64" if self.problem else "float32")
+        if isinstance(vars(self)["dtype"], Automatic):
+            vars(self)["dtype"] = Automatic("float64" if self.problem else "float32")
         if self.problem:
-            check_problem({f.name: vars(self)[f.name] for f in fields(self) if vars(self)[f.name] != f.default})
+            check_problem(changed_settings(self))
         self._check_data()
         self._check_optimizer()
         if self.warmup > self.steps:
@@ -179,9 +176,13 @@ class TrainConfig(  # dataclasses take the fields of the last base first
                 owners = listed(readers(f.name))
                 raise InputError(f"{flag(f.name)} only applies to {owners}; {self.algorithm} would ignore it{instead}")
 
+    def __deepcopy__(self, memo: object) -> TrainConfig:
+        """Return a copy in which an `Automatic` value stays one."""
+        return copy(self)
+
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as plain JSON values."""
-        return {name: str(v) if isinstance(v, Path | _Automatic) else v for name, v in asdict(self).items()}
+        return {name: str(v) if isinstance(v, Path) else v for name, v in asdict(self).items()}
 
     def trajectory(self) -> dict[str, Any]:
         """Return the settings that determine the training results. A run can only resume if they are unchanged."""
@@ -193,6 +194,17 @@ HINTS = get_type_hints(TrainConfig)
 CHOICES = {name: get_args(hint) for name, hint in HINTS.items() if get_origin(hint) is Literal}
 # For a hint `X | None`, the type is X.
 TYPES = {name: str if name in CHOICES else (get_args(hint) or (hint,))[0] for name, hint in HINTS.items()}
+
+
+def changed_settings(config: TrainConfig) -> dict[str, Any]:
+    """Return the settings that must be passed to get this configuration."""
+    changed = {}
+    for f in fields(config):
+        value = getattr(config, f.name)
+        is_default = isinstance(value, Automatic) if isinstance(f.default, Automatic) else value == f.default
+        if not is_default:
+            changed[f.name] = value
+    return changed
 
 
 def stored_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -228,7 +240,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             add(flag(f.name), action="store_true", help=help_of(f))
         else:
             text = f"{help_of(f)} (default: {'none' if f.default is None else f.default})"
-            add(flag(f.name), type=TYPES[f.name], choices=CHOICES.get(f.name), default=f.default, help=text)
+            # A type would turn an `Automatic` default into a plain text.
+            accepted: dict[str, Any] = {"choices": CHOICES[f.name]} if f.name in CHOICES else {"type": TYPES[f.name]}
+            add(flag(f.name), default=f.default, help=text, **accepted)
 
 
 def config_from_arguments(values: Mapping[str, Any] | argparse.Namespace) -> TrainConfig:
@@ -240,8 +254,6 @@ def config_from_arguments(values: Mapping[str, Any] | argparse.Namespace) -> Tra
 def arguments_from_config(config: TrainConfig) -> Sequence[str]:
     """Return the command-line options that reproduce this configuration, for starting ranks."""
     words: list[str] = []
-    for f in fields(config):
-        value = getattr(config, f.name)
-        if value != f.default and not isinstance(value, _Automatic):
-            words += [flag(f.name)] if value is True else [flag(f.name), str(value)]
+    for name, value in changed_settings(config).items():
+        words += [flag(name)] if value is True else [flag(name), str(value)]
     return words

@@ -19,7 +19,7 @@ from topokit_trainer.runner.option_values import (
     text_length,
 )
 from topokit_trainer.runner.problem_specs import parse_problem
-from topokit_trainer.runner.settings import NameOrCode, NameOrSplit, option
+from topokit_trainer.runner.settings import Automatic, NameOrCode, NameOrSplit, option
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,6 +75,7 @@ class DataSettings:
         "as in 'quadratic:dimension=50,sigma=3,zeta=3'; or 'package.module:name'",
         read=parse_problem,
         own="package.module:name",
+        everyday=True,
     )
     target_distance: float | None = option(
         None, "stop when the nodes are this close to the problem's optimum, and report steps_to_target", above=0
@@ -111,8 +112,8 @@ class DataSettings:
     )
     batch_size: int = option(32, "number of samples per node and step", at_least=1, everyday=True)
     perturb: float = option(0.0, "standard deviation of the noise added to each node's initial model", at_least=0)
-    dtype: Literal["auto", "float32", "float64", "bfloat16"] = option(
-        "auto", "dtype of the parameters; 'auto' is float32, and float64 for a problem"
+    dtype: Literal["float32", "float64", "bfloat16"] = option(
+        Automatic("float32"), "dtype of the parameters; with --problem, the default is float64"
     )
     autocast: bool = option(False, "run the training's forward passes in bfloat16; the parameters stay in float32")
 
@@ -144,7 +145,6 @@ class OptimizerSettings:
         "constant",
         "learning rate schedule; 'step' divides the rate by 10 after 1/2 and after 3/4 of the run, and 'cosine' "
         "decays it to zero",
-        everyday=True,
     )
     warmup: int = option(
         0, "number of steps in which the learning rate rises linearly to that of the schedule", at_least=0

@@ -38,6 +38,14 @@ SHOWN = 60  # characters of a value in a message
 LONGEST_MESSAGE = 700
 
 
+class Automatic(str):
+    """A default that depends on other settings. `dataclasses.replace` chooses it again, unlike a passed value."""
+
+    def __deepcopy__(self, memo: object) -> str:
+        """Give `dataclasses.asdict` a plain text, which YAML and ``torch.load`` accept."""
+        return str(self)
+
+
 def option(
     default: Any,
     text: str,

@@ -17,7 +17,7 @@ from topokit.text.tables import distinct
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import Overrides
-from topokit_trainer.runner.config import TYPES, TrainConfig
+from topokit_trainer.runner.config import TYPES, TrainConfig, changed_settings
 from topokit_trainer.runner.config_file import SCHEDULE, SINGLE
 from topokit_trainer.runner.launch.dry_run import check_run
 from topokit_trainer.runner.loop import train
@@ -132,7 +132,7 @@ def _changed_settings(config: TrainConfig | None) -> dict[str, Any]:
         return {}
     if not isinstance(config, TrainConfig):
         raise InputError("the second argument must be a TrainConfig; pass several schedules as a list, as in [a, b]")
-    return {f.name: getattr(config, f.name) for f in fields(config) if getattr(config, f.name) != f.default}
+    return changed_settings(config)
 
 
 def _check_methods(shared: Mapping[str, Any], methods: Mapping[str, Mapping[str, Any]]) -> None:
