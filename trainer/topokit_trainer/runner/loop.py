@@ -313,7 +313,7 @@ class Trainer:
         self.report(f"loss: {self._loss_name}")
         if self.world.why:
             self.report(f"messages: {self.world.backend}, {self.world.why}")
-        self._collectively(self._check_end)
+        self._check_end()
         if 0 < self.progress.step == self._last_step:
             self.report(f"the run is already finished, with {self._last_step} steps")
         elif self.progress.step:
@@ -331,7 +331,7 @@ class Trainer:
         if self.on_step is not None and self.world.rank == 0:
             self.on_step(self.progress.step)
         if self.config.target_distance or self._is_due(self.progress.step, self.config.eval_every):
-            self._collectively(self._check_end)
+            self._check_end()
         if self.progress.step == self._last_step:
             self.algorithm.finish()
         self._copy_followed_state()
@@ -341,10 +341,15 @@ class Trainer:
 
     def _check_end(self) -> None:
         """Make this step the last, if the nodes of a problem have reached the target or have diverged."""
-        if isinstance(self.evaluator, ProblemEvaluator):
-            self._meet("check")
-            if self.evaluator.has_ended(self.algorithm.averages(self.nodes), self.progress.step):
-                self._last_step = self.progress.step
+        evaluator = self.evaluator
+        if not isinstance(evaluator, ProblemEvaluator):
+            return
+        self._meet("check")
+        averages = self.algorithm.averages(self.nodes)
+        # Store only the final answer. If a rank is lost, some of the others may have got an earlier one.
+        evaluator.outcomes |= self._collectively(lambda: evaluator.new_outcomes(averages, self.progress.step))
+        if len(evaluator.outcomes) == len(averages):
+            self._last_step = self.progress.step
 
     def _copy_followed_state(self) -> None:
         """After each round, once its messages have arrived, give all nodes the first node's state that has no mean."""

@@ -71,17 +71,18 @@ class ProblemEvaluator:
         return found
 
     @np.errstate(over="ignore", invalid="ignore")
-    def has_ended(self, averages: Averages, step: int) -> bool:
-        """Update `outcomes`, and return whether every averaged model has one."""
+    def new_outcomes(self, averages: Averages, step: int) -> dict[str, int | None]:
+        """Return what this step adds to `outcomes`."""
+        found: dict[str, int | None] = {}
         optimum = self.problem.optimum
         for name in averages:
             if name not in self.outcomes:
                 distance = self._distance(0.0 if optimum is None else optimum, averages, name)
                 if not isfinite(distance):
-                    self.outcomes[name] = None
+                    found[name] = None
                 elif self._target is not None and distance <= self._target:
-                    self.outcomes[name] = step
-        return len(self.outcomes) == len(averages)
+                    found[name] = step
+        return found
 
     def _distance(self, point: FloatArray | float, averages: Averages, name: str) -> float:
         """Return the root mean square distance from a point, of all nodes or of one of several teams."""
