@@ -5,7 +5,8 @@
 Both do the whole step: fetch the batch, forward, backward, optimizer; the nodes also mix, one round of a one-peer
 exponential graph.
 
-A quadratic problem on a ring is timed against a NumPy loop, with gradient noise and without. Its curve is a whole run
+A quadratic problem on a ring is timed against a NumPy loop, with gradient noise and without. topokit looks its noise
+up in a table, so the loop is timed both with such a table and with NumPy's slower normals. The curve is a whole run
 with 100 evaluations, against one that evaluates only at the ends. A linear model and a small MLP on a ring are
 timed against a hand-written loop of batched products, and a slow dataset against a plain loop with two workers.
 
@@ -67,7 +68,7 @@ def measure(model: str, nodes: int, batch: int, device: str, turns: int) -> dict
     return compared(f"{model}, batch {batch}, {trainer.progress.engine}", nodes, "one model", times)
 
 
-def measure_quadratic(nodes: int, sigma: float, turns: int) -> dict[str, Any]:
+def measure_quadratic(nodes: int, sigma: float, turns: int, *, lookup: bool = False) -> dict[str, Any]:
     """Time steps of the training loop, and the same steps in NumPy with a sparse matrix."""
     ring = design("ring", nodes)
     config = TrainConfig(problem=f"quadratic:sigma={sigma},zeta=3", lr=0.001, steps=10**9, eval_every=10**9)
@@ -75,16 +76,20 @@ def measure_quadratic(nodes: int, sigma: float, turns: int) -> dict[str, Any]:
     matrix = ring.round(0).to_csr()
     curvature = 100 * (np.arange(1, nodes + 1)[:, None] / nodes) ** 2
     x, shifts = rng.standard_normal((2, nodes, 50))
+    table = sigma / 50**0.5 * rng.standard_normal(2**16)
 
     def by_hand() -> None:
         nonlocal x
         gradients = curvature * x + shifts
-        if sigma:
+        if lookup:
+            places = rng.bit_generator.random_raw((nodes, 13)).view(np.uint16)[:, :50]
+            gradients += table.take(places, mode="wrap")
+        elif sigma:
             gradients += sigma / 50**0.5 * rng.standard_normal(x.shape)
         x = matrix @ (x - config.lr * gradients)
 
     times = in_turns({"ours": Trainer(ring, config)._step, "reference": by_hand}, turns, steps=50)
-    return compared(f"quadratic, sigma {sigma}", nodes, "NumPy", times)
+    return compared(f"quadratic, sigma {sigma}", nodes, "NumPy, table" if lookup else "NumPy", times)
 
 
 def measure_peer(nodes: int, python: str, turns: int) -> dict[str, Any]:
@@ -188,7 +193,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     cases = [(model, nodes, batch) for model in MODELS for nodes in given.nodes for batch in given.batches]
     rows = [measure(*case, given.device, given.turns) for case in cases]
     for nodes in given.many if given.device == "cpu" else ():
-        rows += [measure_quadratic(nodes, sigma, given.turns) for sigma in (3, 0)]
+        rows += [measure_quadratic(nodes, sigma, given.turns) for sigma in (0, 3)]
+        rows.append(measure_quadratic(nodes, 3, given.turns, lookup=True))
         rows.append(measure_curve(nodes, given.steps, given.turns))
         if given.peers != "none" and (python := given.peers or peer_python()):
             rows.append(measure_peer(nodes, python, given.turns))
