@@ -2,7 +2,9 @@
 
 import argparse
 import csv
-from dataclasses import replace
+import os
+from copy import deepcopy
+from dataclasses import asdict, replace
 
 import numpy as np
 import pytest
@@ -11,9 +13,10 @@ from topokit import as_schedule, design, with_failures
 from topokit.errors import InputError
 from topokit_trainer import Problem, TrainConfig, Trainer, train
 from topokit_trainer.runner.config import add_arguments, arguments_from_config, config_from_arguments
+from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
 from topokit_trainer.runner.search import search_active
 
-from support.processes.ranks import run_ranks
+from support.processes.ranks import KILL, mortal_ranks, run_ranks
 
 RING = design("ring", 4)
 POINTS = np.arange(8.0).reshape(4, 2)
@@ -47,6 +50,31 @@ def outcomes(device="cpu"):
 @pytest.mark.dist
 def test_two_ranks_agree_with_one():
     np.testing.assert_allclose(run_ranks(outcomes, 2), [outcomes()] * 2, rtol=1e-9)
+
+
+def lose_a_rank_at_the_target():
+    measure = ProblemEvaluator._distance
+
+    def measure_and_end(self, *arguments):
+        distance = measure(self, *arguments)
+        if self.world.rank == 2 and distance <= 0.22:
+            os.kill(os.getpid(), KILL)
+        return distance
+
+    ProblemEvaluator._distance = measure_and_end
+    curvature = np.array([[0.5], [0.5], [1.0]])
+    problem = Problem(lambda x, index: curvature[index] * (x - 1), 1, optimum=[1])
+    config = TrainConfig(lr=1, local_steps=5, target_distance=0.22, on_failure="reweight", device="cpu", timeout=20)
+    return train("ring", config, nodes=3, problem=problem).final
+
+
+@pytest.mark.integration
+@pytest.mark.dist
+def test_the_survivors_of_a_lost_rank_decide_anew_whether_they_are_at_the_target():
+    """After two steps, the distances are 1/4, 1/4 and 0. Only with the last node is that within the target."""
+    with mortal_ranks(lose_a_rank_at_the_target, 3) as group:
+        for final in group.results(0, 1):
+            assert (final["living"], final["steps_to_target"], final["distance_to_optimum"]) == (2, 3, 0.125)
 
 
 @pytest.mark.integration
@@ -96,6 +124,15 @@ def test_a_diverging_run_ends_early(dtype):
     assert "diverged" in lines[-1]
 
 
+@pytest.mark.integration
+def test_sparseloco_needs_three_bits_for_two_entries():
+    config = TrainConfig(problem="quadratic:zeta=0", algorithm="sparseloco", local_steps=1, lr=0.001, steps=300)
+    with pytest.raises(InputError, match=r"would stall.*sparse:0\.03125,3"):
+        train("complete", config, nodes=4)
+    rows = train("complete", replace(config, outer_compressor="sparse:0.03125,3"), nodes=4).metrics
+    assert rows[-1]["distance_to_optimum"] < rows[0]["distance_to_optimum"] / 100
+
+
 def test_each_candidate_of_a_search_has_its_own_steps():
     config = TrainConfig(problem="quadratic:zeta=0", lr=0.01, target_distance=1e-3, eval_every=1)
     rows = []
@@ -142,10 +179,12 @@ def test_mistakes_in_own_problems_are_explained(problem, message):
         train(RING, TrainConfig(target_distance=1), problem=problem)
 
 
-@pytest.mark.parametrize(("passed", "used"), [("auto", "float64"), ("float32", "float32")])
+@pytest.mark.parametrize(("passed", "used"), [({}, "float64"), ({"dtype": "float32"}, "float32")])
 def test_the_settings_reach_other_ranks_with_their_dtype(passed, used):
-    config = replace(TrainConfig(dtype=passed), problem="quadratic:sigma=1,zeta=2", target_distance=0.1)
+    config = replace(deepcopy(TrainConfig(**passed)), problem="quadratic:sigma=1,zeta=2", target_distance=0.1)
     parser = argparse.ArgumentParser()
     add_arguments(parser)
     assert config_from_arguments(parser.parse_args(arguments_from_config(config))) == config
     assert config.dtype == used
+    assert type(asdict(config)["dtype"]) is str
+    assert TrainConfig.dtype == TrainConfig().dtype == "float32"
