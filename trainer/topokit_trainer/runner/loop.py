@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import asdict
-from math import sqrt
 from typing import Any, TypeVar
 
 from torch import nn
@@ -19,7 +18,6 @@ from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.survivors import Survivors
-from topokit.spectral import beta
 from topokit_trainer.common.mixing.operators import load_kernel
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.default_group import count_ranks
@@ -49,7 +47,7 @@ from topokit_trainer.runner.ranks.signals import stop_request
 from topokit_trainer.runner.record import telemetry
 from topokit_trainer.runner.record.checkpoint import Checkpoints, RunProgress, notes_on_more_steps, schedule_to_resume
 from topokit_trainer.runner.record.code_hashes import RunCode, partition_hash, require_same_as_first
-from topokit_trainer.runner.record.evaluation import EvaluationFunction
+from topokit_trainer.runner.record.evaluation import EvaluationFunction, predicted_contraction
 from topokit_trainer.runner.record.telemetry import Metrics, Observer, Reporter, RunFolder, RunResult
 
 Result = TypeVar("Result")
@@ -444,14 +442,10 @@ class Trainer:
             self.world.meet(f"{purpose} {self.progress.step}")
 
     def _predicted(self, round_number: int | None) -> Metrics:
-        """Return the predicted contraction of a round: in the worst case, and for errors in random directions."""
+        """Return the predicted contraction of a round, if it was measured and is linear."""
         if round_number is None or self.world.rank or self.algorithm.packs or self.nodes.roundings:
             return {"contraction_bound": None, "contraction_expected": None}
-        matrix = towards_identity(self.nodes.rounds.round(round_number), self.nodes.scale)
-        n = matrix.nodes
-        squares = float((matrix.weight**2).sum()) - 2 * float(matrix.weight.sum()) / n + 1  # ||W - J||_F^2
-        expected = sqrt(max(squares, 0.0) / (n - 1)) if n > 1 else 0.0
-        return {"contraction_bound": beta(matrix), "contraction_expected": expected}
+        return predicted_contraction(towards_identity(self.nodes.rounds.round(round_number), self.nodes.scale))
 
     def _save(self) -> None:
         if self.checkpoints:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Sized
 from contextlib import nullcontext
 from functools import cached_property
+from math import sqrt
 from typing import Any, cast
 
 import numpy as np
@@ -14,6 +15,8 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from topokit.errors import InputError
+from topokit.matrix import MixingMatrix
+from topokit.spectral import beta
 from topokit_trainer.common.mixing.consensus import consensus_distance, node_mean
 from topokit_trainer.common.parameters.untrained import warn_of_misfit
 from topokit_trainer.common.ranks.world import World
@@ -249,3 +252,11 @@ class Evaluator:
             batches = samples.load(requests)
         for batch, part in zip(batches, parts, strict=True):
             yield placed(batch, self.world.device, self.dtype), len(part)
+
+
+def predicted_contraction(matrix: MixingMatrix) -> dict[str, float]:
+    """Return the contraction of a round: in the worst case, and for errors in random directions."""
+    n = matrix.nodes
+    squares = float((matrix.weight**2).sum()) - 2 * float(matrix.weight.sum()) / n + 1  # ||W - J||_F^2
+    expected = sqrt(max(squares, 0.0) / (n - 1)) if n > 1 else 0.0
+    return {"contraction_bound": beta(matrix), "contraction_expected": expected}
