@@ -120,21 +120,22 @@ def test_a_search_goes_on_where_it_was(tmp_path):
 
 
 def first_row_bursts():
-    """A loss that is not finite for the first model of the seven that train side by side."""
-    calls = iter(range(-1, 10**6))  # the first call tries the model before the run
+    """Parts whose loss is not finite for the first gradient: that of the first of the seven models side by side."""
+    evaluations = []  # training begins after the first one; earlier calls only try the model and the loss
+    factors = iter([float("nan")])
 
     def loss(outputs, targets):
         value = torch.nn.functional.cross_entropy(outputs, targets)
-        return value * float("nan") if torch.is_grad_enabled() and next(calls) == 0 else value
+        return value * next(factors, 1) if evaluations else value
 
-    return loss
+    return PARTS | {"loss": loss, "on_evaluation": evaluations.append}
 
 
 def test_candidates_that_diverge_are_not_the_best(tmp_path):
     out = tmp_path / "search"
-    result = search_active(SCHEDULE, settings(steps=20, lr=0.1, out=out), loss=first_row_bursts(), **PARTS)
+    result = search_active(SCHEDULE, settings(steps=20, lr=0.1, out=out), **first_row_bursts())
     losses = {c.active: c.loss for c in result.candidates}
-    assert losses[1] is None
+    assert [active for active, loss in losses.items() if loss is None] == [1]
     assert result.best.active != 1
     found = json.loads((out / "search.json").read_text(), parse_constant=pytest.fail)
     assert found["candidates"][0]["loss"] is None

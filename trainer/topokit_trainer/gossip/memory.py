@@ -17,7 +17,7 @@ from topokit_trainer.common.mixing.consensus import sum_type
 from topokit_trainer.common.mixing.finite import finite_rows
 from topokit_trainer.common.ranks.waits import name_ranks
 from topokit_trainer.compat import formats
-from topokit_trainer.mixer.checks.checkpoints import NOT_LOADED
+from topokit_trainer.mixer.checkpoints import NOT_LOADED
 from topokit_trainer.mixer.fingerprints import digests
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import Settings, check_resumed

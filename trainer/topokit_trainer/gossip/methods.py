@@ -16,7 +16,7 @@ from topokit_trainer.gossip.momentum import GROUPS, MomentumBuffers
 from topokit_trainer.gossip.split_group import SplitGroup
 from topokit_trainer.gossip.teleportation import TeleportGroup
 from topokit_trainer.gossip.triggered import TriggeredGroup, rates_for_trigger
-from topokit_trainer.mixer.checks.checkpoints import Checkpoints
+from topokit_trainer.mixer.checkpoints import Checkpoints
 from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.replica import Replica
 

@@ -14,6 +14,7 @@
 `state_keys`                        the fixed keys that ``torch.distributed.checkpoint`` needs in a state
 `hooks`                             hooks that copies and pickles of the model do not have
 `checks`                            the checks of the user's script
+`checkpoints`                       the check that all ranks load the model and optimizer that belong to their mixer
 `untrained`                         the buffers and frozen parameters that change
 `schedule_free`                     the optimizers that cannot be mixed
 ==================================  ====================================================================================
