@@ -91,6 +91,8 @@ def open_world(config: TrainConfig, grouped: bool = True) -> Iterator[World]:
         restore.callback(torch.set_num_threads, torch.get_num_threads())
         if config.threads is not None:
             torch.set_num_threads(config.threads)
+        elif config.problem:  # NumPy computes the gradients, and two pools of spinning threads slow each other down
+            torch.set_num_threads(1)
         if config.tf32:  # PyTorch's convolutions use it by default
             restore.enter_context(tf32(torch.backends.cuda.matmul, is_allowed=True))
         if size == 1 and not (announced and config.backend != "auto"):
