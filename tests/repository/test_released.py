@@ -194,13 +194,14 @@ def test_an_interrupted_run_goes_on(tmp_path, monkeypatch):
     data = torch.utils.data.TensorDataset(x, (x[:, 0] > 0).long() + 2 * (x[:, 1] > 0).long())
     settings = {"steps": 20, "eval_every": 5, "checkpoint_every": 10, "batch_size": 5, "momentum": 0.9, "lr": 0.05}
     said = []
-    result = train(
-        design("ring", 5),
-        TrainConfig(**settings, out=str(tmp_path / "run")),
-        data=(data, data),
-        model=lambda: torch.nn.Linear(6, 4),
-        report=said.append,
-    )
+    with pytest.warns(RuntimeWarning, match="cannot check whether model changed"):  # the folder has no hash of it
+        result = train(
+            design("ring", 5),
+            TrainConfig(**settings, out=str(tmp_path / "run")),
+            data=(data, data),
+            model=lambda: torch.nn.Linear(6, 4),
+            report=said.append,
+        )
     assert any("step 10" in line for line in said)
     finished = json.loads((RELEASED / "run-finished.json").read_text())
     for name in ("loss", "accuracy", "consensus_distance", "train_loss", "bytes_sent_per_node"):
