@@ -67,3 +67,8 @@ def test_refusals(run, line, advice):
     outcome = run("design", "-n", 8, *line.split())
     assert outcome.status == 2
     assert advice in outcome.stderr
+
+
+def test_the_steady_distance_does_not_move_the_column_of_eigenvalues(run):
+    header = run("compare", "ring", "-n", 6, "--eigenvalues", "--csv").stdout.splitlines()[0]
+    assert header.endswith(",symmetric,eigenvalues,steady_distance")

@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 
 from topokit import Schedule, design
+from topokit.learned import Limits, learn_for_data
+from topokit.network import Network
 from topokit.skew import data_disagreement
 
 COUNTS = "site,cat,dog\na,9,0\nb,9,0\nc,9,0\nd,0,9\ne,0,9\nf,0,9\n"
@@ -100,3 +102,20 @@ def test_a_run_on_a_learned_graph_resumes_and_is_the_same_on_two_ranks(run):
 )
 def test_a_run_whose_schedule_cannot_be_designed_for_the_data_is_refused(run, words, message):
     assert message in run("train", *words.split(), "-n", 6, *TRAINING).stderr
+
+
+@pytest.mark.parametrize("goal", ["--learn", "--for=training"])
+@pytest.mark.integration
+def test_links_with_counts_are_refused_with_a_call_that_works(run, goal):
+    pairs = {"ad", "bd", "be", "ce", "cf", "af"}
+    Path("links.csv").write_text("source,target,bandwidth\n" + "".join(f"{a},{b},1Gbit/s\n" for a, b in sorted(pairs)))
+    message = " ".join(run("design", goal, "--links", "links.csv", "--label-counts", "counts.csv").stderr.split())
+    assert "learn_for_data(Limits.of_network(Network.load(links), max_degree=2), counts)" in message
+    found = learn_for_data(Limits.of_network(Network.load("links.csv"), max_degree=2), "counts.csv")
+    edges = np.argwhere(np.triu(found.round(0).to_dense(), 1))
+    assert {"".join(sorted(found.labels[k] for k in edge)) for edge in edges} == pairs
+
+
+def test_the_hint_trains_on_the_split_that_the_schedule_is_for(screen):
+    outcome = screen("design", "ring", "--place", "--label-counts", "counts.csv", "-o", "ring.json")
+    assert "topokit train ring.json --partition counts.csv --steps 200" in outcome.stderr

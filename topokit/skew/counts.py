@@ -22,7 +22,7 @@ from topokit.skew.tables import Counted, by_class, long_roles, node_column, tabl
 from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES, COUNTS_FILE
 from topokit.text.columns import HEADINGS, are_names
 from topokit.text.files import as_text, read_bytes, read_json, read_table
-from topokit.text.frames import is_frame, table_of_frame
+from topokit.text.frames import csv_of_frame, is_frame, table_of_csv
 
 LabelCountsLike: TypeAlias = "LabelCounts | str | Path | ArrayLike | Mapping[Any, Any]"
 SHAPE = "expected one row per node and one column per class"
@@ -118,8 +118,8 @@ def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> Labe
     """
     if is_frame(what):
         with located("the frame as CSV"):
-            found = _of_frame(what, header)
-        return _validated(found if header else _classes_only(found))
+            written = counts_as_csv(what, header)
+        return counts_of_csv(written, header)
     if header is not None and not isinstance(what, str | os.PathLike):
         raise InputError("header= applies only to a file or a frame of label counts")
     if isinstance(what, LabelCounts):
@@ -155,18 +155,25 @@ def _of_file(data: bytes) -> Counted:
         raise
 
 
-def _of_frame(frame: Any, header: str | None) -> Counted:
-    """Read a frame, whose index names the nodes unless a column does."""
+def counts_of_csv(data: bytes, header: str | None = None) -> LabelCounts:
+    """Read the result of `counts_as_csv`."""
+    with located("the frame as CSV"):
+        found = table_counts(table_of_csv(data), roles=header)
+    return _validated(found if header else _classes_only(found))
+
+
+def counts_as_csv(frame: Any, header: str | None = None) -> bytes:
+    """Write a frame of label counts, whose index names the nodes unless a column does."""
     frame = frame.astype({name: float for name, dtype in frame.dtypes.items() if dtype.kind == "b"})
     if header is not None:
-        return table_counts(table_of_frame(frame), roles=header)
+        return csv_of_frame(frame)
     headings = list(map(str, frame.columns))
     has_text = any(are_names(list(map(str, cells.dropna()[:100]))) for _, cells in frame.items())
     has_ids = node_column(headings) is not None or long_roles(headings) or headings[:1] == ["label"]
     if frame.index.nlevels > 1 or has_text or has_ids:
-        return table_counts(table_of_frame(frame))
+        return csv_of_frame(frame)
     is_turned = HEADINGS["label"].fullmatch(str(frame.index.name))
-    return table_counts(table_of_frame(frame.rename_axis("label" if is_turned else "node")))
+    return csv_of_frame(frame.rename_axis("label" if is_turned else "node"))
 
 
 def _of_object(what: Any) -> Counted:

@@ -33,14 +33,23 @@ def has_same_names(frame: Any) -> bool:
 
 
 def table_of_frame(frame: Any) -> Table:
-    """Return the table that ``to_csv`` writes. An unnamed index of integers is left out."""
+    """Return the table that `csv_of_frame` writes."""
+    return table_of_csv(csv_of_frame(frame))
+
+
+def csv_of_frame(frame: Any) -> bytes:
+    """Return the file that ``to_csv`` writes. An unnamed index of integers is left out."""
     while frame.columns.nlevels > 1 and len(frame.columns.unique(0)) == 1:  # `unstack` puts the values' name on top
         frame = frame.droplevel(0, axis=1)
     if frame.columns.nlevels > 1:
         raise InputError("the frame's columns have several levels; select one, or use frame.droplevel(0, axis=1)")
     with_index = frame.index.dtype.kind not in "iu" or frame.index.name is not None or has_same_names(frame)
-    text = as_text(frame.to_csv(index=with_index).encode())
-    return Table(split_rows(text.split("\n"), ","), ",", [], header_rows=1)
+    return str(frame.to_csv(index=with_index)).encode()
+
+
+def table_of_csv(data: bytes) -> Table:
+    """Read the result of `csv_of_frame`, whose first row is known to be the header."""
+    return Table(split_rows(as_text(data).split("\n"), ","), ",", [], header_rows=1)
 
 
 def matrix_names(matrix: Any) -> list[str] | None:

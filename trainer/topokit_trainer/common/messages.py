@@ -53,3 +53,16 @@ def warn(message: str) -> None:
         frame = frame.f_back
         level += 1
     warnings.warn(message, RuntimeWarning, stacklevel=level)
+
+
+class NoteLogger:
+    """Takes the lines of a run that has no ``report``, and logs each distinct note once."""
+
+    def __init__(self) -> None:
+        self._logged: set[str] = set()
+
+    def __call__(self, line: str) -> None:
+        """Log the line if it is a new note."""
+        if line.startswith("note: ") and line not in self._logged:
+            self._logged.add(line)
+            logger.info(line)

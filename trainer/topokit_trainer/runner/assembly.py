@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, fields, replace
 from functools import partial
 from typing import Any
 
@@ -71,6 +71,14 @@ class Overrides:
     on_evaluation: Observer | None = None
     on_step: Callable[[int], None] | None = None
     problem: ProblemLike | None = None
+
+
+def check_parts(names: Iterable[str]) -> None:
+    """Raise `InputError` if a keyword argument of `train` belongs in its configuration."""
+    settings = {f.name for f in fields(TrainConfig)} - {f.name for f in fields(Overrides)}
+    for name in names:
+        if name in settings:
+            raise InputError(f"{name} is a setting of TrainConfig; call train(schedule, TrainConfig({name}=...))")
 
 
 @dataclass(frozen=True)

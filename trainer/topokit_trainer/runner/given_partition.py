@@ -1,7 +1,7 @@
-"""A split of the data that a script passes as lists, arrays or dictionaries.
+"""A split of the data that a script passes as lists, arrays, dictionaries or a DataFrame.
 
-Settings are short texts. So the split becomes JSON, and its setting is a file name with the hash of that JSON. A run
-saves the file in its folder.
+Settings are short texts. So the split becomes JSON, or CSV if it is a frame, and its setting is a file name with the
+hash of that content. A run saves the file in its folder.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from typing import Any
 
 from topokit.errors import InputError
 from topokit.text.files import write_bytes
+from topokit.text.frames import is_frame
 
-NAME = re.compile(r"partition-[0-9a-f]{16}\.json")
+NAME = re.compile(r"partition-[0-9a-f]{16}\.(json|csv)")
 FORMS = "each node's sample indices or label counts, as lists, arrays or a dictionary"
 
 
@@ -30,11 +31,18 @@ def as_partition(value: Any) -> str:
     """Return the setting for a name, a path or a split."""
     if isinstance(value, str | PurePath):
         return value if isinstance(value, str) else str(value)
+    if is_frame(value):
+        from topokit.skew.counts import counts_as_csv  # not at the top, so that --help needs no NumPy
+
+        return _named(counts_as_csv(value), "csv")
     plain = _plain(value)
     if not isinstance(plain, list | dict) or not plain:
         raise InputError(f"partition must be a name, a file, or {FORMS}; got {plain}")
-    content = json.dumps(plain).encode()
-    name = GivenPartition(f"partition-{hashlib.sha256(content).hexdigest()[:16]}.json")
+    return _named(json.dumps(plain).encode(), "json")
+
+
+def _named(content: bytes, extension: str) -> GivenPartition:
+    name = GivenPartition(f"partition-{hashlib.sha256(content).hexdigest()[:16]}.{extension}")
     name.content = content
     return name
 
@@ -52,9 +60,7 @@ def is_given(partition: str) -> bool:
 
 def _plain(value: Any, depth: int = 0) -> Any:
     """Convert to the types of JSON."""
-    if hasattr(value, "iterrows"):  # a DataFrame
-        value = value.to_dict("index")
-    elif hasattr(value, "tolist"):
+    if hasattr(value, "tolist"):
         value = value.tolist()
     if isinstance(value, int | float | str):
         return value

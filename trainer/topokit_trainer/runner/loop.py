@@ -18,6 +18,7 @@ from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.survivors import Survivors
+from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.mixing.operators import load_kernel
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.default_group import count_ranks
@@ -26,7 +27,7 @@ from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.runner.advice import notes_on_divergence, notes_on_rounds, notes_on_traffic
 from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
 from topokit_trainer.runner.algorithms.algorithm import notes_on_baseline
-from topokit_trainer.runner.assembly import Overrides, assemble, perturb, with_problem
+from topokit_trainer.runner.assembly import Overrides, assemble, check_parts, perturb, with_problem
 from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
 from topokit_trainer.runner.catalog import DATASETS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
@@ -59,8 +60,7 @@ def train(
 ) -> RunResult:
     """Train with a schedule. Under a launcher, every rank calls this with the same arguments.
 
-    If the program has already created a process group, it is used and left open. Otherwise the ranks create one for the
-    duration of the run. A program may call `train` any number of times.
+    An existing process group is used and left open. Otherwise each call creates one for the duration of its run.
 
     Parameters
     ----------
@@ -83,6 +83,7 @@ def train(
     >>> result.final["accuracy"] > 0.5
     True
     """
+    check_parts(parts)
     config = with_problem(config or TrainConfig(), parts.get("problem"))
     schedule = as_schedule(schedule, nodes)
     if nodes not in (None, schedule.nodes):
@@ -126,7 +127,7 @@ class Trainer:
     on_step : callable, optional
         ``on_step(step)`` is called on rank 0 after each step, with the number of steps done.
     report : callable, optional
-        Called on rank 0 with each log line.
+        Called on rank 0 with each log line. By default, only notes are shown, through the logger ``topokit``.
 
     Raises
     ------
@@ -159,7 +160,7 @@ class Trainer:
         schedule = schedule_to_resume(schedule, config)
         self.schedule, self.config, self.world = schedule, config, world or World()
         self._passed = schedule  # it identifies the run, even if --for-data replaces `self.schedule`
-        self._say: Reporter = report or (lambda line: None)
+        self._say: Reporter = report or NoteLogger()
         self.report: Reporter = self._say if self.world.rank == 0 else lambda line: None
         self.on_step = on_step
         self.recovery: Recovery | None = None
@@ -190,8 +191,7 @@ class Trainer:
         self._resumes = saved is not None
         if saved:
             self._code.require_same()
-        assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
-        self._assembly = assembly
+        assembly = self._assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
         self._engine_for, self.given = assembly.engine_for, assembly.given
         self.schedule, self._loss_name = assembly.schedule, assembly.loss_name

@@ -25,6 +25,7 @@ from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit.topologies.teleportation import search_plan
 from topokit.topologies.underlying import rounds_obstacle
+from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.assembly import with_problem
 from topokit_trainer.runner.config import TrainConfig
@@ -196,7 +197,8 @@ def search_active(
     With a problem, the fewest steps to the target win, or else the lowest distance to the optimum.
     """
     world = world or World()
-    say = report if report and world.rank == 0 else lambda line: None
+    report = report or NoteLogger()
+    say = report if world.rank == 0 else lambda line: None
     with world.agreed():
         settings = settings_of_runs(with_problem(config, parts.get("problem")))
         plan = plan_search(schedule, all_powers=all_powers)

@@ -172,7 +172,12 @@ def _show(table: Comparison, form: TableFormat, *, swept: bool, has_failures: bo
     from topokit.analysis.table import EIGENVALUES
     from topokit_cli.commands.compare.failure_tables import FailuresResult
 
-    shown = replace(table, columns=(*table.columns, EIGENVALUES)) if eigenvalues else table
+    shown = table
+    if eigenvalues:
+        columns = [*table.columns, EIGENVALUES]
+        if not table.selected:  # scripts may read by position, so the newer column comes last
+            columns.sort(key=lambda column: column.key == "steady_distance")
+        shown = replace(table, columns=tuple(columns))
     form.show(FailuresResult(shown, swept=True) if has_failures else ComparisonResult(shown, swept))
     brief = form.is_brief and not table.selected
     for note in table.left_out:

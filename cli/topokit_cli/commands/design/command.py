@@ -17,7 +17,7 @@ from topokit_cli.commands.design.training import TrainingResult
 from topokit_cli.commands.plan.command import plan
 from topokit_cli.commands.plan.options import TaskOptions
 from topokit_cli.options.help import Command
-from topokit_cli.options.shared import TableOptions, refuse
+from topokit_cli.options.shared import TableOptions, header_for, refuse
 from topokit_cli.options.sources import (
     check_figure,
     check_schedule,
@@ -193,7 +193,7 @@ def _save_and_show(
         advise_placing(schedule, options)
     if form.on_terminal:
         out.note("\nSee the mixing matrix with --all." if form.is_brief and has_small_matrix(schedule) else "")
-        _advise_next(schedule, form.out)
+        _advise_next(schedule, form.out, options)
     elif form.out is not None:
         write_schedule(schedule, form.out)
     else:
@@ -206,13 +206,16 @@ def _save_and_show(
         write_figure(plot_steady_distance(ranking), options.plot)
 
 
-def _advise_next(schedule: Schedule, file: str | None) -> None:
+def _advise_next(schedule: Schedule, file: str | None, options: DesignOptions) -> None:
     if file is None:
         out.advise("Save it", f"{out.command} -o schedule.json")
         return
     out.note(f"wrote {file}")
-    if schedule.nodes <= TRAINABLE and schedule.mixing == "doubly-stochastic":
-        out.advise("Train with it", f"topokit train {shlex.quote(file)} --steps 200")
+    counts = options.label_counts
+    is_readable = counts != "-" and not header_for("label_counts", options.header)  # by --partition
+    if schedule.nodes <= TRAINABLE and schedule.mixing == "doubly-stochastic" and is_readable:
+        split = ["--partition", counts if "." in counts or "/" in counts else f"./{counts}"] if counts else []
+        out.advise("Train with it", shlex.join(["topokit", "train", file, *split, "--steps", "200"]))
     else:
         out.advise("Analyse it", f"topokit analyze {shlex.quote(file)}")
 

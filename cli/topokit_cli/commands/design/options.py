@@ -233,6 +233,7 @@ class DesignOptions:
     def check(self) -> None:
         """Reject incompatible options before anything is read or computed."""
         self._check_size()
+        self._check_data_or_network()
         self._check_goal()
         self._check_plans()
         self._check_needs()
@@ -245,6 +246,18 @@ class DesignOptions:
         for name in self.failures:
             if self.task.step_time or self.learn:
                 refuse(flag(name), "--learn and --step-time assume reliable links; use `topokit analyze` on the result")
+
+    def _check_data_or_network(self) -> None:
+        if self.label_counts is None or not self.network.given:
+            return
+        why = f"a search is either for the data or for a network: omit {self.network.given}"
+        if self.network.links:
+            why += (
+                ". To learn a graph on the links that exist, ignoring their speeds, call "
+                "learn_for_data(Limits.of_network(Network.load(links), max_degree=2), counts) from topokit.learned "
+                "and topokit.network"
+            )
+        refuse("--label-counts", why)
 
     def _check_goal(self) -> None:
         if not self.for_training:
@@ -314,8 +327,6 @@ class DesignOptions:
             if self.objective == "disagreement":
                 refuse("--objective", "the disagreement depends on the nodes' data: pass --label-counts FILE")
             return
-        if self.network.given:
-            refuse("--label-counts", f"a search is either for the data or for a network: omit {self.network.given}")
         if self.keep or not (self.place or self.learns_for_data or self.for_training):
             refuse(
                 "--label-counts",

@@ -20,10 +20,12 @@ from topokit_trainer.runner.algorithms.algorithm import (
 from topokit_trainer.runner.algorithms.momentum import OuterMomentum
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import parse_algorithm
 
 __all__ = [
     "Algorithm",
+    "Nodes",
     "algorithm_for",
     "make_algorithm",
     "refuse_closures",

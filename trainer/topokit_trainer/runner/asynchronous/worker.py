@@ -20,6 +20,7 @@ from typing import cast
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.pairwise import Gossip, neighbour_rates
+from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator
@@ -79,7 +80,7 @@ class Worker:
         self.observers = observers(config, given.on_evaluation)
         config = with_algorithm(config, schedule)
         self.schedule, self.config, self.world = schedule, config, world
-        self.report = report or (lambda line: None)
+        self.report = report or NoteLogger()
         self.rank, self.goal = world.rank, config.steps * schedule.nodes
         self.code = RunCode(config, vars(given), self.out if world.rank == 0 else None)
         algorithm = cast(AsyncGossip, make_algorithm(config))

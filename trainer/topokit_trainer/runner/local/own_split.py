@@ -15,6 +15,7 @@ from topokit.errors import InputError, count, listed, located
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
+from topokit.skew.counts import counts_of_csv
 from topokit.skew.partitions import SampleLists, partition_of_json, read_partition
 from topokit.text.files import read_bytes
 from topokit_trainer.common.messages import warn
@@ -66,6 +67,8 @@ def _read(config: TrainConfig, classes: Callable[[], int]) -> LabelCounts | Samp
     path = config.out / name if config.out and not Path(name).exists() else name
     content = name.content if isinstance(name, GivenPartition) else read_bytes(path)
     with located("partition"):
+        if name.endswith(".csv"):
+            return counts_of_csv(content)
         found, is_ambiguous = partition_of_json(content, classes)
     if is_ambiguous:
         warn(
@@ -132,7 +135,8 @@ def _whole_counts(counts: FloatArray, labels: list[int], available: IntArray) ->
     if (wanted > available).any():
         raise InputError(
             f"the nodes need {wanted[scarce]:.0f} samples with the label {labels[scarce]}, but the training set has "
-            f"{available[scarce]}; pass smaller counts, or proportions, which are scaled to fit"
+            f"{available[scarce]}; pass smaller counts, or proportions, which are scaled to fit: divide all counts "
+            "by their total"
         )
     return counts.astype(np.int64)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from html import escape
+from itertools import takewhile
 from pathlib import PurePath
 from traceback import format_exc
 from typing import Any
@@ -13,12 +14,14 @@ import numpy as np
 
 from topokit.analysis.shortcuts import is_several
 from topokit.errors import InputError, TopokitError, did_you_mean, listed
+from topokit.text.frames import is_frame
 from topokit.text.tables import distinct
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.messages import NoteLogger, warn
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import Overrides
 from topokit_trainer.runner.config import TYPES, TrainConfig, changed_settings
 from topokit_trainer.runner.config_file import SCHEDULE, SINGLE
+from topokit_trainer.runner.given_partition import as_partition
 from topokit_trainer.runner.launch.dry_run import check_run
 from topokit_trainer.runner.loop import train
 from topokit_trainer.runner.record.criteria import Criterion
@@ -108,17 +111,21 @@ def sweep(
         warn(notes[-1])
 
     remarks: dict[str, list[str]] = {}
-    done = train_missing(runs, lambda run: _train(run, remarks), report or (lambda line: None), failed)
+    log = NoteLogger()
+    done = train_missing(runs, lambda run: _train(run, remarks, log), report or (lambda line: None), failed)
     result = SweepResult([record_of(run, rows) for run, rows in done.items()])
     result.notes += dict.fromkeys(note.removeprefix("note: ") for note in notes)
     result.notes += [f"{listed(names, most=3)}: {text}" for text, names in remarks.items()]
     return result
 
 
-def _train(run: Run, remarks: dict[str, list[str]]) -> Evaluations:
+def _train(run: Run, remarks: dict[str, list[str]], log: Reporter) -> Evaluations:
     """Train a run. `remarks` maps each note to the names of the runs that it is about."""
     lines: list[str] = []
     result = train(run.schedule, run.config, report=lines.append, **run.parts)
+    # The notes on the set-up come first. Later ones, such as on divergence, mean little without the run's name.
+    for note in takewhile(lambda line: line.startswith("note: "), lines):
+        log(note)
     for line in lines:
         if line.startswith("note: "):
             remarks.setdefault(line.removeprefix("note: "), []).append(run.name)
@@ -155,6 +162,8 @@ def _values_of(name: str, given: Any) -> list[Any]:
         raise InputError(f"{name} applies to the whole sweep; pass a single value")
     if not 0 < len(values) <= MAX_RUNS:
         raise InputError(f"{name} has {len(values):,} values; pass between 1 and {MAX_RUNS:,}")
+    if name == "partition":
+        return list(map(as_partition, values))
     return [value.item() if isinstance(value, np.generic) else value for value in values]
 
 
@@ -162,7 +171,8 @@ def _is_several(name: str, given: Any) -> bool:
     if not isinstance(given, list | tuple | range | np.ndarray):
         return False
     # A pair of datasets, or each node's indices, is a single value.
-    return name not in ("data", "partition") or all(isinstance(v, str | PurePath) or callable(v) for v in given)
+    are_whole = (isinstance(v, str | PurePath) or callable(v) or is_frame(v) for v in given)
+    return name not in ("data", "partition") or all(are_whole)
 
 
 def _schedules(given: Any) -> list[Any]:

@@ -1,0 +1,71 @@
+"""What a script passes to `train` and `sweep` is used as it is meant, or the user is told."""
+
+import pytest
+from torch.utils.data import DataLoader
+
+from topokit.errors import InputError
+from topokit_cli.main import main
+from topokit_trainer import TrainConfig, sweep, train
+from topokit_trainer.runner import algorithms, nodes
+from topokit_trainer.runner.record.telemetry import read_metrics
+
+from support.cases.problems import blobs, linear, settings
+
+pd = pytest.importorskip("pandas")
+SHORT = {"steps": 2, "batch_size": 4, "gradients": "loop"}
+
+
+def counts_of(names):
+    return pd.DataFrame({"node": names, "1": [9, 0, 3], "0": [1, 7, 5]})
+
+
+@pytest.mark.parametrize("names", [[2, 0, 1], ["oslo", "lima", "rome"]])
+@pytest.mark.integration
+def test_a_frame_splits_the_data_as_its_file_does(tmp_path, names):
+    frame, path = counts_of(names), tmp_path / "counts.csv"
+    frame.to_csv(path, index=False)
+    (tmp_path / "graph.csv").write_text("source,target\n{0},{1}\n{1},{2}\n".format(*sorted(names)))
+    losses = [
+        train(tmp_path / "graph.csv", TrainConfig(partition=split, **SHORT)).final["loss"]
+        for split in (path, frame, frame.set_index("node"), frame.drop(columns="node"))
+    ]
+    assert losses[0] == losses[1] == losses[2] != losses[3]
+
+
+@pytest.mark.integration
+def test_frames_are_swept_and_their_runs_resume(tmp_path):
+    frames = [counts_of([2, 0, 1]), counts_of([0, 1, 2])]
+    expected = [train("ring", TrainConfig(partition=frame, **SHORT), nodes=3).final["loss"] for frame in frames]
+    assert [run.last()["loss"] for run in sweep("ring", nodes=3, partition=frames, **SHORT).records] == expected
+    assert sweep("ring", nodes=3, partition=frames[0], **SHORT).records[0].last()["loss"] == expected[0]
+    train("ring", TrainConfig(partition=frames[0], out=tmp_path, **SHORT | {"steps": 1}), nodes=3)
+    assert main(["train", str(tmp_path / "run.toml"), "--steps", "2"]) == 0
+    assert read_metrics(tmp_path)[-1]["loss"] == pytest.approx(expected[0])
+
+
+def test_counts_that_exceed_the_dataset_fit_as_the_error_advises():
+    frame = counts_of([0, 1, 2]).set_index("node") * 1000
+    with pytest.raises(InputError, match="divide all counts by their total"):
+        train("ring", TrainConfig(partition=frame, **SHORT), nodes=3)
+    assert train("ring", TrainConfig(partition=frame / 25000, **SHORT), nodes=3).final["step"] == 2
+
+
+@pytest.mark.parametrize(
+    ("call", "options", "times"), [(train, {}, 1), (sweep, {"seed": [0, 1]}, 1), (train, {"report": print}, 0)]
+)
+def test_notes_on_what_is_not_used_are_shown_once(capsys, call, options, times):
+    data = blobs()
+    loaders = DataLoader(data.train, 8), DataLoader(data.test, 8)
+    config = settings(partition=counts_of(list("abc")), **SHORT)
+    call("ring", config, nodes=3, data=loaders, model=linear, **options)
+    shown = capsys.readouterr().err
+    assert shown.count("not the DataLoader's 8") == shown.count("got the rows in order") == times
+
+
+def test_a_setting_is_no_argument_of_train():
+    with pytest.raises(InputError, match="out is a setting of TrainConfig"):
+        train("ring", nodes=3, out="own")
+
+
+def test_an_algorithm_can_import_the_type_of_its_nodes():
+    assert algorithms.Nodes is nodes.Nodes
