@@ -11,6 +11,7 @@ import pytest
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.runner.record.code_hashes import RunCode
+from topokit_trainer.runner.record.object_hashes import is_library
 
 IMPORTS = """
 import abc, argparse, collections, dataclasses, enum, functools, logging, pathlib, re, sys, threading
@@ -291,3 +292,8 @@ def test_sets_may_lead_back_to_themselves(cell, tmp_path):
     store(tmp_path, code.record)
     with pytest.warns(RuntimeWarning, match="cannot check whether the set in loss"):
         code.require_same()
+
+
+@pytest.mark.parametrize(("folder", "expected"), [("/apps/lib/site-packages", True), ("/home/ada/project", False)])
+def test_packages_of_another_environment_are_not_the_users_code(folder, expected):
+    assert is_library({"__name__": "layers", "__file__": f"{folder}/layers.py"}) is expected

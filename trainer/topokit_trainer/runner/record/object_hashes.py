@@ -174,10 +174,12 @@ class ObjectHashes:
 def is_library(namespace: Mapping[str, Any]) -> bool:
     """Return whether these are the globals of an installed module, or of one of topokit."""
     package = str(namespace.get("__name__")).partition(".")[0]
-    if package in ("topokit", "topokit_trainer", *sys.builtin_module_names):
+    if package in ("topokit", "topokit_trainer", "torch", "numpy", *sys.builtin_module_names):
         return True
     file = getattr(sys.modules.get(package), "__file__", None) or namespace.get("__file__") or ""
-    return package != "__main__" and file.startswith(INSTALLED)
+    # Clusters add the packages of other environments through PYTHONPATH or .pth files.
+    is_installed = file.startswith(INSTALLED) or "site-packages" in file or "dist-packages" in file
+    return package != "__main__" and is_installed
 
 
 def _is_own_code(value: object) -> bool:
