@@ -136,7 +136,7 @@ oldest: .venv-oldest/ready
 
 # Runs the tests that depend most on PyTorch with the newest version that pip finds. On Linux, that takes several gigabytes.
 NEAR_TORCH := $(addprefix tests/trainer/,gossip mixer ddp common/ranks common/transport common/test_torch_private.py \
-	elastic/site runner/ranks runner/local/test_gradients.py runner/algorithms/test_allreduce.py)
+	elastic/site runner/ranks runner/local/test_gradients.py runner/algorithms/test_allreduce.py runner/problems)
 newest: .venv-newest/ready
 	.venv-newest/bin/python -m pip install --quiet --no-compile --upgrade torch
 	@if test -d $(call packages,.venv-newest)/torch; then \

@@ -20,7 +20,7 @@ from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.parameters.rows import mixing_device
-from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, make_group
+from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_group, make_group
 from topokit_trainer.common.ranks.error_file import record_errors
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.world import World
@@ -94,7 +94,7 @@ def _destroy_at_exit(device: torch.device) -> None:
         if dist.is_initialized() and dist.group.WORLD is group() and not hasattr(sys, "last_value"):
             if device.type == "cuda":
                 torch.cuda.set_device(device)  # each thread has a current device of its own
-            dist.destroy_process_group()
+            destroy_group()
 
     def end() -> None:
         ends.set()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Sequence
 from datetime import timedelta
 
@@ -18,6 +19,7 @@ from topokit_trainer.common.ranks.routed_group import BACKEND, reachability_of, 
 from topokit_trainer.common.ranks.run_store import agree_on_run, gather, launcher_store
 from topokit_trainer.common.ranks.world import World
 
+LAST_TENSORS = 0.1  # seconds for gloo's threads to free the tensors of a finished collective
 NO_NCCL = (
     "the GPUs communicate with gloo, through host memory, because NCCL needs all ranks to accept connections from each "
     f"other, and a firewall or NAT blocks some; if NCCL has another network, name its interface in {NCCL_NAME}"
@@ -27,6 +29,14 @@ NO_NCCL = (
 def count_ranks() -> int:
     """Return the number of ranks, from the program's process group or from the launcher's environment."""
     return dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", "1"))
+
+
+def destroy_group() -> None:
+    """Destroy the default process group."""
+    # PyTorch 2.6 joins gloo's threads while it holds the GIL, and deadlocks if one of them still needs the GIL to free
+    # a tensor. No call waits for that.
+    time.sleep(LAST_TENSORS)
+    dist.destroy_process_group()
 
 
 def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0, needs_all: str = "") -> World:

@@ -19,7 +19,7 @@ from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-
 from topokit.errors import InputError
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.precision import tf32
-from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, make_group
+from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_group, make_group
 from topokit_trainer.common.ranks.error_file import record_errors
 from topokit_trainer.common.ranks.interfaces import check_interface
 from topokit_trainer.common.ranks.routed_group import reachability_of
@@ -123,7 +123,7 @@ def _group_of_launcher(config: TrainConfig, device: torch.device) -> Iterator[Wo
         # There is no process group if ranks were lost and the survivors could not create a new one. After an error,
         # destroying an NCCL group may block on ranks that are gone, which would hide the error.
         if dist.is_initialized() and not (failed and world.backend == "nccl"):
-            dist.destroy_process_group()
+            destroy_group()
 
 
 @contextmanager
