@@ -32,7 +32,7 @@ from topokit.errors import InputError
 from topokit.planner import Plan, Plans, plan
 from topokit.planner.methods import FP16_HOOK, POWER_SGD, SMALL_BUCKETS, TREE_HOOK
 
-from support.gossip.ways import LATE, LOW_RANK, OUTER, TOPOLOGY
+from support.gossip.ways import HALF, LATE, LOW_RANK, OUTER, POST_LOCAL, RANKS, TOPOLOGY, late_start
 
 TIMES = RESULTS_FOLDER / "step-seconds.json"
 NO_MESSAGES = "local"
@@ -40,7 +40,8 @@ ROWS = {
     NO_MESSAGES: "the limit: DDP's steps without messages",
     "ddp": "DDP",
     "fp16": "DDP, fp16 hook",
-    **dict.fromkeys(LOW_RANK, "PowerSGD at its best rank"),
+    **{way: "PowerSGD in fp16" if way.startswith(HALF) else "PowerSGD" for way in LOW_RANK},
+    **dict.fromkeys(POST_LOCAL, "post-local SGD"),
     "hook-int4": "topokit's hook",
     "overlap-int8": "gossip",
     "momentum-int8": "gossip with mixed momentum",
@@ -50,12 +51,15 @@ ROWS = {
     "outer": "`auto`, every 30",
     "outer-overlap": "`auto`, every 30, overlapped",
 }
+# What a cell says about the best of the ways that share its row.
+SETTINGS = {way: f"rank {rank}" for way, rank in LOW_RANK.items()}
+SETTINGS |= {way: f"every {period}" for way, period in POST_LOCAL.items()}
 # What the planner is told of each task. A Dirichlet split of ten classes with alpha 0.1 has a heterogeneity of 0.5.
 DESCRIBED = {"gpt": {"optimizer": "adamw"}, "cnn": {"optimizer": "sgd", "heterogeneity": 0.5}}
 PLANNED_AS = {
     "ddp": (SMALL_BUCKETS, {}),
     "fp16": (FP16_HOOK, {}),
-    **{way: (POWER_SGD, {"rank": rank}) for way, (rank, _) in LOW_RANK.items() if not way.endswith(LATE)},
+    **{way: (POWER_SGD, {"rank": rank}) for way, rank in RANKS.items()},
     "hook-int4": (TREE_HOOK, {"compressor": "int:4"}),
     "overlap-int8": ("dsgd", {"order": "awc", "message_dtype": "int8"}),
     **{way: outer_settings(way) for way in OUTER},
@@ -71,12 +75,12 @@ def counted(runs: Runs, task: str) -> dict[str, float]:
 
 
 def seconds_to_loss(steps: Mapping[str, float], step_seconds: Mapping[str, float]) -> dict[str, float]:
-    """Return the seconds of each way. Before a late start, PowerSGD takes the steps of DDP with its best buckets."""
+    """Return the seconds of each way. Before a late start, a step takes as long as DDP's with its best buckets."""
     seconds = {}
     for way, count in steps.items():
-        uncompressed = LOW_RANK[way][1] if way.endswith(LATE) else 0
-        compressed = (count - uncompressed) * step_seconds[way.removesuffix(LATE)]
-        seconds[way] = uncompressed * step_seconds["ddp"] + compressed
+        before = late_start(way) * step_seconds["fp16" if way.startswith(HALF) else "ddp"]
+        after = (count - late_start(way)) * step_seconds[way.removesuffix(LATE)]
+        seconds[way] = before + after
     return seconds
 
 
@@ -85,7 +89,7 @@ def fastest(seconds: Mapping[str, float]) -> str:
 
 
 def table(task: str, steps: Mapping[str, float], times: Times) -> Table:
-    """Return each method's steps, and its seconds to the loss on each network. PowerSGD's settings share one row."""
+    """Return each method's steps, and its seconds to the loss on each network. A method's settings share one row."""
     rows = []
     for label in dict.fromkeys(ROWS[way] for way in steps):
         ways = [way for way in steps if ROWS[way] == label]
@@ -99,8 +103,8 @@ def _best_of(ways: Sequence[str], steps: Mapping[str, float], step_seconds: Mapp
     seconds = seconds_to_loss(steps, step_seconds)
     way = min(ways, key=seconds.__getitem__)
     cell = _number(seconds[way], LONGEST * step_seconds[way.removesuffix(LATE)])
-    if way in LOW_RANK:
-        cell += f" (rank {LOW_RANK[way][0]}{', late' if way.endswith(LATE) else ''})"
+    if way in SETTINGS:
+        cell += f" ({SETTINGS[way]}{', late' if way.endswith(LATE) else ''})"
     return f"**{cell}**" if way == fastest(seconds) else cell
 
 

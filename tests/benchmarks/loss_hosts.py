@@ -4,12 +4,14 @@ import os
 import subprocess
 import sys
 import time
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import permutations
 from math import inf
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import torch
@@ -26,7 +28,7 @@ from steps_to_loss import NODES, TASKS
 from topokit.network import Host, Link, Network
 from topokit_trainer.runner.local.losses import cross_entropy
 
-from support.gossip.ways import LOW_RANK, OUTER, set_up
+from support.gossip.ways import HALF, LOW_RANK, OUTER, POST_LOCAL, set_up
 from support.processes.hosts import Pair, keep_to_one_core
 
 NEAREST, FARTHEST = 0.02, 0.1  # seconds between distant hosts, one way
@@ -35,6 +37,7 @@ STEP_SECONDS = {"gpt": 1.0, "cnn": 0.25}
 CHARACTERS, CLASSES = 80, 10
 WARM_UP = 3  # steps; DDP sorts its buckets in the second, and PowerSGD compresses from the third on
 TIMED = {"ddp": 2, "fp16": 2, "hook-int4": 6, "outer-15": 30, "outer": 30} | dict.fromkeys(LOW_RANK, 4)  # steps
+TIMED |= {way: max(period, 16) for way, period in POST_LOCAL.items()}
 TIMED_OTHERWISE = 12  # whole periods of the one-peer exponential graph, and whole rounds of four local steps
 
 
@@ -146,7 +149,7 @@ def seconds_per_step(setting: Setting, way: str, buckets: int = 1) -> float:
 
 
 def with_best_buckets(setting: Setting, way: str) -> float:
-    """On a rank: return the seconds of a step. All but PowerSGD get more buckets for as long as that helps."""
+    """On a rank: return the seconds of a step. DDP and two hooks get more buckets for as long as that helps."""
     best = inf
     for buckets in BUCKETS if way in ("ddp", "fp16", "hook-int4") else BUCKETS[:1]:
         seconds = seconds_per_step(setting, way, buckets)
@@ -156,12 +159,22 @@ def with_best_buckets(setting: Setting, way: str) -> float:
     return best
 
 
+def _bmm_in_float32(left: Tensor, right: Tensor, *, out: Tensor) -> None:
+    """Multiply for PowerSGD. Unlike GPUs, many CPUs are over ten times slower in float16, which would be unfair."""
+    out.copy_(left.float() @ right.float())
+
+
+def _time_way(setting: Setting, way: str) -> float:
+    with mock.patch("torch.bmm", _bmm_in_float32) if way.startswith(HALF) else nullcontext():
+        return round(with_best_buckets(setting, way), 4)
+
+
 def _time_ways(setting: Setting, ways: list[str]) -> dict[str, float]:
     keep_to_one_core()
     os.environ["TOPOKIT_CHECKS"] = "0"  # each mixer would name the other ways' optimizers
     torch.set_flush_denormal(True)  # or the time of a step would depend on the weights
     dist.init_process_group("gloo")
-    return {way: round(with_best_buckets(setting, way), 4) for way in ways}
+    return {way: _time_way(setting, way) for way in ways}
 
 
 def measure(setting: Setting, ways: list[str], keep_windows: bool = False) -> dict[str, float]:

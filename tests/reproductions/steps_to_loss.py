@@ -11,7 +11,7 @@ from math import inf
 from reproduce_ways import GPT, SKEWED_CNN, Runs, Setup
 from training_runs import Run
 
-from support.gossip.ways import LOW_RANK, OUTER
+from support.gossip.ways import HALF, LOW_RANK, OUTER, POST_LOCAL, late_start
 
 NODES = 8
 GROWTH = 1.5
@@ -83,7 +83,8 @@ def first_run(runs: Runs, task: Task, way: str) -> Run:
     if way == "overlap-int8":  # the rounding hardly changes the loss, so the runs without it serve to tune the rate
         exact = runs.tuned(replace(task.virtual(order="awc"), lr=ddp.lr))
         return replace(exact, options=exact.options | {"message_dtype": "int8"})
-    run = replace(_run_of(task, way), lr=ddp.lr)
+    # At DDP's rate, the CNN dies in long periods, and tuning would only compare dead networks.
+    run = replace(_run_of(task, way), lr=task.setup.lr if way in POST_LOCAL else ddp.lr)
     return run if way in task.untuned else runs.tuned(run)
 
 
@@ -92,10 +93,16 @@ def _run_of(task: Task, way: str) -> Run:
         return task.on_ranks(way, NODES)
     if way in LOW_RANK:  # it is linear in the gradients, so only their mean matters
         return task.on_ranks(way, task.fewest_nodes)
+    if way in POST_LOCAL:
+        return task.virtual(algorithm=post_local_algorithm(way))
     if way in GOSSIP:
         return task.virtual(order="awc", message_dtype="int8", **GOSSIP[way])
     algorithm, options = outer_settings(way)
     return replace(task.virtual(algorithm=algorithm, **options), topology="tree-packing")
+
+
+def post_local_algorithm(way: str) -> str:
+    return f"post_local:PostLocalSGD,period={POST_LOCAL[way]},start={late_start(way)}"
 
 
 def outer_settings(way: str) -> tuple[str, dict]:
@@ -115,9 +122,10 @@ def with_steps(run: Run, steps: float) -> Run:
 def steps_to_ddp_loss(runs: Runs, task: Task, way: str) -> float:
     """Return the steps at which the mean loss of the seeds is DDP's; infinity if the longest run stays above it."""
     ddp = first_run(runs, task, "ddp")
-    if way in ("ddp", "fp16"):  # half precision is assumed to cost no steps
+    # In favour of PyTorch's hooks, half precision is assumed to cost no steps.
+    if way in ("ddp", "fp16"):
         return ddp.steps
-    first = first_run(runs, task, way)
+    first = first_run(runs, task, way.removeprefix(HALF))
     if first.experiment == "ranks":  # they draw other batches than virtual nodes, so DDP trains on those batches too
         target = runs.loss(replace(first, method="ddp", lr=ddp.lr), task.seeds).mean
     else:

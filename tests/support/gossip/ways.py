@@ -10,8 +10,10 @@ from functools import partial
 from pathlib import Path
 
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook, fp16_compress_wrapper
+from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState, post_localSGD_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -21,21 +23,18 @@ from topokit_trainer.gossip import GossipMixer, OuterStep
 PEERS = Path(__file__).parents[3] / ".venv-peers" / "decent-dp"
 TOPOLOGY, TREES = "one-peer-exponential", "tree-packing"
 ONE_BUCKET = 1e4  # MiB
-# PowerSGD's rank, and the steps before it compresses. The late start follows the learning rate's warm-up.
-LOW_RANK = {
-    "powersgd-2": (2, 2),
-    "powersgd": (4, 2),
-    "powersgd-8": (8, 2),
-    "powersgd-16": (16, 2),
-    "powersgd-32": (32, 2),
-}
-LATE = "-late"
-LOW_RANK |= {name + LATE: (rank, 60) for name, (rank, _) in LOW_RANK.items()}
+RANKS = {"powersgd-2": 2, "powersgd": 4, "powersgd-8": 8, "powersgd-16": 16, "powersgd-32": 32}
+HALF = "fp16-"  # the prefix of PowerSGD inside `fp16_compress_wrapper`
+LATE = "-late"  # the suffix of a way that all-reduces whole gradients during the learning rate's warm-up
+LATE_START = 60  # steps
+# The rank of each variant of PowerSGD, and the period of each variant of post-local SGD.
+LOW_RANK = {half + name + late: rank for name, rank in RANKS.items() for half in ("", HALF) for late in ("", LATE)}
+POST_LOCAL = {f"post-local-{period}{late}": period for period in (2, 4, 8, 16, 32, 64) for late in ("", LATE)}
 LABELS = {
     "local": "no messages",
     "ddp": "DDP",
     "fp16": "DDP, fp16 hook",
-    **{name: f"DDP, PowerSGD of rank {rank}" for name, (rank, _) in LOW_RANK.items() if not name.endswith(LATE)},
+    **{name: f"DDP, PowerSGD of rank {rank}" for name, rank in RANKS.items()},
     "hook": "topokit's hook",
     "hook-int4": "topokit's hook, 4 bits",
     "mix": "blocking gossip",
@@ -57,6 +56,11 @@ OUTER = {
     "outer": (30, OuterStep("auto")),
     "outer-overlap": (30, OuterStep("auto", fragments=3, overlap=3)),
 }
+
+
+def late_start(name: str) -> int:
+    """Return the number of first steps in which a way all-reduces whole gradients by choice."""
+    return LATE_START if name.endswith(LATE) else 0
 
 
 def nothing() -> None:
@@ -83,7 +87,7 @@ def set_up(
     optimizer: Optimizer | None = None,
     broadcast: bool = True,
 ) -> Way:
-    """Set up one of `LABELS` on this rank. `bucket` is DDP's bucket size in MiB, and `trees` the hook's schedule.
+    """Set up a way on this rank. `bucket` is DDP's bucket size in MiB, and `trees` the hook's schedule.
 
     Mixed momentum and the drift correction need the `optimizer`. Without `broadcast`, ranks must have equal weights.
     """
@@ -107,7 +111,11 @@ def set_up(
         case "momentum":
             mixer = mixer_on(TOPOLOGY, message_dtype=message_dtype, optimizer=optimizer, momentum_mixing="mixed")
             return _overlapped(model, mixer)
-    return Way(_wrapped_in_ddp(name, model, bucket, trees, broadcast))
+    wrapped = _wrapped_in_ddp(name, model, bucket, broadcast)
+    if name in POST_LOCAL:
+        return _post_local(name, wrapped)
+    _register_hook(name, wrapped, trees)
+    return Way(wrapped)
 
 
 def _blocking(model: nn.Module, mixer: GossipMixer) -> Way:
@@ -118,20 +126,33 @@ def _overlapped(model: nn.Module, mixer: GossipMixer) -> Way:
     return Way(model, before=mixer.start, between=mixer.finish, averaged=mixer.averaged)
 
 
-def _wrapped_in_ddp(name: str, model: nn.Module, bucket: float | None, trees: str, broadcast: bool) -> nn.Module:
+def _post_local(name: str, model: DistributedDataParallel) -> Way:
+    """Use PyTorch's hook, and call its averager after each step, as `PostLocalSGDOptimizer` does."""
+    start = late_start(name)
+    # Each host has one rank, so there is no subgroup that could go on averaging gradients.
+    state = PostLocalSGDState(None, None, start_localSGD_iter=start, post_local_gradient_allreduce=False)
+    model.register_comm_hook(state, post_localSGD_hook)
+    averager = PeriodicModelAverager(POST_LOCAL[name], warmup_steps=start)
+    return Way(model, after=lambda: averager.average_parameters(model.parameters()))
+
+
+def _wrapped_in_ddp(name: str, model: nn.Module, bucket: float | None, broadcast: bool) -> DistributedDataParallel:
     if name in LOW_RANK:  # it starts collectives from callbacks, which gloo does not order between buckets
         bucket = ONE_BUCKET
     options = {} if broadcast else {"init_sync": False}  # PyTorch 2.6 lacks this argument
-    wrapped = DistributedDataParallel(model, bucket_cap_mb=bucket, gradient_as_bucket_view=True, **options)
+    return DistributedDataParallel(model, bucket_cap_mb=bucket, gradient_as_bucket_view=True, **options)
+
+
+def _register_hook(name: str, wrapped: DistributedDataParallel, trees: str) -> None:
     if name == "fp16":
         wrapped.register_comm_hook(None, fp16_compress_hook)
     elif name in LOW_RANK:
-        rank, start = LOW_RANK[name]
-        state = PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=start)
-        wrapped.register_comm_hook(state, powerSGD_hook)
+        start = max(late_start(name), 2)  # PyTorch allows no earlier start
+        state = PowerSGDState(None, matrix_approximation_rank=LOW_RANK[name], start_powerSGD_iter=start)
+        hook = fp16_compress_wrapper(powerSGD_hook) if name.startswith(HALF) else powerSGD_hook
+        wrapped.register_comm_hook(state, hook)
     elif name != "ddp":
         register_hook(wrapped, trees, compressor={"hook": None, "hook-int4": "int:4"}[name])
-    return wrapped
 
 
 def peers_folder(given: Path | None = None) -> Path | None:
