@@ -167,7 +167,7 @@ def push_sum_start(X: FloatArray) -> FloatArray:
 
 def push_sum_error(state: FloatArray) -> FloatArray:
     """Return how far each node's estimate is from the mean. A node with the weight 0 has no estimate, and gets 0."""
-    sums, weights = state[:, :-1], state[:, -1:]
+    sums, weights = state[..., :-1], state[..., -1:]
     return np.asarray(np.divide(sums, weights, out=np.zeros_like(sums), where=weights != 0))
 
 

@@ -16,7 +16,7 @@ from typing import Literal
 
 import numpy as np
 
-from topokit.convergence.consensus import worst_case_rounds
+from topokit.convergence.consensus import push_sum_error, worst_case_rounds
 from topokit.convergence.failing_products import FACTOR, GOAL, Products, Trend
 from topokit.convergence.failing_round import FailingRound, work_of
 from topokit.errors import ConvergenceError
@@ -180,15 +180,11 @@ def exact_limit(rule: Failing) -> int:
     return limit if limit >= LEAST_ROUNDS else 0
 
 
-def _steps(rule: Failing) -> Iterator[FailingRound]:
-    """Yield the rounds without end. Each round of the period is prepared once, when it is reached."""
-    return cycle(FailingRound(rule, t) for t in range(rule.base.period or 0))
-
-
 def expected_errors(rule: Failing) -> Iterator[tuple[float, float]]:
     """Yield the expected squared consensus error and drift after each round, relative to the initial error."""
     covariance = (np.eye(rule.nodes) - 1 / rule.nodes) / max(rule.nodes - 1, 1)  # of the values minus their first mean
-    for step in _steps(rule):
+    # Each round of the period is prepared once, when it is reached.
+    for step in cycle(FailingRound(rule, t) for t in range(rule.base.period or 0)):
         covariance = step.forward(covariance)
         drift = max(float(covariance.sum()) / rule.nodes, 0.0)
         yield float(np.trace(covariance)) - drift, drift
@@ -249,9 +245,7 @@ def _group_errors(rule: Failing, group: int, size: int) -> Iterator[float]:
     for t in count():
         rounds = (_round_of_run(rule, group * size + run, t) for run in range(size))
         states = np.array([W.operator @ state for W, state in zip(rounds, states, strict=True)])
-        sums, weights = states[..., :-1], states[..., -1:]
-        values = np.divide(sums, weights, out=np.zeros_like(sums), where=weights != 0)
-        squares = rule.nodes * values.var(axis=1).sum(axis=1)
+        squares = rule.nodes * push_sum_error(states).var(axis=1).sum(axis=1)
         estimate = float(shares @ squares)
         yield estimate
         if estimate > 0:

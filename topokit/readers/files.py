@@ -37,7 +37,7 @@ from topokit.system.garbage import collector_paused
 from topokit.text.columns import IGNORED, summary
 from topokit.text.files import MISSING, Table, as_text, read_bytes, read_json, read_number
 
-__all__ = ["READERS", "links_of_file", "links_of_matrix", "read_graph", "relabel"]
+__all__ = ["READERS", "links_of_file", "links_of_object", "read_graph", "relabel"]
 
 IDENTIFIERS = {"id", "index", "key", "label", "name"}  # edge attributes whose numbers are no quantities
 GENERATED = re.compile("n?[0-9]+")  # node ids that programs generate, such as "n0"; the real name is then an attribute
@@ -111,17 +111,12 @@ def links_of_file(path: str | Path, data: bytes, how: Reading, *, is_edges: bool
         return draft.finish()
 
 
-def links_of_matrix(found: Matrices) -> Links:
-    """Read an adjacency matrix, or the edges of a mixing matrix."""
-    draft = _Draft()
-    draft.add_matrices(found)
-    return draft.finish()
-
-
-def links_of_object(what: Table | Graph, how: Reading) -> Links:
-    """Read a table or a networkx graph as its file would be read."""
+def links_of_object(what: Matrices | Table | Graph, how: Reading) -> Links:
+    """Read an adjacency or mixing matrix, a table or a networkx graph as its file would be read."""
     draft = _Draft(how)
-    if isinstance(what, Table):
+    if isinstance(what, Matrices):
+        draft.add_matrices(what)
+    elif isinstance(what, Table):
         _add_table(draft, what)
     else:
         _read_by_networkx(draft, "networkx", lambda: what)

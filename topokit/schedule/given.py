@@ -26,7 +26,7 @@ from topokit.matrix import Graph, MixingMatrix
 from topokit.readers import matrix_files
 from topokit.readers.edge_tables import Reading, edge_columns, is_long_list, lists_edges, table_with_header
 from topokit.readers.edge_tables import is_matrix as is_matrix_table
-from topokit.readers.files import READERS, links_of_file, links_of_matrix, links_of_object
+from topokit.readers.files import READERS, links_of_file, links_of_object
 from topokit.readers.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
 from topokit.readers.objects import SAMPLE, converted, has_rows, needs_conversion, require_matrix
 from topokit.readers.traces import links_of_graphs
@@ -229,7 +229,7 @@ def _read_matrices(
         without_loops = sparse.csr_array(sparse.triu(adjacency, 1) + sparse.tril(adjacency, -1))
         return Links(without_loops, form="adjacency matrix", notes=found.notes)
     if len(rounds) == 1:
-        return links_of_matrix(found._replace(rounds=[rounds[0].to_csr()]))
+        return links_of_object(found._replace(rounds=[rounds[0].to_csr()]), how)
     directed = any(map(symmetry_fault, rounds))
     graphs = [graph_of_edges(A.nodes, np.stack((A.target, A.source), axis=1), directed=directed) for A in rounds]
     nx.set_node_attributes(graphs[0], dict(enumerate(found.names or ())), "label")

@@ -133,7 +133,7 @@ class Schedule:
         schedule = cls(_in_fastest_form(rule, provenance or {}), _plain(provenance or {}), placement=places)
         rule = schedule.rule  # labelled rounds are copies, and an analysis reuses what the checks compute for them
         # Nodes that never communicate are a usual baseline. Any other disconnected schedule is a mistake.
-        if _communicates(rule) and (connections := rule.connections()) is not None:
+        if schedule.communicates and (connections := rule.connections()) is not None:
             check_connected(connections, rule.copies)
         unchecked = () if claims is None else check_claims(rule, claims)
         _check_placement(places or (), rule.nodes)
@@ -254,7 +254,8 @@ class Schedule:
     @property
     def communicates(self) -> bool:
         """Whether any node ever sends a message."""
-        return _communicates(self.rule)
+        rule = self.rule.base if isinstance(self.rule, Failing) else self.rule
+        return type(rule) is not Cyclic or any(W.messages for W in blocks_of(rule.rounds))
 
     @cached_property
     def rounds(self) -> tuple[MixingMatrix, ...]:
@@ -387,12 +388,6 @@ def _in_fastest_form(rule: Kind, provenance: Mapping[str, Any]) -> Kind:
     if pays == isinstance(rule.rounds, Trace):
         return rule
     return Cyclic(Trace.of(rule.rounds) if pays else tuple(rule.rounds), mixing=rule.mixing)
-
-
-def _communicates(rule: Kind) -> bool:
-    if isinstance(rule, Failing):
-        rule = rule.base
-    return type(rule) is not Cyclic or any(W.messages for W in blocks_of(rule.rounds))
 
 
 def _check_sums(rule: Kind) -> None:

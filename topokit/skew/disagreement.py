@@ -128,21 +128,17 @@ def _centring(nodes: int) -> FloatArray:
 def _responses(schedule: Schedule) -> Iterator[FloatArray]:
     """Yield the settled response A after each round of a period, or after a sample of random rounds."""
     centring = _centring(schedule.nodes)
-
-    def after(t: int, deviations: FloatArray) -> FloatArray:
-        return np.asarray(schedule.round(t).to_csr() @ deviations)
-
     response = np.zeros_like(centring)
     if schedule.period is None:
         for t in range(SETTLING + MEASURED):
-            response = after(t, MEMORY * response + centring)
+            response = schedule.round(t) @ (MEMORY * response + centring)
             if t >= SETTLING and t % EVERY == 0:
                 yield response
         return
     carried = centring  # maps the deviations before a period to what is left of them after the period
     for t in range(schedule.period):
-        response = after(t, MEMORY * response + centring)
-        carried = after(t, MEMORY * carried)
+        response = schedule.round(t) @ (MEMORY * response + centring)
+        carried = schedule.round(t) @ (MEMORY * carried)
     for _ in range(DOUBLINGS):  # each pass doubles the number of periods
         if np.abs(carried).max() < NEGLIGIBLE:
             break
@@ -151,5 +147,5 @@ def _responses(schedule: Schedule) -> Iterator[FloatArray]:
     else:
         response = np.full_like(response, np.inf)
     for t in range(schedule.period):
-        response = after(t, MEMORY * response + centring)
+        response = schedule.round(t) @ (MEMORY * response + centring)
         yield response
