@@ -12,7 +12,7 @@ from torch.optim.lr_scheduler import MultiStepLR
 from topokit import design
 from topokit.errors import InputError
 from topokit_cli.main import main
-from topokit_trainer import Problem, compare_runs, sweep, train
+from topokit_trainer import Problem, TrainConfig, compare_runs, sweep, train
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.record.plots import plot_details
 
@@ -44,7 +44,21 @@ def test_the_distance_chooses_the_rate_and_a_diverging_rate_loses(tmp_path, monk
     np.testing.assert_allclose([steps, distances], [np.arange(6), 0.5 ** np.arange(6)])
     note = "ring: lr 0.5 chosen by distance to optimum (0.1: 0.5905, 0.5: 0.03125, 3: 32, 1e+200: diverged)"
     assert note in runs._repr_html_()
+    assert str(runs).count(note) == repr(runs).count(note) == 1
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(("target", "outcome"), [(None, "0.03125"), (0.1, "4")])
+def test_a_rate_has_diverged_even_if_its_numbers_are_still_finite(target, outcome):
+    runs = sweep("ring", nodes=4, problem=PARABOLA, lr=[0.5, 1e20], steps=5, target_distance=target)
+    assert runs.records[1].rows[-1]["distance_to_optimum"] == pytest.approx(1e100)
+    assert f"(0.5: {outcome}, 1e+20: diverged)" in runs.notes[0]
+
+
+def test_a_result_shows_only_its_last_evaluation():
+    result = train("ring", TrainConfig(lr=0.5, steps=5, eval_every=1), nodes=4, problem=PARABOLA)
+    assert repr(result).split()[:5] == ["<RunResult:", "step", "5", "distance", "3.125e-02"]
+    assert len(repr(result)) < 120
 
 
 def test_the_steps_to_the_target_come_before_the_distance():

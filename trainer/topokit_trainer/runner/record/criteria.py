@@ -76,7 +76,7 @@ class Choice(NamedTuple):
     active: int  # the number of active nodes, or 0 without a search
 
 
-def choose(finals: Mapping[Choice, Finals], criteria: Sequence[Criterion]) -> tuple[Choice, str]:
+def choose(finals: Mapping[Choice, Finals], criteria: Sequence[Criterion], diverged: set[Choice]) -> tuple[Choice, str]:
     """Return the best choice, and a sentence with the best value at each learning rate."""
     ranked = sorted(finals, key=lambda choice: [criterion.cost(finals[choice]) for criterion in criteria])
     best = ranked[0]
@@ -85,14 +85,14 @@ def choose(finals: Mapping[Choice, Finals], criteria: Sequence[Criterion]) -> tu
         criteria[-1].require_in(finals[best][0])
         return best, f"no lr ended with a finite {in_words(criteria[-1].metric)}; try a lower lr than {best.lr:g}"
     at_rate = {choice.lr: choice for choice in reversed(ranked)}
-    found = ", ".join(_outcome(choice, decisive, finals[choice]) for choice in sorted(at_rate.values()))
+    found = ", ".join(_outcome(each, decisive, finals[each], each in diverged) for each in sorted(at_rate.values()))
     edges = {min(at_rate): "; also try a lower lr", max(at_rate): "; also try a higher lr"} if len(at_rate) > 1 else {}
     active = f" with {best.active} active" if best.active else ""
     return best, f"lr {best.lr:g}{active} chosen by {in_words(decisive.metric)} ({found}){edges.get(best.lr, '')}"
 
 
-def _outcome(choice: Choice, criterion: Criterion, finals: Finals) -> str:
-    value = criterion.mean(finals)
-    missing = "not reached" if criterion.metric == TO_TARGET else "diverged"
+def _outcome(choice: Choice, criterion: Criterion, finals: Finals, has_diverged: bool) -> str:
+    value = None if has_diverged else criterion.mean(finals)
+    missing = "not reached" if criterion.metric == TO_TARGET and not has_diverged else "diverged"
     active = f" with {choice.active}" if choice.active else ""
     return f"{choice.lr:g}: {missing if value is None else show(value)}{active}"

@@ -23,7 +23,6 @@ from topokit_trainer.runner.config import ASYNCHRONOUS, readers
 from topokit_trainer.runner.record.criteria import (
     OF_MIXING,
     OF_MODELS,
-    OF_PROBLEMS,
     QUALITIES,
     TO_TARGET,
     further_metrics,
@@ -45,7 +44,6 @@ ACROSS = {
 }
 ROUNDING = 1e-5  # float32 leaves a consensus distance below this after exact averaging
 ROUNDING_IN_FLOAT64 = 1e-13
-EXPLOSION = 1e3  # a curve that ends this many times above its start has diverged
 MAX_FURTHER = 4  # the most panels for a problem's or the user's metrics, unless they are asked for
 BASELINES = ("dsgd", "allreduce")
 
@@ -234,7 +232,7 @@ def _over_time(runs: Runs, places: Callable[[Record, Sequence[Metrics]], Any]) -
         x = np.mean([places(seeds[0], some) for some in rows], axis=0).tolist()
         style["label"] = runs.labels[name]
         at_x = list(zip(*rows, strict=True))
-        diverges = any(map(_diverges, seeds))
+        diverges = any(run.has_diverged for run in seeds)
         methods.append(_Method(label, style, x, at_x, _under_way(rows[0], x), seeds[0].config.dtype, diverges))
     return methods
 
@@ -254,12 +252,6 @@ def _over_nodes(runs: Runs) -> list[_Method]:
         finals = [[run.rows[-1] for run in sizes[nodes]] for nodes in x]
         methods.append(_Method(label, style | {"label": label}, x, finals, list(range(len(x))), first.config.dtype))
     return methods
-
-
-def _diverges(run: Record) -> bool:
-    """Return whether the loss or a problem's metric ends far above its start, or is no longer finite."""
-    ends = [column([run.rows[0], run.rows[-1]], key) for key in (OF_PROBLEMS if run.is_problem else ["loss"])]
-    return any(first > 0 and not last < EXPLOSION * first for first, last in ends)
 
 
 def _default_metrics(runs: Runs) -> list[str]:

@@ -57,6 +57,7 @@ from topokit_trainer.runner.record.telemetry import (
 OLD_COLUMNS = {"MB sent a node": "MB sent per node"}  # earlier names that `Runs.table` still accepts
 SENT = "MB sent per node"
 ACTIVE = "active nodes"
+EXPLOSION = 1e3  # a curve that ends this many times above its start has diverged
 
 
 @dataclass(frozen=True)
@@ -103,6 +104,12 @@ class Record:
     def is_problem(self) -> bool:
         """Whether the run solves a problem, instead of training a model on data."""
         return is_of_problem(self.rows[-1])
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether the loss or a problem's metric ends far above its start, or is no longer finite."""
+        ends = [column([self.rows[0], self.rows[-1]], key) for key in (OF_PROBLEMS if self.is_problem else ["loss"])]
+        return any(first > 0 and not last < EXPLOSION * first for first, last in ends)
 
     @property
     def criteria(self) -> list[Criterion]:
@@ -245,7 +252,8 @@ class Runs:
         if len(choices) == 1:
             return re.sub(r"-seed\d+$", "", choices[best][0].name), choices[best]
         finals = {choice: [run.rows[-1] for run in choices[choice]] for choice in sorted(choices)}
-        best, reason = choose(finals, choices[best][0].criteria)
+        diverged = {choice for choice, seeds in choices.items() if any(run.has_diverged for run in seeds)}
+        best, reason = choose(finals, choices[best][0].criteria, diverged)
         first = choices[best][0]
         folder = re.sub(r"(-lr[\d.e+-]+)?-seed\d+$", "", first.name)
         name = first.method or folder

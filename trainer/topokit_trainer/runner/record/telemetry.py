@@ -57,6 +57,9 @@ class RunResult:
         """The metrics of the last evaluation."""
         return self.metrics[-1]
 
+    def __repr__(self) -> str:
+        return f"<RunResult: {describe(self.final)}>"
+
 
 def write_json(path: Path, content: Mapping[str, Any]) -> None:
     """Write a JSON file of a run, atomically."""

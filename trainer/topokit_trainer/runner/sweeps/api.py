@@ -36,14 +36,16 @@ PARTS = tuple(f.name for f in fields(Overrides))
 
 
 class SweepResult(Runs):
-    """The `Runs` of a sweep. A notebook shows their table and their notes."""
+    """The `Runs` of a sweep. ``print`` and notebooks show their table and their notes."""
 
     def plot(self, metrics: str | Sequence[str] = (), against: str = "step", **how: Any) -> Any:
         """Return a figure of the curves. The arguments are those of `plot_runs`."""
         return plot_runs(self, metrics, against, **how)
 
-    def __repr__(self) -> str:
-        return "\n".join([str(self), *self.notes])
+    def __str__(self) -> str:
+        return "\n".join([super().__str__(), *self.notes])
+
+    __repr__ = __str__
 
     def _repr_html_(self) -> str:
         return super()._repr_html_() + "".join(f"<div>{escape(note)}</div>" for note in self.notes)
