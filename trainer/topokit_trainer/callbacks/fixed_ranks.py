@@ -7,7 +7,7 @@ keeps all ranks equal. With gossip, the ranks differ. The Trainer therefore save
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Container, Generator, Mapping
 from pathlib import Path
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
@@ -120,7 +120,7 @@ class FixedRanks(Driver[GossipMixer]):
                 average = _copies(self._changing_tensors())
             self._own_values = _copies(self._changing_tensors())
             self._write(average)
-            self._average_fingerprints = _fingerprints(self._trained_parameters())
+            self._average_fingerprints = _fingerprints(self._parameters(self._trained_names))
         self._set_shows_average(True)
 
     def show_own(self) -> None:
@@ -152,19 +152,15 @@ class FixedRanks(Driver[GossipMixer]):
         changed = set(self.mixer.changed_frozen_parameters())
         self._changed_names.update(name for name, value in self.model.named_parameters() if value in changed)
 
-    def _changing_parameters(self) -> dict[str, Tensor]:
-        names = self._trained_names | self._changed_names
+    def _parameters(self, names: Container[str]) -> dict[str, Tensor]:
         return {name: value for name, value in self.model.named_parameters() if name in names}
-
-    def _trained_parameters(self) -> dict[str, Tensor]:
-        return {name: value for name, value in self.model.named_parameters() if name in self._trained_names}
 
     def _saved_buffers(self) -> dict[str, Tensor]:
         saved = self.model.state_dict().keys()
         return {name: value for name, value in self.model.named_buffers() if name in saved}
 
     def _changing_tensors(self) -> dict[str, Tensor]:
-        return self._changing_parameters() | dict(self.model.named_buffers())
+        return self._parameters(self._trained_names | self._changed_names) | dict(self.model.named_buffers())
 
     @torch.no_grad()
     def _write(self, values: Mapping[str, Tensor]) -> None:
@@ -184,7 +180,7 @@ class FixedRanks(Driver[GossipMixer]):
         omitted.
         """
         own = self._own_values if self.shows_average else _copies(self._changing_tensors())
-        weights = {name: own[name] for name in self._changing_parameters()}
+        weights = {name: own[name] for name in self._parameters(self._trained_names | self._changed_names)}
         buffers = {name: own[name] for name in self._saved_buffers() if name in own}
         for name, current in _ordered_fingerprints(buffers).items():
             if current != self._initial_buffers.get(name):
@@ -214,7 +210,7 @@ class FixedRanks(Driver[GossipMixer]):
             state["split"]["order"] = order
             self.mixer.load_state_dict(state)
             return
-        obstacle = _first_obstacle(self._obstacle(saved))
+        obstacle = next(filter(None, from_all_ranks(self._obstacle(saved))), None)
         if obstacle is None:
             assert saved is not None
             obstacle = self._restore(saved)
@@ -249,10 +245,9 @@ class FixedRanks(Driver[GossipMixer]):
         ranks = 1 if _is_alone() else dist.get_world_size()
         if state["ranks"] != ranks:
             return f"the checkpoint was saved by {state['ranks']} ranks, and this run has {ranks}"
-        if dist.get_rank() == 0:  # rank 0 is the rank that saved the checkpoint's model
-            saved = {name: value for name, value in self.model.named_parameters() if name in state["average"]}
-            if _fingerprints(saved) != state["average"]:
-                return "the model in the checkpoint differs from the model that was saved with the ranks' states"
+        # Rank 0 is the rank that saved the checkpoint's model.
+        if dist.get_rank() == 0 and _fingerprints(self._parameters(state["average"])) != state["average"]:
+            return "the model in the checkpoint differs from the model that was saved with the ranks' states"
         return None
 
     def _restore(self, state: RankState) -> str | None:
@@ -310,10 +305,6 @@ def from_all_ranks(value: Any) -> list[Any]:
 
 def _is_alone() -> bool:
     return not dist.is_initialized() or dist.get_world_size() == 1
-
-
-def _first_obstacle(own: str | None) -> str | None:
-    return next(filter(None, from_all_ranks(own)), None)
 
 
 def _copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

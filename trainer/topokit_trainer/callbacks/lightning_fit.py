@@ -410,7 +410,7 @@ class _AsSite(Fit):
             if driver.has_steps_left:
                 driver.end_step()
         if self._splits and driver.mixer.step < self._trainer.global_step:
-            self._counters.repeat_step()
+            self._counters.repeats_step = True
         self._move_to_run()
         decides = self._splits and driver.has_steps_left and makes_decisions(self._trainer)
         if decides and lightning_names.pauses_after_batch(self._trainer):

@@ -185,7 +185,7 @@ class LightningCounters:
         if trainer.lightning_module.automatic_optimization:
             steps = "automatic_optimization.optim_progress.optimizer.step"
         self._steps = LIGHTNING.get(self._loop.epoch_loop, f"{steps}.total")
-        self._repeats_step = False
+        self.repeats_step = False  # whether the current batch's step was undone; see `follow_gradient_steps`
         # Fail before the site joins, and not at its first jump.
         for path in ("_data_fetcher.fetched", "_data_fetcher.done", "epoch_loop._batches_that_stepped", "restarting"):
             LIGHTNING.get(self._loop, path)
@@ -242,8 +242,8 @@ class LightningCounters:
         loop = self._loop.epoch_loop
 
         def after_batch(validate: Callable[[Any], None], fetcher: Any) -> None:
-            if self._repeats_step:
-                self._repeats_step = False
+            if self.repeats_step:
+                self.repeats_step = False
                 loop._batches_that_stepped += 1
             else:
                 validate(fetcher)
@@ -255,10 +255,6 @@ class LightningCounters:
 
         LIGHTNING.wrap(patches, loop, "on_advance_end", after_batch)
         LIGHTNING.wrap(patches, loop, "update_lr_schedulers", update)
-
-    def repeat_step(self) -> None:
-        """Note that the step of the current batch has been undone; see `follow_gradient_steps`."""
-        self._repeats_step = True
 
     def _batches_in_epoch(self, steps_per_epoch: int) -> int:
         return int(self._trainer.global_step % steps_per_epoch * self._trainer.accumulate_grad_batches)

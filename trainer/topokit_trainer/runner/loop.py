@@ -172,14 +172,14 @@ class Trainer:
             if config.on_failure == "reweight":
                 require_recoverable(config, self.world)
             self.observers = telemetry.observers(config, on_evaluation)
-            notes = self._set_up(Overrides(data, model, optimizer, scheduler, loss, evaluate, problem=problem))
+            self._set_up(Overrides(data, model, optimizer, scheduler, loss, evaluate, problem=problem))
         with self.world.agreed():  # a separate block, because algorithms may communicate while they prepare
-            self._prepare(notes)
+            self._prepare(self._assembly.notes)
         with self.world.agreed():
             self._agree()
 
-    def _set_up(self, given: Overrides) -> list[str]:
-        """Build the nodes and the algorithm, and return the notes for the user."""
+    def _set_up(self, given: Overrides) -> None:
+        """Build the nodes and the algorithm."""
         config, world, schedule = self.config, self.world, self.schedule
         # Nothing here may wait for another rank: if this rank fails, `World.agreed` must be able to tell the others.
         self._code = RunCode(config, vars(given), self.folder.path)
@@ -193,8 +193,8 @@ class Trainer:
             self._code.require_same()
         assembly = self._assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
-        self._engine_for, self.given = assembly.engine_for, assembly.given
-        self.schedule, self._loss_name = assembly.schedule, assembly.loss_name
+        self.given = assembly.given
+        self.schedule = assembly.schedule
         if isinstance(self.evaluator, ProblemEvaluator):
             self.evaluator.outcomes = self.progress.outcomes
         if saved and config.out:
@@ -208,7 +208,6 @@ class Trainer:
         self.progress.engine = self.nodes.engine.name
         self.algorithm.place(self.nodes, self.progress.step)
         perturb(self.nodes, config)
-        return assembly.notes
 
     def _prepare(self, notes: list[str]) -> None:
         """Create the algorithm's state, load the checkpoint, and report all notes."""
@@ -257,7 +256,7 @@ class Trainer:
                 require_same_data(data, first_data, "rank 0")
         # The faster engine is found by timing, so ranks may have chosen differently.
         if progress.engine != engine:
-            self.nodes.engine, _ = self._engine_for(engine)
+            self.nodes.engine, _ = self._assembly.engine_for(engine)
             progress.engine = self.nodes.engine.name
 
     def run(self) -> RunResult:
@@ -308,7 +307,7 @@ class Trainer:
         for line in lines_on_device(config, self.world, self.schedule.nodes):
             self.report(line)
         self.report(f"gradients: {self.engine_reason}")
-        self.report(f"loss: {self._loss_name}")
+        self.report(f"loss: {self._assembly.loss_name}")
         if self.world.why:
             self.report(f"messages: {self.world.backend}, {self.world.why}")
         self._check_end()
@@ -468,7 +467,7 @@ class Trainer:
         if (out := self.config.out) is not None and self.world.rank == 0:
             write_state_dict(out / "averaged-model.pt", full_state_dict(model))
             summary = {"finished": True, "engine": self.engine_reason, "ranks": self.world.size, **self.folder.rows[-1]}
-            summary["loss_function"] = self._loss_name
+            summary["loss_function"] = self._assembly.loss_name
             if self.recovery is not None:
                 summary["lost"] = self.lost
             telemetry.write_json(out / "summary.json", summary)

@@ -44,12 +44,9 @@ def algorithm_for(schedule: Schedule) -> str:
     >>> [algorithm_for(design(name, 6)) for name in ("ring", "ceca-2p", "tree-push-pull", "pairwise")]
     ['dsgd', 'ceca', 'push-pull', 'async-gossip']
     """
-    if schedule.kind == "pairwise":
-        return "async-gossip"
-    if schedule.kind == "teleport":
-        return "teleportation"
-    if schedule.kind == "trees":
-        return "local-sgd"
+    by_kind = {"pairwise": "async-gossip", "teleport": "teleportation", "trees": "local-sgd"}
+    if schedule.kind in by_kind:
+        return by_kind[schedule.kind]
     if schedule.mixing == "push-pull":
         return "push-pull"
     if schedule.copies == 2:

@@ -123,11 +123,9 @@ class CorrectedDsgd(Corrected):
         rates = torch.zeros(nodes.stacks.rows, len(self.correction), dtype=torch.float64, device="cpu")
         (self._rates,) = nodes.keep("last rates", [rates])
         self._scale_weights(nodes, self._rule.scaling, "the drift correction")
+        if self.is_adaptive:
+            self._notes = [*self._notes, COST_WITH_ADAM]
         nodes.round_messages(self.config.message_dtype)
-
-    def notes(self) -> list[str]:
-        """Say whether the weights are scaled, and what Adam's second moment costs."""
-        return super().notes() + ([COST_WITH_ADAM] if self.is_adaptive else [])
 
     def _follow_rates(self, nodes: Nodes) -> list[float]:
         rates = nodes.hyperparameter("lr")

@@ -373,7 +373,8 @@ class NodeBatches:
     def _indexed(self, chosen: IntArray, keys: Iterable[Key]) -> tuple[Tensor, Tensor]:
         assert self.tensors is not None
         index = to_device(torch.from_numpy(chosen.ravel()), self.device)
-        inputs, targets = (_rows(tensor, index).view(*chosen.shape, *tensor.shape[1:]) for tensor in self.tensors)
+        # `index_select` copies whole rows, and takes a third of the time of indexing.
+        inputs, targets = (x.index_select(0, index).view(*chosen.shape, *x.shape[1:]) for x in self.tensors)
         if isinstance(self.dataset, AugmentedImages):
             generators = [keyed_generator(self.config.seed, "augmentation", *key) for key in keys]
             inputs = self.dataset.augment(inputs, generators)
@@ -396,8 +397,3 @@ def _require_batches(samples: int, nodes: int, batch_size: int) -> None:
             f"each of {nodes} nodes has {share} of {samples} samples, fewer than --batch-size {batch_size}; "
             f"pass --batch-size {share}, or use fewer nodes"
         )
-
-
-def _rows(tensor: Tensor, index: Tensor) -> Tensor:
-    """Return ``tensor[index]``. `index_select` copies whole rows, and takes a third of the time of indexing."""
-    return tensor.index_select(0, index)

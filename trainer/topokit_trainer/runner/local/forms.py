@@ -53,7 +53,7 @@ class Signature:
         """Split a collated batch of `size` samples into inputs and targets. Missing targets are NaN."""
         missing = torch.full((size,), nan)
         if isinstance(batch, Mapping):
-            target = _target_key(batch)
+            target = next((key for key in TARGETS if key in batch), None)
             return self._from_dictionary(batch, target), batch[target] if target else missing
         entries = batch if isinstance(batch, list | tuple) else [batch]
         if len(entries) == 1:
@@ -106,7 +106,3 @@ class Signature:
 def lacks_targets(targets: Any) -> bool:
     """Return whether these are the placeholders of `Signature.split` for missing targets."""
     return isinstance(targets, Tensor) and bool(targets.isnan().all())
-
-
-def _target_key(batch: Mapping[str, Any]) -> str | None:
-    return next((key for key in TARGETS if key in batch), None)

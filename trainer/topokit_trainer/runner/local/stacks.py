@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from topokit.errors import InputError, listed
+from topokit_trainer.common.batches import grouped
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.layout import Layout, Roles
 from topokit_trainer.common.parameters.rows import real_values
@@ -123,12 +124,8 @@ class NodeStacks:
         for group, names in enumerate(groups):
             if empty := [name for name in names if not parameters[name].numel()]:
                 raise InputError(f"parameter {empty[0]} has no elements; remove it, or freeze it")
-            kinds: dict[tuple[torch.dtype, torch.device], dict[str, Tensor]] = {}
-            for name in names:
-                kinds.setdefault((parameters[name].dtype, parameters[name].device), {})[name] = real_values(
-                    parameters[name]
-                )
-            for members in kinds.values():
+            for alike in grouped(names, lambda name: (parameters[name].dtype, parameters[name].device)):
+                members = {name: real_values(parameters[name]) for name in alike}
                 offset = 0
                 for name, p in members.items():
                     self.slots.append(StackSlot(name, p.shape, len(self.stacks), slice(offset, offset + p.numel())))
@@ -144,9 +141,8 @@ class NodeStacks:
             raise InputError("the model has no parameters to train")
         self._add_buffers(changing_buffers)
         self._modules: list[nn.Module] = []
-        self._bindings: list[
-            list[tuple[Tensor, Tensor]]
-        ] = []  # each module's parameters, and their views of the stacks
+        # Each module's parameters, and their views of the stacks.
+        self._bindings: list[list[tuple[Tensor, Tensor]]] = []
         self._changed_late: set[str] = set()
 
     def _add_buffers(self, names: Sequence[str]) -> None:

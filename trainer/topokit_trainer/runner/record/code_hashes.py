@@ -190,11 +190,6 @@ def require_same_as_first(rank: int, own: Mapping[str, object], first: Mapping[s
             )
 
 
-def require_same_code(out: Path, config: TrainConfig, parts: Mapping[str, Any] | None = None) -> None:
-    """Raise `InputError` if the folder holds a run that was made with another version of the user's code."""
-    RunCode(config, parts or {}, out).require_same()
-
-
 def _add(value: Any, found: dict[str, str]) -> None:
     """Add the hashes of the module that defines a class or function, and of the user's modules that it uses."""
     module = value if isinstance(value, ModuleType) else sys.modules.get(getattr(value, "__module__", ""))

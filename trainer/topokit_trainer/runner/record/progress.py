@@ -57,6 +57,4 @@ class ProgressLine:
     def close(self) -> None:
         """Clear the progress line."""
         if self._width:
-            sys.stderr.write(f"\r{' ' * self._width}\r")
-            sys.stderr.flush()
-            self._width = 0
+            self._draw("")

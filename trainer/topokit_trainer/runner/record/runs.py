@@ -259,9 +259,10 @@ class Runs:
         name = first.method or folder
         self.notes.append(f"{name}: {reason}")
         if first.active is not None and first.schedule is not None and len(team_sizes(first.schedule)) > 1:
+            inner = first.schedule.provenance["parameters"]["inner"]
             self.notes.append(
                 f"{name}: the bytes and seconds include the candidates that trained at the same time; for those of "
-                f"the best one, train with teleportation:active={first.active},inner={_inner(first.schedule)}"
+                f"the best one, train with teleportation:active={first.active},inner={inner}"
             )
         return folder, choices[best]
 
@@ -407,10 +408,6 @@ def _by_method_and_choice(records: Sequence[Record]) -> list[dict[Choice, list[R
         joined = replace(run, method=method) if repeat == 1 else run
         rows.setdefault((key, method, repeat), {}).setdefault(Choice(run.config.lr, run.active or 0), []).append(joined)
     return list(rows.values())
-
-
-def _inner(schedule: Schedule) -> str:
-    return str(schedule.provenance["parameters"]["inner"])
 
 
 def _last(metric: str, run: Record) -> Any:

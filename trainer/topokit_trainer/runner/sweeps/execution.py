@@ -52,27 +52,26 @@ def record_of(run: Run, rows: Evaluations) -> Record:
     return Record(run.name, settled(run), run.schedule, rows, **row)
 
 
-def _schedule_hash(run: Run) -> str:
-    """Return the hash of the schedule with which the run would continue in its folder."""
+def _trajectories(run: Run, stored: Record) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the settings and the schedule's hash of the `stored` run, and those with which `run` would continue it."""
     from topokit_trainer.runner.record.checkpoint import schedule_to_resume
 
-    return schedule_to_resume(run.schedule, run.config).content_hash
+    then = stored.config.trajectory() | {"schedule": stored.topology}
+    return then, settled(run).trajectory() | {"schedule": schedule_to_resume(run.schedule, run.config).content_hash}
 
 
 def _check_folder(run: Run) -> None:
     """Raise an error if the run's folder already holds a run with different settings."""
     from topokit_trainer.runner.record.checkpoint import require_same_settings
-    from topokit_trainer.runner.record.code_hashes import require_same_code
+    from topokit_trainer.runner.record.code_hashes import RunCode
     from topokit_trainer.runner.record.runs import read_record
 
     folder = run.config.out
     if folder is None or run.config.overwrite:
         return
     if (folder / "summary.json").exists() or any(folder.glob("checkpoints/step-*")):
-        require_same_code(folder, run.config, run.parts)
-        before = read_record(folder)
-        then = before.config.trajectory() | {"schedule": before.topology}
-        require_same_settings(folder, then, settled(run).trajectory() | {"schedule": _schedule_hash(run)})
+        RunCode(run.config, run.parts, folder).require_same()
+        require_same_settings(folder, *_trajectories(run, read_record(folder)))
 
 
 def train_missing(
@@ -140,6 +139,6 @@ def _finished(run: Run) -> Evaluations | None:
     folder = run.config.out
     if folder is None or run.config.overwrite or run.parts or not (folder / "summary.json").exists():
         return None
-    then = read_record(folder)
-    same = then.topology == _schedule_hash(run) and then.config.trajectory() == settled(run).trajectory()
-    return then.rows if same else None
+    stored = read_record(folder)
+    then, now = _trajectories(run, stored)
+    return stored.rows if then == now else None

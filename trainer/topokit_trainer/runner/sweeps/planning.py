@@ -142,11 +142,6 @@ def expand(
     return list(runs.values())
 
 
-def as_sweep(runs: Sequence[Run], note: Note) -> list[Run]:
-    """Return the runs as a sweep trains them: each in its own folder, and each search as several runs."""
-    return _in_folders(_with_searches(runs, note))
-
-
 def _needs_validation(combinations: Sequence[Combination], criterion: Criterion | None) -> bool:
     """Return whether any method needs validation data. All runs then hold it out, so they train on the same data."""
     if len(combinations) > 1 and any(options.get("search_active") for _, options in combinations):
@@ -271,13 +266,14 @@ def _read_by_algorithm(options: Mapping[str, Any], schedules: Schedules) -> set[
     return set(ALGORITHMS[algorithm].options if algorithm in ALGORITHMS else own_class(algorithm).options)
 
 
-def _in_folders(runs: list[Run]) -> list[Run]:
-    """Assign each run of a sweep its own subfolder of ``--out``."""
+def as_sweep(runs: Sequence[Run], note: Note) -> list[Run]:
+    """Return the runs as a sweep trains them: each search as several runs, and each run in a subfolder of ``--out``."""
     from topokit_trainer.runner.record.telemetry import refuse_search
 
+    runs = _with_searches(runs, note)
     folder = runs[0].config.out
     if folder is None:
-        return runs
+        return list(runs)
     refuse_search(folder)
     if (folder / "metrics.jsonl").exists():
         raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
