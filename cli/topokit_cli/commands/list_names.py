@@ -17,6 +17,9 @@ from topokit_cli.options.shared import argument, refuse
 from topokit_cli.options.sources import topologies, weightings
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
+from topokit_trainer.common import specs
+from topokit_trainer.runner import catalog
+from topokit_trainer.runner.settings import flag
 
 if TYPE_CHECKING:
     from topokit.registry import Topology
@@ -136,10 +139,6 @@ def _entries(what: What) -> list[dict[str, Any]]:
         from topokit.learned.objectives import SPECTRAL
 
         return _summaries({name: objective.summary for name, objective in SPECTRAL.items()} | OTHER_OBJECTIVES)
-    from topokit_trainer.common import specs
-    from topokit_trainer.runner import catalog
-    from topokit_trainer.runner.settings import flag
-
     if what == "algorithms":
         return [
             {"name": name, **asdict(facts), "options": list(map(flag, facts.options))}

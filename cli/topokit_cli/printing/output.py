@@ -6,14 +6,12 @@ import json
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO
 
+from topokit.system.search import News, Progress
 from topokit.text.tables import format_table, is_terminal, show
 from topokit_cli.printing.spinner import Spinner
 from topokit_cli.printing.terminal import bold, fitted_table, width, wrapped
-
-if TYPE_CHECKING:
-    from topokit.system.search import Progress
 
 EVERY = 1.0  # seconds between two lines of progress in a log
 
@@ -127,8 +125,6 @@ class Ticker:
 
     def __call__(self, progress: Progress) -> None:
         """Show the progress."""
-        from topokit.system.search import News
-
         if is_terminal(sys.stderr):
             out.status(
                 progress.text if isinstance(progress, News) else progress.sentence()

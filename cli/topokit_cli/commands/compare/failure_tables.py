@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import attrgetter
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -20,6 +21,9 @@ ROUNDS = "Rounds to reduce the expected consensus error 1000-fold, from random v
 Probabilities: TypeAlias = tuple[float, float]  # of links and of nodes
 Grid: TypeAlias = dict[str, dict[Probabilities, list["Report"]]]  # each cell has one report per seed
 Read: TypeAlias = Callable[[Any], Any]  # returns a metric of a report
+
+_rounds = attrgetter("failures.rounds")
+_seconds = attrgetter("prediction.consensus.seconds")
 
 
 class FailuresResult(ComparisonResult):
@@ -95,17 +99,9 @@ def _cell(reports: list[Report], read: Read) -> Any:
     return fmean(values) if all(map(is_number, values)) else ", ".join(dict.fromkeys(map(show, values)))
 
 
-def _rounds(report: Any) -> Any:
-    return report.failures.rounds
-
-
 def _rounds_shown(report: Any) -> Any:
     failures = report.failures
     return failures.rounds_text if failures.margin or failures.rounds is None else failures.rounds
-
-
-def _seconds(report: Any) -> Any:
-    return report.prediction.consensus.seconds
 
 
 def _drift(report: Any) -> Any:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, cast
 import topokit
 from topokit.errors import InputError
 from topokit_cli.commands.design.options import DesignOptions
-from topokit_cli.commands.design.placement import advise_placing, on_machines, pinned_nodes, placed, placed_for_data
 from topokit_cli.commands.design.ranking import RankingResult, ranked
 from topokit_cli.commands.design.result import ScheduleResult
 from topokit_cli.commands.design.training import TrainingResult
@@ -81,8 +80,6 @@ def design(options: DesignOptions) -> None:
     """
     options = options.spelled_out()
     options.check()
-    from topokit.designer import was_interrupted  # imported late, so that usage errors do not wait for NumPy
-
     if options.task.step_time is not None:
         plan(options.as_plan())
         return
@@ -90,6 +87,9 @@ def design(options: DesignOptions) -> None:
     check_figure(options.plot)
     links = _own_links(options)
     nodes, network, counts = _nodes_network_and_counts(options, None if links is None else links.merged())
+    from topokit.designer import was_interrupted  # imported late, so that usage errors do not wait for NumPy
+    from topokit_cli.commands.design.placement import on_machines, pinned_nodes, placed, placed_for_data
+
     pinned = pinned_nodes(options.pin, nodes, network, None if counts is None else counts.names)
     ranking = ranked(nodes, options, network, counts, pinned) if options.ranks else None
     schedule, search = _schedule(nodes, options, links, network, counts, ranking)
@@ -190,7 +190,7 @@ def _save_and_show(
     else:
         form.show(RankingResult(schedule, ranking, options))
         _note_best_gossip(ranking, options)
-        advise_placing(schedule, options)
+        _advise_placing(schedule, options)
     if form.on_terminal:
         out.note("\nSee the mixing matrix with --all." if form.is_brief and has_small_matrix(schedule) else "")
         _advise_next(schedule, form.out, options)
@@ -280,6 +280,12 @@ def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
         # With --place, the ranking omits trees, and no longer depends on the order of the hosts.
         command = f"{_without_output()} --place -o gossip.json" if options.network.links else _command(gossip, options)
         out.advise("for the best gossip schedule, run", command)
+
+
+def _advise_placing(schedule: Schedule, options: DesignOptions) -> None:
+    """Suggest --place if the winner of a ranking depends on the order of the hosts in a links file."""
+    if options.network.links and schedule.trees is None and schedule.nodes > 2 and not (options.place or options.keep):
+        out.note("These seconds depend on the order of the hosts; --place finds the best order.")
 
 
 def _without_output() -> str:

@@ -5,25 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from topokit.errors import InputError
+from topokit.learned import Placement, keep_links, place, place_for_data
+from topokit.learned.placement.kept_links import machines_of
+from topokit.network import Network, round_seconds
+from topokit.network.names import node_names
+from topokit.schedule import Schedule
+from topokit.skew import LabelCounts
+from topokit.system.search import deadline_of
+from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.options.shared import refuse
 from topokit_cli.options.sources import read_schedule
 from topokit_cli.printing.output import Ticker, out
 
-if TYPE_CHECKING:
-    from topokit.learned import Placement
-    from topokit.network import Network
-    from topokit.schedule import Schedule
-    from topokit.skew import LabelCounts
-    from topokit_cli.commands.design.options import DesignOptions
-
 
 def pinned_nodes(pins: Sequence[str], nodes: int, network: Network | None, names: Sequence[str] | None) -> list[int]:
     """Return the numbers of the pinned nodes. Each pin is a node number, one of the nodes' `names`, or a host name."""
-    from topokit.network.names import node_names
-
     if not pins:
         return []
     named: dict[str, Sequence[int]] = {str(k): [k] for k in range(nodes)}
@@ -38,10 +36,6 @@ def pinned_nodes(pins: Sequence[str], nodes: int, network: Network | None, names
 
 def placed_seconds(network: Network, options: DesignOptions, pinned: Sequence[int]) -> Callable[[Schedule], float]:
     """Return a function that predicts the seconds of a schedule's round after a short search for its placement."""
-    from topokit.learned import place
-    from topokit.network import round_seconds
-    from topokit.system.search import deadline_of
-
     size = options.network.model_size or ""
     deadline = deadline_of(options.shares[0])
 
@@ -56,19 +50,10 @@ def placed_seconds(network: Network, options: DesignOptions, pinned: Sequence[in
     return seconds
 
 
-def advise_placing(schedule: Schedule, options: DesignOptions) -> None:
-    """Suggest --place if the winner of a ranking depends on the order of the hosts in a links file."""
-    if options.network.links and schedule.trees is None and schedule.nodes > 2 and not (options.place or options.keep):
-        out.note("These seconds depend on the order of the hosts; --place finds the best order.")
-
-
 def placed(
     schedule: Schedule, network: Network, options: DesignOptions, pinned: Sequence[int]
 ) -> tuple[Schedule, Placement]:
     """Renumber the nodes so that rounds take the least time. Also return the result of the search."""
-    from topokit.learned import place
-    from topokit.system.search import deadline_of
-
     found = place(
         schedule,
         network,
@@ -90,9 +75,6 @@ def placed(
 
 def on_machines(schedule: Schedule, network: Network | None, options: DesignOptions, pinned: Sequence[int]) -> Schedule:
     """Label the nodes with their machines' names and, with --keep, renumber them to reuse old links."""
-    from topokit.learned.placement.kept_links import machines_of
-    from topokit.network.names import node_names
-
     old = None if options.keep is None else read_schedule(options.keep)
     links, avoid = options.network.links, options.network.avoid
     if network is not None and links is not None and (old or avoid):
@@ -114,9 +96,6 @@ def _kept(
     schedule: Schedule, old: Schedule, network: Network | None, options: DesignOptions, pinned: Sequence[int]
 ) -> Schedule:
     """Renumber a schedule to reuse the links of an old schedule. Print how many are reused, and any slowdown."""
-    from topokit.learned import keep_links
-    from topokit.network import round_seconds
-
     found = keep_links(schedule, old, network=network, pinned=pinned, seed=options.seed)
     told = f"keeps {found.kept} of the {found.links} links of {options.keep}"
     if network is not None and options.network.model_size is not None:
@@ -134,8 +113,6 @@ def _kept(
 
 def placed_for_data(schedule: Schedule, counts: LabelCounts, options: DesignOptions, pinned: Sequence[int]) -> Schedule:
     """Renumber the nodes so that they disagree least."""
-    from topokit.learned import place_for_data
-
     placed = place_for_data(
         schedule, counts, seed=options.seed, time_limit=options.shares[1], progress=Ticker(), pinned=pinned
     )

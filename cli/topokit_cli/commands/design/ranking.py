@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 from topokit.errors import InputError
 from topokit.text.answers import pace
 from topokit.text.tables import is_terminal
-from topokit_cli.commands.design.placement import placed_seconds
 from topokit_cli.commands.design.result import described
 from topokit_cli.printing.output import Ticker, out
 from topokit_cli.printing.result import Result
@@ -36,6 +35,7 @@ def ranked(
 ) -> Recommendation:
     """Rank the topologies. If none fits, print why, and raise `InputError`."""
     from topokit.recommender import recommend
+    from topokit_cli.commands.design.placement import placed_seconds
 
     found = recommend(
         nodes,

@@ -16,6 +16,7 @@ from topokit_cli.options.shared import refuse
 from topokit_cli.options.sources import check_schedule, write_schedule
 from topokit_cli.printing.output import out
 from topokit_cli.printing.schedules import numbered
+from topokit_trainer.runner.option_values import parse_speeds
 
 if TYPE_CHECKING:
     from topokit.planner import Plans
@@ -96,7 +97,6 @@ def _plans(options: PlanOptions, note: Callable[[str], None]) -> Plans:
     """Rank the plans, and note the assumptions."""
     from topokit.network.names import node_names
     from topokit.planner.steps import NOISE_SCALE
-    from topokit_trainer.runner.option_values import parse_speeds
 
     asked = options.network
     if asked.given is None:
