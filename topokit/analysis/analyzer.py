@@ -115,7 +115,7 @@ def analyze(
         if nodes is not None:
             raise InputError(f"the number of nodes was given twice, as {name} and as nodes={nodes}")
         name, nodes = None, name
-    one_matrix = _is_one_matrix(what)
+    one_matrix = are_matrices(what) and is_matrix(what)
     what = _schedule_of(what, nodes, weights=weights, header=header, round_length=round_length)
     with threads_for(what):
         lazy = lazy_report(what, name or ("matrix" if one_matrix else what.name), seed, label_counts)
@@ -162,10 +162,6 @@ def _schedule_of(what: ScheduleLike, nodes: int | None, weights: str | None, **r
             if not isinstance(what, Iterator) and isinstance(found := read_disconnected(what), Schedule):
                 return found
         raise
-
-
-def _is_one_matrix(what: ScheduleLike) -> bool:
-    return are_matrices(what) and is_matrix(what)
 
 
 def _advice_on_proof(schedule: Schedule, proof: AveragingProof | None) -> list[str]:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import permutations, product
 from math import ceil, log, sqrt
 from numbers import Integral, Real
-from typing import Any, TypeAlias
+from typing import Any
 
 from topokit.analysis.analyzer import analyze
 from topokit.analysis.baselines import all_reduce_rows
@@ -33,12 +33,10 @@ from topokit.text.times import RoundLength
 
 UNDER_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "drift")  # the default columns
 
-Comparable: TypeAlias = ScheduleLike
-
 
 @checks_positions
 def compare(
-    what: Comparable | Iterable[Comparable] | Mapping[str, Comparable],
+    what: ScheduleLike | Iterable[ScheduleLike] | Mapping[str, ScheduleLike],
     nodes: int | Iterable[int] | None = None,
     *,
     weights: str | Iterable[str] | None = None,

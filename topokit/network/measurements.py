@@ -62,7 +62,8 @@ class Measurements:
         for pair in linked:
             measured = self.pairs[pair]
             rate = median(measured.bandwidths) if bandwidth is None else bandwidth
-            links.append((measured.line, Link(*pair, rate, self._latency(pair) if latency is None else latency)))
+            delay = median(self._latencies(pair) or [0.0]) if latency is None else latency
+            links.append((measured.line, Link(*pair, rate, delay)))
         failed = [pair for pair in self.pairs if pair not in linked]
         self._refuse_hidden_failures(failed, list(linked))
         if not has_latencies and latency is None:
@@ -134,9 +135,6 @@ class Measurements:
         """Return the latencies of a pair or, if it has none, those of the reverse direction."""
         back = self.pairs.get(pair[::-1], Measured(0))
         return self.pairs[pair].latencies or back.latencies
-
-    def _latency(self, pair: Pair) -> float:
-        return median(self._latencies(pair) or [0.0])
 
     def _note_gaps(self, failed: Sequence[Pair], timed: Sequence[Pair]) -> None:
         if failed:

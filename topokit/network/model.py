@@ -227,29 +227,29 @@ class Network:
         >>> Network.uniform(2, "5Gbit/s", "100ms").link([0], [1])  # 4 MiB per round trip of 200 ms
         (array([20971520.]), array([0.1]))
         """
-        source, target = np.asarray(source, dtype=np.int64), np.asarray(target, dtype=np.int64)
-        bandwidth, latency = self._path(source, target)
-        return np.minimum(bandwidth, self._window_rate(source, target, latency)), latency
+        bandwidth, latency, window_rate = self._connection(source, target)
+        return np.minimum(bandwidth, window_rate), latency
 
     def window_rate(self, source: ArrayLike, target: ArrayLike) -> FloatArray:
         """Return the bytes per second that the TCP window allows between pairs of nodes; infinite inside a host."""
-        source, target = np.asarray(source, dtype=np.int64), np.asarray(target, dtype=np.int64)
-        return self._window_rate(source, target, self._path(source, target)[1])
+        return self._connection(source, target)[2]
 
     def limited_by_window(self, source: ArrayLike, target: ArrayLike) -> BoolArray:
         """Return, for each pair of nodes, whether the TCP window limits a connection to less than the link's rate."""
+        bandwidth, _, window_rate = self._connection(source, target)
+        return window_rate < bandwidth
+
+    def _connection(self, source: ArrayLike, target: ArrayLike) -> tuple[FloatArray, FloatArray, FloatArray]:
+        """Return the bandwidth and the latency of each path, and the rate that the TCP window allows on it."""
         source, target = np.asarray(source, dtype=np.int64), np.asarray(target, dtype=np.int64)
         bandwidth, latency = self._path(source, target)
-        return self._window_rate(source, target, latency) < bandwidth
-
-    def _window_rate(self, source: IntArray, target: IntArray, latency: FloatArray) -> FloatArray:
         back = self._path(target, source)[1]
         round_trip = latency + np.where(np.isnan(back), latency, back)
         limited = (round_trip > 0) & (self.host_of[source] != self.host_of[target])
         rate = np.full(round_trip.shape, math.inf)
         with np.errstate(over="ignore"):
             np.divide(self.window, round_trip, out=rate, where=limited)
-        return rate
+        return bandwidth, latency, rate
 
     def _path(self, source: IntArray, target: IntArray) -> tuple[FloatArray, FloatArray]:
         """Return the bandwidth and the latency of links with their uplinks, without the TCP window."""

@@ -28,7 +28,6 @@ from topokit.planner.scripts import (
     mixer_arguments,
     mixer_lines,
     site_lines,
-    site_options,
 )
 from topokit.planner.steps import MOST_OUTER_NODES, Task, fewest_steps
 from topokit.schedule import Schedule
@@ -333,7 +332,9 @@ class Plan:
         arguments = mixer_arguments(self.method, schedule, self.team, is_chosen_by_run=self.way is not None)
         if arguments is None:
             return None
-        return arguments + site_options(split=bool(self.shares), sites=self.schedule.nodes if self.elastic else None)
+        if self.shares:
+            arguments += ", split_batch=True"
+        return f"{arguments}, min_sites={self.schedule.nodes}" if self.elastic else arguments
 
     def _with_process_group(self, lines: list[str]) -> list[str]:
         """Add the process group that routes around missing links if the plan needs it, and put the imports first."""

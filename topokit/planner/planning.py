@@ -163,7 +163,7 @@ def plan(
     found = _elastic_plans(whole, pace) if elastic else _all_plans(whole, pace, schedules, room)
     if speeds is not None and not elastic:
         for part in _selections(whole, pace, [(node,) for node in machines]):
-            found += split_plans(part)
+            found += split_plans(part, [(node,) for node in part.machines], elastic=False)
     fastest = float(work.seconds.min())
     found.sort(key=lambda one: (round(one.rank / fastest, 9), one.exchange_seconds))
     plans = Plans(tuple(found), network, whole.compute, room, most_steps, device)

@@ -42,11 +42,6 @@ def mixer_arguments(method: PlanMethod, schedule: str, team: int, *, is_chosen_b
     return ", ".join(arguments)
 
 
-def site_options(*, split: bool, sites: int | None) -> str:
-    """Return the further arguments for a split batch, and for an elastic run of so many `sites`, as source code."""
-    return (", split_batch=True" if split else "") + ("" if sites is None else f", min_sites={sites}")
-
-
 def _string(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)
 

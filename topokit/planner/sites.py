@@ -37,11 +37,6 @@ SHORT_ROUNDS = 2  # with `every`, sites measure their speeds in two extra rounds
 LARGE_BATCH = 10**6  # samples; stands for a batch whose size is not given
 
 
-def split_plans(cluster: Cluster) -> Iterator[Plan]:
-    """Yield the plans that split one batch among fixed ranks."""
-    yield from _split_among_all(cluster, [(node,) for node in cluster.machines], elastic=False)
-
-
 def elastic_plans(cluster: Cluster) -> Iterator[Plan]:
     """Yield the plans of an elastic run, in which each host is a site that uses DDP between its nodes."""
     sites = by_host(cluster.whole, cluster.machines)
@@ -50,7 +45,7 @@ def elastic_plans(cluster: Cluster) -> Iterator[Plan]:
         return
     slowest = max(_site(cluster, site).compute for site in sites)
     yield from _with_quorums(cluster, list(_between(cluster, sites, slowest, ELASTIC_METHODS)))
-    yield from _split_among_all(cluster, sites, elastic=True)
+    yield from split_plans(cluster, sites, elastic=True)
 
 
 def split_batch_seconds(
@@ -148,8 +143,8 @@ def _can_split(cluster: Cluster, sites: Sequence[Machines]) -> bool:
     return len(sites) <= MOST_COMPLETE and len(cluster.machines) <= cluster.work.batch_size
 
 
-def _split_among_all(cluster: Cluster, sites: Sequence[Machines], *, elastic: bool) -> list[Plan]:
-    """Return the plans in which every site has a share. A site without one need not be started."""
+def split_plans(cluster: Cluster, sites: Sequence[Machines], *, elastic: bool) -> list[Plan]:
+    """Return the plans that split one batch among all sites. A site without a share need not be started."""
     if not _can_split(cluster, sites):
         return []
     return [plan for plan in _as_the_run_chooses(cluster, sites, elastic=elastic) if all(plan.shares)]

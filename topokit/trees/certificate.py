@@ -13,7 +13,7 @@ from topokit.kinds.trees import Trees, even_trees
 from topokit.matrix import FloatArray
 from topokit.network.capacities import Capacities, Direction, Limit, Part
 from topokit.network.model import Network
-from topokit.network.names import node_names, of_nodes
+from topokit.network.names import are_unnamed, node_names, of_nodes
 from topokit.schedule import Schedule
 from topokit.schedule.formats import FileModel
 from topokit.trees.packing import pack_trees
@@ -72,7 +72,7 @@ def certified_trees(network: Network, message_bytes: float) -> Trees:
             "certificate": {"links": network.dumps(), "prices": prices},
         }
     }
-    if any(host.name != f"host{k}" for k, host in enumerate(network.hosts)):
+    if not are_unnamed(network):
         remarks["labels"] = node_names(network)
     kind = Trees(packing.trees)
     kind.remarks = remarks

@@ -190,36 +190,28 @@ def gather_seconds(trees: Sequence[Tree] | None, network: Network, message_bytes
     if network.nodes == 1:
         return 0.0
     floods = gather_routes(network.nodes, trees, capacities.linked)
-    loads = size * _stage_loads(floods, capacities)
+    loads, latencies = _stage_costs(floods, capacities)
+    loads *= size
     blocks = max(1.0, size / BLOCK_BYTES)
     # Add the time that the busiest rate limit needs for all blocks but one, and the time of one block in each stage.
     steady = loads.sum(axis=0).max() * (1 - 1 / blocks)
     filling = loads.max(axis=1).sum() / blocks
-    return float(steady + filling + _stage_latencies(floods, capacities).sum())
+    return float(steady + filling + latencies.sum())
 
 
-def _stage_loads(floods: Sequence[Flood], capacities: Capacities) -> FloatArray:
-    """Return the load of each stage (hop) on each rate limit, in seconds per message byte, shape (stages, limits)."""
+def _stage_costs(floods: Sequence[Flood], capacities: Capacities) -> tuple[FloatArray, FloatArray]:
+    """Return the loads of the stages in seconds per message byte, shape (stages, limits), and their latencies."""
+    stages = max(int(flood.hops.max()) for flood in floods)
     limits = len(capacities.limits)
-    loads = np.zeros(max(int(flood.hops.max()) for flood in floods) * limits)
+    loads = np.zeros(stages * limits)
+    latencies = np.zeros(stages)
     for flood in floods:
-        stage, sender, receiver = _transfers(flood)
+        origin, receiver = np.nonzero(flood.hops)
+        stage = flood.hops[origin, receiver] - 1
+        sender = flood.senders[origin, receiver]
         used = capacities.used[:, sender, receiver]
         seconds = capacities.byte_seconds[used] * float(flood.share)
         loads += np.bincount((stage * limits + used).ravel(), seconds.ravel(), len(loads))
-    return loads.reshape(-1, limits)
-
-
-def _stage_latencies(floods: Sequence[Flood], capacities: Capacities) -> FloatArray:
-    """Return the longest latency in each stage: a node forwards only after all messages of a stage have arrived."""
-    latencies = np.zeros(max(int(flood.hops.max()) for flood in floods))
-    for flood in floods:
-        stage, sender, receiver = _transfers(flood)
+        # A node forwards only after all messages of a stage have arrived.
         np.maximum.at(latencies, stage, capacities.latency[sender, receiver])
-    return latencies
-
-
-def _transfers(flood: Flood) -> tuple[IntArray, IntArray, IntArray]:
-    """Return the stage (hop number), the sender and the receiver of each transfer of a message."""
-    origin, receiver = np.nonzero(flood.hops)
-    return flood.hops[origin, receiver] - 1, flood.senders[origin, receiver], receiver
+    return loads.reshape(-1, limits), latencies

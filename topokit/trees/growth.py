@@ -81,11 +81,8 @@ def cheapest_trees(costs: FloatArray, roots: IntArray, delays: FloatArray, most_
         best_cost[trees, newest] = np.inf
         through = arrival[trees, newest][:, None] + delays[newest]
         cost = costs[trees, newest]
-        cost = (
-            np.where(through > most_delay, cost + TOO_LATE * through / most_delay, cost)
-            if most_delay < np.inf
-            else cost
-        )
+        if most_delay < np.inf:
+            cost = np.where(through > most_delay, cost + TOO_LATE * through / most_delay, cost)
         better = outside & ((cost < best_cost) | ((cost == best_cost) & (through < arrival)))
         best_cost = np.where(better, cost, best_cost)
         arrival = np.where(better, through, arrival)
