@@ -109,7 +109,7 @@ class Plans:
 
     @cached_property
     def baseline(self) -> Plan | None:
-        """The best plan of DDP and PyTorch's hooks, on any number of machines; None if no such plan can run."""
+        """The best plan of DDP, its fp16 hook and PowerSGD, on any number of machines; None if none can run."""
         return min((plan for plan in self.plans if plan.is_pytorch_ddp), key=lambda plan: plan.rank, default=None)
 
     def comparison(self) -> str | None:
@@ -127,7 +127,7 @@ class Plans:
         ratio = baseline.time / self.best.time
         if ratio < 1:
             return f"Also try {name}{_remark(baseline)}: it may be {_times(1 / ratio)} as fast as this plan."
-        return f"This plan is {_times(ratio)} as fast as the best of DDP and PyTorch's hooks ({name})."
+        return f"This plan is {_times(ratio)} as fast as the best of DDP and two of its hooks ({name})."
 
     def speedup(self, plan: Plan) -> float | None:
         """Return the speed-up of a plan over an all-reduce after every step."""

@@ -266,8 +266,10 @@ class DesignOptions:
             return
         if self.network.given or self.network.model_size or self.task.step_time:
             refuse("--for", "this ranking assumes equally fast links; to train on your network, run `topokit plan`")
+        if self.graph is not None:
+            refuse("--for", "it ranks topologies; for your links, run `topokit compare FILE --weights metropolis,sdp`")
         if not self.ranks:
-            refuse("--for", "it only applies when topologies are ranked: omit --topology, --graph and --learn")
+            refuse("--for", "it only applies when topologies are ranked: omit --topology and --learn")
         if self.time_limit is not None and self.label_counts is None:
             refuse("--time-limit", "--for training only searches with --label-counts: omit this option")
         for name in _passed(self, ("fewest", "place", "keep")):

@@ -70,7 +70,9 @@ class TrainingResult(Result):
         ranking = self.ranking
         best = ranking.candidates[0]
         if equals := ranking.equals(best):
-            out.text(f"Equal to the best: {listed((other.label for other in equals), most=3)}.")
+            out.text(f"About as good: {listed((other.label for other in equals), most=3)}.")
+        if best.period == 1 and not best.symmetric:
+            out.text("The best graph is directed; for links that work both ways, pass --undirected.")
         enough = ranking.enough.max_degree or 0
         most = ranking.peers_tried[-1]
         if enough < most:

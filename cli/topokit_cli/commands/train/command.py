@@ -79,7 +79,7 @@ class Launch:
 
         config = run.config
         say = None if out.quiet else _say
-        out.status(f"preparing to train on {run.schedule.name}")
+        out.status(f"training on {run.schedule.name}")
         here = self.processes == 1 and not self.survive
         if here and not config.search_active:
             return run_schedule(run.schedule, config, say, brief=brief)

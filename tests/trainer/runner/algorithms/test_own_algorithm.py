@@ -93,6 +93,17 @@ def test_what_it_does_not_take_is_said_in_a_sentence(changes, message):
         make_algorithm(settings(**changes))
 
 
+def test_an_attribute_must_not_hide_a_method():
+    from damped import Damped
+
+    class TwoRounds(Damped):
+        def __init__(self, local_steps):
+            self.rounds = 2
+
+    with pytest.raises(InputError, match=r"TwoRounds sets self\.rounds, which hides the method"):
+        make_algorithm(settings(algorithm=TwoRounds))
+
+
 def test_train_takes_the_class_and_the_name_of_a_topology():
     from damped import Damped
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from inspect import signature
+from inspect import isfunction, signature
 from typing import cast
 
 from topokit.errors import InputError
@@ -90,12 +90,21 @@ def make_algorithm(config: TrainConfig) -> Algorithm:
         made = _checked_class(config)
     with seeded(keyed_seed(config.seed, "algorithm")):
         algorithm: Algorithm = made.of(config)
+    _refuse_hidden_methods(algorithm)
     if config.outer_every == 0:
         return algorithm
     lr, momentum = config.outer_constants()
     assert lr is not None  # `canonical` sets both if --outer-every is used
     assert momentum is not None
     return cast(Algorithm, OuterMomentum(algorithm, config.outer_every, momentum, lr))
+
+
+def _refuse_hidden_methods(algorithm: Algorithm) -> None:
+    for name, value in vars(algorithm).items():
+        if isfunction(getattr(Algorithm, name, None)) and not callable(value):
+            raise InputError(
+                f"{type(algorithm).__name__} sets self.{name}, which hides the method Algorithm.{name}; rename it"
+            )
 
 
 def own_class(algorithm: str) -> type[Algorithm]:
