@@ -277,9 +277,13 @@ def _witness(nodes: int, column: int, values: Sequence[Fraction | float]) -> Wit
     """Return the first entry of a column that exceeds the tolerance, or else the entry with the largest error."""
     copy, source = divmod(column, nodes)
     expected = Fraction(1, nodes) if copy == 0 else Fraction(0)
-    errors: list[Any] = [abs(value - expected) for value in values]  # the errors are exact if the values are fractions
+
+    def error(node: int) -> Any:
+        return abs(values[node] - expected)  # exact if the values are fractions
+
     tolerance = 0 if isinstance(values[0], Fraction) else TOLERANCE / nodes
-    target = next((i for i, error in enumerate(errors) if error > tolerance), errors.index(max(errors)))
+    first = next((node for node in range(len(values)) if error(node) > tolerance), None)
+    target = max(range(len(values)), key=error) if first is None else first
     return Witness(target, source, values[target], expected, copy)
 
 

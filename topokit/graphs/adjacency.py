@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import networkx as nx
 import numpy as np
@@ -52,7 +52,10 @@ def pattern_of(graph: sparse.sparray | sparse.spmatrix) -> sparse.csr_array:
     if len(entries.shape) != 2 or entries.shape[0] != entries.shape[1]:
         raise GraphError(f"an adjacency matrix must be square, got shape {entries.shape}")
     matrix: Any = sparse.csr_array(entries, copy=True)
-    return sparse.csr_array(matrix != 0, dtype=np.int64)
+    matrix.sum_duplicates()
+    matrix.eliminate_zeros()
+    matrix.data = np.ones(matrix.nnz, dtype=np.int64)
+    return cast(sparse.csr_array, matrix)
 
 
 def as_csr(matrix: MatrixLike) -> sparse.csr_array:

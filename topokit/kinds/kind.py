@@ -281,7 +281,8 @@ def round_of_parts(nodes: int, parts: Iterable[Part]) -> MixingMatrix:
     ends: list[tuple[Any, ...]] = [
         (*np.broadcast_arrays(target, source), weight) for target, source, weight in parts if weight
     ]
-    idle = np.setdiff1d(np.arange(nodes), np.concatenate([targets.ravel() for targets, _, _ in ends]))
+    receivers = np.concatenate([targets.ravel() for targets, _, _ in ends])
+    idle = np.flatnonzero(np.bincount(receivers, minlength=nodes) == 0)
     ends.append((idle, idle, Fraction(1)))
     lengths = [targets.size for targets, _, _ in ends]
     return MixingMatrix.from_quotients(

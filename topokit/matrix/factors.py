@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from math import isqrt, prod
 
 from topokit.errors import InputError
 
 
+@lru_cache(maxsize=1024, typed=True)  # every proof tests the same numbers for primes
 def prime_factors(number: int) -> tuple[int, ...]:
     """Return the prime factors of a positive integer in ascending order, with multiplicity."""
     factors = []

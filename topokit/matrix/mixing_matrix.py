@@ -174,7 +174,7 @@ class MixingMatrix:
         """
         over, under = np.atleast_1d(np.asarray(numerator, np.int64), np.asarray(denominator, np.int64))
         common = np.gcd(over, under)
-        over, under = np.broadcast_arrays(over // common, under // common)
+        over, under = over // common, under // common
         if over.size == 1:
             over, under = (np.broadcast_to(whole, np.size(target)) for whole in (over, under))
         return cls.from_entries(nodes, target, source, quotients(over, under), numerator=over, denominator=under)

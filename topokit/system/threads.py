@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import lru_cache
 from pathlib import Path
 
-from threadpoolctl import threadpool_limits
+from threadpoolctl import ThreadpoolController
 
 GROUPS = Path("/sys/fs/cgroup")
 # The files that hold a container's CPU quota and period in microseconds, for cgroup v2 and for cgroup v1.
@@ -21,7 +23,13 @@ def few_threads(order: int) -> AbstractContextManager[object]:
     BLAS threads wait for each other by spinning. If another process occupies one of their cores, a factorisation takes
     much longer on two threads than on one: 20 times as long for 1,000 rows, and 100 times for 100 rows.
     """
-    return threadpool_limits(limits=1, user_api="blas") if order <= SMALL else nullcontext()
+    return _thread_pools(len(sys.modules)).limit(limits=1, user_api="blas") if order <= SMALL else nullcontext()
+
+
+@lru_cache(maxsize=1)
+def _thread_pools(modules: int) -> ThreadpoolController:
+    """Find the loaded libraries, which is slow. An import may load another, so the key is the number of `modules`."""
+    return ThreadpoolController()
 
 
 def usable_cores() -> int:

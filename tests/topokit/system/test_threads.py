@@ -1,11 +1,13 @@
-"""Cores that a process may use."""
+"""Cores that a process may use, and the limit on threads."""
 
 import os
+import sys
+from unittest.mock import Mock
 
 import pytest
 
 from topokit.system import threads
-from topokit.system.threads import usable_cores
+from topokit.system.threads import few_threads, usable_cores
 
 V1 = ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")
 
@@ -28,3 +30,14 @@ def test_quotas_and_affinity_count(monkeypatch, tmp_path, files, cores):
     for name, content in files.items():
         (tmp_path / name).write_text(f"{content}\n")
     assert usable_cores() == cores
+
+
+def test_libraries_are_looked_for_again_only_after_an_import(monkeypatch):
+    controller = Mock(wraps=threads.ThreadpoolController)
+    with few_threads(1), few_threads(1):  # the first search may import modules itself
+        monkeypatch.setattr(threads, "ThreadpoolController", controller)
+        with few_threads(1):
+            controller.assert_not_called()
+        monkeypatch.setitem(sys.modules, "another_library", os)
+        with few_threads(1):
+            controller.assert_called_once()
