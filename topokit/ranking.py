@@ -137,7 +137,7 @@ class Recommendation:
         Examples
         --------
         >>> from topokit import recommend
-        >>> print(recommend(24).sentence())
+        >>> print(recommend(24, max_degree=2).sentence())
         base-3 reduces the consensus error 1000-fold with the fewest messages: at most 5 per node
         """
         best = self.best

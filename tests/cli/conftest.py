@@ -25,11 +25,11 @@ SEARCHED = {}
 
 def learn_once(limits, objective, **options):
     """Search once for the graph of a name such as ``learned:degree=3``, which takes seconds and many tests use."""
-    from topokit.learned import learn
+    from topokit.learned import bounds, learn
 
     if options["searches"] != 1 or options["time_limit"] or limits.allowed is not None or limits.hosts is not None:
         return learn(limits, objective, **options)
-    key = (repr(limits), objective, options["seed"])
+    key = (repr(limits), objective, options["seed"], bounds.PIECES)
     if key not in SEARCHED:
         SEARCHED[key] = learn(limits, objective, **options)
     return SEARCHED[key]
@@ -59,6 +59,12 @@ def run(monkeypatch, capsys, tmp_path):
         return Outcome(status, *capsys.readouterr())
 
     return run_command
+
+
+@pytest.fixture
+def rough_bounds(monkeypatch):
+    """Bisect the lower bound of a learned graph only a few times. Its last digits take longer than the search."""
+    monkeypatch.setattr("topokit.learned.bounds.PIECES", 4)
 
 
 @pytest.fixture

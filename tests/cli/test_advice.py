@@ -43,7 +43,7 @@ def follow(command, words):
         pytest.param("design -n 4 --step-time 1s", marks=pytest.mark.slow),
     ],
 )
-def test_the_advice_on_a_terminal_runs(screen, monkeypatch, line):
+def test_the_advice_on_a_terminal_runs(screen, rough_bounds, monkeypatch, line):
     leave_unpainted(monkeypatch)
     assert follow(screen, shlex.split(line)) > 0
 

@@ -114,7 +114,7 @@ def test_design_ranks_takes_the_best_and_says_its_command(run, nodes):
 def test_design_ranks_by_what_is_asked_for(run):
     rounds = run("design", "--nodes", 12, "--fewest", "rounds", "--max-degree", 1).stdout
     assert "euclid reduces the consensus error 1000-fold in the fewest rounds: 4\n" in rounds
-    on_network = run("design", "--nodes", 4, *NETWORK).stdout
+    on_network = run("design", "--nodes", 4, "--max-degree", 1, *NETWORK).stdout
     assert "; ring all-reduce: " in on_network
     assert on_network.split("\n")[0].split()[6] == "seconds"
 

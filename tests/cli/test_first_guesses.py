@@ -24,7 +24,7 @@ def edges(tmp_path):
     ],
     ids=lambda forms: forms[0],
 )
-def test_all_commands_mean_the_same_schedule(run, forms):
+def test_all_commands_mean_the_same_schedule(run, rough_bounds, forms):
     hashes = set()
     for form in forms:
         for command in ("design", "analyze", "compare"):

@@ -127,7 +127,7 @@ def test_a_silent_command_shows_progress_and_then_erases_it(start):
 def test_a_ranking_says_which_topology_it_measures(screen, monkeypatch):
     said = []
     monkeypatch.setattr("topokit_cli.printing.output.Output.status", lambda self, text: said.append(text))
-    screen("design", "-n", 12)
+    screen("design", "-n", 12, "--max-degree", 1)
     assert any("torus" in text for text in said)
 
 
@@ -176,7 +176,7 @@ def test_the_hint_for_exact_leads_to_an_exact_schedule(run, screen):
     assert "averages exactly" in screen("design", "-n", 4, "--learn", "--period", "auto").stdout
 
 
-def test_the_bound_of_a_search_is_a_gap(screen):
+def test_the_bound_of_a_search_is_a_gap(screen, rough_bounds):
     text = " ".join(screen("design", "learned:degree=3", "-n", 14, "-o", "a.json").stdout.split())
     bound = topokit.Schedule.load("a.json").provenance["search"]["bound"]
     assert f"has a gap above {1 - bound:.6g}" in text

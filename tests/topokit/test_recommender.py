@@ -11,6 +11,7 @@ from topokit import recommender as recommend_module
 from topokit.analysis.comparison import compare
 from topokit.designer import design
 from topokit.errors import GraphError, InputError
+from topokit.kinds import Drawn
 from topokit.network import Host, Link, Network, allreduce_seconds, round_seconds
 from topokit.recommender import Candidate, Recommendation, recommend
 from topokit.registry import TOPOLOGIES, TopologyRegistry
@@ -229,7 +230,7 @@ def test_no_exact_family_needs_fewer_rounds(periodic, nodes, limit):
 
 
 def test_a_large_ranking_builds_the_schedules_of_the_losers_again(monkeypatch):
-    kept = recommender.recommend(12)
+    kept = recommended(12)
     monkeypatch.setattr(recommender, "MAX_KEPT", 11)
     released = recommender.recommend(12)
     assert sum(isinstance(vars(c)["schedule"], Schedule) for c in released.candidates) == 1
@@ -248,6 +249,7 @@ def test_a_large_ranking_builds_the_schedules_of_the_losers_again(monkeypatch):
         (
             15,
             {
+                "max_degree": 2,
                 "network": Network.uniform(15, latency="1ms", bandwidth="1Gbit/s"),
                 "message_bytes": "1MB",
                 "trees": False,
@@ -256,6 +258,8 @@ def test_a_large_ranking_builds_the_schedules_of_the_losers_again(monkeypatch):
     ],
 )
 def test_bounds_drop_only_candidates_that_lose_the_exhaustive_ranking(monkeypatch, nodes, limits):
+    monkeypatch.setattr(recommender, "design", designed)
+    monkeypatch.setattr(Drawn, "round", cache(Drawn.round))  # both rankings draw the same rounds
     exhaustive = recommend(nodes, **limits)
     monkeypatch.setattr(recommender, "DENSE_LIMIT", 0)
     monkeypatch.setattr(recommender, "_is_slow_to_measure", lambda s: s.period and s.copies == 1)

@@ -139,9 +139,9 @@ def plan(
 
     Examples
     --------
-    >>> slow = Network.uniform(16, "100Mbit/s", "1ms")
-    >>> found = plan(16, network=slow, message_bytes="100MB", step_seconds="200ms")
-    >>> found.best is found.all_reduce, found.speedup(found.best) > 5
+    >>> slow = Network.uniform(4, "100Mbit/s", "1ms")
+    >>> found = plan(4, network=slow, message_bytes="100MB", step_seconds="200ms")
+    >>> found.best is found.all_reduce, found.speedup(found.best) > 2
     (False, True)
     """
     if nodes < 2:

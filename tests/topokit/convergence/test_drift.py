@@ -1,12 +1,14 @@
 """The gain of the drift correction against the eigenvalues of its dense linear system."""
 
+from functools import cache
+
 import numpy as np
 import pytest
 
 from topokit import as_schedule
 from topokit.convergence.drift import LEAK, MOST_LIMIT, drift_rule, largest_gain
 from topokit.errors import InputError
-from topokit.kinds import Matchings
+from topokit.kinds import Drawn, Matchings
 
 
 def is_stable(schedule, scale, gain):
@@ -22,7 +24,8 @@ def is_stable(schedule, scale, gain):
 @pytest.mark.parametrize(
     "name", ["ring", "star", "exponential", "one-peer-exponential", "base-2", "euclid", "random-matching"]
 )
-def test_the_limit_is_where_the_system_becomes_unstable(name, nodes):
+def test_the_limit_is_where_the_system_becomes_unstable(monkeypatch, name, nodes):
+    monkeypatch.setattr(Drawn, "round", cache(Drawn.round))  # every gain needs the same rounds
     schedule = as_schedule(name, nodes)
     rule = drift_rule(schedule.rule, name)
     scale = rule.scaling.scale

@@ -165,11 +165,11 @@ def test_the_rounds_are_rounded_and_claim_their_contraction():
 
 
 def test_graphs_are_given_or_drawn_with_the_seed():
-    one, again, other = (design("matcha", 20, seed=seed) for seed in (1, 1, 2))
+    one, again, other = (design("matcha", 8, seed=seed) for seed in (1, 1, 2))
     assert one == again != other
-    drawn = design("erdos-renyi", 20, seed=1).round(0)
-    assert sum(map(len, one.rule.matchings)) == (drawn.nonzeros - 20) / 2
-    assert design("matcha", 9, graph=nx.cycle_graph(9)) == design("matcha", 9, graph="ring")
+    drawn = design("erdos-renyi", 8, seed=1).round(0)
+    assert sum(map(len, one.rule.matchings)) == (drawn.nonzeros - 8) / 2
+    assert design("matcha", 8, graph=nx.cycle_graph(8)) == design("matcha", 8, graph="ring")
 
 
 @pytest.mark.parametrize(
