@@ -34,12 +34,14 @@ def test_the_answer_comes_first_and_is_the_schedule_that_is_saved(screen, option
     assert Schedule.load("schedule.json") == written == Schedule.loads(screen(*words, "-o", "-").stdout)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("options", "commands"), [("", ["train", "active-nodes"]), ("--search", ["train"])])
 def test_training_advice_runs_although_nodes_have_less_than_the_default_batch(run, options, commands):
     advice = advised(run(*f"active-nodes -n 100 -T 2 {options}".split(), "-o", "my file.json"))
     assert [(words[0], run(*words).status) for words in advice] == [(command, 0) for command in commands]
 
 
+@pytest.mark.integration
 def test_the_training_advice_reproduces_the_loss_of_the_search(run):
     task = "-T 5 --partition sorted --momentum 0.5 --nesterov --seed 3 --lr 0.001,0.2,1e30"
     outcome = run(*f"active-nodes ring -n 6 --search --json -o t.json {task}".split())
@@ -121,6 +123,7 @@ def test_bad_requests_are_refused(run, options, message):
     assert message in outcome.stderr
 
 
+@pytest.mark.integration
 def test_the_bound_does_not_load_torch(tmp_path):
     code = "import sys; from topokit_cli.main import main; sys.exit(main(sys.argv[1:]) or 'torch' in sys.modules)"
     words = ["active-nodes", "-n", "8", "-T", "9", "-o", str(tmp_path / "t.json")]

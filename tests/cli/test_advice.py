@@ -25,6 +25,7 @@ def follow(command, words):
     return sum(1 + follow(command, shlex.split(line)) for line in lines)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "line",
     [
@@ -48,6 +49,7 @@ def test_the_advice_on_a_terminal_runs(screen, rough_bounds, monkeypatch, line):
     assert follow(screen, shlex.split(line)) > 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("line", ["design -n 12", "list"])
 def test_the_advice_in_a_log_runs(run, line):
     assert follow(run, line.split()) > 0

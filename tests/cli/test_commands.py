@@ -176,6 +176,7 @@ def test_compare_says_what_analyze_says(run, monkeypatch):
         assert int(row["worst_case_rounds"]) == report["rounds_to_shrink"]["worst_case"]
 
 
+@pytest.mark.integration
 def test_compare_predicts_seconds_on_a_network_and_shows_all_reduces(run, tmp_path):
     ring, reduce, tree, packed = rows_of(run("compare", "ring", "--nodes", 8, *NETWORK, "--csv"))
     assert float(ring["seconds_per_round"]) == pytest.approx(2.001)
@@ -189,6 +190,7 @@ def test_compare_predicts_seconds_on_a_network_and_shows_all_reduces(run, tmp_pa
     assert float(ring["seconds_per_round"]) == pytest.approx(4)
 
 
+@pytest.mark.integration
 def test_design_packs_trees_for_a_network_or_ranks_them(run, tmp_path):
     Network.uniform(3, "50MB/s").save(tmp_path / "links.csv")
     network = ["--links", "links.csv", "--model-size", "1GB"]

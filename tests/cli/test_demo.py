@@ -11,6 +11,8 @@ from topokit_cli.main import main
 
 from support.commands.quick_commands import build_once, leave_unpainted
 
+pytestmark = pytest.mark.integration
+
 OTHER_SEEDS = range(10, 15)  # the demo's settings were chosen with the seeds 0 to 4
 RATES = (LR / 2, LR, 2 * LR)
 

@@ -123,6 +123,7 @@ def schedules():
     return texts | {"mine": texts["schedule"], "one-peer": texts["schedule"]}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("line", [line for name in COMMANDS if name not in ELSEWHERE for line in examples(name)])
 def test_examples_run(run, tmp_path, monkeypatch, line):
     leave_unpainted(monkeypatch)

@@ -180,6 +180,7 @@ sys.exit(main())
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("workers", ["1", pytest.param("2", marks=pytest.mark.slow)])
 def test_ctrl_c_keeps_the_best_so_far(start, tmp_path, workers):
     words = ["design", "--learn", "-n", "100", "--edges", "150", "--workers", workers, "-o", "s.json"]

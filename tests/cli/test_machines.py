@@ -10,6 +10,8 @@ from topokit import design
 from topokit.learned.placement.renumbering import renumbered
 from topokit.schedule import Schedule
 
+pytestmark = pytest.mark.integration
+
 NETWORK = ["--model-size", "100MB", "--links", "links.csv"]
 HOSTS = "abcdefgh"
 

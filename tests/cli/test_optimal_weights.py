@@ -93,6 +93,7 @@ def test_every_method_can_be_asked_for(run, method):
     assert stored["slem"] == pytest.approx((c + h) / (2 - c + h), abs=1e-6)
 
 
+@pytest.mark.integration
 def test_on_a_network_the_fewest_seconds_count(run, tmp_path):
     lines = "".join(f"{u},{v}\n" for u, v in nx.wheel_graph(9).edges)
     (tmp_path / "wheel.csv").write_text(f"source,target\n{lines}")

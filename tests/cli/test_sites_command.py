@@ -18,6 +18,8 @@ from topokit_trainer.elastic.quorum.log import LogFile, LogFollower
 from topokit_trainer.elastic.quorum.reports import SiteReport, Transfer
 from topokit_trainer.elastic.routing.schedules import QuorumSchedules
 
+pytestmark = pytest.mark.integration
+
 SITES = ("bonn", "lima", "oslo")
 SIZE = 10**6
 

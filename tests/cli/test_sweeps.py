@@ -179,6 +179,7 @@ ROWS = {"acid": 3, "exponential": 4, "learned": 3, "squarm": 3, "teleportation":
 NODES = {"learned": 10, "teleportation": 10}  # the fewest that hold 44 edges, and more than the 8 active nodes
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("paper", sorted(path.stem for path in PAPERS.glob("*.toml")))
 def test_each_paper_gives_its_table_and_its_figure(run, tmp_path, monkeypatch, paper):
     leave_unpainted(monkeypatch)

@@ -36,7 +36,9 @@ def too_wide(outcome):
     return [line for line in (outcome.stdout + outcome.stderr).splitlines() if len(line) > 80]
 
 
-@pytest.mark.parametrize("line", ANSWERS)
+@pytest.mark.parametrize(
+    "line", [pytest.param(line, marks=[pytest.mark.integration] if NETWORK in line else []) for line in ANSWERS]
+)
 def test_the_answer_comes_first_and_few_lines_follow(screen, line):
     short, full = screen(*line.split()), screen(*line.split(), "--all")
     for outcome in (short, full):
@@ -91,6 +93,7 @@ def test_a_wrapped_command_has_the_same_words():
     assert shlex.split(text.replace("\\\n", "")) == words
 
 
+@pytest.mark.integration
 def test_piped_commands_do_not_import_rich(start):
     code = "import sys; from topokit_cli.main import main; main(['list', 'models']); sys.exit('rich' in sys.modules)"
     assert start(code=code).wait() == 0
@@ -108,6 +111,7 @@ main.main(["list", "models"])
 """
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(sys.platform == "win32", reason="needs a pseudo-terminal")
 def test_a_silent_command_shows_progress_and_then_erases_it(start):
     reader, writer = os.openpty()
@@ -135,6 +139,7 @@ def test_sampled_peers_are_not_stated_as_a_limit(screen):
     assert "per node in each of the first 20 rounds" in screen("design", "matcha:budget=0.2", "-n", 6).stdout
 
 
+@pytest.mark.integration
 def test_consensus_among_a_few_active_nodes_does_not_win_a_comparison(screen):
     outcome = screen(*f"compare ring teleportation:active=2 -n 16 {NETWORK} --latency 50ms".split())
     assert outcome.stdout.startswith("all-reduce")

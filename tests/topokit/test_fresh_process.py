@@ -6,8 +6,12 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from topokit.designer import design
 from topokit.registry import TOPOLOGIES
+
+pytestmark = pytest.mark.integration
 
 LOADING_AND_DRAWING = """
 import sys, topokit.pictures, topokit.weights.optimal.sdp

@@ -19,6 +19,7 @@ from topokit.schedule.export import export
 EYE = np.eye(6)
 PERIOD = [(EYE + np.roll(EYE, 1, 1)) / 2, (EYE + np.roll(EYE, 2, 1) + np.roll(EYE, 4, 1)) / 3]
 ONE_WAY = 0.5 * EYE + 0.375 * np.roll(EYE, 1, 1) + 0.125 * np.roll(EYE, 2, 1)
+MATLAB = [False, pytest.param(True, marks=pytest.mark.integration)]  # each MATLAB file starts a process
 
 
 @pytest.fixture(autouse=True)
@@ -62,8 +63,10 @@ def write_all(folder):
     return sorted(folder.iterdir())
 
 
-def test_a_directed_matrix_is_the_same_in_every_format_as_a_schedule_and_as_a_graph(folder):
-    for file in write_all(folder):
+@pytest.mark.parametrize("matlab", MATLAB)
+def test_a_directed_matrix_is_the_same_in_every_format_as_a_schedule_and_as_a_graph(folder, matlab):
+    files = [file for file in write_all(folder) if (file.suffix == ".mat") == matlab]
+    for file in files:
         assert np.array_equal(dense(as_schedule(file.name)), [ONE_WAY]), file
         assert np.array_equal(dense(design_graph(read_graph(file), "given")), [ONE_WAY]), file
     assert as_schedule("title.csv").labels == tuple("abcdef")
@@ -76,7 +79,8 @@ def test_an_exported_matrix_comes_back_as_it_was():
     assert np.array_equal(dense(design_graph(read_graph(file), "given")), dense(schedule))
 
 
-def test_the_rounds_of_a_period_keep_their_order_in_every_format():
+@pytest.mark.parametrize("matlab", MATLAB)
+def test_the_rounds_of_a_period_keep_their_order_in_every_format(matlab):
     rounds = [(EYE * k + np.roll(EYE, 1, 1)) / (k + 1) for k in range(1, 12)]
     cells = np.empty(len(rounds), dtype=object)
     cells[:] = rounds
@@ -86,7 +90,7 @@ def test_the_rounds_of_a_period_keep_their_order_in_every_format():
     scipy_io.savemat("d.mat", {"W": np.dstack(rounds)})
     scipy_io.savemat("e.mat", {"W": cells})
     scipy_io.savemat("f.mat", {"W": np.array(rounds)})
-    for file in ("a.npy", "b.npz", "c.txt", "d.mat", "e.mat", "f.mat"):
+    for file in ("d.mat", "e.mat", "f.mat") if matlab else ("a.npy", "b.npz", "c.txt"):
         np.testing.assert_allclose(dense(as_schedule(file)), rounds, atol=1e-15, err_msg=file)
     with pytest.raises(InputError, match="11 matrices, but a graph is one"):
         read_graph("a.npy")

@@ -193,6 +193,7 @@ def test_a_network_with_shared_cards_prefers_messages_inside_hosts(periodic):
     assert f"ring all-reduce: {found.all_reduce:.4g} s" in found.sentence()
 
 
+@pytest.mark.integration
 def test_what_a_network_cannot_carry_is_out(periodic):
     hosts = tuple(Host(f"h{k}", (k,)) for k in range(4))
     both_ways = [(k, (k + step) % 4) for k in range(4) for step in (1, 3)]

@@ -14,6 +14,8 @@ from topokit.topologies import base_graph, one_peer_exponential
 
 from support.oracles.fraction_products import wrong_entries
 
+pytestmark = pytest.mark.integration
+
 MBIT = 125_000.0
 
 

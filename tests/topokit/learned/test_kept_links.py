@@ -15,6 +15,8 @@ from topokit.network import Host, Link, Network, round_seconds, without_hosts
 from topokit.network.names import node_names
 from topokit.schedule import Place, Schedule
 
+pytestmark = pytest.mark.integration
+
 NEW = ("path", "star", "ring", "one-peer-exponential", "ceca-2p", "grid")
 
 

@@ -20,6 +20,8 @@ from topokit.weights.optimal.recheck import check_optimality
 
 from support.cases.grids import fast_only
 
+pytestmark = pytest.mark.integration
+
 NAMES = ("ring", "one-peer-exponential", "ceca-2p", "matcha", "star", "path")
 
 

@@ -10,6 +10,8 @@ from topokit import recommend
 from topokit.errors import InputError
 from topokit.network import Network
 
+pytestmark = pytest.mark.integration
+
 
 def table(network):
     """Return Mbit/s and milliseconds by the names of the two hosts, for the pairs that have a link."""

@@ -16,6 +16,8 @@ from topokit.network.strategies import (
     choose_strategy,
 )
 
+pytestmark = pytest.mark.integration
+
 
 def between(draw, low, high):
     return exp(draw.uniform(log(low), log(high)))

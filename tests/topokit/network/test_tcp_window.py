@@ -10,6 +10,8 @@ from topokit.errors import InputError
 from topokit.network import Link, Network, Site, allreduce_seconds, round_seconds
 from topokit.trees import pack_trees, prove_trees
 
+pytestmark = pytest.mark.integration
+
 FAR = Network.uniform(2, "5Gbit/s", "100ms")
 ONE_CONNECTION = 4 * 2**20 / 0.2
 

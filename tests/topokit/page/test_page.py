@@ -24,6 +24,8 @@ from topokit_cli.main import main
 
 from support.commands.quick_commands import leave_unpainted
 
+pytestmark = pytest.mark.integration
+
 VOID = {"meta", "link", "img", "br"}
 
 

@@ -14,6 +14,8 @@ from topokit.trees.gather import gather_routes
 
 from support.oracles.trees import gather_uploads
 
+pytestmark = pytest.mark.integration
+
 MESSAGE = 1e8  # bytes: so many blocks that filling the pipeline does not count
 
 

@@ -18,6 +18,8 @@ from topokit.trees.growth import centred
 
 from support.oracles.trees import Simulation, hosts_in_a_plane, optimum_over_all_trees, transfer_seconds
 
+pytestmark = pytest.mark.integration
+
 HUGE = 1e11  # bytes, beside which latency and pieces do not count
 
 

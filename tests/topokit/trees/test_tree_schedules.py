@@ -15,6 +15,8 @@ from topokit.learned.placement.renumbering import renumbered
 from topokit.network import Host, Link, Network, Site, bytes_per_node, round_seconds
 from topokit.trees import Tree, even_trees, prove_trees, stored_design, tree_seconds, trees_among
 
+pytestmark = pytest.mark.integration
+
 NAMES = ("oslo1", "oslo2", "bern1", "bern2", "rome1", "rome2")
 TWO = (Tree(Fraction(1, 3), (-1, 0, 1)), Tree(Fraction(2, 3), (2, 2, -1)))
 

@@ -13,6 +13,8 @@ from topokit.errors import GraphError, InputError
 from topokit.network import Host, Link, Network, round_seconds
 from topokit.weights.optimal import network_weights, optimal_weights
 
+pytestmark = pytest.mark.integration
+
 EQUAL = Network.uniform(6, 100.0, 0.05)
 UNEVEN = Network(
     tuple(Host(f"h{i}", (i,), 60.0 * (i + 1), 400 - 50.0 * i) for i in range(6)),
