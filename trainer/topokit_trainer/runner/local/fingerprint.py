@@ -37,7 +37,10 @@ def _of_dataset(samples: Samples) -> dict[str, Any]:
     found: dict[str, Any] = {"size": len(samples)}
     if type(samples.dataset) is Subset:
         found["indices"] = [int(samples.dataset.indices[index]) for index in indices]
-    readings = np.array([samples.read_singly(indices, _checksums) for _ in range(2)])
+    if samples.tensors is None:
+        readings = np.array([samples.read_singly(indices, _checksums) for _ in range(2)])
+    else:  # plain tensors need no collation, and a second reading would equal the first
+        readings = np.array([[_checksums(samples[index]) for index in indices]] * 2)
     for name, (first, second) in zip(("inputs", "targets"), readings.transpose(2, 0, 1), strict=True):
         if np.array_equal(first, second):  # otherwise the dataset augments them with a generator of its own
             found[name] = first.tolist()
