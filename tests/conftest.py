@@ -1,7 +1,6 @@
 """What all tests need."""
 
 import atexit
-import fcntl
 import gc
 import os
 import re
@@ -14,6 +13,7 @@ from inspect import signature
 import pytest
 from _pytest.doctest import DoctestModule
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 # A shell that starts the suite in the background has it ignore Ctrl-C, which some tests send.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -36,6 +36,9 @@ settings.register_profile(
     "seeded", derandomize=True, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("seeded")
+# Hypothesis would parse all our imported modules for constants to try. That takes seconds, and the examples would
+# depend on which other tests were collected.
+providers.is_local_module_file = lambda _: False
 
 os.fsync = lambda _: None  # no test cuts the power, and runs would wait for the disk longer than they compute
 
@@ -45,6 +48,7 @@ LIBRARIES = re.compile("(?i)accelerate|bitsandbytes|lightning|peft|tensorboard|t
 
 
 def pytest_configure(config):
+    config.pluginmanager.import_plugin("support.processes.import_lock")
     if hasattr(config, "workerinput"):  # for `ranks.start_server`, in the folder that all workers have in common
         os.environ["FORK_SERVER_FILE"] = os.path.join(os.path.dirname(config.option.basetemp), "fork-server")
 
@@ -67,16 +71,6 @@ def pytest_collect_file(file_path):
     if file_path.name.startswith("test_"):
         return [collector for collector in collectors if not isinstance(collector, DoctestModule)]
     return collectors
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_make_collect_report(collector):
-    """Let one worker at a time import a module: the others find its bytecode, and the kernels in numba's cache."""
-    if not isinstance(collector, pytest.Module):
-        return (yield)
-    with collector.path.open() as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        return (yield)
 
 
 def pytest_ignore_collect(collection_path, config):
