@@ -4,6 +4,7 @@ import copy
 import logging
 import os
 import signal
+from functools import cache
 from unittest import mock
 
 import numpy as np
@@ -11,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from topokit import as_schedule
 from topokit_trainer.common.averaging import pairwise
 from topokit_trainer.common.ranks.run_store import open_store
 from topokit_trainer.gossip import GossipMixer, gossip, init_process_group
@@ -21,6 +23,12 @@ from support.runner.async_workers import eventually
 
 RING = "pairwise:graph=ring,rate=1"
 SIZE = 6
+
+
+@cache
+def ring():
+    """Design the schedule once in each rank, for all its scenarios."""
+    return as_schedule(RING, int(os.environ["WORLD_SIZE"]))
 
 
 def values(model):
@@ -106,7 +114,7 @@ def on_a_simulated_clock(schedule, acid, start, events):
 
 def with_a_blocked_rank(acid, dtype=torch.float64, device="cpu"):
     """Rank 3 is blocked between a forward and a backward pass, until the others have finished their 30 steps."""
-    mixer = GossipMixer(zeros(dtype, device), RING, acid=acid)
+    mixer = GossipMixer(zeros(dtype, device), ring(), acid=acid)
     model = mixer.model
     store = dist.PrefixStore(f"{acid} {dtype}", dist.distributed_c10d._get_default_store())
     found = {}
@@ -142,7 +150,7 @@ def on_gpus(dtype):
 
 def with_uneven_loops(steps):
     """Each rank evaluates and measures in the middle of its loop, if it gets there."""
-    mixer = GossipMixer(zeros(), RING, acid=True)
+    mixer = GossipMixer(zeros(), ring(), acid=True)
     means = []
     with mixer.join():
         for step in range(steps[mixer.rank]):
@@ -173,12 +181,12 @@ def with_nan():
 
 def resumed(mixer_first):
     """Save after a few steps, and resume in a model with other weights. Rank 0 steps before the others have loaded."""
-    mixer = GossipMixer(zeros(), RING, acid=True)
+    mixer = GossipMixer(zeros(), ring(), acid=True)
     take(mixer, range(3 + mixer.rank))
     average_at_least(mixer, 3)
     saved = copy.deepcopy({"model": mixer.model.state_dict(), "mixer": mixer.state_dict()})
     pair = mixer._group._state.pair()
-    again = GossipMixer(nn.Linear(SIZE, 1, bias=False, dtype=torch.float64), RING, acid=True)
+    again = GossipMixer(nn.Linear(SIZE, 1, bias=False, dtype=torch.float64), ring(), acid=True)
     parts = [(again.model, saved["model"]), (again, saved["mixer"])]
     if again.rank:
         dist.barrier()
@@ -194,7 +202,7 @@ def resumed(mixer_first):
 
 
 def with_weights_loaded_at_the_end():
-    mixer = GossipMixer(zeros(), RING, acid=True)
+    mixer = GossipMixer(zeros(), ring(), acid=True)
     take(mixer, range(5 + 10 * mixer.rank))
     mixer.model.load_state_dict({"weight": torch.full((1, SIZE), 7.0)})
     return mean_model(mixer)
@@ -202,7 +210,7 @@ def with_weights_loaded_at_the_end():
 
 def with_a_budget():
     """Rank 3 is blocked in its first step, if it gets one. Then all resume, with 20 more steps in the budget."""
-    mixer = GossipMixer(zeros(), RING, acid=True)
+    mixer = GossipMixer(zeros(), ring(), acid=True)
     store = dist.distributed_c10d._get_default_store()
     for _ in mixer.steps(100):
         if mixer.rank == 3:
@@ -212,7 +220,7 @@ def with_a_budget():
     store.set(f"spent {mixer.rank}", "")
     mean = mean_model(mixer)
     total = sum(mixer._group.world.gather(mixer.rounds))
-    again = GossipMixer(zeros(), RING, acid=True)
+    again = GossipMixer(zeros(), ring(), acid=True)
     again.load_state_dict(mixer.state_dict())
     later = list(again.steps(total + 20))
     return mixer.rounds, mean, later, list(GossipMixer(zeros(), "ring").steps(10))
@@ -220,7 +228,7 @@ def with_a_budget():
 
 def alone_after_resuming():
     """Only rank 3 has steps left. The others go straight to the end of join()."""
-    mixer = GossipMixer(zeros(), RING, acid=True)
+    mixer = GossipMixer(zeros(), ring(), acid=True)
     mixer.load_state_dict(mixer.state_dict())
     with mixer.join():
         if mixer.rank == 3:
@@ -231,7 +239,7 @@ def alone_after_resuming():
 
 
 def rolled_back(meets):
-    mixer = GossipMixer(zeros(), RING, acid=True)
+    mixer = GossipMixer(zeros(), ring(), acid=True)
     take(mixer, range(5))
     if meets:
         mixer.consensus_distance()
@@ -254,7 +262,7 @@ def with_buffers():
 
 def mistakes():
     rank = dist.get_rank()
-    found = {"acid": error_of(lambda: GossipMixer(zeros(), RING, acid=rank == 2))}
+    found = {"acid": error_of(lambda: GossipMixer(zeros(), ring(), acid=rank == 2))}
     found["schedule"] = error_of(lambda: GossipMixer(zeros(), RING if rank else "ring"))
     model = nn.Linear(2, 2)
     model.bias.requires_grad_(False)
@@ -291,7 +299,7 @@ def with_ranks_that_end():
     """Rank 1 is killed, and rank 2 drops its mixer as a script does at its end. The others train on."""
     store = open_store(60)
     said = logged()
-    mixer = GossipMixer(zeros(), RING, acid=True)
+    mixer = GossipMixer(zeros(), ring(), acid=True)
     take(mixer, range(3))
     store.set(f"stepped {mixer.rank}", "")
     if mixer.rank == 1:

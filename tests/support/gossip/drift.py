@@ -24,8 +24,8 @@ def mixed_moments(W, V):
 
 
 def by_equations(case, start, batches):
-    nodes = RANKS // 2 if case.special == "FSDP2" else RANKS
-    schedule = case.schedule(nodes)
+    nodes = case.nodes
+    schedule = case.schedule()
     rule = drift_rule(schedule.rule, "")
     gain = rule.limit / (6 if case.adam and case.overlap else 2)
     problem = Softmax(blobs())

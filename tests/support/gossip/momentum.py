@@ -13,7 +13,6 @@ from torch.distributed.fsdp import fully_shard
 from torch.optim import SGD, AdamW
 from torch.optim.lr_scheduler import LambdaLR
 
-from topokit import design
 from topokit_trainer import Trainer
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks
 from topokit_trainer.gossip import GossipMixer, gossip
@@ -53,8 +52,12 @@ class Case(NamedTuple):
     topology: str = TOPOLOGY
     weights: str | None = None
 
-    def schedule(self, nodes):
-        return design(self.topology, nodes, weights=self.weights)
+    @property
+    def nodes(self):
+        return RANKS // 2 if self.special == "FSDP2" else RANKS
+
+    def schedule(self):
+        return designed(self.topology, self.nodes, weights=self.weights)
 
 
 def option_of(mixing):
@@ -81,7 +84,7 @@ def optimizer_of(case, tensors, chosen=(0, 1)):
 def runner_of(case):
     method = option_of(case.mixing) | {"order": "awc" if case.overlap else "atc", "local_steps": case.every}
     return Trainer(
-        case.schedule(RANKS),
+        case.schedule(),
         settings(steps=STEPS, partition="sorted", message_dtype=case.dtype or "auto", **method),
         model=linear,
         data=blobs(),
@@ -97,7 +100,7 @@ def start_and_batches():
 
 
 def by_equations(case, start, batches):
-    nodes = RANKS // 2 if case.special == "FSDP2" else RANKS
+    nodes = case.nodes
     problem = Softmax(blobs())
     X = np.tile(start, (nodes, 1))
     M = np.zeros_like(X)
@@ -135,7 +138,7 @@ def by_equations(case, start, batches):
 class Run:
     """A rank's part of a case."""
 
-    def __init__(self, case, start, device):
+    def __init__(self, case, start, device, schedule):
         self.case = case
         self.device = device
         self.model = linear().double()
@@ -156,7 +159,6 @@ class Run:
             LambdaLR(optimizer, [factors(case)[k] for k in chosen])
             for optimizer, chosen in zip(self.optimizers, division, strict=True)
         ]
-        schedule = case.schedule(RANKS) if case.weights else case.topology
         if case.special == "hooks":
             self.context = gossip(self.model, *self.optimizers, schedule, overlap=case.overlap, **options)
         elif case.special == "callback":
@@ -200,11 +202,12 @@ class Run:
         self.model.zero_grad()
 
 
-def on_ranks(case, start, batches, kind="cpu"):
+def on_ranks(case, schedule, start, batches, kind="cpu"):
+    """Return the final model of a rank. The caller designs the schedule, once for all ranks."""
     device = torch.device(kind) if dist.is_initialized() else join(kind)
     stop = 7 if case.special in ("resumed", "unfrozen") else 0
-    saved = Run(case, start, device).train(batches, range(stop)) if stop else ()
-    run = Run(case, start, device)
+    saved = Run(case, start, device, schedule).train(batches, range(stop)) if stop else ()
+    run = Run(case, start, device, schedule)
     run.model.requires_grad_(True)
     run.train(batches, range(stop, STEPS), saved)
     return np.concatenate([x.ravel() for x in whole(run.model).values()])

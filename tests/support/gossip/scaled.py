@@ -1,6 +1,7 @@
 """Loops whose weights have an eigenvalue near -1. Each rank minimizes the squared norm of its vector."""
 
 from contextlib import redirect_stderr
+from functools import cache
 from io import StringIO
 
 from torch.optim import SGD
@@ -16,6 +17,7 @@ RATE = 0.2
 BETA = 0.9
 
 
+@cache
 def path():
     """Its smallest eigenvalue is -cos(pi / 4)."""
     return design("path", RANKS, weights="laplacian")

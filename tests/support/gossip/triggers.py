@@ -2,6 +2,7 @@
 
 import gc
 import io
+import os
 from contextlib import nullcontext
 from functools import cache
 from unittest import mock
@@ -45,7 +46,7 @@ class Loop:
 
     def __init__(self, case, device="cpu", nodes=4, node=None, wrap=lambda model: model):
         runner = unused_runner_of(case, nodes)
-        self.topology = CASES[case][0]
+        self.topology = runner.schedule
         config = runner.config
         self.options = {"every": config.local_steps, "compressor": config.compressor, "trigger": config.trigger}
         self.options["consensus_step"] = float(config.consensus_step)
@@ -155,7 +156,8 @@ class Drift:
     def __init__(self, trigger, lr=0.5, device="cpu"):
         self.weight, other = (nn.Parameter(torch.zeros(1, dtype=torch.float64, device=device)) for _ in range(2))
         self.optimizer = torch.optim.SGD([{"params": [self.weight]}, {"params": [other], "lr": 100.0}], lr=lr)
-        self.mixer = GossipMixer([self.weight, other], "ring", trigger=trigger, optimizer=self.optimizer, **SIMPLE)
+        ring = designed("ring", int(os.environ["WORLD_SIZE"]))
+        self.mixer = GossipMixer([self.weight, other], ring, trigger=trigger, optimizer=self.optimizer, **SIMPLE)
 
     def step(self, factor=1.0):
         self.weight.grad = torch.full_like(self.weight, factor * (rank() + 1))

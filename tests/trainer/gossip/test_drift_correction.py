@@ -49,7 +49,7 @@ BAD_BATCHES = list(product((nan, 1e30), BOTH))  # the second overflows only in A
 )
 def test_ranks_equal_the_equations_and_the_runner(cases, device):
     problem = start_and_batches()
-    calls = {case: (on_ranks, case, *problem, device) for case in cases}
+    calls = {case: (on_ranks, case, case.schedule(), *problem, device) for case in cases}
     for case, found in run_all(RANKS, calls, gpus=RANKS if device == "cuda" else 0, timeout=300).items():
         np.testing.assert_allclose(found, drift.by_equations(case, *problem), rtol=0, atol=1e-10, err_msg=str(case))
         if case.special not in ("FSDP2", "unfrozen"):
@@ -61,7 +61,9 @@ def test_ranks_equal_the_equations_and_the_runner(cases, device):
 def test_nodes_with_different_labels_stay_closer():
     spreads = []
     for corrects in BOTH:
-        config = settings(steps=100, partition="sorted", lr=0.02, batch_size=10, correct_drift=corrects)
+        config = settings(
+            steps=100, partition="sorted", lr=0.02, batch_size=10, correct_drift=corrects, gradients="vmap"
+        )
         trainer = Trainer(design("ring", 12), config, model=linear, data=blobs())
         trainer.run()
         spreads.append(final_parameters(trainer).std(0).mean())

@@ -41,7 +41,7 @@ MORE += [Case(mixing, False, every=3, special="callback") for mixing in MIXINGS]
 )
 def test_ranks_equal_the_equations_and_the_runner(cases, device):
     problem = momentum.start_and_batches()
-    calls = {case: (on_ranks, case, *problem, device) for case in cases}
+    calls = {case: (on_ranks, case, case.schedule(), *problem, device) for case in cases}
     for case, found in run_all(RANKS, calls, gpus=RANKS if device == "cuda" else 0, timeout=300).items():
         np.testing.assert_allclose(found, by_equations(case, *problem), rtol=0, atol=1e-12, err_msg=str(case))
         if case.special not in ("FSDP2", "unfrozen"):

@@ -264,7 +264,8 @@ def test_a_configuration_keeps_what_was_passed_and_can_be_replaced():
 
 
 @pytest.mark.parametrize("front", ["topokit train", "python -m topokit_trainer"])
-def test_options_override_a_saved_run_in_either_spelling(front, tmp_path):
+def test_options_override_a_saved_run_in_either_spelling(front, tmp_path, monkeypatch):
+    monkeypatch.setattr(plots, "plot_run", lambda folder, report: None)  # which takes most of the time
     config = TrainConfig(algorithm="diloco", outer_lr=0.7, outer_momentum=0.9, outer_every=2, steps=1, gradients="loop")
     train(design("ring", 3), replace(config, out=tmp_path / "run"))
     words = [

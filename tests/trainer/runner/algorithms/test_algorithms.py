@@ -165,7 +165,7 @@ KEEPING_THE_MEAN = [name for name in CASES if "relay" not in name and "sparse" n
 @pytest.mark.parametrize("name", thinned(KEEPING_THE_MEAN, "push-pull, several rounds"))
 def test_without_gradients_the_averaged_model_stays_and_nodes_approach_it(name):
     # An outer compressor would hold a part of the mean back.
-    trainer = case_of(name, lr=0.0, perturb=1.0, steps=40, eval_every=40, outer_compressor="none")
+    trainer = case_of(name, lr=0.0, perturb=1.0, steps=40, eval_every=40, outer_compressor="none", gradients="vmap")
 
     def means():
         X = final_parameters(trainer)
@@ -199,7 +199,7 @@ def test_exact_gradients_of_sorted_data_lead_to_the_optimum_unless_data_biases_i
 
 @pytest.mark.parametrize(("algorithm", "kept"), [("gradient-tracking", "correction"), ("push-pull", "tracker")])
 def test_trackers_keep_their_sum_in_half_precision(algorithm, kept):
-    trainer = case_of(algorithm, dtype="bfloat16", steps=100, eval_every=100, clip=None)
+    trainer = case_of(algorithm, dtype="bfloat16", steps=100, eval_every=100, clip=None, gradients="vmap")
     trainer.run()
     states = {name: torch.cat(state.tensors, dim=1) for name, state in trainer.nodes.states.items()}
     total = states["gradient before"].sum(0) if algorithm == "push-pull" else 0.0
