@@ -47,8 +47,14 @@ MARKS_WHOLE_FILE = re.compile(r"^pytestmark = [\[\s\w.,]*pytest\.mark\.integrati
 LIBRARIES = re.compile("(?i)accelerate|bitsandbytes|lightning|peft|tensorboard|transformers|triton|trl")
 
 
+def is_make_test(config):
+    return config.option.markexpr.endswith("and not integration")
+
+
 def pytest_configure(config):
     config.pluginmanager.import_plugin("support.processes.import_lock")
+    if is_make_test(config):  # only integration tests need these kernels, which take ten seconds to compile
+        config.option.ignore_glob.append("*/four_bits/cpu_kernels.py")
     if hasattr(config, "workerinput"):  # for `ranks.start_server`, in the folder that all workers have in common
         os.environ["FORK_SERVER_FILE"] = os.path.join(os.path.dirname(config.option.basetemp), "fork-server")
 
@@ -75,7 +81,7 @@ def pytest_collect_file(file_path):
 
 def pytest_ignore_collect(collection_path, config):
     """Save `make test` the seconds that it takes to import the files of this folder in which it would run nothing."""
-    if not config.option.markexpr.endswith("and not integration") or collection_path.suffix != ".py":
+    if not is_make_test(config) or collection_path.suffix != ".py":
         return None
     text = collection_path.read_text(encoding="utf-8")
     has_tests = collection_path.name.startswith("test_") or ">>>" in text
@@ -87,7 +93,7 @@ def pytest_ignore_collect(collection_path, config):
 @pytest.hookimpl(tryfirst=True)  # before -m selects by markers
 def pytest_collection_modifyitems(items):
     for item in items:
-        if item.get_closest_marker("gpu"):
+        if item.get_closest_marker("gpu") or item.path.name == "ddp.py":  # whose doctest compiles the 4-bit kernels
             item.add_marker("integration")
 
 

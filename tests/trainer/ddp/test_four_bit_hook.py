@@ -18,10 +18,9 @@ from support.devices.gpus import needs_emulator
 from support.devices.triton_kernels import needs_triton
 from support.oracles.trees import hosts_in_a_plane
 
-pytestmark = pytest.mark.dist
+pytestmark = [pytest.mark.integration, pytest.mark.dist]
 
 
-@pytest.mark.integration
 def test_stars_and_deep_trees_in_pieces_follow_the_equations():
     unequal_depths = tuple(replace(tree, share=Fraction(1, 2)) for tree in (*chain(5).trees, even_trees(5)[3]))
     cases = [(even_trees(5), 1), (trees_of_rounds(design("base-2", 5).rounds), 2), (unequal_depths, 8)]
@@ -43,17 +42,14 @@ def test_an_overflow_reaches_all_ranks_but_not_the_next_step():
     run([(four_bits.recovers_from_an_overflow,)])
 
 
-@pytest.mark.integration
 def test_an_unused_parameter_gets_no_gradient():
     run([(four_bits.leaves_unused_parameters_alone,)])
 
 
-@pytest.mark.integration
 def test_the_errors_of_a_released_state_are_used():
     run([(four_bits.loads_errors_of_groups,)])
 
 
-@pytest.mark.integration
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("ranks", [2, pytest.param(8, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("task", [tasks.actor_beside_critic, tasks.unscaled_columns, tasks.discarded_backward_pass])

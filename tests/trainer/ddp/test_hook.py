@@ -14,7 +14,7 @@ from support.devices.gpus import GPUS, needs_emulator
 from support.oracles.trees import hosts_in_a_plane
 from support.processes.ranks import mortal_ranks, run_ranks
 
-pytestmark = pytest.mark.dist
+pytestmark = [pytest.mark.integration, pytest.mark.dist]
 
 COMPRESSORS = [workers.IN_GROUPS, "qsgd:3", "sign", "top-k:0.1", "rand-k:0.1", "low-rank:2", "top-k:0.1+int:4"]
 EVERYWHERE = [workers.follows_the_equations, workers.accumulates, workers.keeps_errors_of_unused, workers.resumes]
@@ -34,7 +34,6 @@ def test_trees_use_the_links_of_the_rounds_and_load_all_nodes_alike(name, nodes)
     assert set(Counter(node for edge in edges for node in edge).values()) == {2 * (nodes - 1)}
 
 
-@pytest.mark.integration
 def test_error_feedback_loses_nothing():
     cases = [{"compressor": compressor} for compressor in COMPRESSORS]
     cases += [{"dtype": torch.bfloat16}, {"dtype": torch.float16}, {"schedule": "base-2"}]
@@ -42,7 +41,6 @@ def test_error_feedback_loses_nothing():
     run([(workers.loses_nothing, case) for case in cases])
 
 
-@pytest.mark.integration
 def test_an_overflow_on_one_rank_skips_the_step_on_all_and_leaves_no_trace():
     run([(workers.skips_an_overflow, compressor) for compressor in [*COMPRESSORS, "fp16", "bf16"]])
 
@@ -55,32 +53,26 @@ def test_no_sync_sends_only_the_accumulated_gradient():
     run([(workers.accumulates,)])
 
 
-@pytest.mark.integration
 def test_unused_parameters_keep_their_errors():
     run([(workers.keeps_errors_of_unused,)])
 
 
-@pytest.mark.integration
 def test_the_errors_of_a_spike_do_not_reach_the_next_step():
     run([(workers.forgets_a_spike,)])
 
 
-@pytest.mark.integration
 def test_sparse_complex_and_frozen_parameters_train_as_with_ddp():
     run([(workers.trains_like_ddp,)])
 
 
-@pytest.mark.integration
 def test_ranks_that_have_joined_add_zeros():
     run([(workers.joins_uneven_ranks,)])
 
 
-@pytest.mark.integration
 def test_a_join_that_divides_by_fewer_ranks_warns_once():
     run([(workers.warns_of_a_join_that_divides_by_fewer_ranks,)])
 
 
-@pytest.mark.integration
 def test_two_models_share_a_backward_pass_and_free_their_threads():
     run([(workers.serves_two_models,)])
 
@@ -89,17 +81,14 @@ def test_a_bucket_is_averaged_during_the_backward_pass():
     run([(workers.overlaps,)])
 
 
-@pytest.mark.integration
 def test_a_state_loads_on_one_rank_and_back():
     run([(workers.resumes_on_one_rank_and_back,)])
 
 
-@pytest.mark.integration
 def test_a_second_call_returns_the_state_and_another_hook_is_refused():
     run([(workers.registers_once,)])
 
 
-@pytest.mark.integration
 def test_a_sharded_model_is_pointed_to_the_mixer():
     run([(workers.advises_on_fsdp,)])
 
@@ -108,7 +97,6 @@ def test_half_precision_is_summed_in_float32():
     run([(workers.sums_half_precision_in_float32,)])
 
 
-@pytest.mark.integration
 def test_a_loaded_state_repeats_the_next_step():
     run([(workers.resumes, compressor) for compressor in ("int:4", "qsgd:7")])
 
@@ -133,13 +121,11 @@ def test_with_nccl_the_host_never_waits_for_the_device():
     run([(workers.never_waits_for_the_device, compressor) for compressor in compressors], 2, "nccl", "cuda")
 
 
-@pytest.mark.integration
 @pytest.mark.skipif(torch.__version__ < "2.8", reason="older versions connect all pairs of ranks")
 def test_the_hook_avoids_a_blocked_link():
     run_ranks(workers.behind_a_firewall, 3)
 
 
-@pytest.mark.integration
 def test_all_ranks_refuse_together_and_name_the_way_out():
     expected = [
         "trainer.model_wrapped",
@@ -155,7 +141,6 @@ def test_all_ranks_refuse_together_and_name_the_way_out():
             assert words in message
 
 
-@pytest.mark.integration
 def test_a_rank_that_dies_in_the_backward_pass_gives_the_others_an_error():
     with mortal_ranks(workers.loses_a_rank, 3) as ranks:
         for message in ranks.results(0, 1):

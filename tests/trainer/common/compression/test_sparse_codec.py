@@ -16,6 +16,8 @@ from topokit_trainer.common.specs import Sparsity
 
 from support.oracles.sparse import sent_by
 
+pytestmark = pytest.mark.integration
+
 SHAPES = [(), (1,), (0, 5), (67, 131), (8, 768), (768, 8), (4099,), (6, 5, 3, 3), (1, 70, 65), (130, 1), (128, 64)]
 SHAPES += [(67, 131), (768, 8), ()]  # tensors of one shape are searched together
 GAP = 3  # columns between two tensors

@@ -29,9 +29,10 @@ from support.processes.ranks import run_ranks
 from support.runner.breaking import break_off, without_time
 from support.runner.workers import final_parameters
 
-REPLICAS = ("choco-sgd", "sparq-sgd", "squarm-sgd")
-ON_FOUR = (*REPLICAS, "allreduce", "dsgd", "gossip-isoloco", "relay-sgd", "teleportation")  # ranks, in the fast suite
-OTHERS = tuple(name for name in EQUATIONS if name not in ON_FOUR)
+# On real ranks, these algorithms run in `make test`, in the integration tests, and in the slow tests.
+CORE = ("dsgd", "squarm-sgd", "teleportation")
+FURTHER = ("allreduce", "choco-sgd", "gossip-isoloco", "relay-sgd", "sparq-sgd")
+OTHERS = tuple(name for name in EQUATIONS if name not in CORE + FURTHER)
 
 
 @cache
@@ -41,9 +42,17 @@ def finished(name):
     return trainer, trainer.run().metrics
 
 
+def marked(name):
+    """Outer methods are outside the core: `make test` only compares their first case with the equations."""
+    is_outer = name.split(",")[0].removeprefix("outer-") in METHODS
+    return pytest.param(name, marks=pytest.mark.integration if is_outer else ())
+
+
 def thinned(names, *also):
     """The first case of each algorithm and some more; the others are slow."""
-    return [name if name in (*EQUATIONS, *also) else pytest.param(name, marks=pytest.mark.slow) for name in names]
+    return [
+        marked(name) if name in (*EQUATIONS, *also) else pytest.param(name, marks=pytest.mark.slow) for name in names
+    ]
 
 
 def test_no_algorithm_is_left_out():
@@ -51,7 +60,7 @@ def test_no_algorithm_is_left_out():
     assert {name for name in CASES if "," not in name} == set(EQUATIONS)
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", [name if name in EQUATIONS else marked(name) for name in CASES])
 def test_it_is_its_equations(name):
     trainer, metrics = finished(name)
     run, found = ByHand(case_of(name)), final_parameters(trainer)
@@ -107,14 +116,9 @@ def on_ranks(tmp_path_factory):
 
 
 @pytest.mark.dist
+@pytest.mark.parametrize("ranks", [2, 4])
 @pytest.mark.parametrize(
-    ("ranks", "names"),
-    [
-        (2, ON_FOUR),
-        pytest.param(2, OTHERS, marks=pytest.mark.slow),
-        (4, ON_FOUR),
-        pytest.param(4, OTHERS, marks=pytest.mark.slow),
-    ],
+    "names", [CORE, pytest.param(FURTHER, marks=pytest.mark.integration), pytest.param(OTHERS, marks=pytest.mark.slow)]
 )
 def test_ranks_are_the_same_run(on_ranks, ranks, names):
     results = on_ranks(ranks, names)
@@ -133,9 +137,11 @@ def test_ranks_are_the_same_run(on_ranks, ranks, names):
 
 @pytest.mark.dist
 @pytest.mark.parametrize("ranks", [2, 4])
-@pytest.mark.parametrize("name", REPLICAS)
+@pytest.mark.parametrize(
+    "name", ["squarm-sgd", *(pytest.param(name, marks=pytest.mark.integration) for name in ("choco-sgd", "sparq-sgd"))]
+)
 def test_all_holders_of_a_replica_have_the_same_bits(on_ranks, name, ranks):
-    held = [rank[name][2] for rank in on_ranks(ranks, ON_FOUR)]
+    held = [rank[name][2] for rank in on_ranks(ranks, CORE if name in CORE else FURTHER)]
     own = {key: value for mine, _ in held for key, value in mine.items()}
     heard = [item for _, others in held for item in others.items()]
     assert len(set(own.values())) >= 4
@@ -207,7 +213,7 @@ def test_trackers_keep_their_sum_in_half_precision(algorithm, kept):
     assert (states[kept].sum(0) - total).abs().max() < 1e-5  # one bfloat16 number of this size is off by more
 
 
-@pytest.mark.parametrize("name", EQUATIONS)
+@pytest.mark.parametrize("name", thinned(EQUATIONS))
 def test_half_precision_trains(name):
     changes = {"steps": 20, "eval_every": 20, "batch_size": 16, "partition": "iid", "lr_schedule": "constant"}
     metrics = case_of(name, dtype="bfloat16", **changes).run().metrics

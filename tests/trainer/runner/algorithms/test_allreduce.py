@@ -12,6 +12,8 @@ from support.processes.ranks import run_ranks
 from support.runner.baseline import MODELS, make, reduce_all
 from support.runner.workers import final_parameters
 
+pytestmark = pytest.mark.integration
+
 RING = design("ring", 4)
 USUAL = settings(algorithm="allreduce", steps=6, lr=0.1, perturb=0.1, clip=1.0)
 MOMENTUM = replace(USUAL, momentum=0.9, weight_decay=0.01)
