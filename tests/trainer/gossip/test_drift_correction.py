@@ -23,6 +23,8 @@ from support.gossip.momentum import RANKS, Case, on_ranks, runner_of, start_and_
 from support.gossip.workers import run_all
 from support.runner.workers import final_parameters
 
+pytestmark = pytest.mark.integration
+
 BOTH = (False, True)
 MAIN = [
     Case("drift", False, decay=0.1, special="resumed", topology="matcha"),
@@ -43,7 +45,7 @@ BAD_BATCHES = list(product((nan, 1e30), BOTH))  # the second overflows only in A
     ("cases", "device"),
     [
         pytest.param(MAIN, "cpu", id="main"),
-        pytest.param(MORE, "cpu", id="more", marks=pytest.mark.integration),
+        pytest.param(MORE, "cpu", id="more"),
         pytest.param(MAIN, "cuda", id="gpu", marks=pytest.mark.gpu),
     ],
 )
@@ -83,7 +85,6 @@ def test_second_moments_stay_positive_with_negative_weights(dtype):
 
 
 @pytest.mark.dist
-@pytest.mark.integration
 class TestUnusualLoops:
     @pytest.fixture(scope="class")
     @classmethod

@@ -13,6 +13,8 @@ from support.gossip.rounded import SIZES, advised, disagreeing, rounds, values_o
 from support.gossip.workers import Case, run_all, train
 from support.oracles.rounding import change, rounded
 
+pytestmark = pytest.mark.integration
+
 RANKS = 3
 DTYPES = ("int8", "bfloat16")
 CASES = [

@@ -19,6 +19,8 @@ from topokit_trainer.runner.record.plots import plot_details
 from support.cases.problems import blobs, dropout, linear, settings
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 # All nodes have the loss (x - 1)^2 / 2, so the distance after t steps is |1 - lr|^t.
 PARABOLA = Problem(lambda x, index: x - 1, 1, optimum=[1])
 
@@ -84,7 +86,6 @@ def test_an_own_metric_chooses_the_rate_also_in_the_folder(tmp_path, goal, lr):
         assert row[headings.index("position")] == row[headings.index("lr")] == lr
 
 
-@pytest.mark.integration
 def test_a_folder_is_reused_only_for_the_same_problem(tmp_path):
     steps = []
     options = {"nodes": 4, "steps": 2, "out": tmp_path, "on_step": steps.append}
@@ -154,7 +155,6 @@ def test_a_later_failure_keeps_the_other_runs():
         assert list(sweep("ring", methods=methods, nodes=4, problem=PARABOLA, steps=1).methods) == ["a", "c"]
 
 
-@pytest.mark.integration
 def test_plots_show_all_decades_but_no_explosion():
     def evaluate(model):
         return {"error": abs(model.x.item() - 1), "signed": model.x.item() - 0.749}
@@ -189,7 +189,6 @@ def test_the_command_gives_the_same_runs_and_names_the_fastest(capsys, monkeypat
     assert f'zeta 0)" reached the target first, after {steps[0]} steps.' in capsys.readouterr().out
 
 
-@pytest.mark.integration
 def test_least_squares_gives_the_values_that_the_equitopo_paper_published():
     """The settings and seeds are those of DSGD_convex.ipynb in github.com/kexinjinnn/EquiTopo."""
     n = 300

@@ -17,6 +17,8 @@ from support.cases.problems import blobs, linear, settings
 from support.processes.ranks import run_ranks
 from support.runner.workers import final_parameters, train_all
 
+pytestmark = pytest.mark.integration
+
 PAGE = Path(__file__).parents[4] / "docs" / "algorithms.md"
 RING, BETA = design("ring", 6), 0.3
 PARTS = {"model": linear, "data": blobs()}

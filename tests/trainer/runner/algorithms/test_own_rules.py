@@ -18,6 +18,8 @@ from support.processes.ranks import run_ranks
 from support.runner.own_rules import DRAWS, pushes, train_with_warnings
 from support.runner.workers import train_all
 
+pytestmark = pytest.mark.integration
+
 PARTS = {"model": linear, "data": blobs()}
 RING = design("ring", 4)
 MODEL_BYTES = 18 * 8
@@ -160,7 +162,6 @@ def test_generators_differ_by_seed_step_and_node():
 @pytest.mark.parametrize(
     ("library", "workers"), [*((name, 0) for name in DRAWS), pytest.param("torch", 1, marks=pytest.mark.slow)]
 )
-@pytest.mark.integration
 def test_global_draws_repeat_after_resuming(library, workers, tmp_path):
     config = own(f"Noisy,library={library}", steps=4, lr=0.0, loader_workers=workers)
     parts = PARTS | {"data": (list(blobs().train), list(blobs().test))} if workers else PARTS
@@ -175,7 +176,6 @@ def test_global_draws_repeat_after_resuming(library, workers, tmp_path):
 
 
 @pytest.mark.dist
-@pytest.mark.integration
 def test_global_draws_differ_between_ranks_and_get_a_warning():
     results = run_ranks(train_with_warnings, 2, [(RING, own("Noisy,library=torch", steps=2, lr=0.0))], PARTS)
     assert len({found[0][0][0, 0] for found, _ in results}) == 2

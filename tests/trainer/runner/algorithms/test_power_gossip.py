@@ -14,6 +14,8 @@ from support.cases.problems import CLASSES, blobs, image_blobs, linear, settings
 from support.oracles.equations import ByHand, power_gossip
 from support.runner.workers import final_parameters
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])
 def test_blocks_are_orthonormal_and_span_what_they_were_made_of(dtype):

@@ -20,6 +20,8 @@ from support.cases.problems import blobs, linear, settings
 from support.cases.sequences import LENGTH, TOKENS, Bigrams, Named, Telling, named, small_gpt, tokens
 from support.runner.workers import final_parameters
 
+pytestmark = pytest.mark.integration
+
 
 def by_hand(table, inputs, targets):
     """Loss, accuracy and perplexity of a table of logits, one prediction after the other; -100 is none."""

@@ -23,6 +23,8 @@ from topokit_trainer.runner.local.own_split import own_split
 from support.cases.problems import Softmax, blobs, linear, settings
 from support.runner.workers import final_parameters
 
+pytestmark = pytest.mark.integration
+
 SAMPLES, CLASSES = 600, 12
 # The input of a sample is its index, and its label is the index modulo 12.
 NUMBERED = TensorDataset(torch.arange(SAMPLES, dtype=torch.float64)[:, None], torch.arange(SAMPLES) % CLASSES)

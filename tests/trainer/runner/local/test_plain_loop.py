@@ -34,6 +34,8 @@ from support.cases.own_models import (
 )
 from support.cases.problems import settings
 
+pytestmark = pytest.mark.integration
+
 STEPS = 4
 SGD = partial(torch.optim.SGD, lr=0.1, momentum=0.5)
 
@@ -78,13 +80,11 @@ def test_one_node_trains_as_a_plain_loop(name):
     check(CASES[name], trainer_of(CASES[name]))
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("name", [name for name in CASES if name != "BatchNorm"])
 def test_a_complete_graph_trains_as_a_plain_loop_on_the_whole_batch(name):
     check(CASES[name], trainer_of(CASES[name], 3, batch_size=2, eval_every=2))  # with vmap wherever it is allowed
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("name", MODELS)
 def test_a_run_with_adam_resumes_as_a_plain_loop_continues(name, tmp_path):
     adam = partial(torch.optim.Adam, lr=0.01)
@@ -93,7 +93,6 @@ def test_a_run_with_adam_resumes_as_a_plain_loop_continues(name, tmp_path):
     check(CASES[name], start(), adam)
 
 
-@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*is multi-threaded")
 @pytest.mark.parametrize("kind", KINDS)
 def test_workers_read_a_file_as_in_a_plain_loop(kind, tmp_path):
@@ -133,7 +132,6 @@ def test_autocast_trains_as_a_plain_loop_with_autocast():
     check(case, trainer_of(case, autocast=True))
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("model", ["mlp", "cnn"])
 def test_autocast_under_vmap_only_rounds(model):
     config = partial(settings, steps=2, dtype="float32", gradients="vmap", model=model, lr=0.01, average_only=True)

@@ -23,6 +23,8 @@ from topokit_trainer.runner.local import downloads
 from topokit_trainer.runner.local.data import NodeBatches, load_data, split_validation
 from topokit_trainer.runner.local.models import HalvingPool, lenet, resnet20
 
+pytestmark = pytest.mark.integration
+
 RNG = np.random.default_rng(0)
 CLOTHES = RNG.integers(256, size=(30, 28, 28), dtype=np.uint8)
 PHOTOS = RNG.integers(256, size=(24, 3, 32, 32), dtype=np.uint8)

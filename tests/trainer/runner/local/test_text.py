@@ -12,6 +12,8 @@ from topokit_trainer.runner.record.plots import plot_details
 
 from support.cases.problems import settings
 
+pytestmark = pytest.mark.integration
+
 PARTS = {
     "tragedies/one.txt": ("Où sont les neiges d'antan?\n" * 12, "utf-8"),
     "tragedies/two.md": ("To be, or not to be.\r\n" * 9, "utf-16"),

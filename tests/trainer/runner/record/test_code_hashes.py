@@ -13,6 +13,8 @@ from topokit_trainer import TrainConfig
 from topokit_trainer.runner.record.code_hashes import RunCode
 from topokit_trainer.runner.record.object_hashes import is_library
 
+pytestmark = pytest.mark.integration
+
 IMPORTS = """
 import abc, argparse, collections, dataclasses, enum, functools, logging, pathlib, re, sys, threading
 import networkx as nx, numpy as np, scipy.sparse, torch, topokit, topokit_trainer
@@ -141,7 +143,6 @@ def test_new_processes_give_the_same_hashes():
 
 
 @pytest.mark.parametrize("part", RUNS)
-@pytest.mark.integration
 def test_a_cell_resumes_until_it_is_edited(cell, part):
     cell(RUNS[part])
     train_in(cell)
@@ -220,7 +221,6 @@ def test_modules_count_as_files_and_as_they_are_in_memory(cell, tmp_path, monkey
         RunCode(config, {}, tmp_path).require_same()
 
 
-@pytest.mark.integration
 def test_a_sweep_reuses_runs_until_the_code_is_edited(cell):
     code = """
 built = []
@@ -265,7 +265,6 @@ def test_options_that_the_code_never_names_may_change(cell, code, tmp_path):
         "base = linear()\nnext(base.parameters()).data += 11\nparts['model'] = lambda: deepcopy(base)",
     ],
 )
-@pytest.mark.integration
 def test_what_cannot_affect_later_steps_stops_only_a_finished_run(cell, code):
     cell(code)
     train_in(cell)
@@ -276,7 +275,6 @@ def test_what_cannot_affect_later_steps_stops_only_a_finished_run(cell, code):
         assert "resuming" in train_in(cell, 2)
 
 
-@pytest.mark.integration
 def test_a_scheduler_may_read_the_steps_of_a_run_that_is_extended(cell):
     cell("steps = 1\nparts['scheduler'] = lambda x: torch.optim.lr_scheduler.CosineAnnealingLR(x, steps)")
     train_in(cell)

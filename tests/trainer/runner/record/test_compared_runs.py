@@ -17,6 +17,8 @@ from topokit_trainer.runner.record.runs import Record
 
 from support.cases.problems import blobs, linear, settings
 
+pytestmark = pytest.mark.integration
+
 
 def test_seeds_are_one_line_at_the_rate_that_validation_and_not_the_test_prefers():
     records = []

@@ -19,6 +19,8 @@ from topokit_trainer.runner.record.runs import Record, Runs
 
 from support.cases.problems import blobs, linear, settings
 
+pytestmark = pytest.mark.integration
+
 Text = pytest.importorskip("matplotlib.text").Text
 
 
