@@ -171,7 +171,7 @@ KEEPING_THE_MEAN = [name for name in CASES if "relay" not in name and "sparse" n
 @pytest.mark.parametrize("name", thinned(KEEPING_THE_MEAN, "push-pull, several rounds"))
 def test_without_gradients_the_averaged_model_stays_and_nodes_approach_it(name):
     # An outer compressor would hold a part of the mean back.
-    trainer = case_of(name, lr=0.0, perturb=1.0, steps=40, eval_every=40, outer_compressor="none", gradients="vmap")
+    trainer = case_of(name, lr=0.0, perturb=1.0, steps=40, eval_every=40, outer_compressor="none")
 
     def means():
         X = final_parameters(trainer)

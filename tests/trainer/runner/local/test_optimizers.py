@@ -219,7 +219,7 @@ def test_schedules_of_the_configuration(warmup):
     rise = np.minimum(1, np.arange(1, 22) / max(warmup, 1))
     cosine, falls = (1 + np.cos(np.pi * np.arange(21) / 20)) / 2, [1.0] * 10 + [0.1] * 5 + [0.01] * 6
     for name, shape in (("constant", [1.0] * 21), ("cosine", cosine), ("step", falls)):
-        config = settings(steps=20, lr=0.3, lr_schedule=name, warmup=warmup, eval_every=1, average_only=True)
+        config = settings(steps=20, lr=0.3, lr_schedule=name, warmup=warmup, eval_every=1)
         metrics = Trainer(design("complete", 2), config, model=model, data=blobs()).run().metrics
         assert [row["lr"] for row in metrics] == pytest.approx(0.3 * rise * shape, abs=1e-12)
 
