@@ -92,7 +92,8 @@ def choose(finals: Mapping[Choice, Finals], criteria: Sequence[Criterion], diver
 
 
 def _outcome(choice: Choice, criterion: Criterion, finals: Finals, has_diverged: bool) -> str:
-    value = None if has_diverged else criterion.mean(finals)
+    # A run can reach its target before it diverges, and is then ranked by those steps.
+    value = None if has_diverged and criterion.metric != TO_TARGET else criterion.mean(finals)
     missing = "not reached" if criterion.metric == TO_TARGET and not has_diverged else "diverged"
     active = f" with {choice.active}" if choice.active else ""
     return f"{choice.lr:g}: {missing if value is None else show(value)}{active}"
