@@ -152,7 +152,7 @@ def draw(name: str, folder: Path = PICTURES) -> None:
 def main() -> None:
     """Write the page and the missing pictures."""
     for name in TOPOLOGIES:
-        if not (PICTURES / f"{name}.png").exists():
+        if not all((PICTURES / f"{name}{size}.png").exists() for size in ("", "-small")):
             draw(name)
     PAGE.write_text(page(), encoding="utf-8")
 

@@ -13,7 +13,6 @@ from inspect import signature
 import pytest
 from _pytest.doctest import DoctestModule
 from hypothesis import HealthCheck, settings
-from hypothesis.internal.conjecture import providers
 
 # A shell that starts the suite in the background has it ignore Ctrl-C, which some tests send.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -38,7 +37,8 @@ settings.register_profile(
 settings.load_profile("seeded")
 # Hypothesis would parse all our imported modules for constants to try. That takes seconds, and the examples would
 # depend on which other tests were collected.
-providers.is_local_module_file = lambda _: False
+if providers := sys.modules.get("hypothesis.internal.conjecture.providers"):  # private, so it may be missing
+    providers.is_local_module_file = lambda _: False
 
 os.fsync = lambda _: None  # no test cuts the power, and runs would wait for the disk longer than they compute
 
