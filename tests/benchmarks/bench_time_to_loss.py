@@ -10,7 +10,7 @@ the hosts sleep in place of most computation. The networks are:
 
 Counts and times are stored in tests/reproductions/results, and the manual's table is written from them::
 
-    make bench NAME=time-to-loss                               # about 40 minutes, on an idle machine
+    make bench NAME=time-to-loss                               # about an hour, on an idle machine
     make bench NAME=time-to-loss OPTIONS="--networks distant"
     make bench NAME=time-to-loss OPTIONS=--count TEXT=FOLDER   # count the steps that are missing, and time nothing
 """

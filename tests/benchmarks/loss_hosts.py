@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import nullcontext
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import permutations
@@ -19,6 +19,7 @@ import torch.distributed as dist
 from step_hosts import BUCKETS, BURST_SECONDS
 from timing import emulated_hosts
 from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import _orthogonalize
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "reproductions"))
 
@@ -160,12 +161,21 @@ def with_best_buckets(setting: Setting, way: str) -> float:
 
 
 def _bmm_in_float32(left: Tensor, right: Tensor, *, out: Tensor) -> None:
-    """Multiply for PowerSGD. Unlike GPUs, many CPUs are over ten times slower in float16, which would be unfair."""
     out.copy_(left.float() @ right.float())
 
 
+def _orthogonalize_in_float32(matrices: Tensor, epsilon: float = 0) -> None:
+    copy = matrices.float()
+    _orthogonalize(copy, epsilon)
+    matrices.copy_(copy)
+
+
 def _time_way(setting: Setting, way: str) -> float:
-    with mock.patch("torch.bmm", _bmm_in_float32) if way.startswith(HALF) else nullcontext():
+    with ExitStack() as patches:
+        # Many CPUs are over ten times slower in float16, which would be unfair. The messages stay in float16.
+        if way.startswith(HALF):
+            patches.enter_context(mock.patch("torch.bmm", _bmm_in_float32))
+            patches.enter_context(mock.patch(f"{_orthogonalize.__module__}._orthogonalize", _orthogonalize_in_float32))
         return round(with_best_buckets(setting, way), 4)
 
 
@@ -182,4 +192,4 @@ def measure(setting: Setting, ways: list[str], keep_windows: bool = False) -> di
     with emulated_hosts([setting.mbit] * NODES, pairs=setting.pairs(), burst_seconds=BURST_SECONDS) as hosts:
         for host in range(NODES if keep_windows else 0):
             subprocess.run(hosts.command(host, "sysctl", "-qw", "net.ipv4.tcp_slow_start_after_idle=0"), check=True)
-        return hosts.run(_time_ways, setting, ways, timeout=1800)[0]
+        return hosts.run(_time_ways, setting, ways, timeout=3600)[0]

@@ -17,12 +17,14 @@ from training_runs import Results
 
 from topokit.errors import InputError
 
+from support.gossip.ways import LOW_RANK, POST_LOCAL
 from support.processes.hosts import namespaces_allowed
 
 pytestmark = pytest.mark.integration
 
 TIMES = json.loads(bench.TIMES.read_text())
 PLANNER_PAGE = (Path(__file__).parents[2] / "docs" / "planner.md").read_text()
+README = (Path(__file__).parents[2] / "README.md").read_text()
 RECOMMENDED_AS = {"hook-int4": "hook", "overlap-int8": "gossip", "outer-15": "outer steps"}
 SETTINGS = [Setting(task, network) for task in TASKS for network in NETWORKS]
 each_setting = pytest.mark.parametrize("setting", SETTINGS, ids=lambda one: f"{one.task}-{one.network}")
@@ -79,6 +81,25 @@ def test_power_sgd_has_its_best_rank_and_start_on_each_network():
     assert rows[1][1:] == ("660 to 900", "720 (rank 16, late)", "**1,800 (rank 4)**")
 
 
+def test_a_late_start_costs_the_all_reduce_in_its_own_precision():
+    counts = {"fp16-powersgd-late": 660, "post-local-8-late": 1060, "post-local-16": 1500}
+    seconds = {"ddp": 20, "fp16": 10, "fp16-powersgd": 2, "post-local-8": 3, "post-local-16": 2.9}
+    assert bench.table("gpt", counts, {"gpt": {"slow": seconds}}).rows == [
+        ("PowerSGD in fp16", "660", "**1,800 (rank 4, late)**"),
+        ("post-local SGD", "1,060 to 1,500", "4,200 (every 8, late)"),
+    ]
+
+
+@pytest.mark.parametrize(("row", "network"), list(enumerate(NETWORKS)))
+def test_the_readme_compares_with_the_fastest_method_of_pytorch(steps, row, network):
+    seconds = seconds_on(Setting("gpt", network), steps)
+    best = seconds[bench.fastest(seconds)]
+    baseline = min(seconds[way] for way in seconds if way in ("ddp", "fp16", *LOW_RANK, *POST_LOCAL))
+    line = [line for line in README.splitlines() if line.startswith("| The transfer")][row]
+    shown = [float(cell.split()[0]) for cell in line.split(" | ")[-2:]]
+    assert shown == [float(f"{slower / best:.2g}") for slower in (seconds["ddp"], baseline)]
+
+
 def test_the_manual_shows_the_stored_results(steps):
     tables = {f"time-to-loss-{task}": bench.table(task, steps[task], TIMES) for task in TASKS}
     assert [path.name for path, text in documented(tables).items() if path.read_text() != text] == []
@@ -95,7 +116,7 @@ def test_the_manual_recommends_the_fastest_method(steps, setting):
 def test_the_planner_is_as_close_to_the_fastest_method_as_the_manual_says(steps, setting):
     seconds = seconds_on(setting, steps)
     chosen = bench.way_of(bench.planned(setting).best)
-    slower = {Setting("gpt", "slow"): 1.20, Setting("gpt", "distant"): 1.11}.get(setting, 1)
+    slower = {Setting("gpt", "slow"): 1.19, Setting("gpt", "distant"): 1.14}.get(setting, 1)
     assert seconds[chosen] / seconds[bench.fastest(seconds)] == pytest.approx(slower, abs=0.005)
 
 
@@ -104,6 +125,7 @@ def test_the_planner_is_as_close_to_the_fastest_method_as_the_manual_says(steps,
 def test_a_step_takes_at_least_its_computation_and_its_bytes():
     if not namespaces_allowed():
         pytest.skip("needs network namespaces")
-    seconds = loss_hosts.measure(Setting("cnn", "limited"), ["local", "ddp", "momentum-int8"])
+    ways = ["local", "ddp", "fp16-powersgd", "post-local-4", "momentum-int8"]
+    seconds = loss_hosts.measure(Setting("cnn", "limited"), ways)
     assert min(seconds.values()) >= STEP_SECONDS["cnn"]
     assert seconds["ddp"] >= 1.7 * STEP_SECONDS["cnn"]  # a ring of eight sends 1.75 models per host

@@ -43,7 +43,13 @@ class Task:
         return NODES if self.setup.split else 2
 
 
-SHARED_WAYS = ("ddp", "fp16", "powersgd", "powersgd-8", "powersgd-16")
+def pytorch_ways(*more_ranks: str) -> tuple[str, ...]:
+    """Return the baselines of a task: DDP, its fp16 hook, PowerSGD in both precisions, and post-local SGD."""
+    low_rank = ("powersgd", "powersgd-8", "powersgd-16", *more_ranks)
+    post_local = ("post-local-4", "post-local-8", "post-local-8-late", "post-local-16", "post-local-32")
+    return "ddp", "fp16", *low_rank, *(HALF + way for way in low_rank), *post_local
+
+
 LONG_ROUNDS = ("outer", "outer-overlap")
 GOSSIP = {"overlap-int8": {}, "momentum-int8": {"momentum_mixing": "mixed"}, "corrected-int8": {"correct_drift": True}}
 TASKS = {
@@ -52,18 +58,16 @@ TASKS = {
         setup=GPT,
         optimizer="AdamW",
         seeds=2,
-        ways=(*SHARED_WAYS, "powersgd-16-late", "powersgd-32", "hook-int4", "overlap-int8", "outer-15", *LONG_ROUNDS),
-        untuned=("hook-int4", *LONG_ROUNDS, *LOW_RANK),  # ranks 4 and 16 were tuned, and are best at DDP's rate
+        ways=(*pytorch_ways("powersgd-16-late", "powersgd-32"), "hook-int4", "overlap-int8", "outer-15", *LONG_ROUNDS),
+        # The ranks 4 and 16 and the period 8 were tuned, and are best at DDP's rate.
+        untuned=("hook-int4", *LONG_ROUNDS, *LOW_RANK, *POST_LOCAL),
     ),
     "cnn": Task(
         setup=replace(SKEWED_CNN, lr=0.05),
         optimizer="SGD",
         seeds=3,
         ways=(
-            *SHARED_WAYS,
-            "powersgd-2",
-            "powersgd-2-late",
-            "powersgd-late",
+            *pytorch_ways("powersgd-2", "powersgd-2-late", "powersgd-late"),
             "hook-int4",
             *GOSSIP,
             "average-4",
