@@ -1,11 +1,10 @@
 # Every target sets up .venv by itself. It needs Python 3.11 or newer.
 #
 #   make demo                 design, analyze and train; results and plots go to demo/
-#   make test                 lint, and the fast tests of the core, the command line and the trainer
-#   make test-integrations    types, and the other fast tests, such as callbacks, sites and the emulated GPU; installs their libraries
+#   make test                 lint, types, and the fast tests of the core, the command line and the trainer
+#   make test-integrations    the other fast tests, such as callbacks, sites and the emulated GPU; installs their libraries
 #   make test-all             also a second rounding, the oldest dependencies, the oldest and the newest PyTorch, and the slow tests; network namespaces need root on Linux
 #   make lint                 ruff and the contracts on imports
-#   make types                mypy, without the callbacks
 #   make docs                 the generated pages, and the site build/site/index.html
 #   make bench NAME=x         tests/benchmarks/bench_x.py; NAME=list shows the names
 #   make reproduce NAME=x     tests/reproductions/reproduce_x.py; NAME=list shows the names
@@ -23,7 +22,7 @@ demo: .venv/demo
 	$(BIN)/python -m topokit_cli.demo demo
 
 test: .venv/test
-	$(MAKE) -j 2 --keep-going lint unit
+	$(MAKE) -j 4 --keep-going lint types unit
 
 test-integrations: .venv/ready
 	$(MAKE) -j 2 --keep-going all-types integrations
