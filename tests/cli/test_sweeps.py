@@ -46,6 +46,15 @@ def planned(run, monkeypatch):
     return runs_of
 
 
+@pytest.mark.usefixtures("planned")
+@pytest.mark.parametrize(("nodes", "noted"), [(5, False), (8, True)])
+def test_a_file_gets_a_note_only_if_it_has_another_number_of_nodes(run, tmp_path, nodes, noted):
+    design("star", 5).save(tmp_path / "star.json")
+    outcome = run("train", "ring", tmp_path / "star.json", "-n", nodes)
+    assert outcome.status == 0
+    assert ("--nodes does not apply to star" in outcome.stderr) == noted
+
+
 @pytest.mark.slow
 def test_an_option_goes_to_the_algorithms_that_have_it(run):
     words = ("ring", "-n", 8, "--algorithm", "dsgd,choco-sgd", "--consensus-step", 0.1, *QUICK)

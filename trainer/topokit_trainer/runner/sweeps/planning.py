@@ -217,7 +217,8 @@ def _distributed(combinations: Sequence[Combination], schedules: Schedules, note
         if "alpha" in names and "alpha" in kept and method.varies("alpha"):
             raise InputError("--alpha only applies to --partition dirichlet; other partitions would ignore it")
         for name in dropped:
-            if options[name] != getattr(TrainConfig, name, None):
+            in_effect = schedules.of(kept).nodes if name == "nodes" else getattr(TrainConfig, name, None)
+            if options[name] != in_effect:
                 left_out.setdefault(name, {})[row_name(method.label, method.distinguishing(kept))] = None
         result.append((method, kept))
     for name, rows in left_out.items():
