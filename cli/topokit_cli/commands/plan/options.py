@@ -10,7 +10,7 @@ from topokit_cli.options.formats import ScheduleFormat
 from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import SEED, option, refuse
 
-MAX_DEGREE = option(None, "--max-degree", "Maximum number of peers per node and round.", "K", "Limits", min=1)
+MAX_DEGREE = option(None, "--max-degree", "Maximum peers per node, round and direction.", "K", "Limits", min=1)
 SYMMETRIC = option(False, "--undirected", "Allow only symmetric mixing matrices.")
 
 
