@@ -1,7 +1,6 @@
 """A run folder resumes with unchanged code, and with no other."""
 
 import json
-import os
 import subprocess
 import sys
 from types import ModuleType
@@ -12,6 +11,8 @@ from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.runner.record.code_hashes import RunCode
 from topokit_trainer.runner.record.object_hashes import is_library
+
+from support.processes.launched import environment
 
 pytestmark = pytest.mark.integration
 
@@ -135,7 +136,7 @@ def test_new_processes_give_the_same_hashes():
     )
     command = [sys.executable, "-c", script]
     first, second = (
-        subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": seed}, timeout=200).splitlines()
+        subprocess.check_output(command, env=environment(PYTHONHASHSEED=seed), timeout=200).splitlines()
         for seed in "12"
     )
     assert first == second
