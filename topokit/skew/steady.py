@@ -1,6 +1,6 @@
 """The steady distance: how far gossip keeps the nodes' models from the model that exact averaging would give.
 
-On a quadratic loss, these deviations follow e <- W (MEMORY e + g), where g is a node's gradient minus the mean
+On a quadratic loss, these deviations follow e <- W (memory e + g), where g is a node's gradient minus the mean
 gradient. For independent noise g, their mean square is the excess variance behind the effective number of neighbours.
 For a constant g, it is the quadratic form of `topokit.skew.disagreement`, with a shorter memory. Neither predicts
 training alone: noise overlooks unlucky placements of the data, and the worst constant sees only one direction.
@@ -30,6 +30,7 @@ from topokit.skew.disagreement import OWN_BIAS
 MEMORY = 0.9
 WORST_SHARE, KNOWN_SHARE = 0.25, 0.5  # the exponents of the worst bias, which may not occur, and of the labels' bias
 
+MOST_MEMORY = 0.99  # the work grows as 1 / (1 - memory)
 EXACT_NODES = 128  # up to here, all directions are followed; above, random ones
 SAMPLES = 2**14  # nodes times random directions, for an error of about a percent
 FORGOTTEN = 1e-4  # the share of the start that may be left when the measurement begins
@@ -38,7 +39,9 @@ MOST_WEIGHTS = 1e7  # limit on the weights in all those rounds, which then take 
 FEWEST_DRAWS, MOST_DRAWS = 30, 150  # random rounds in a measurement; large ones vary less
 
 
-def steady_distance(schedule: Schedule | Kind, label_counts: LabelCountsLike | None = None) -> float:
+def steady_distance(
+    schedule: Schedule | Kind, label_counts: LabelCountsLike | None = None, *, memory: float = MEMORY
+) -> float:
     """Predict how far apart the nodes' models stay in training: 0 for the complete graph, 1 without communication.
 
     In each step, a node's deviation from the exactly averaged model shrinks by a tenth, gets the deviation of its
@@ -53,6 +56,9 @@ def steady_distance(schedule: Schedule | Kind, label_counts: LabelCountsLike | N
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
         Anything that `as_label_counts` accepts. The differences between the nodes' labels replace the worst constants,
         and count as much as the noise: the value is then (N B)^(1/2).
+    memory : float, default 0.9
+        The share of a deviation that survives a step, from 0 to 0.99. A higher value stands for a lower learning rate,
+        and gives more weight to differences that mix slowly. Compare only distances with the same memory.
 
     Raises
     ------
@@ -72,6 +78,8 @@ def steady_distance(schedule: Schedule | Kind, label_counts: LabelCountsLike | N
     >>> [round(steady_distance(design(name, 32)), 2) for name in ("star", "ring", "one-peer-exponential", "complete")]
     [0.68, 0.25, 0.11, 0.0]
     """
+    if not 0 <= memory <= MOST_MEMORY:
+        raise InputError(f"memory must be a number from 0 to {MOST_MEMORY}, got {memory}")
     rule, names = (schedule.rule, schedule.labels) if isinstance(schedule, Schedule) else (schedule, None)
     if not isinstance(rule, Kind):
         raise InputError(f"expected a Schedule, got a {type(rule).__name__}; convert it with topokit.as_schedule")
@@ -80,26 +88,26 @@ def steady_distance(schedule: Schedule | Kind, label_counts: LabelCountsLike | N
     counts = None if label_counts is None else as_label_counts(label_counts).of_nodes(rule.nodes, names)
     if isinstance(rule, Trees) or rule.nodes == 1:
         return 0.0
-    noise, bias = _in_closed_form(rule) or _from_rounds(rule, counts)
+    noise, bias = _in_closed_form(rule, memory) or _from_rounds(rule, counts, memory)
     share = WORST_SHARE if counts is None else KNOWN_SHARE
-    return float(((1 - MEMORY**2) * noise) ** (1 - share) * ((1 - MEMORY) ** 2 * bias) ** share)
+    return float(((1 - memory**2) * noise) ** (1 - share) * ((1 - memory) ** 2 * bias) ** share)
 
 
-def _in_closed_form(rule: Kind) -> tuple[float, float] | None:
+def _in_closed_form(rule: Kind, memory: float) -> tuple[float, float] | None:
     """Return the responses to noise and to a bias, if the random rounds treat all directions alike."""
     factor = expected_contraction(rule) if isinstance(rule, Drawn) else None
     if factor is None or factor.method != "closed form":
         return None
     W = rule.round(0)  # all rounds of these samplers have the same trace
-    mean_factor = MEMORY * (W.weight[W.target == W.source].sum() - 1) / (rule.nodes - 1)
-    noise = factor.value / (1 - MEMORY**2 * factor.value)
+    mean_factor = memory * (W.weight[W.target == W.source].sum() - 1) / (rule.nodes - 1)
+    noise = factor.value / (1 - memory**2 * factor.value)
     return noise, noise * (1 + mean_factor) / (1 - mean_factor)
 
 
-def _from_rounds(rule: Kind, counts: LabelCounts | None) -> tuple[float, float]:
+def _from_rounds(rule: Kind, counts: LabelCounts | None, memory: float) -> tuple[float, float]:
     """Return the mean squared responses to noise and to a bias, each of mean square 1."""
     rng = np.random.default_rng(0)
-    stretch, other = _stretches(rule, rng)
+    stretch, other = _stretches(rule, memory, rng)
     noise = stretch.noise(rng)
     if noise < 1e-14:  # exact averaging gives 0, and not its rounding errors
         return 0.0, 0.0
@@ -114,6 +122,7 @@ class _Stretch(NamedTuple):
     nodes: int
     rounds: list[Any]
     settling: int
+    memory: float
 
     def noise(self, rng: np.random.Generator) -> float:
         """Return the mean squared response to independent noise."""
@@ -121,10 +130,10 @@ class _Stretch(NamedTuple):
         state = np.zeros_like(_directions(n, rng))
         for W in self.rounds:
             if n <= EXACT_NODES:  # the state is the covariance
-                state = W @ (W @ (MEMORY**2 * state + _directions(n, rng))).T
+                state = W @ (W @ (self.memory**2 * state + _directions(n, rng))).T
                 squares.append(state.trace())
             else:
-                state = W @ (MEMORY * state + _directions(n, rng))
+                state = W @ (self.memory * state + _directions(n, rng))
                 squares.append(np.vdot(state, state))
         return float(np.mean(squares[self.settling :]) / (n - 1))
 
@@ -132,7 +141,7 @@ class _Stretch(NamedTuple):
         """Yield the deviations that a constant bias causes, after each measured round."""
         state = np.zeros_like(bias)
         for t, W in enumerate(self.rounds):
-            state = W @ (MEMORY * state + bias)
+            state = W @ (self.memory * state + bias)
             if t >= self.settling:
                 yield state
 
@@ -147,7 +156,7 @@ class _Stretch(NamedTuple):
             responses = list(self.responses(bias - bias.mean()))
             state, total = np.zeros((2, n))
             for W in backwards:
-                state = W @ (MEMORY * state + (responses.pop() if responses else 0))
+                state = W @ (self.memory * state + (responses.pop() if responses else 0))
                 total += state
             return np.asarray(total - total.mean())
 
@@ -155,7 +164,7 @@ class _Stretch(NamedTuple):
         return np.asarray(eigsh(LinearOperator((n, n), form, dtype=float), 1, v0=start, ncv=8, tol=0.03)[1][:, 0])
 
 
-def _stretches(rule: Kind, rng: np.random.Generator) -> tuple[_Stretch, _Stretch]:
+def _stretches(rule: Kind, memory: float, rng: np.random.Generator) -> tuple[_Stretch, _Stretch]:
     """Return two stretches that measure different random rounds, or the same period."""
     n = rule.nodes
     period = (rule.base if isinstance(rule, Failing) else rule).period or 1
@@ -167,26 +176,31 @@ def _stretches(rule: Kind, rng: np.random.Generator) -> tuple[_Stretch, _Stretch
     @cache
     def operator(t: int) -> Any:
         W = rule.round(t)
-        if W.nonzeros * max(t, measured + shift) > MOST_WEIGHTS:
+        if W.nonzeros * max(t, measured + shift) > MOST_WEIGHTS * _patience(memory):
             raise ConvergenceError("the rounds are too large to compute the steady distance")
         if t < measured and sum_fault(W, "row") is not None:
             raise InputError("the steady distance needs rows that sum to 1, so it is not defined for push-sum")
         return W.operator
 
-    settling = _rounds_to_forget(operator, _directions(n, rng))
+    settling = _rounds_to_forget(operator, _directions(n, rng), memory)
     rounds = [operator(t) for t in range(settling + measured + shift)]
-    return _Stretch(n, rounds[: settling + measured], settling), _Stretch(n, rounds[shift:], settling)
+    return _Stretch(n, rounds[: settling + measured], settling, memory), _Stretch(n, rounds[shift:], settling, memory)
 
 
-def _rounds_to_forget(operator: Callable[[int], Any], start: FloatArray) -> int:
+def _patience(memory: float) -> int:
+    """Return the factor by which a long memory raises the limits on rounds."""
+    return ceil((1 - MEMORY) / (1 - memory))
+
+
+def _rounds_to_forget(operator: Callable[[int], Any], start: FloatArray, memory: float) -> int:
     """Count the rounds after which initial deviations no longer matter."""
-    for t in range(MOST_ROUNDS):
+    for t in range(MOST_ROUNDS * _patience(memory)):
         left = np.linalg.norm(start) / np.sqrt(len(start))
         if left < FORGOTTEN:
             return t
         if left > 1e50:
             break
-        start = MEMORY * (operator(t) @ start)
+        start = memory * (operator(t) @ start)
     raise InputError("the rounds amplify the differences between the nodes, so there is no steady distance")
 
 

@@ -73,7 +73,7 @@ def test_estimates_are_close_to_exact_values(name, monkeypatch):
     schedule, counts = as_schedule(name, 60), 9 * np.eye(6, dtype=int).repeat(10, axis=0)
     exact = steady_distance(schedule), steady_distance(schedule, counts)
     monkeypatch.setattr(steady, "EXACT_NODES", 10)
-    monkeypatch.setattr(steady, "_in_closed_form", lambda rule: None)
+    monkeypatch.setattr(steady, "_in_closed_form", lambda *_: None)
     assert (steady_distance(schedule), steady_distance(schedule, counts)) == pytest.approx(exact, rel=0.1)
 
 
@@ -81,6 +81,17 @@ def test_a_large_ring_by_its_effective_neighbours_and_slowest_mode():
     ring, slowest = design("ring", 500), (1 + 2 * np.cos(2 * np.pi / 500)) / 3
     noise = (500 / effective_neighbours(ring, 0.81).value - 1) / 499
     assert steady_distance(ring) == pytest.approx(noise**0.75 * (0.1 * slowest / (1 - 0.9 * slowest)) ** 0.5, rel=0.05)
+
+
+@pytest.mark.parametrize("memory", [0, 0.5, 0.98, 0.99])
+def test_another_memory_by_the_eigenvalues(memory):
+    path = design("path", 30)
+    values = np.linalg.eigvalsh(path.round(0).to_dense())[:-1]
+    noise = (1 - memory**2) * np.mean(values**2 / (1 - (memory * values) ** 2))
+    bias = np.max(((1 - memory) * values / (1 - memory * values)) ** 2)
+    assert steady_distance(path, memory=memory) == pytest.approx(noise**0.75 * bias**0.25, rel=2e-3)
+    with pytest.raises(InputError, match="memory must be"):
+        steady_distance(path, memory=1)
 
 
 @pytest.mark.parametrize("nodes", [2, 7, 150])
