@@ -122,6 +122,14 @@ def test_differences_that_primes_divide():
     check([from_rows([[HALF, HALF], [3 * e, 1 - 3 * e]])] * 2)
 
 
+def test_a_difference_that_each_round_hides_from_another_prime():
+    """Each round averages modulo one of the largest primes, so the proof needs more primes than any single round."""
+    primes = [p for p in range(exact.LARGEST_PRIME, exact.LARGEST_PRIME - 100, -1) if all(p % np.arange(2, 1025))]
+    assert len(primes) > 4
+    shifts = [Fraction(p, 1 << 22) for p in primes]
+    assert not check([from_rows([[HALF + e, HALF - e], [HALF - e, HALF + e]]) for e in shifts])
+
+
 def test_many_different_denominators():
     rng, J = np.random.default_rng(0), np.full((5, 5), Fraction(1, 5))
     rows = J.copy()

@@ -4,8 +4,9 @@ from itertools import permutations, product
 
 import numpy as np
 import pytest
+from scipy.linalg import solve_discrete_lyapunov
 
-from topokit import ConvergenceError, InputError, analyze, as_schedule, design, with_failures
+from topokit import ConvergenceError, InputError, analyze, as_schedule, design, recommend, with_failures
 from topokit.convergence.neighbours import effective_neighbours
 from topokit.kinds import Cyclic
 from topokit.skew import as_label_counts, steady, steady_distance
@@ -94,6 +95,15 @@ def test_another_memory_by_the_eigenvalues(memory):
         steady_distance(path, memory=1)
 
 
+def test_a_large_directed_graph_by_dense_linear_algebra():
+    """The responses of this graph are far from symmetric, so its worst bias needs the transposed rounds."""
+    schedule = design("de-bruijn", 256)
+    W = schedule.round(0).to_dense() - 1 / 256
+    noise = solve_discrete_lyapunov(0.9 * W, W @ W.T).trace() / 255
+    bias = np.linalg.norm(np.linalg.solve(np.eye(256) - 0.9 * W, W), 2) ** 2
+    assert steady_distance(schedule) == pytest.approx((0.19 * noise) ** 0.75 * (0.01 * bias) ** 0.25, rel=0.05)
+
+
 @pytest.mark.parametrize("nodes", [2, 7, 150])
 def test_the_ends_of_the_scale(nodes):
     assert steady_distance(design("complete", nodes)) == 0
@@ -106,6 +116,13 @@ def test_a_report_uses_the_label_counts():
     assert analyze(ring).to_dict()["steady_distance"] == steady_distance(ring)
     assert analyze(ring, label_counts=mixed).steady_distance == steady_distance(ring, mixed)
     assert steady_distance(ring, mixed) < steady_distance(ring, apart)
+
+
+@pytest.mark.parametrize("failures", [{"link_failures": 0.3}, {"node_failures": 0.2}])
+def test_the_ranking_for_training_measures_with_the_failures(failures):
+    best = recommend(4, goal="training", max_degree=1, undirected=True, **failures).best
+    assert best.steady_distance == steady_distance(with_failures(best.schedule, **failures))
+    assert best.steady_distance > 1.2 * steady_distance(best.schedule)
 
 
 def test_schedules_without_a_distance():

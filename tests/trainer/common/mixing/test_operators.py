@@ -114,6 +114,15 @@ def test_parts_of_other_memory(path):
     assert MixingOperator(0, [0], [], []).mix_(torch.zeros(0, 5)).shape == (0, 5)
 
 
+@pytest.mark.parametrize("rows", [1, 4])
+def test_local_and_received_rows_with_different_strides(path, rows):
+    W, x = MATRICES["exponential"], normal(64, 70)
+    # With the stride of the local rows, a kernel would still read within this memory, but find other values.
+    received = normal(64, 200)[rows:, 10:80].copy_(x[rows:])
+    mixed = operator(W, slice(rows), np.arange(rows, 64)).mix_(x[:rows].clone(), received)
+    assert np.allclose(mixed.numpy(), W[:rows] @ x.numpy(), rtol=0, atol=1e-14)
+
+
 def test_parameters_are_mixed_outside_the_graph(path):
     x, op = torch.nn.Parameter(normal(16, 10)), operator(RING)
     assert not op.correction(x).requires_grad

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 
+from topokit.convergence.acid import acid_constants_of
 from topokit.designer import design
 from topokit_trainer import Trainer
 from topokit_trainer.common.averaging.acid import dynamics_of
@@ -33,10 +34,15 @@ def second_copies(trainer):
 
 
 def by_hand(trainer, start):
-    dynamics = trainer.algorithm.dynamics
+    """Run the events in NumPy, with the paper's constants. A unit of time is one gradient, so local steps lower eta."""
+    eta, alpha_tilde = 0.0, 0.5
+    if trainer.config.acid:
+        constants = acid_constants_of(trainer.schedule)
+        eta = 1 / (2 * np.sqrt(constants.chi1 * constants.chi2)) / trainer.config.local_steps
+        alpha_tilde = np.sqrt(constants.chi1 / constants.chi2) / 2
     late = trainer.config.algorithm == "ad-psgd"
     outer = (0.6, 0.8) if trainer.config.algorithm == "async-diloco" else None
-    return run_by_hand(trainer, start, dynamics.eta, dynamics.alpha_tilde, late, outer)
+    return run_by_hand(trainer, start, eta, alpha_tilde, late, outer)
 
 
 OPTIONS = {
