@@ -33,9 +33,10 @@ from topokit.registry import WEIGHTS, Topology, Weighting
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import is_simple, read_input, require_table
+from topokit.system.own_code import is_function
 from topokit.system.search import in_words
 from topokit.text.frames import Frame, is_frame, matrix_names
-from topokit.topologies.own import find_topology, is_name
+from topokit.topologies.own import Named, find_topology, is_name, name_of
 from topokit.weights.by_round import weighted_rounds
 from topokit.weights.optimal.period import period_weights
 from topokit.weights.smallest_slem import check_option_names, refuse_unknown_options
@@ -54,7 +55,7 @@ __getattr__ = moved_names(__name__, {"ScheduleLike": "topokit.names", "as_schedu
 
 @checks_positions
 def design(
-    topology: str | Path | GraphLike | MatrixLike | Frame | Collection[Any],
+    topology: Named | Path | GraphLike | MatrixLike | Frame | Collection[Any],
     nodes: int | None = None,
     *,
     weights: str | None = None,
@@ -66,10 +67,12 @@ def design(
 
     Parameters
     ----------
-    topology : str or graph
-        A name from `topokit.registry.TOPOLOGIES`, one with a number such as ``"base-3"``, or your own
-        ``"package.module:function"``. A registered name may include parameters, as in ``"ring-lattice:degree=4"``. Or
-        your own links, in any form that `topokit.as_schedule` accepts.
+    topology : str, function or graph
+        A name from `topokit.registry.TOPOLOGIES`, or one with a number such as ``"base-3"``. It may include parameters,
+        as in ``"ring-lattice:degree=4"``. Or your own links, in any form that `topokit.as_schedule` accepts. Or your
+        own function, or its ``"package.module:function"``: ``f(nodes)`` returns a graph, a matrix or a list of them,
+        and ``f(nodes, round)`` returns one, for each round from 0 to ``period - 1``. Pass ``period=``, or give the
+        function a parameter of that name. A random function needs a parameter ``seed``, which is 0 by default.
     nodes : int
         Number of nodes. It is optional for a graph.
     weights : str, optional
@@ -103,7 +106,7 @@ def design(
         return design_links(_links(topology, nodes, weights, parameters), weights, weight_options)
     entry, preset = find_topology(topology)
     if nodes is None:
-        raise InputError(f"{topology} is a topology: specify the number of nodes, for instance nodes=8")
+        raise InputError(f"{name_of(topology)} is a topology: specify the number of nodes, for instance nodes=8")
     size = operator.index(nodes)
     if twice := sorted(set(preset) & set(parameters)):
         raise InputError(
@@ -113,7 +116,7 @@ def design(
     # Defaults are included, so that the schedule file records them.
     arguments = entry.arguments({**preset, **parameters}, seed)
     if entry.takes_graph:
-        arguments["graph"] = _as_graph(arguments["graph"])
+        arguments["graph"] = _as_graph(arguments["graph"], size)
     entry.require(size, **arguments)
     provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _recorded(arguments)}
     if "seed" in arguments:
@@ -152,8 +155,11 @@ def _of_built(
     return Schedule.of(kind, provenance=_signed({**provenance, **kind.remarks}))
 
 
-def _as_graph(what: Any) -> Any:
+def _as_graph(what: Any, nodes: int) -> Any:
     """Read the parameter ``graph`` of a topology such as MATCHA, unless it is a name or a numbered graph."""
+    if is_function(what):
+        entry, _ = find_topology(what)
+        what = entry.build(nodes, **entry.arguments({}))
     if isinstance(what, str | int | None) or (isinstance(what, nx.Graph) and set(what) == set(range(len(what)))):
         return what
     links = _links(what, None, "metropolis-hastings", {})  # with a rule, an adjacency matrix may have any values
@@ -439,7 +445,14 @@ def _recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:
             return str(value.name or "graph")
         if isinstance(value, Network | Path) or is_frame(value):
             return "network"  # the trees' certificate stores the full network
-        return list(value) if isinstance(value, tuple) else value
+        if isinstance(value, np.ndarray | np.generic):
+            return plain(value.tolist())
+        if isinstance(value, list | tuple):
+            return list(map(plain, value))
+        if isinstance(value, dict):
+            return {str(key): plain(each) for key, each in value.items()}
+        # The parameters of a user's function may be any objects, but a schedule file is JSON.
+        return value if isinstance(value, str | int | float | None) else type(value).__name__
 
     return {name: plain(value) for name, value in arguments.items() if name != "seed" and value is not None}
 

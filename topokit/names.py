@@ -19,17 +19,17 @@ from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import read_input, require_table
 from topokit.text.frames import Frame
 from topokit.text.times import RoundLength
-from topokit.topologies.own import LEARNED, find_topology, is_name, own_path
+from topokit.topologies.own import LEARNED, Named, find_topology, is_name, name_of, own_path
 
 if TYPE_CHECKING:
     from topokit.learned import LearnedGraph
 
-__all__ = ["LEARNED", "Name", "ScheduleLike", "as_schedule", "is_name"]
+__all__ = ["LEARNED", "Name", "ScheduleLike", "as_schedule", "is_name", "name_of"]
 
 WITH_PARAMETERS = re.compile(r"([\w.:-]+):([\w-]+=\S+)")
 DRAWS = 4  # a function counts as deterministic if this many calls agree
 
-ScheduleLike: TypeAlias = "Schedule | str | Path | Graph | MatrixLike | Frame | Collection[Any]"
+ScheduleLike: TypeAlias = "Schedule | Named | Path | Graph | MatrixLike | Frame | Collection[Any]"
 
 
 @checks_positions
@@ -46,14 +46,14 @@ def as_schedule(
 
     Parameters
     ----------
-    what : Schedule, str, Path, networkx graph, matrix, DataFrame, edges, or sequence of graphs or matrices
-        The name of a topology, optionally with parameters (``"ring-lattice:degree=4"``); your own
-        ``"package.module:function"``; a file of a schedule, of matrices or of edges; or a graph or a matrix, or one for
-        each round of a period. A matrix of 0 and 1 is an adjacency matrix. In other matrices, W[i, j] is the weight
-        that node i gives to the value from node j. `Schedule.notes` says how the input was read and repaired.
+    what : Schedule, str, function, Path, networkx graph, matrix, DataFrame, edges, or sequence of graphs or matrices
+        The name of a topology, optionally with parameters (``"ring-lattice:degree=4"``); your own function
+        (see `topokit.design`); a file of a schedule, of matrices or of edges; or a graph or a matrix, or one for each
+        round of a period. A matrix of 0 and 1 is an adjacency matrix. In other matrices, W[i, j] is the weight that
+        node i gives to the value from node j. `Schedule.notes` says how the input was read and repaired.
         A frame, a list of edges and ``{node: [neighbours]}`` are read like their files.
     nodes : int, optional
-        Number of nodes. Required for the name of a topology, and otherwise ignored.
+        Number of nodes. Required for a name or a function, and otherwise ignored.
     weights : str, optional
         The rule for the weights of a named topology or a graph, as in `topokit.design`.
     directed : bool, optional
@@ -76,9 +76,9 @@ def as_schedule(
     if is_name(what):
         name = Name.read(what)
         if nodes is None:
-            raise InputError(f"{what} is a topology: specify the number of nodes, for instance nodes=8")
+            raise InputError(f"{name_of(what)} is a topology: specify the number of nodes, for instance nodes=8")
         if directed is not None:
-            raise InputError(f"directed= applies only to edge lists; {what} has its own direction")
+            raise InputError(f"directed= applies only to edge lists; {name_of(what)} has its own direction")
         require_table([], header, round_length)
         return name.schedule(nodes, weights=weights)
     found = read_input(what, directed=directed, header=header, round_length=round_length, weights=weights)
@@ -94,16 +94,22 @@ def as_schedule(
 class Name:
     """A topology with its parameters, such as ``random-regular:degree=6``, ``learned:degree=3`` or ``mine:ladder``.
 
-    A learned graph has a limit on its ``degree`` or on its number of ``edges``.
+    A learned graph has a limit on its ``degree`` or on its number of ``edges``. If the user passed a `function`,
+    `topology` only describes it, and cannot be imported.
     """
 
     topology: str
     parameters: Mapping[str, Any]
     learned: bool
+    function: Named | None = None
 
     @classmethod
-    def read(cls, text: str) -> Name:
-        """Parse a name; unknown topologies and parameters raise `InputError`."""
+    def read(cls, text: Named) -> Name:
+        """Parse a name, or take a function; unknown topologies and parameters raise `InputError`."""
+        if not isinstance(text, str):
+            entry, _ = find_topology(text)
+            is_registered = TOPOLOGIES.get(entry.name) is entry
+            return cls(entry.name if is_registered else f"function:{entry.name}", {}, learned=False, function=text)
         if (path := own_path(text)) is not None:
             pairs = PARAMETERS.split(text.removeprefix(path))[1:]
             if text != path and not pairs:
@@ -123,7 +129,7 @@ class Name:
     @property
     def entry(self) -> Topology:
         """The registry entry of the topology."""
-        return find_topology(self.topology)[0]
+        return find_topology(self.function or self.topology)[0]
 
     def schedule(
         self,
@@ -139,7 +145,7 @@ class Name:
 
             schedule = graph_schedule(self._search(nodes, seed or 0), **how)
         else:
-            schedule = design(self.topology, nodes, seed=seed, **how, **self.parameters)
+            schedule = design(self.function or self.topology, nodes, seed=seed, **how, **self.parameters)
         if was_interrupted(schedule):  # a search that Ctrl-C interrupted must not be returned or cached under this name
             _learned_graph.cache_clear()
             raise KeyboardInterrupt
@@ -157,8 +163,9 @@ class Name:
                 outcomes.add(str(error))
         if len(outcomes) > 1:
             function = self.topology.partition(":")[2]
+            shown = function if self.function else self.topology
             raise InputError(
-                f"{self.topology} returns another topology on each call, but has no parameter for the seeds; define it "
+                f"{shown} returns another topology on each call, but has no parameter for the seeds; define it "
                 f"as `def {function}(nodes, seed=0)`, and draw its random numbers from that seed"
             )
 

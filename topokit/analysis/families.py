@@ -16,12 +16,13 @@ from topokit.designer import design_links, finished
 from topokit.errors import GraphError, InputError, count
 from topokit.graphs.links import Links
 from topokit.kinds.kind import is_matrix
-from topokit.names import Name, ScheduleLike, is_name, name_in_words, parameters_in_words
+from topokit.names import Name, ScheduleLike, is_name, name_in_words, name_of, parameters_in_words
 from topokit.readers.objects import needs_conversion
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
 from topokit.schedule.given import read_input
 from topokit.text.tables import distinct
+from topokit.topologies.own import Named
 from topokit.topologies.tree_packing import TREE_PACKING
 
 
@@ -30,7 +31,7 @@ class Item(NamedTuple):
 
     label: str | None
     name: str  # tells it from items whose schedules have the same name
-    content: str | Schedule | Links  # a string names a topology
+    content: Named | Schedule | Links
     is_file: bool = False
 
 
@@ -39,7 +40,7 @@ def read_items(what: Any, weights: str | None, **reading: Any) -> list[Item]:
     items = []
     for label, given in _labelled(what):
         if is_name(given):
-            items.append(Item(label, given, given))
+            items.append(Item(label, name_of(given), given))
             continue
         # As in `design_graph`, a sparse adjacency matrix may have any values.
         rule = weights or ("balanced" if sparse.issparse(given) else None)
@@ -49,7 +50,7 @@ def read_items(what: Any, weights: str | None, **reading: Any) -> list[Item]:
     names = [item.name for item in items]
     for k, item in enumerate(items):
         if names.count(item.name) > 1 and not (item.is_file or isinstance(item.content, str)):
-            items[k] = item._replace(name=f"item {k + 1}")
+            items[k] = item._replace(name=f"{item.name} {k + 1}" if is_name(item.content) else f"item {k + 1}")
     return items
 
 
@@ -73,7 +74,7 @@ def sizes_for(items: Sequence[Item], sizes: list[int]) -> list[int]:
     for _, name, content, is_file in items:
         if is_file and isinstance(content, Schedule) and len(sizes) == 1 and content.nodes != sizes[0]:
             raise InputError(f"{name} has {content.nodes} nodes, but --nodes asks for {sizes[0]}")
-    return sizes or [item.content.nodes for item in items if not isinstance(item.content, str)][:1]
+    return sizes or [item.content.nodes for item in items if isinstance(item.content, Schedule | Links)][:1]
 
 
 class Family(NamedTuple):
@@ -93,7 +94,7 @@ def family_of(
     on_network: Mapping[str, Any],
 ) -> Family:
     """Return an item's schedules for all sizes, rules and seeds that apply to it."""
-    if not isinstance(item.content, str):
+    if isinstance(item.content, Schedule | Links):
         return _own_family(item, item.content, rules)
     named = Name.read(item.content)
     if not sizes:

@@ -24,12 +24,15 @@ from topokit.readers.objects import needs_conversion
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import are_graphs, is_adjacency
+from topokit.system.own_code import is_function
 from topokit.text.frames import by_names
 
 
 def are_matrices(what: object) -> bool:
     """Return whether `what` is none of the other forms of a schedule."""
-    return not (isinstance(what, Schedule | str | PathLike | nx.Graph) or are_graphs(what) or needs_conversion(what))
+    if isinstance(what, Schedule | str | PathLike | nx.Graph) or is_function(what):
+        return False
+    return not (are_graphs(what) or needs_conversion(what))
 
 
 def is_several(what: object) -> bool:

@@ -19,7 +19,7 @@ from topokit.analysis.shortcuts import is_several
 from topokit.analysis.table import Comparison
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
-from topokit.names import ScheduleLike, as_schedule
+from topokit.names import ScheduleLike, as_schedule, is_name, name_of
 from topokit.pictures.style import COLOURS, line_styles, new_figure, styled
 from topokit.readers.objects import needs_conversion
 from topokit.registry import TOPOLOGIES
@@ -71,8 +71,10 @@ def labelled(schedules: Schedules, nodes: int | None = None, weights: Weights = 
         schedule = as_schedule(item, nodes, weights=rule)
         made.append(schedule)
         names.append(schedule.name if label is None else str(label))
-        by_name = isinstance(item, str) and len(rules) == 1
-        details.append(str(item if by_name else schedule.provenance.get("weights", schedule.kind)))
+        if len(rules) == 1 and (isinstance(item, str) or is_name(item)):
+            details.append(name_of(item))
+        else:
+            details.append(str(schedule.provenance.get("weights", schedule.kind)))
     if not made:
         raise InputError("there is nothing to plot: no schedule was given")
     return dict(zip(distinct(names, details), made, strict=True))

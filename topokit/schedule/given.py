@@ -32,6 +32,7 @@ from topokit.readers.objects import SAMPLE, converted, has_rows, needs_conversio
 from topokit.readers.traces import links_of_graphs
 from topokit.registry import TOPOLOGIES
 from topokit.schedule.model import Schedule
+from topokit.system.own_code import is_function
 from topokit.text.files import Table, as_text, read_bytes
 from topokit.text.frames import is_frame, matrix_names
 from topokit.text.times import RoundLength
@@ -108,6 +109,8 @@ def _read(what: Any, how: Reading, weights: str | None, as_graph: bool) -> Sched
     if isinstance(what, str | os.PathLike):
         found = _read_file(os.fspath(what), how, weights, as_graph)
         return replace(found, name=_stem(os.fspath(what))) if isinstance(found, Links) else found
+    if is_function(what):
+        raise InputError("expected a graph or matrices here, but got a function; call it with the number of nodes")
     return _read_collection(list(what) if isinstance(what, Iterator) else what, how, weights)
 
 
@@ -124,7 +127,7 @@ def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule |
     items = [what] if is_matrix(what) else list(what)
     if are_graphs(items):
         return links_of_graphs(items)
-    if any(isinstance(item, Schedule | str | os.PathLike | nx.Graph) for item in items):
+    if any(isinstance(item, Schedule | str | os.PathLike | nx.Graph) or is_function(item) for item in items):
         raise InputError("expected one schedule and one number of nodes; for several, use topokit.compare")
     if items and needs_conversion(items[0]):
         raise InputError("for one graph per round, pass [networkx.Graph(edges), ...]; for several, use topokit.compare")

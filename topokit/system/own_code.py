@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+from collections.abc import Iterable
 from itertools import count
 from typing import Any
 
@@ -30,6 +31,11 @@ def import_object(path: str, what: str) -> Any:
     except (ImportError, AttributeError) as error:
         hint = "; omit .py" if module.endswith(".py") else ""
         raise InputError(f"{what} {path} cannot be imported: {error}{hint}") from error
+
+
+def is_function(what: object) -> bool:
+    """Return whether `what` is a function, a partial one or another callable. The edges of a graph are callable too."""
+    return callable(what) and not isinstance(what, Iterable)
 
 
 def path_of(made: Any) -> str:

@@ -1,12 +1,15 @@
-"""Find a topology by its name, which may be a user's ``package.module:function``."""
+"""Find a topology by its name, which may be a user's function, or its ``package.module:function``."""
 
 from __future__ import annotations
 
-import inspect
 import os
 import re
-from collections.abc import Callable
-from typing import Any, TypeGuard
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from inspect import Parameter, Signature, signature
+from numbers import Integral, Real
+from typing import Any, TypeAlias, TypeGuard
 
 import networkx as nx
 
@@ -14,10 +17,14 @@ from topokit.errors import GraphError, InputError
 from topokit.graphs.links import Links
 from topokit.kinds import Kind
 from topokit.readers.files import relabel
+from topokit.readers.objects import needs_conversion
 from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
 from topokit.schedule.given import is_simple, read_input
-from topokit.system.own_code import import_object
+from topokit.system.own_code import import_object, is_function
+from topokit.system.sizes import TRACE
+
+Named: TypeAlias = str | Callable[..., Any]  # a name with its parameters, or a function
 
 LEARNED = "learned"  # the name for the best regular graph that a search finds
 PATH = re.compile(r"([^\W\d][\w.]*):([^\W\d]\w*)(?=$|[:,])")
@@ -35,8 +42,8 @@ def own_path(text: str) -> str | None:
     return None if found is None or found[1] == LEARNED or TOPOLOGIES.knows(found[1]) else found[0]
 
 
-def is_name(what: object) -> TypeGuard[str]:
-    """Return whether `what` is meant as the name of a topology, and not as a file or as matrices.
+def is_name(what: object) -> TypeGuard[Named]:
+    """Return whether `what` is the name or the function of a topology, and not a file, a graph or matrices.
 
     Examples
     --------
@@ -44,16 +51,32 @@ def is_name(what: object) -> TypeGuard[str]:
     (True, True, False)
     """
     if not isinstance(what, str):
-        return False
+        return is_function(what)
     head = what.partition(":")[0]
     if head == LEARNED or TOPOLOGIES.knows(head) or own_path(what):
         return True
     return not ({".", "/", "\\"} & set(head) or os.path.exists(what))
 
 
-def find_topology(name: str) -> tuple[Topology, dict[str, Any]]:
+def name_of(what: Named) -> str:
+    """Return a name as it is, or the ``__name__`` of a function with the arguments that `functools.partial` binds.
+
+    Examples
+    --------
+    >>> name_of("ring"), name_of(lambda nodes: None), name_of(partial(nx.gnp_random_graph, p=0.5))
+    ('ring', 'lambda', 'gnp_random_graph:p=0.5')
+    """
+    if isinstance(what, str):
+        return what
+    if isinstance(what, partial) and not hasattr(what, "__name__"):
+        pairs = [f"{key}={value}" for key, value in what.keywords.items() if isinstance(value, str | Real)]
+        return name_of(what.func) + (f":{','.join(pairs)}" if pairs else "")
+    return str(getattr(what, "__name__", type(what).__name__)).strip("<>")
+
+
+def find_topology(name: Named) -> tuple[Topology, dict[str, Any]]:
     """Return the family that a name refers to, and the parameters that the name fixes. This may import a module."""
-    if own_path(name) != name:
+    if isinstance(name, str) and own_path(name) != name:
         head, *pairs = PARAMETERS.split(name)
         if head == LEARNED:
             raise InputError("a learned graph comes from a search, such as topokit.as_schedule('learned:degree=3', 8)")
@@ -62,27 +85,85 @@ def find_topology(name: str) -> tuple[Topology, dict[str, Any]]:
         if twice := sorted(preset.keys() & given.keys()):
             raise InputError(f"the name {head} already sets {twice[0]}; omit the parameter")
         return entry, preset | given
-    function = import_object(name, "the topology")
+    function = import_object(name, "the topology") if isinstance(name, str) else name
+    path = name if isinstance(name, str) else name_of(name).partition(":")[0]
     registered = next((entry for entry in TOPOLOGIES.values() if entry.build is function), None)
-    return registered or _family(name, function), {}
+    return registered or _family(path, function), {}
 
 
 def _family(path: str, function: Callable[..., Any]) -> Topology:
     """Describe a plain function, whose first argument is the number of nodes, as a family of topologies."""
-    parameters = list(inspect.signature(function).parameters.values()) if callable(function) else []
-    if not parameters:
-        raise InputError(f"the topology {path} must be a function that takes the number of nodes")
+    named = _parameters(path, function)
+    turn = _round_parameter(named)
+    takes_period = "period" in named
+
+    def call(nodes: int, arguments: dict[str, Any]) -> Any:
+        if turn is None:
+            return function(nodes, **arguments)
+        period = arguments["period"] if takes_period else arguments.pop("period")
+        given = arguments.pop(turn)
+        if given is None:
+            return [function(nodes, number, **arguments) for number in _rounds(path, turn, period)]
+        if period is not None and not takes_period:
+            raise InputError(f"with a period, {turn!r} is the round of {path}; omit its value, or omit the period")
+        return function(nodes, given, **arguments)  # it is an ordinary parameter, such as a degree
 
     def build(nodes: int, **arguments: Any) -> Any:
-        built = _checked(path, function(nodes, **arguments))
+        built = _checked(path, call(nodes, arguments))
         if (found := len(built) if isinstance(built, nx.Graph) else built.nodes) != nodes:
             raise GraphError(f"{path} returned {found} nodes, but {nodes} were asked for")
         return built
 
-    named = [each for each in parameters[1:] if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
-    build.__signature__ = inspect.Signature(named)  # type: ignore[attr-defined]
+    if turn is not None:
+        named[turn] = named[turn].replace(default=None)
+        if not takes_period or named["period"].default is Parameter.empty:
+            named["period"] = Parameter("period", Parameter.KEYWORD_ONLY, default=None)
+    keywords = [each.replace(kind=Parameter.KEYWORD_ONLY) for each in named.values()]
+    build.__signature__ = Signature(keywords)  # type: ignore[attr-defined]
     # Schedule names become file names, which cannot have a colon on every system.
     return Topology(path.replace(":", "."), "static", summary="", source=path, build=build, ranked=False)
+
+
+def _parameters(path: str, function: Callable[..., Any]) -> dict[str, Parameter]:
+    """Return the parameters of a function that follow the number of nodes."""
+    parameters = []
+    with suppress(TypeError, ValueError):  # it is no function, or a built-in one without a signature
+        parameters = list(signature(function).parameters.values())
+    if not parameters or parameters[0].kind in (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD):
+        raise InputError(f"the topology {path} must be a function that takes the number of nodes as its first argument")
+    named = {each.name: each for each in parameters[1:] if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)}
+    if isinstance(function, partial) and "seed" in function.keywords:  # the user has fixed the draw
+        named.pop("seed", None)
+    elif "seed" in named and named["seed"].default in (None, Parameter.empty):  # all ranks must draw the same graph
+        named["seed"] = named["seed"].replace(default=0)
+    return named
+
+
+def _round_parameter(named: Mapping[str, Parameter]) -> str | None:
+    """Return the name of a function's second parameter, if it can stand for the round."""
+    second = next(iter(named.values()), None)
+    if second is None or second.kind is Parameter.KEYWORD_ONLY or second.name in ("seed", "period"):
+        return None
+    is_round = second.name in ("round", "t", "step") and "period" in named
+    return second.name if is_round or second.default is Parameter.empty else None
+
+
+def _rounds(path: str, turn: str, period: Any) -> range:
+    """Return the rounds for which to call a function of the nodes and the round."""
+    if period is None:
+        function = path.rpartition(":")[2]
+        option = f"{path}:period=4" if ":" in path else f"topokit.design({path}, nodes, period=4)"
+        raise InputError(
+            f"{path} needs a value for {turn!r}; if that is the round, state after how many rounds they repeat, as in "
+            f"`def {function}(nodes, {turn}, period=4)` or {option}"
+        )
+    if not isinstance(period, Integral) or int(period) < 1:
+        raise InputError(
+            f"the period of {path} must be an integer of at least 1, got {period!r}; if it depends on the number of "
+            "nodes, write a function of the nodes that returns a list of rounds"
+        )
+    TRACE.check(int(period))
+    return range(period)
 
 
 def _checked(path: str, built: Any) -> Any:
@@ -91,8 +172,10 @@ def _checked(path: str, built: Any) -> Any:
         return relabel(built)
     if isinstance(built, Kind | Schedule):
         return built.rule if isinstance(built, Schedule) else built
-    if built is None:
+    if built is None or (isinstance(built, list) and any(each is None for each in built)):
         raise InputError(f"{path} returned None; expected a networkx graph, a mixing matrix, or a list of matrices")
+    if isinstance(built, list) and built and needs_conversion(built[0]):
+        raise InputError(f"{path} returned edges for a round; return networkx.Graph(edges) or networkx.DiGraph(edges)")
     schedule = read_input(built)
     if isinstance(schedule, Links):
         return schedule

@@ -14,6 +14,7 @@ import numpy as np
 
 from topokit.analysis.shortcuts import is_several
 from topokit.errors import InputError, TopokitError, did_you_mean, listed
+from topokit.names import is_name, name_of
 from topokit.text.frames import is_frame
 from topokit.text.tables import distinct
 from topokit_trainer.common.messages import NoteLogger, warn
@@ -187,7 +188,7 @@ def _schedules(given: Any) -> list[Any]:
             "matrices, or {'a': [W1, W2]} for the rounds of one schedule"
         )
     items = given if is_several(given) else [given]
-    names = [item if isinstance(item, str) else getattr(item, "name", "") or "schedule" for item in items]
+    names = [name_of(item) if is_name(item) else getattr(item, "name", "") or "schedule" for item in items]
     labels = distinct(names, [str(k) for k in range(1, len(items) + 1)])
     return [
         item if isinstance(item, str | PurePath) else Labelled(label, item)
