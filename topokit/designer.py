@@ -20,6 +20,7 @@ from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.edge_weights import is_weighted, warn
 from topokit.graphs.links import Links
 from topokit.graphs.messages import require_connected
+from topokit.graphs.sketch import graph_provenance
 from topokit.graphs.strays import advice_on_strays
 from topokit.kinds import Cyclic, Kind, Mixing, Trees
 from topokit.kinds.faults import first_fault
@@ -121,7 +122,7 @@ def design(
     provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _recorded(arguments)}
     if "seed" in arguments:
         provenance["seed"] = None if isinstance(arguments["seed"], np.random.Generator) else arguments["seed"]
-    provenance |= _labels(arguments.get("graph"))
+    provenance |= graph_provenance(arguments.get("graph"))
     built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)
     return _of_built(built, entry, arguments, weights, weight_options, provenance)
 
@@ -212,7 +213,7 @@ def design_links(links: Links, weights: str | None = None, weight_options: Mappi
 
 def _design_rounds(links: Links, weights: str | None, options: Mapping[str, Any] | None) -> Schedule:
     """Create the schedule that repeats the rounds of links that change."""
-    provenance = {"topology": links.name, **_labels(links.graph), **links.provenance}
+    provenance = {"topology": links.name, **graph_provenance(links.graph), **links.provenance}
     chosen = None if weights is None else WEIGHTS[weights]
     # Optimal weights start from the default ones.
     optimal = chosen if chosen is not None and chosen.name in ("fmmc", "fdla", "auto") else None
@@ -311,7 +312,7 @@ def design_graph(
     provenance = {"topology": name or str(title or "graph"), **_notes(graph, rule.name, is_chosen=weights is not None)}
     if isinstance(graph, nx.Graph) and set(graph) != set(range(len(graph))):
         graph = relabel(graph)
-    return _weighted(graph, rule, weight_options, provenance | _labels(graph))
+    return _weighted(graph, rule, weight_options, provenance | graph_provenance(graph))
 
 
 def _weighted(
@@ -399,15 +400,6 @@ def _mixing(rule: str, rounds: Sequence[MixingMatrix]) -> Mixing:
     if mixing == "row-stochastic" and first_fault(rounds, "doubly_stochastic") is None:
         return "doubly-stochastic"
     return mixing
-
-
-def _labels(graph: object) -> dict[str, Any]:
-    """Return the node names of a user's graph as a provenance entry, so that they survive the numbering."""
-    labels: dict[Any, Any] = dict(graph.nodes(data="label")) if isinstance(graph, nx.Graph) else {}
-    if all(label is None for label in labels.values()):
-        return {}
-    given = [node if label is None else label for node, label in sorted(labels.items())]
-    return {"labels": [label if isinstance(label, int) else str(label) for label in given]}
 
 
 def _notes(graph: object, rule: str, *, is_chosen: bool) -> dict[str, Any]:

@@ -1,0 +1,84 @@
+"""What a schedule's provenance keeps of the user's graph: the nodes' names and positions, and the links."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import networkx as nx
+import numpy as np
+
+from topokit.graphs.adjacency import GraphLike, pattern_of
+from topokit.graphs.links import relabel
+from topokit.matrix import FloatArray
+
+MOST_NODES = 2000  # larger graphs are not drawn, so their files stay small
+MOST_LINKS = 20_000
+AXES = (("x", "y"), ("longitude", "latitude"), ("lon", "lat"))
+
+
+def graph_provenance(graph: GraphLike | str | int | None, *, with_links: bool = False) -> dict[str, Any]:
+    """Return the entries ``labels``, ``positions`` and ``graph_links`` of the provenance, as far as they are known.
+
+    The links are kept if the nodes have positions, or `with_links`, for schedules whose rounds do not show the graph.
+
+    Examples
+    --------
+    >>> graph_provenance(nx.path_graph("abc"), with_links=True)
+    {'labels': ['a', 'b', 'c'], 'graph_links': {'source': [0, 1], 'target': [1, 2]}}
+    """
+    if isinstance(graph, str | int | None):  # the name of a topology
+        return {}
+    entries: dict[str, Any] = {}
+    if isinstance(graph, nx.Graph):
+        graph = graph if set(graph) == set(range(len(graph))) else relabel(graph)
+        entries = _labels(graph) | _positions(graph)
+    if with_links or "positions" in entries:
+        entries |= _links(graph)
+    return entries
+
+
+def _labels(graph: Any) -> dict[str, Any]:
+    labels = dict(graph.nodes(data="label"))
+    if all(label is None for label in labels.values()):
+        return {}
+    given = [node if label is None else label for node, label in sorted(labels.items())]
+    return {"labels": [label if isinstance(label, int) else str(label) for label in given]}
+
+
+def _positions(graph: Any) -> dict[str, Any]:
+    if not 0 < len(graph) <= MOST_NODES:
+        return {}
+    points = np.array([_position(graph.nodes[node]) for node in range(len(graph))])
+    # Programs that need coordinates write the same ones for all nodes.
+    if not np.isfinite(points).all() or (points == points[0]).all():
+        return {}
+    return {"positions": {"x": points[:, 0].tolist(), "y": points[:, 1].tolist()}}
+
+
+def _position(attributes: Mapping[Any, Any]) -> FloatArray:
+    """Read a node's ``pos``, or its two coordinates, which GML has in ``graphics``. NaN stands for no position."""
+    named = {str(name).lower(): value for name, value in attributes.items()}
+    if isinstance(named.get("graphics"), Mapping):
+        named = {**named["graphics"], **named}
+    pos = named.get("pos", ())
+    if isinstance(pos, str):  # as in "1,2!" of Graphviz, and "(1, 2)"
+        pos = pos.strip("()[]! ").replace(",", " ").split()
+    for candidate in (pos, *([named.get(axis, "") for axis in axes] for axes in AXES)):
+        with suppress(TypeError, ValueError, OverflowError):
+            x, y, *_ = map(float, candidate)
+            return np.array([x, y])
+    return np.full(2, np.nan)
+
+
+def _links(graph: GraphLike) -> dict[str, Any]:
+    pairs = graph.edges() if isinstance(graph, nx.Graph) else zip(*pattern_of(graph).nonzero(), strict=True)
+    links: set[tuple[int, int]] = set()
+    for u, v in pairs:
+        if u != v:
+            links.add((int(min(u, v)), int(max(u, v))))
+        if len(links) > MOST_LINKS:
+            return {}
+    ordered = sorted(links)
+    return {"graph_links": {"source": [u for u, _ in ordered], "target": [v for _, v in ordered]}}
