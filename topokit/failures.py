@@ -5,6 +5,7 @@ from __future__ import annotations
 from topokit.errors import InputError, located
 from topokit.kinds.failing import Failing, check_probability
 from topokit.names import ScheduleLike, as_schedule
+from topokit.network.losses import LinkFailuresLike, as_link_failures
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.claims import compute_claims
@@ -17,7 +18,7 @@ def with_failures(
     schedule: ScheduleLike,
     nodes: int | None = None,
     *,
-    link_failures: float = 0.0,
+    link_failures: LinkFailuresLike = 0.0,
     node_failures: float = 0.0,
     seed: int = 0,
 ) -> Schedule:
@@ -37,8 +38,18 @@ def with_failures(
         Anything that `topokit.as_schedule` accepts.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
-    link_failures, node_failures : float, default 0
-        The probability that a link, or a node, fails in a round; below 1. If both are 0, the schedule is unchanged.
+    link_failures : float, str, Path, DataFrame or array of shape (n, n), default 0
+        The probability that a link fails in a round, below 1, or each link's own:
+
+        - A file or a frame with the columns ``source``, ``target`` and ``loss``, or a square frame with the nodes'
+          names on both axes. The names are `Schedule.labels`, or else 0 to n - 1; any other name is an error. A loss
+          is a percentage only if its cell or its heading says so.
+        - A matrix in the order of the schedule's nodes. NaN means no rate, and the diagonal is ignored.
+
+        Every link that the schedule can use needs a rate below 1, and other links are ignored. One direction of a link
+        is enough. Two different rates for a link are an error, because it fails in both directions at once.
+    node_failures : float, default 0
+        The probability that a node fails in a round, below 1. If nothing fails, the schedule is unchanged.
     seed : int, default 0
         The seed and the round's number determine what fails, so all ranks draw the same failures.
 
@@ -53,9 +64,10 @@ def with_failures(
     ['doubly-stochastic', 'row-stochastic']
     """
     base = as_schedule(schedule, nodes)
-    if check_probability(link_failures, "link") + check_probability(node_failures, "node") == 0:
+    losses = as_link_failures(link_failures, base.nodes, base.labels)
+    if check_probability(node_failures, "node") == 0 and losses == 0:
         return base
     with located(base.name, InputError):
-        rule = Failing(base.rule, link_failures, node_failures, seed)
+        rule = Failing(base.rule, losses, node_failures, seed)
     provenance = {key: value for key, value in base.provenance.items() if key not in OUTDATED}
     return Schedule(rule, provenance, compute_claims(rule), base.placement)

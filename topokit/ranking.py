@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any, Literal
@@ -92,7 +92,7 @@ class Candidate:
         """Return all attributes except the schedule as a JSON-serializable dict."""
         found = {part.name: getattr(self, part.name) for part in fields(self) if part.name != "schedule"}
         if (failures := found.pop("failures")) is not None:
-            found["failures"] = asdict(failures)
+            found["failures"] = failures.to_dict()
         if self.steady_distance is None:
             del found["steady_distance"], found["messages_per_round"]
         return found | {"parameters": dict(self.parameters)}

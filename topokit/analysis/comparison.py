@@ -25,6 +25,7 @@ from topokit.failures import with_failures
 from topokit.kinds.failing import Failing
 from topokit.names import ScheduleLike
 from topokit.network import Network, bytes_per_node, parse_size, predict
+from topokit.network.losses import LinkFailuresLike, has_own_rates, name_of_losses
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import require_table
@@ -44,7 +45,7 @@ def compare(
     directed: bool | None = None,
     header: str | None = None,
     round_length: RoundLength | None = None,
-    link_failures: float | Iterable[float] | None = None,
+    link_failures: LinkFailuresLike | Iterable[LinkFailuresLike] | None = None,
     node_failures: float | Iterable[float] | None = None,
     seeds: int = 1,
     seed: int = 0,
@@ -73,8 +74,8 @@ def compare(
     directed, header, round_length : optional
         How to read edge lists; see `topokit.as_schedule`.
     link_failures, node_failures : float or iterable of float, optional
-        Probabilities as in `topokit.with_failures`. Each combination gets a row, by default with the expected rounds,
-        their messages and the drift.
+        Probabilities as in `topokit.with_failures`, which also describes each link's own rate. Each combination gets a
+        row, by default with the expected rounds, their messages and the drift.
     seeds, seed : int, default 1 and 0
         Number of samples of each random topology, and the seed of the first sample.
     columns : sequence of str, optional
@@ -160,7 +161,8 @@ def _listed(given: Any, kind: type) -> list[Any]:
 
 def _failure_grid(link_failures: Any, node_failures: Any) -> list[dict[str, Any]]:
     """Return the arguments of `with_failures` for each combination of the probabilities that were passed."""
-    given = {"link_failures": _listed(link_failures, Real), "node_failures": _listed(node_failures, Real)}
+    links = [link_failures] if has_own_rates(link_failures) else _listed(link_failures, Real)
+    given = {"link_failures": links, "node_failures": _listed(node_failures, Real)}
     given = {name: values for name, values in given.items() if values}
     return [dict(zip(given, values, strict=True)) for values in product(*given.values()) if values]
 
@@ -184,7 +186,9 @@ def _analysed(
     """Return the row of a schedule, with the chosen columns computed, or all if none are chosen."""
     schedule = with_failures(schedule, seed=seed, **failures)
     report = Report.of(schedule.rule, name=name, seed=seed) if chosen else analyze(schedule, name, seed=seed)
-    if failures and not any(failures.values()):  # measure the row without failures in the same way as the others
+    cells = {key: name_of_losses(value) if has_own_rates(value) else value for key, value in failures.items()}
+    # Measure the row without failures in the same way as the others.
+    if failures and not (isinstance(schedule.rule, Failing) and any(cells.values())):
         with located(name):
             report = report.having(failures=_without_failures(schedule, report))
     if network is not None and size is not None:
@@ -193,11 +197,10 @@ def _analysed(
         timed = report.having(worst_case_rounds=None) if failures else report
         prediction = predict(schedule, network, size, report=timed)
         report = report.having(prediction=prediction)
-    cells = {
+    cells |= {
         "weights": schedule.provenance.get("weights"),
         "seed": schedule.provenance.get("seed"),
         "name": name,
-        **failures,
         "bytes_per_node": None if size is None else bytes_per_node(schedule, size).mean,
     }
     row = Compared(name, cells, report, schedule)

@@ -195,6 +195,7 @@ class Report(Costs):
         values |= {f"expectation_{key}": expectation.get(key) for key in ("method", "interval", "confidence")}
         if (prediction := values.pop("prediction")) is not None:
             values["prediction"] = prediction.to_dict()
+        values["failures"] = values["failures"] and values["failures"].to_dict()
         for key in ("disagreement", "without", "failures", "trace"):
             if values[key] is None:
                 del values[key]

@@ -16,6 +16,7 @@ import numpy as np
 from scipy import sparse
 
 from topokit.kinds.failing import Failing, links_of
+from topokit.kinds.link_losses import loss_rates
 from topokit.matrix import FloatArray, IntArray
 from topokit.matrix.mixing_matrix import DENSE_ROWS
 from topokit.matrix.trace import blocks_of
@@ -29,24 +30,28 @@ class FailingRound:
     def __init__(self, rule: Failing, t: int) -> None:
         W = rule.base.round(t)
         entries, link, ends = links_of(W)
-        works = (1 - rule.link_failures) * (1 - rule.node_failures) ** 2
+        works = (1 - loss_rates(rule.link_failures, *ends.T)) * (1 - rule.node_failures) ** 2
+        target, source = W.target[entries], W.source[entries]
+        arriving = works[link] * W.weight[entries]
         self._members = np.unique(ends)
         if len(self._members) <= DENSE_ROWS:  # E[W] is then kept only among the nodes that have links
             among = np.zeros((len(self._members),) * 2)
-            among[tuple(self._members.searchsorted((W.target[entries], W.source[entries])))] = works * W.weight[entries]
+            among[tuple(self._members.searchsorted((target, source)))] = arriving
             self._mean: Any = among + np.diag(1 - among.sum(axis=1))
         else:
-            self._mean = works * W.to_csr() + (1 - works) * sparse.eye_array(W.nodes, format="csr")
+            others = sparse.csr_array((arriving, (target, source)), shape=(W.nodes, W.nodes))
+            self._mean = others + sparse.diags_array(1 - others.sum(axis=1), format="csr")
         applied = np.zeros(ends.shape)
-        side = (W.target[entries] > W.source[entries]).astype(np.int64)
+        side = (target > source).astype(np.int64)
         applied[link, side] = (2 * side - 1) * W.weight[entries]
 
         one, other = _correlated(rule, ends)
-        both_work = np.where(one == other, works, works**2 / (1 - rule.node_failures))
+        independent = works[one] * works[other]
+        both_work = np.where(one == other, works[one], independent / (1 - rule.node_failures))
         # Each pair of links reads and changes the same four entries of X.
         corners = [(0, 0), (0, 1), (1, 0), (1, 1)]
         self._places = np.array([ends[one, i] * W.nodes + ends[other, j] for i, j in corners])
-        self._applied = (both_work - works**2) * np.array([applied[one, i] * applied[other, j] for i, j in corners])
+        self._applied = (both_work - independent) * np.array([applied[one, i] * applied[other, j] for i, j in corners])
 
     def forward(self, X: FloatArray) -> FloatArray:
         """Return E[W X W^T]."""

@@ -8,11 +8,11 @@ schedules are simulated.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from itertools import count, cycle, islice
 from math import ceil, exp, log, sqrt
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 
@@ -22,6 +22,8 @@ from topokit.convergence.failing_round import FailingRound, work_of
 from topokit.errors import ConvergenceError
 from topokit.errors import count as counted
 from topokit.kinds.failing import Failing, failure_words
+from topokit.kinds.faults import first_fault
+from topokit.kinds.link_losses import LinkLosses, content_of
 from topokit.matrix import FloatArray, MixingMatrix
 
 DIVERGED = 1e30
@@ -42,7 +44,7 @@ class UnderFailures:
     Attributes
     ----------
     link_failures, node_failures
-        The probabilities per round.
+        The probabilities per round. In JSON, the links' own rates have the form of the schedule file.
     method
         Whether the expected squared error was computed exactly, extrapolated from its first rounds, or simulated.
     rounds
@@ -60,7 +62,7 @@ class UnderFailures:
         computes them if that takes only seconds.
     """
 
-    link_failures: float
+    link_failures: float | LinkLosses
     node_failures: float
     method: Literal["exact", "extrapolated", "simulated"]
     rounds: int | None = None
@@ -78,6 +80,10 @@ class UnderFailures:
         if self.rounds is None:
             return "diverges" if self.diverges else f"over {self.more_than}"
         return f"{self.rounds} ± {self.margin}" if self.margin else str(self.rounds)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the attributes as JSON values."""
+        return asdict(self) | {"link_failures": content_of(self.link_failures)}
 
     def pace(self) -> str:
         """Return the end of a sentence that begins with the schedule's name."""
@@ -197,6 +203,9 @@ def _computed(rule: Failing, limit: int) -> UnderFailures:
             return replace(found, rounds=rounds, drift=sqrt(drift) if rule.mixing == "row-stochastic" else 0.0)
         if error > DIVERGED:
             return replace(found, diverges=True)
+    # One symmetric round has no transient growth, so an error above the initial one keeps growing.
+    if rule.base.period == 1 and error > 1 + 1e-6 and first_fault([rule.base.round(0)], "symmetric") is None:
+        return replace(found, diverges=True)
     return replace(found, more_than=limit)
 
 

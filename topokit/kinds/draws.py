@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from topokit.errors import InputError
-from topokit.matrix import BoolArray, IntArray
+from topokit.matrix import BoolArray, FloatArray, IntArray
 
 __all__ = ["MAX_SEED", "Words", "check_seed", "thresholds"]
 
@@ -108,11 +108,11 @@ class Words:
         """
         return self.word() < int(probability * WORD)
 
-    def happen(self, probability: float, count: int) -> BoolArray:
-        """Return the results of `count` calls of `happens`, for a probability below 1."""
+    def happen(self, probability: float | FloatArray, count: int) -> BoolArray:
+        """Return the results of `count` calls of `happens`, for one probability below 1, or one for each call."""
         fetched = np.array([self._words.pop() for _ in range(min(count, len(self._words)))], dtype=np.uint64)
         words = np.concatenate((fetched, self._generator.random_raw(count - fetched.size)))
-        return words < np.uint64(int(probability * WORD))
+        return words < np.ldexp(np.asarray(probability, dtype=np.float64), 64).astype(np.uint64)
 
     def pick(self, bounds: Sequence[int]) -> int:
         """Draw an index from a discrete distribution, given its cumulative integer bounds from `thresholds`.

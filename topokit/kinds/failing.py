@@ -13,6 +13,7 @@ from topokit.kinds.draws import Words, check_seed
 from topokit.kinds.edges import Pairwise
 from topokit.kinds.faults import first_fault
 from topokit.kinds.kind import Encoder, Kind, found_value, round_content
+from topokit.kinds.link_losses import LinkLosses, content_of, loss_rates
 from topokit.kinds.sequences import Drawn
 from topokit.kinds.teleport import Teleport
 from topokit.kinds.trees import Trees
@@ -36,16 +37,16 @@ class Failing(Kind):
     name: ClassVar[str] = "failures"
     copies = 1
 
-    def __init__(self, base: Kind, link_failures: float, node_failures: float, seed: int) -> None:
-        self.link_failures = check_probability(link_failures, "link")
+    def __init__(self, base: Kind, link_failures: float | LinkLosses, node_failures: float, seed: int) -> None:
         self.node_failures = check_probability(node_failures, "node")
         if (obstacle := _obstacle(base)) is not None:
             raise InputError(f"failures cannot be added to {obstacle}")
+        self.link_failures = _of_base(link_failures, base)
         self.base = base
         self.nodes = base.nodes
         self.seed = check_seed(seed)
         self.mixing = base.mixing
-        if base.mixing == "doubly-stochastic" and (link_failures or node_failures) and not _is_symmetric(base):
+        if base.mixing == "doubly-stochastic" and (self.link_failures or node_failures) and not _is_symmetric(base):
             self.mixing = "row-stochastic"
 
     def round(self, t: int) -> MixingMatrix:
@@ -54,7 +55,7 @@ class Failing(Kind):
         entries, link, ends = links_of(W)
         words = Words(self.seed, t, STREAM)
         down = words.happen(self.node_failures, self.nodes)
-        failed = words.happen(self.link_failures, len(ends)) | down[ends].any(axis=1)
+        failed = words.happen(loss_rates(self.link_failures, *ends.T), len(ends)) | down[ends].any(axis=1)
         arrived = entries[~failed[link]]
         # Push-sum needs columns that sum to 1, so there the sender keeps the share that it could not deliver.
         keeper = W.source if self.mixing == "column-stochastic" else W.target
@@ -81,7 +82,7 @@ class Failing(Kind):
         base = {"format": "topokit-schedule", "version": 1, "kind": self.base.name, "nodes": self.nodes}
         return {
             "base": base | self.base.content(encode),
-            "link_failures": self.link_failures,
+            "link_failures": content_of(self.link_failures),
             "node_failures": self.node_failures,
             "seed": self.seed,
         }
@@ -110,10 +111,28 @@ def check_probability(value: Any, what: str) -> float:
     )
 
 
-def failure_words(link_failures: float, node_failures: float) -> str:
+def failure_words(link_failures: float | LinkLosses, node_failures: float) -> str:
     """Say what fails, such as "10% of the links"."""
-    shares = {"links": link_failures, "nodes": node_failures}
-    return " and ".join(f"{100 * p:g}% of the {what}" for what, p in shares.items() if p) or "no links"
+    words = [f"{100 * node_failures:g}% of the nodes"] if node_failures else []
+    if isinstance(link_failures, LinkLosses):
+        rates = 100 * link_failures.loss
+        words.insert(0, f"links with loss rates of {rates.min():.3g} to {rates.max():.3g}%")
+    elif link_failures:
+        words.insert(0, f"{100 * link_failures:g}% of the links")
+    return " and ".join(words) or "no links"
+
+
+def _of_base(link_failures: float | LinkLosses, base: Kind) -> float | LinkLosses:
+    """Validate the probability, or keep the rates of the links that the base can use."""
+    if not isinstance(link_failures, LinkLosses):
+        return check_probability(link_failures, "link")
+    if link_failures.nodes != base.nodes:
+        raise InputError(f"the loss rates are for {link_failures.nodes} nodes, but the schedule has {base.nodes}")
+    if (rounds := base.connections()) is not None:
+        return link_failures.of_links(*np.concatenate([links_of(W)[2] for W in rounds]).T)
+    if len(link_failures.loss) < base.nodes * (base.nodes - 1) // 2:
+        raise InputError("it chooses its peers at random, so every pair of nodes needs a loss rate")
+    return link_failures.of_links(*np.triu_indices(base.nodes, 1))
 
 
 def _obstacle(base: Kind) -> str | None:

@@ -23,6 +23,7 @@ from topokit.errors import InputError, ScheduleError, located
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport, Tree, Trees
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import FIELDS, round_content, round_definition
+from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import MixingMatrix
 from topokit.matrix.null_filter import NullFilter
 from topokit.matrix.trace import Trace
@@ -115,7 +116,9 @@ def _rule(file: ScheduleFile, stored: Stored | None) -> Kind:
     if isinstance(file, FailuresFile):
         with located("base"):
             base = _rule(file.base, stored)
-        return Failing(base, file.link_failures, file.node_failures, file.seed)
+        links = file.link_failures
+        losses = links if isinstance(links, float) else LinkLosses(file.nodes, links.source, links.target, links.loss)
+        return Failing(base, losses, file.node_failures, file.seed)
     if isinstance(file, CyclicFile):
         rounds = _rounds(file.nodes * file.copies, file.rounds, stored)
         return Cyclic(rounds, copies=file.copies, mixing=file.mixing)

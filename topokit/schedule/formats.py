@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import re
 from difflib import get_close_matches
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, ValidationError
 
@@ -30,7 +30,9 @@ Turn = Annotated[str, Field(pattern=r"^[1-9][0-9]{0,8}/[1-9][0-9]{0,8}$")]
 Share = Annotated[str, Field(pattern=r"^[1-9][0-9]{0,18}(/[1-9][0-9]{0,18})?$")]
 Parent = Annotated[int, Field(ge=-1, lt=MOST)]
 Seed = Annotated[int, Field(ge=0, lt=1 << 64)]
+Probability = Annotated[float, Field(ge=0, lt=1)]
 Edge = Annotated[list[Node], Field(min_length=2, max_length=2)]
+Model = TypeVar("Model", bound=BaseModel)
 
 
 class FileModel(BaseModel):
@@ -271,19 +273,29 @@ class TreesFile(ScheduleFile):
     )
 
 
+class LossesFile(FileModel):
+    """Each link's own loss rate, as three arrays of one length. They list every link that the base can use."""
+
+    source: list[Node] = Field(description="One node of each link. The hash uses source < target, in sorted order.")
+    target: list[Node] = Field(description="The other node. A link fails in both directions at once.")
+    loss: list[Probability] = Field(description="Probability that the link fails in a round.")
+
+
 class FailuresFile(ScheduleFile):
     """The rounds of another schedule, in which links and nodes fail independently."""
 
     kind: Literal["failures"] = Field(description="Kind of schedule: links and nodes fail at random.")
     seed: Seed = Field(description=SEED)
-    link_failures: float = Field(default=0.0, ge=0, lt=1, description="Probability that a link fails in a round.")
+    link_failures: Probability | LossesFile = Field(
+        default=0.0, description="Probability that a link fails in a round: one for all links, or each link's own."
+    )
     node_failures: float = Field(default=0.0, ge=0, lt=1, description="Probability that a node fails in a round.")
     base: CyclicFile | SampledFile | MatchingsFile = Field(
         description="The schedule without failures. Its provenance, claims, placement and hash are not used."
     )
 
 
-PARTS: tuple[type[BaseModel], ...] = (ClaimsFile, DrawFile, FilterFile, PlaceFile, RoundFile, TeamFile, TreeFile)
+PARTS = (ClaimsFile, DrawFile, FilterFile, LossesFile, PlaceFile, RoundFile, TeamFile, TreeFile)
 KINDS: dict[str, type[ScheduleFile]] = {
     "cyclic": CyclicFile,
     "sampled": SampledFile,
@@ -314,8 +326,15 @@ def parse(document: Any) -> ScheduleFile:
         raise ScheduleError(f"kind is {_shown(kind)}; expected one of {', '.join(map(_shown, KINDS))}")
     if kind == "failures" and "base" in document:
         document = document | {"base": _base_of(document)}
+        with located("link_failures", ScheduleError):  # on its own, so that errors refer to one form only
+            if isinstance(losses := document.get("link_failures"), dict):
+                _validated(LossesFile, losses)
+    return _validated(KINDS[kind], document)
+
+
+def _validated(model: type[Model], document: Any) -> Model:
     try:
-        return KINDS[kind].model_validate(document)
+        return model.model_validate(document)
     except ValidationError as error:
         raise ScheduleError(_sentence(error, document)) from None
 
@@ -355,7 +374,7 @@ def _fault(fault: Any, document: Any) -> str:
         return f"{_name(outer)}unknown key {_shown(last)}; {hint}"
     place, value = _found_at(fault["loc"], document)
     # The field is a number, whose type is a union of int, float and str.
-    if len(place) < len(fault["loc"]) and place[0] != "provenance":
+    if len(place) < len(fault["loc"]) and place[0] not in ("provenance", "link_failures"):
         expected = (
             'should be a finite number or a fraction such as "1/3", whose numerator and denominator fit into 64 bits'
         )

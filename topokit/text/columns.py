@@ -31,6 +31,9 @@ HEADINGS = {  # any other role has only its own name as a heading
     "rtt": _headings("rtt|ping|trip", f"{STATISTIC}|round|time|latency|delay"),
     "latency": _headings("latency|delay", f"{STATISTIC}|one|way"),
     "success": re.compile("(?i)success(ful)?|ok|connected|reachable"),
+    "loss": _headings(
+        "loss(es)?|lost|failures?", f"{STATISTIC}|packet|link|rate|ratio|prob(ability)?|percent(age)?|pct"
+    ),
     "node": _headings("unnamed: 0|id|name|index|(node|client|worker|rank|site|host|machine|party|user|device)s?"),
     "label": _headings("(label|classe?|category|target)s?"),
     "count": re.compile("(?i)counts?|n|size|samples|n(um)?[ _]samples|share|proportion"),
@@ -38,6 +41,7 @@ HEADINGS = {  # any other role has only its own name as a heading
 IGNORED = "-"
 EDGES = ("source", "target", "weight", "connected", "round", "date", "time", "end", "duration", "state", "type")
 LINKS = ("source", "target", "bandwidth", "rtt", "latency", "success")
+LOSSES = ("source", "target", "loss")
 COUNTS = ("node", "label", "count")
 RATE = r"[kmgt]?i?(b|bits?|bytes?)(/s|/sec|ps)|[kmgt]?bit"
 TIME = "[mun\N{MICRO SIGN}]?s(ec)?|min"

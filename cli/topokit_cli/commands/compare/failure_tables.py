@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from operator import attrgetter
+from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 ROUNDS = "Rounds to reduce the expected consensus error 1000-fold, from random values:"
 
-Probabilities: TypeAlias = tuple[float, float]  # of links and of nodes
+Probabilities: TypeAlias = tuple[Any, Any]  # of links, which may be the name of a file, and of nodes
 Grid: TypeAlias = dict[str, dict[Probabilities, list["Report"]]]  # each cell has one report per seed
 Read: TypeAlias = Callable[[Any], Any]  # returns a metric of a report
 
@@ -54,23 +55,24 @@ def _grid(table: Comparison) -> Grid:
     several_sizes = len({row.get("nodes") for row in table.rows}) > 1
     grid: Grid = {}
     for row in table.compared:
-        if row.report is None or (failures := row.report.failures) is None:
+        if row.report is None or row.report.failures is None:
             continue
         name = f"{row.name}-{row.report.nodes}" if several_sizes else row.name
         if sum(other == row.name for other, _ in variants) > 1:
             name += f" ({row.cells['weights']})"
-        grid.setdefault(name, {}).setdefault((failures.link_failures, failures.node_failures), []).append(row.report)
+        probabilities = row.cells.get("link_failures", 0), row.cells.get("node_failures", 0)
+        grid.setdefault(name, {}).setdefault(probabilities, []).append(row.report)
     return grid
 
 
 def _answer(grid: Grid, read: Read, unit: str) -> str:
-    """Name the fastest schedule at the highest probabilities and the largest size."""
-    worst = max(next(iter(grid.values())))
+    """Name the fastest schedule at the links' own rates or else the highest probabilities, and the largest size."""
+    worst = max(next(iter(grid.values())), key=lambda each: (1, each[1]) if isinstance(each[0], str) else each)
     nodes = max(row[worst][0].nodes for row in grid.values())
     costs = {name: _cell(row[worst], read) for name, row in grid.items() if row[worst][0].nodes == nodes}
-    when = f"If {failure_words(*worst)} fail"
+    when = f"If {_words(*worst)} fail"
     if len(costs) < len(grid):
-        when = f"With {nodes} nodes, if {failure_words(*worst)} fail"
+        when = f"With {nodes} nodes, if {_words(*worst)} fail"
     least = min(filter(is_number, costs.values()), default=None)
     if least is None:
         return f"{when}, no schedule agrees within the rounds that were followed."
@@ -80,9 +82,15 @@ def _answer(grid: Grid, read: Read, unit: str) -> str:
     return f"{when}, {listed(names, most=3)} {'need' if names[1:] else 'needs'} the fewest {unit}: {show(least)}."
 
 
+def _words(links: float | str, nodes: float) -> str:
+    if not isinstance(links, str):
+        return failure_words(links, nodes)
+    return f"links as in {Path(links).name}" + (f" and {failure_words(0, nodes)}" if nodes else "")
+
+
 def _show(title: str, grid: Grid, read: Read, *, peers: bool = False) -> None:
     columns = list(next(iter(grid.values())))
-    headings = [failure_words(*each).replace(" of the", "") if any(each) else "no failures" for each in columns]
+    headings = [_words(*each).replace(" of the", "") if any(each) else "no failures" for each in columns]
     rows = []
     for name, row in grid.items():
         degree = [max(report.out_degree.max for report in row[columns[0]])] if peers else []
