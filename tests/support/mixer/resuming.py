@@ -14,6 +14,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict
+from torch.utils._pytree import tree_map_only
 
 from topokit_trainer.ddp import register_hook
 from topokit_trainer.elastic import ElasticMixer
@@ -85,9 +86,26 @@ def blamed_parts(mode, scripts):
     saved = first.train(5).states()
     sources = {"own": saved, "earlier": earlier, "first": _of_first_rank(saved)}
     sources["averaged"] = {"model": first.mixer.average_state_dict()}
+    sources["halved"] = tree_map_only(torch.Tensor, lambda x: x.bfloat16(), {x: saved[x] for x in PARTS[:2]})
     with first.mixer.averaged():
         sources["inside"] = first.states()
     return {script: _blamed(_resume, Loop(mode), script, copy.deepcopy(sources)) for script in scripts}
+
+
+def change_last_bits(model):
+    """Do what SAM does by chance, and only on some processors."""
+    for parameter in model.parameters():
+        parameter.data.copy_(parameter.data.nextafter(torch.zeros_like(parameter)))
+
+
+def after_rounding_on_one_rank(mode):
+    """Return the warnings of a run in which rank 0 rounds its first weights, and the distance from a plain run."""
+    plain = Loop(mode).train(4)
+    loop = Loop(mode)
+    if rank() == 0:
+        change_last_bits(loop.model)
+    told = caught(loop.train, 4)[1]
+    return told, float((loop.model[0].weight - plain.model[0].weight).detach().abs().max())
 
 
 def _blamed(*call):
@@ -101,6 +119,8 @@ def _resume(loop, script, sources):
             get_state_dict(loop.model, loop.optimizer)
         elif action == "clamp weights":
             loop.model[0].weight.data.clamp_(-0.1, 0.1)
+        elif action == "round weights":
+            change_last_bits(loop.model)
         elif action == "uneven epoch":
             with loop.mixer.join():
                 loop.train(rank())

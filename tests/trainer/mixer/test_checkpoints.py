@@ -24,6 +24,8 @@ SCRIPTS |= {
     "own mixer, own model, own optimizer, clamp weights": SILENT,
     "own mixer, own tensors, own optimizer, uneven epoch": SILENT,
     "own mixer, averaged tensors": SILENT,
+    "own mixer, own tensors, own optimizer, round weights": SILENT,
+    "own mixer, halved model, halved optimizer": SILENT,
     "inside mixer, own model, own optimizer": SILENT,
     "own mixer, own model": SILENT,
     "own mixer, own optimizer": [["model"]] * 3,
@@ -31,6 +33,7 @@ SCRIPTS |= {
     "own mixer, own model, earlier optimizer": [["optimizer"]] * 3,
 }
 STARTS = ["plain", "overlapped drift", "outer", "outer gossip", "pairwise"]
+ROUNDED = ["plain", "bfloat16", "outer", "outer gossip"]
 COPIED = {mode: ("mixer", options) for mode, options in MODES.items()} | {
     "split": ("mixer", {"schedule": "tree-packing", "split_batch": True}),
     "choco": ("mixer", {"compressor": "sign", "consensus_step": 0.3}),
@@ -44,6 +47,7 @@ def found(tmp_path_factory):
     calls = {"shared keys": (resuming.with_shared_keys, folder / "shared")}
     calls |= {("manual", mode): (resuming.as_in_the_manual, mode, folder / mode) for mode in STARTS[:3]}
     calls |= {("start", mode): (resuming.loaded_on, mode, [0]) for mode in STARTS}
+    calls |= {("rounded", mode): (resuming.after_rounding_on_one_rank, mode) for mode in ROUNDED}
     calls |= {"all load": (resuming.loaded_on, "plain", range(3)), "sent": (resuming.loaded_on, "plain", [0], True)}
     calls |= {factor: (resuming.with_rate_of_last_rank, factor) for factor in (0.5, 0.99)}
     calls |= {("copies", name): (changes_in_copies, *case) for name, case in COPIED.items()}
@@ -78,6 +82,13 @@ def test_weights_that_only_one_rank_loads_are_reported_once(found, mode):
     (warning,), *others = found["start", mode]
     assert "loaded after the mixer was created, but not on ranks 1" in warning
     assert others == [[], []]
+
+
+@pytest.mark.parametrize("mode", ROUNDED)
+def test_a_change_of_the_last_bits_is_no_load(found, mode):
+    for told, distance in found["rounded", mode]:
+        assert told == []
+        assert mode == "bfloat16" or distance < 1e-4
 
 
 def test_weights_that_reach_all_ranks_are_accepted(found):

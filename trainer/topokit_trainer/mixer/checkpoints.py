@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 
 from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.common.parameters.closeness import are_close
 from topokit_trainer.common.parameters.rows import SAMPLED_VALUES, local_part, real_values
 from topokit_trainer.common.ranks.waits import name_ranks
 from topokit_trainer.mixer.checks.equal_steps import Notes
@@ -41,10 +42,14 @@ NOT_LOADED = (
 
 
 class Weights(NamedTuple):
-    """A hash of each parameter's sample, and a few of the sampled values."""
+    """A hash of each parameter's sample, and the sampled values."""
 
     hashes: list[str]
     values: list[float]
+
+    def fit(self, now: Weights | None) -> bool:
+        """Return whether `now` has these weights, apart from rounding."""
+        return now is not None and len(now.hashes) == len(self.hashes) and are_close(self.values, now.values)
 
 
 class Checkpoints:
@@ -85,10 +90,11 @@ class Checkpoints:
         training = self._replica.training
         states: dict[tuple[int, str], list[str]] = {}
         for optimizer in dict.fromkeys([*self._declared, *training.optimizers()]):
-            for name, value in self._states(optimizer).items():
-                states.setdefault(name, []).append(value)
+            for dtype in (torch.float32, torch.bfloat16):  # a script may save the state in half precision
+                for name, value in self._states(optimizer, dtype).items():
+                    states.setdefault(name, []).append(value)
         # While the model holds the average, the script may save either that or the rank's own weights.
-        weights = None if training.suspended else list(self._weights())
+        weights = None if training.suspended else list(self._weights(is_saved=True))
         return {"weights": weights, "optimizers": states, "shard": self._shard}
 
     def load_state_dict(self, saved: dict[str, Any] | None, steps: int) -> None:
@@ -136,11 +142,12 @@ class Checkpoints:
 
     def _publish(self, at_step: Weights | None) -> None:
         """Tell the other ranks about the weights. A rank that has not seen them before its step draws no conclusion."""
+        assert self._saved is not None
         if self._loads:
             note: object = [self._saved, self._at_load, at_step]
-            is_settled = at_step is None or self._saved in (self._at_load, at_step)
+            is_settled = at_step is None or self._saved.fit(self._at_load) or self._saved.fit(at_step)
         else:
-            note = at_step and ("old" if at_step == self._saved else "new")
+            note = at_step and ("old" if self._saved.fit(at_step) else "new")
             is_settled = self._notes.world.rank != 0
         self._notes.publish(f"weights {self._loads}", json.dumps(note))
         if is_settled:
@@ -173,11 +180,12 @@ class Checkpoints:
 
     # Samples
 
-    def _weights(self) -> Weights:
+    def _weights(self, *, is_saved: bool = False) -> Weights:
+        """Sample the weights. A state, and whatever is compared with one, has only a few of the values."""
         parameters = changed_only_by_steps(self._replica.tensors, self._replica.mixed_parameters())
         samples = copies_on_cpu([_sample(x, x) for x in parameters])
         values = torch.cat([torch.zeros(0), *samples]).nan_to_num()
-        return Weights(_hashes(samples), _sample(values, values).tolist())
+        return Weights(_hashes(samples), (_sample(values, values) if is_saved or self._loads else values).tolist())
 
     def _held_by(self, optimizer: Optimizer) -> dict[int, Tensor]:
         """Return the optimizer's parameters or master copies, by their index in the model."""
@@ -185,14 +193,14 @@ class Checkpoints:
         parameters = enumerate(self._replica.tensors.parameters)
         return {k: x for k, p in parameters for x in (p, self._replica.master_of(p)) if x is not None and x in held}
 
-    def _states(self, optimizer: Optimizer) -> dict[tuple[int, str], str]:
+    def _states(self, optimizer: Optimizer, dtype: torch.dtype = torch.float32) -> dict[tuple[int, str], str]:
         """Return a hash for each plain tensor that the optimizer keeps for a parameter of the model."""
         samples = {}
         for index, held in self._held_by(optimizer).items():
             state = optimizer.state.get(held)
             for name, x in state.items() if isinstance(state, dict) else ():
                 if isinstance(x, Tensor) and x.ndim and x.layout == torch.strided and type(local_part(x)) is Tensor:
-                    samples[index, str(name)] = _sample(x, held)
+                    samples[index, str(name)] = _sample(x, held).to(dtype).float()
         return dict(zip(samples, _hashes(copies_on_cpu(list(samples.values()))), strict=True))
 
     def _compare_states(self, optimizer: Optimizer) -> None:
@@ -221,7 +229,7 @@ def _hashes(samples: Sequence[Tensor]) -> list[str]:
 def _is_average(saved: Sequence[Weights], loaded: Sequence[Weights | None]) -> bool:
     """Return whether all ranks have loaded one model that lies between their saved ones, and is not a patchwork."""
     models = [each for each in loaded if each is not None]
-    if not models or any(each != models[0] for each in models):
+    if not models or not all(map(models[0].fit, models)):
         return False
     hashes, values = models[0]
     if len(hashes) != len(saved[0].hashes) or len(values) != len(saved[0].values):

@@ -2,7 +2,7 @@
 
 Calls of ``load_state_dict`` are detected at any time. Other writes look like an optimizer step, so they can only be
 detected before the first step. To detect them, the parameters are compared with their initial values when the first
-gradient arrives, and when the first optimizer step starts.
+gradient arrives, and when the first optimizer step starts. A change within rounding is no load.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from weakref import finalize
 import torch
 from torch import Tensor, nn
 
+from topokit_trainer.common.parameters.closeness import BlockSums
 from topokit_trainer.common.parameters.rows import ParameterRows, Slot, real_values
 from topokit_trainer.mixer.fingerprints import digest
 from topokit_trainer.mixer.hooks import WeakHook, never_copied, remove_lone_hooks
@@ -50,7 +51,8 @@ class LoadedWeights:
         hooks = [never_copied(module.register_load_state_dict_pre_hook(before)) for module in self._slots_of]
         hooks += [never_copied(module.register_load_state_dict_post_hook(after)) for module in self._slots_of]
 
-        self._at_start: list[bytes] | None = self._digests()  # None after the first step
+        # None after the first step
+        self._at_start: list[BlockSums] | None = [BlockSums.of(slot.parameter) for slot in rows.slots]
         self._saw_gradient = False
         hook = WeakHook(self._on_gradient)
         trained = [slot.parameter for slot in rows.slots if slot.parameter.requires_grad]
@@ -99,7 +101,8 @@ class LoadedWeights:
         """Treat any change to the initial parameters as loaded weights. After the first step, do nothing."""
         if self._at_start is None or self.suspended:
             return
-        if self._stacks is not None or self._digests() != self._at_start:
+        unchanged = (sums.match(slot.parameter) for sums, slot in zip(self._at_start, self._rows.slots, strict=False))
+        if self._stacks is not None or len(self._at_start) != len(self._rows.slots) or not all(unchanged):
             self._copy(self._rows.slots)
 
     def _on_gradient(self, _: Tensor) -> None:
@@ -112,9 +115,6 @@ class LoadedWeights:
             self._at_start = None
             for hook in self._gradient_hooks:
                 hook.remove()
-
-    def _digests(self) -> list[bytes]:
-        return [digest(real_values(slot.parameter)) for slot in self._rows.slots]
 
     # load_state_dict
 

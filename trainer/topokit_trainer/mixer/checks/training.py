@@ -19,13 +19,13 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from topokit_trainer.common.messages import warn
+from topokit_trainer.common.parameters.closeness import are_close
 from topokit_trainer.common.parameters.rows import Masters, sample_of
 from topokit_trainer.common.torch_private import never_compiled
 from topokit_trainer.mixer.checks.missed_rounds import PATIENCE, MissedRounds
 from topokit_trainer.mixer.checks.rare_rows import report_rare_rows
 from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.checks.unmixed import report_unmixed
-from topokit_trainer.mixer.fingerprints import digest
 from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.model_tensors import ModelTensors
 
@@ -89,7 +89,7 @@ class Training:
         self._gradient_hook: RemovableHandle | None = None
         self._on_next_step: list[WeakHook] = []
         self._passes = 0
-        self._samples: set[bytes] = set()
+        self._samples: list[Tensor] = []  # of the weights, which all differ by more than rounding
         with self._lock:
             others = self._living()
             Training._all = [ref(each) for each in (*others, self)]
@@ -257,7 +257,9 @@ class Training:
             return
         trained = (p for p in self._tensors.parameters if p.requires_grad)
         if self._passes % (PATIENCE // 2) == 0 and (watched := changed_only_by_steps(self._tensors, trained)):
-            self._samples.add(digest(sample_of(watched)))
+            sample = sample_of(watched)
+            if len(self._samples) <= 2 and not any(are_close(each, sample) for each in self._samples):
+                self._samples.append(sample)
         self._passes += 1
         if len(self._samples) > 2:  # one change may be a load, or the first half of a step of SAM
             self.missed.warn(f"the weights changed during {self._passes} backward passes without a call of the mixer")

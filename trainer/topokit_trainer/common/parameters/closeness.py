@@ -1,0 +1,74 @@
+"""Whether weights have changed by more than rounding.
+
+A script may change the last bits of its weights without meaning to: SAM adds a step and subtracts it again, and a
+checkpoint may be saved in half precision. A hash would take that for other weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from topokit_trainer.common.parameters.rows import real_values
+
+FINEST = 4e-6  # the relative precision that is assumed of float32 and float64, which allows for a few operations
+DETOUR = 0.1  # a small weight gets the rounding error of a temporary step of this length
+BLOCK = 1024  # values per sum; in a longer block, a change of one row of an embedding would look like rounding
+PIECE = 4096 * BLOCK  # values that are converted to float32 at a time
+
+
+def are_close(before: Tensor | Sequence[float], now: Tensor | Sequence[float]) -> bool:
+    """Return whether two samples of weights differ only by rounding, to half precision where `now` fits into that.
+
+    Examples
+    --------
+    >>> x = torch.tensor([0.3, -1.7])
+    >>> are_close(x, x + 0.05 - 0.05), are_close(x, x.bfloat16()), are_close(x, x + 1e-4)
+    (True, True, False)
+    """
+    old, new = (torch.as_tensor(each, dtype=torch.float32, device="cpu").nan_to_num() for each in (before, now))
+    precision = torch.full_like(new, FINEST)
+    for dtype in (torch.float16, torch.bfloat16):
+        precision[new.to(dtype) == new] = torch.finfo(dtype).eps
+    return old.shape == new.shape and _is_rounding(new - old, old.abs(), precision)
+
+
+class BlockSums(NamedTuple):
+    """A weighted sum and the norm of each block of a tensor. Unlike a sample, they depend on every value.
+
+    Examples
+    --------
+    >>> x = torch.linspace(-1, 1, 5000)
+    >>> sums = BlockSums.of(x)
+    >>> sums.match(x + 0.05 - 0.05), sums.match(x.index_fill(0, torch.tensor(7), 0.0))
+    (True, False)
+    """
+
+    sums: Tensor
+    norms: Tensor
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> BlockSums:
+        """Summarize a tensor, or this rank's shard of it, on its device."""
+        values = real_values(tensor).reshape(-1)
+        factors = torch.arange(BLOCK, dtype=torch.float32, device=values.device).cos()  # so that the order counts
+        sums, norms = [], []
+        for piece in values.split(PIECE):
+            blocks = functional.pad(piece.float().nan_to_num(0, 0, 0), (0, -len(piece) % BLOCK)).view(-1, BLOCK)
+            sums.append((blocks * factors).sum(1))
+            norms.append(torch.linalg.vector_norm(blocks, dim=1))
+        return cls(torch.cat(sums), torch.cat(norms))
+
+    def match(self, tensor: Tensor) -> bool:
+        """Return whether `tensor` differs from the summarized one only by the rounding of its dtype."""
+        sums = self.of(tensor).sums.to(self.sums.device)
+        precision = max(torch.finfo(tensor.dtype).eps, FINEST)
+        return sums.shape == self.sums.shape and _is_rounding(sums - self.sums, self.norms, precision)
+
+
+def _is_rounding(changes: Tensor, sizes: Tensor, precision: Tensor | float) -> bool:
+    return bool((changes.abs() <= precision * (2 * sizes + DETOUR)).all())
