@@ -21,8 +21,8 @@ def selected(x, density):
 
 
 def quantized(values, bits):
-    """Each value as the mean of its bin; the bins cover six standard deviations."""
-    if len(values) < 2 or values.std() == 0:
+    """Each value as the mean of its bin; the bins cover six standard deviations. Two values are sent exactly."""
+    if len(values) <= 2 or values.std() == 0:
         return values
     count = 2**bits
     bins = np.clip(np.round((values - values.mean()) / (6 * values.std(ddof=1) / count) + count / 2), 0, count - 1)

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from topokit.errors import InputError
 from topokit.network import Network
+from topokit_trainer.common.averaging.arithmetic import MERGED_PAIRS, UNSCALED
 from topokit_trainer.common.messages import logger
 from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.compat import flattened, formats
@@ -28,7 +29,15 @@ from topokit_trainer.elastic.protocol.sync import SiteSync
 from topokit_trainer.elastic.quorum.lighthouse import PATIENCE, Lighthouse
 from topokit_trainer.elastic.quorum.log import LogFile
 from topokit_trainer.elastic.quorum.replay import Replay
-from topokit_trainer.elastic.quorum.reports import LOCKSTEP, OBSERVING, PROTOCOL, SCALED, VOTING, SiteReport
+from topokit_trainer.elastic.quorum.reports import (
+    EXACT_PAIRS,
+    LOCKSTEP,
+    OBSERVING,
+    PROTOCOL,
+    SCALED,
+    VOTING,
+    SiteReport,
+)
 from topokit_trainer.elastic.quorum.roles import Quorum
 from topokit_trainer.elastic.site.access import Access
 from topokit_trainer.elastic.site.description import (
@@ -106,7 +115,8 @@ class SiteGroup(Group):
         if self._replay and self._replay.protocol < OBSERVING:
             self._replica.use_old_rules()
             self._replica.has_momentum_floor = False
-        self._replica.outer.unscaled = self._replay is not None and self._replay.protocol < SCALED
+        if self._replay and self._replay.protocol < EXACT_PAIRS:
+            self._replica.outer.arithmetic = UNSCALED if self._replay.protocol < SCALED else MERGED_PAIRS
         self.state = RunState(self._replica, objects)
         self._plateau = PlateauWatch(objects)
         self.queue = BatchQueue(self.state, self.site, self.ranks)

@@ -163,12 +163,12 @@ class Replica:
         """Change `settings`, and begin the outer steps anew from the present weights. The rounds count on."""
         assert self.outer is not None
         rounds = self.outer.rounds
-        unscaled = self.outer.unscaled
+        arithmetic = self.outer.arithmetic
         self.settings = settings
         self.outer = None
         outer = self.start_outer_steps(averaging, self.rows.gather())
         outer.rounds = rounds
-        outer.unscaled = unscaled
+        outer.arithmetic = arithmetic
 
     def watch_loads(self) -> LoadedWeights:
         """Create `loaded`, so that loaded weights are not mistaken for an outer gradient."""

@@ -212,7 +212,7 @@ class Trainer:
     def _prepare(self, notes: list[str]) -> None:
         """Create the algorithm's state, load the checkpoint, and report all notes."""
         config, schedule = self.config, self.schedule
-        self.nodes.unscaled = self.progress.unscaled
+        self.nodes.arithmetic = self.progress.arithmetic
         self._draws = OwnDraws(self.algorithm, self.nodes, config, self.given)
         self._draws.prepare(self.progress.step)
         notes += notes_on_rounds(schedule, config, self.algorithm)

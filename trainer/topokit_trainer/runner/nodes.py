@@ -15,6 +15,7 @@ from topokit.errors import InputError
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
+from topokit_trainer.common.averaging.arithmetic import CURRENT
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.mixing.consensus import consensus_distance, row_norms, sum_type
 from topokit_trainer.common.mixing.rounding import Rounding, roundings_of
@@ -105,7 +106,7 @@ class Nodes(RoundEngine):
         self.states: dict[str, AlgorithmState] = {}
         self.seed = 0  # of the run
         self.pace = Pace()
-        self.unscaled = False  # see `OuterSteps`
+        self.arithmetic = CURRENT  # see `OuterSteps`
         self.roundings: list[Rounding] | None = None  # of each stack, in `mix` and `start_mixing`
         self.recovery: Recovery | None = None  # if ranks are lost during a round, repeats it without them
         self.lost: tuple[int, ...] = ()

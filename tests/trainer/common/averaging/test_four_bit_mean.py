@@ -13,6 +13,7 @@ from topokit.designer import design
 from topokit.kinds.trees import Tree, Trees, even_trees
 from topokit.schedule import Schedule
 from topokit_trainer import TrainConfig, train
+from topokit_trainer.common.averaging.arithmetic import UNSCALED
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.four_bit_mean import FourBitMean, FourBitPlan, TileShare
 from topokit_trainer.common.averaging.tree_routes import resumed, route_of
@@ -131,10 +132,10 @@ def test_a_node_sends_its_sum_without_a_lost_child_and_passes_on_that_the_mean_i
 def test_a_released_run_keeps_its_rules_through_further_checkpoints():
     first, second = (outer_steps_of(design("complete", 2), [(4, 4)], OuterStep("auto"))[0] for _ in range(2))
     state = first.state_dict()
-    assert not state.pop("unscaled")
+    assert state.pop("arithmetic") > UNSCALED
     first.load_state_dict(state)
     second.load_state_dict(first.state_dict())
-    assert second.unscaled
+    assert second.arithmetic == UNSCALED
 
 
 # With int:4, the last table is still behind averaging after these steps; the manual names that limit.

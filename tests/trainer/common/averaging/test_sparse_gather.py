@@ -66,6 +66,22 @@ def test_a_node_at_rest_is_no_sender_and_a_model_at_rest_stays(dtype):
         assert not outer.errors[0].any()
 
 
+@pytest.mark.parametrize("width", [33, 64, 256])
+@pytest.mark.parametrize("is_released", [False, True])
+def test_two_entries_are_sent_exactly_unless_a_released_version_began_the_run(width, is_released):
+    x, outer = steps_of_rows(2, width, torch.float64)
+    if is_released:
+        state = outer.state_dict() | {"unscaled": False}
+        del state["arithmetic"]
+        outer.load_state_dict(state)
+    outer.load_state_dict(outer.state_dict())
+    expected = x.clone()
+    x[:, :2] += torch.tensor([0.5, -0.25])
+    expected[:, :2] += 0.125 if is_released else torch.tensor([0.5, -0.25])
+    outer.after(1, [x])
+    torch.testing.assert_close(x, expected)
+
+
 def test_a_large_embedding_is_streamed_in_ranges_of_rows_and_unused_rows_stay(monkeypatch):
     monkeypatch.setattr("topokit_trainer.common.parameters.layout.BLOCK", 5000)
     model = nn.Embedding(211, 70, dtype=torch.float64)

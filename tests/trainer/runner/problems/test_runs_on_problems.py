@@ -125,11 +125,11 @@ def test_a_diverging_run_ends_early(dtype):
 
 
 @pytest.mark.integration
-def test_sparseloco_needs_three_bits_for_two_entries():
-    config = TrainConfig(problem="quadratic:zeta=0", algorithm="sparseloco", local_steps=1, lr=0.001, steps=300)
-    with pytest.raises(InputError, match=r"would stall.*sparse:0\.03125,3"):
-        train("complete", config, nodes=4)
-    rows = train("complete", replace(config, outer_compressor="sparse:0.03125,3"), nodes=4).metrics
+@pytest.mark.parametrize("dimension", [1, 32, 33, 64, 65, 97])
+def test_sparseloco_solves_problems_of_every_size(dimension):
+    problem = f"quadratic:dimension={dimension},zeta=0"
+    config = TrainConfig(problem=problem, algorithm="sparseloco", local_steps=1, lr=0.001, steps=300)
+    rows = train("complete", config, nodes=4).metrics
     assert rows[-1]["distance_to_optimum"] < rows[0]["distance_to_optimum"] / 100
 
 

@@ -26,6 +26,7 @@ from torch import Tensor
 
 from topokit.kinds.trees import Tree
 from topokit.trees.gather import Flood, gather_routes
+from topokit_trainer.common.averaging.arithmetic import MERGED_PAIRS
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock, Membership, Results
 from topokit_trainer.common.batches import copies_on_cpu, to_device
 from topokit_trainer.common.compression.sparse_codec import SparseCodec
@@ -114,7 +115,8 @@ class SparseGather(Averaging):
         self._average(block, codec, messages)
 
     def _codec(self, block: ExchangeBlock) -> SparseCodec:
-        return SparseCodec(block.shape.layout.pieces(block.dtypes), self._sparsity.density, self._sparsity.bits)
+        pieces = block.shape.layout.pieces(block.dtypes)
+        return SparseCodec(pieces, self._sparsity.density, self._sparsity.bits, block.arithmetic <= MERGED_PAIRS)
 
     def _cuts(self, size: int) -> list[slice]:
         """Split a message of `size` bytes into byte ranges, one for each share that is routed separately."""

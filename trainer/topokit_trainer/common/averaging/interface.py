@@ -11,6 +11,7 @@ from typing import Literal, Protocol, TypeAlias
 import torch
 from torch import Tensor
 
+from topokit_trainer.common.averaging.arithmetic import CURRENT
 from topokit_trainer.common.parameters.layout import Fragment
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.interface import Receive, Transport
@@ -65,8 +66,8 @@ class ExchangeBlock:
         The values to average in place. They are allocated only while the block is being exchanged.
     errors : list of Tensor
         The accumulated compression error. Empty without error feedback.
-    unscaled : bool
-        Whether ``int:4`` stands for ``int:4,64``; see `OuterSteps.unscaled`.
+    arithmetic : int
+        The version of the arithmetic. With `UNSCALED`, ``int:4`` stands for ``int:4,64``.
     """
 
     turn: int
@@ -76,7 +77,7 @@ class ExchangeBlock:
     pieces: int = 1
     values: list[Tensor] = field(default_factory=list)
     errors: list[Tensor] = field(default_factory=list)
-    unscaled: bool = False
+    arithmetic: int = CURRENT
 
 
 class Averaging(ABC):

@@ -25,6 +25,7 @@ from torch import Tensor
 
 from topokit.kinds.trees import Tree
 from topokit.network.tree_cost import coupled_lag, piece_count
+from topokit_trainer.common.averaging.arithmetic import UNSCALED
 from topokit_trainer.common.averaging.four_bit_mean import FourBitMean, FourBitPlan, TileShare, divide_tiles
 from topokit_trainer.common.averaging.interface import LEAST_LAG, Averaging, ExchangeBlock, Membership, Results
 from topokit_trainer.common.averaging.tree_routes import Ascent, Stages, TreeRoute, is_all_to_all, resumed, route_of
@@ -164,7 +165,7 @@ class TreeMean(Averaging):
                 x.add_(error)
 
     def _has_tiles(self, block: ExchangeBlock) -> bool:
-        return self._is_four_bits and not block.unscaled
+        return self._is_four_bits and block.arithmetic > UNSCALED
 
     def _plans(self, block: ExchangeBlock) -> list[dict[int, FourBitPlan]]:
         """Return, for each piece of a block, the plan of each stack that has tiles in it."""

@@ -4,7 +4,9 @@ The quantizer works on the selected values v of one tensor, with mean m and stan
 
     bin = round((v - m) / (6 s / L) + L / 2),  clamped to 0 ... L - 1,
 
-and each bin is decoded as its level: the mean of the values in that bin. For each stack, a message holds
+and each bin is decoded as its level: the mean of the values in that bin. Two values lie 0.71 s from their mean, so with
+2 bits they would share a bin, and opposite signs would cancel in every round. For two values, s is therefore half their
+distance, which sends both exactly. For each stack, a message holds
 
     L levels per tensor, in the stack's dtype | the positions, ascending | the bins, one bit plane after another
 
@@ -51,11 +53,11 @@ class Entries(NamedTuple):
 
 
 class SparseCodec:
-    """Encodes the largest entries of the given tensors in one message of `size` bytes per node."""
+    """Encodes the largest entries of the given tensors in one message of `size` bytes per node. See `quantize`."""
 
-    def __init__(self, pieces: Sequence[Piece], density: float, bits: int) -> None:
+    def __init__(self, pieces: Sequence[Piece], density: float, bits: int, merges_pairs: bool = False) -> None:
         by_stack = grouped((piece for piece in pieces if piece.shape.numel()), lambda piece: piece.stack)
-        self._codes = {tensors[0].stack: _StackCode(tensors, density, bits) for tensors in by_stack}
+        self._codes = {tensors[0].stack: _StackCode(tensors, density, bits, merges_pairs) for tensors in by_stack}
         self.size = sum(code.size for code in self._codes.values())
 
     @torch.no_grad()
@@ -76,10 +78,11 @@ class SparseCodec:
 class _StackCode:
     """Encodes and decodes the part of a message that belongs to one stack. `tensors` must be sorted by column."""
 
-    def __init__(self, tensors: Sequence[Piece], density: float, bits: int) -> None:
+    def __init__(self, tensors: Sequence[Piece], density: float, bits: int, merges_pairs: bool) -> None:
         self._tensors = tensors
         self._density = density
         self._bits = bits
+        self._merges_pairs = merges_pairs
         self._dtype = tensors[0].dtype
         self._ends = np.array([tensor.columns.stop for tensor in tensors])
         self._width = tensors[-1].columns.stop
@@ -103,7 +106,7 @@ class _StackCode:
         return torch.stack([self._packed(*entries) for entries in _selected_entries(stack, selected)])
 
     def _packed(self, columns: IntArray, values: FloatArray) -> Tensor:
-        bins, levels = quantize(values, self._tensor_of(columns), len(self._tensors), self._bits)
+        bins, levels = quantize(values, self._tensor_of(columns), len(self._tensors), self._bits, self._merges_pairs)
         unused = self._slots - len(columns)
         positions = np.concatenate([columns, self._width + np.arange(unused)])
         parts = [
@@ -147,8 +150,12 @@ def _selected_entries(stack: Tensor, selected: Tensor) -> Iterator[tuple[IntArra
         yield columns[first:last].astype(np.int64), values[first:last]
 
 
-def quantize(values: FloatArray, tensor_of: IntArray, tensors: int, bits: int) -> tuple[IntArray, FloatArray]:
+def quantize(
+    values: FloatArray, tensor_of: IntArray, tensors: int, bits: int, merges_pairs: bool = False
+) -> tuple[IntArray, FloatArray]:
     """Return the bin of each value, and the ``2**bits`` levels of each tensor, one tensor after another.
+
+    With `merges_pairs`, two values get no special treatment, as in the runs that topokit 0.8 or earlier began.
 
     Examples
     --------
@@ -158,9 +165,10 @@ def quantize(values: FloatArray, tensor_of: IntArray, tensors: int, bits: int) -
     """
     count = 1 << bits
     sizes = np.bincount(tensor_of, minlength=tensors)
+    divisors = np.maximum(sizes - 1, 1 if merges_pairs else 2)
     with np.errstate(over="ignore", invalid="ignore"):  # diverging float64 weights can overflow here
         centered = values - _means(values, tensor_of, tensors)[tensor_of]
-        deviations = np.sqrt(np.bincount(tensor_of, centered**2, tensors) / np.maximum(sizes - 1, 1))
+        deviations = np.sqrt(np.bincount(tensor_of, centered**2, tensors) / divisors)
         widths = np.where(deviations > 0, SPREAD * deviations / count, 1.0)
         bins = np.rint(centered / widths[tensor_of] + count // 2).astype(np.int64).clip(0, count - 1)
         return bins, _means(values, tensor_of * count + bins, tensors * count)

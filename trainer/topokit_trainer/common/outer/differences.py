@@ -19,6 +19,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
+from topokit_trainer.common.averaging.arithmetic import UNSCALED
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.common.averaging.pipeline import Pipeline, whole_blocks
 from topokit_trainer.common.averaging.trees import bytes_per_number
@@ -88,7 +89,7 @@ class DifferenceCodec:
     def __init__(self, outer: OuterSteps, compressor: str | None) -> None:
         make = make_compressor(compressor or "identity", "compressor")
         self._blocks = [Selection(part, shape) for part in outer.fragments for shape in part.blocks(by_tensor=False)]
-        if is_four_bits(compressor) and not outer.unscaled:
+        if is_four_bits(compressor) and outer.arithmetic > UNSCALED:
             dtypes = [x.dtype for x in outer.slow]
             self._codecs = [four_bit_codec(block.shape.matrices, dtypes) for block in self._blocks]
         else:

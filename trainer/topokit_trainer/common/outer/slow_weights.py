@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from topokit.errors import InputError
+from topokit_trainer.common.averaging.arithmetic import CURRENT, UNSCALED, arithmetic_of
 from topokit_trainer.common.averaging.interface import Averaging, ExchangeBlock
 from topokit_trainer.common.averaging.pipeline import Pipeline
 from topokit_trainer.common.mixing.consensus import sum_type
@@ -80,9 +81,8 @@ class OuterSteps:
         The parts of the rows that are exchanged in rotation.
     rounds : int
         The number of completed exchanges.
-    unscaled : bool
-        Whether ``auto`` and ``int:4`` ignore the scales of rows and columns. A run that topokit 0.6 or earlier began
-        continues so, and its log replays so.
+    arithmetic : int
+        The version of the arithmetic with which the run began; see `averaging.arithmetic`.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ class OuterSteps:
         self.layout = layout
         self.pace = every // step.fragments
         self.rounds = 0
-        self.unscaled = False
+        self.arithmetic = CURRENT
         self.momentum_floor = 0.0  # see `momentum_for`
         self._choose_optimizer(averaging.members.living, averaging.effective_nodes, turn=0)
         self._devices = [stack.device for stack in stacks]
@@ -141,7 +141,7 @@ class OuterSteps:
         """Copy the state of the parameters that `other` also has, for example after a layer was unfrozen."""
         other.wait_for_device()
         self.rounds = other.rounds
-        self.unscaled = other.unscaled
+        self.arithmetic = other.arithmetic
         earlier = {entry.parameter: entry for entry in other.layout.entries}
         for own, theirs in ((self.slow, other.slow), (self.kept, other.kept), (self.errors, other.errors)):
             for entry in self.layout.entries if own else ():
@@ -291,7 +291,7 @@ class OuterSteps:
         dtypes = [x.dtype for x in self.slow]
         shapes = self._blocks[index]
         blocks = [
-            ExchangeBlock(turn, k, shape, dtypes, self.averaging.pieces(shape, fragment), unscaled=self.unscaled)
+            ExchangeBlock(turn, k, shape, dtypes, self.averaging.pieces(shape, fragment), arithmetic=self.arithmetic)
             for k, shape in enumerate(shapes)
         ]
         messages = [Message() for _ in shapes]
@@ -353,7 +353,7 @@ class OuterSteps:
     def _make_isotropic(self, block: Selection, message: Message, kept: Sequence[Tensor]) -> None:
         legacy = self.averaging.legacy_isotropy
         halfway = self.step.kind.halfway
-        momenta = kept if halfway and not self.unscaled else []
+        momenta = kept if halfway and self.arithmetic > UNSCALED else []
         make_isotropic_(message.values, block.shape.layout, momenta, halfway=halfway, legacy=legacy)
 
     def _apply(self, block: Selection, message: Message, stacks: Sequence[Tensor]) -> None:
@@ -385,7 +385,7 @@ class OuterSteps:
         state: dict[str, Any] = {
             name: [x.to("cpu", copy=True) if copy else x for x in xs] for name, xs in tensors.items()
         }
-        return state | {"rounds": self.rounds, "unscaled": self.unscaled, "under way": self._saved_exchange()}
+        return state | {"rounds": self.rounds, "arithmetic": self.arithmetic, "under way": self._saved_exchange()}
 
     def _saved_exchange(self) -> dict[str, Any] | None:
         """Join the blocks to a whole fragment, so that a state does not depend on the size of blocks."""
@@ -412,7 +412,7 @@ class OuterSteps:
         self._drop_exchange()
         self.wait_for_device()
         self.rounds = state["rounds"]
-        self.unscaled = state.get("unscaled", True)
+        self.arithmetic = arithmetic_of(state)
         for own, saved in zip(self.slow + self.kept + self.errors, state["slow"] + state["kept"] + errors, strict=True):
             if own.shape[1] and saved.shape[1]:
                 own.copy_(saved)

@@ -12,7 +12,7 @@ from topokit_trainer.mixer.explosions import Update
 from topokit_trainer.mixer.split.status import Status
 
 FINISHED = "finished"
-PROTOCOL = 7  # sites with different protocol versions cannot exchange messages
+PROTOCOL = 8  # sites with different protocol versions cannot exchange messages
 VOTING = 4  # the first protocol in which the majority decides how a run begins
 BY_SAMPLES = 4  # the first protocol in which sites are weighted by their samples, and not by their steps
 KEEPS_TOPOLOGY = 5  # the first protocol in which sites use a topology such as petersen wherever it exists
@@ -21,6 +21,7 @@ BATCHED = 5  # the first protocol whose isotropic steps take batches of matrices
 LOCKSTEP = 5  # the first protocol in which a split batch averages gradients, and uses the script's sampler
 OBSERVING = 6  # the first protocol in which the steps of optimizers show what is trained, and permutations are found
 SCALED = 7  # the first protocol in which auto and int:4 follow the scales of rows and columns
+EXACT_PAIRS = 8  # the first protocol in which sparse messages keep both values, if a tensor selects only two
 NAME = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$"  # the pattern of a site's name, which is also its log's file name
 DATA = "data (samples, batch size)"  # a key of `SiteReport.settings`
 

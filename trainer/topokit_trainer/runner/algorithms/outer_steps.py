@@ -12,10 +12,8 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.period import order_of_rounds
-from topokit_trainer.common.compression.tiles import tiling_of
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep, OuterSteps
-from topokit_trainer.common.specs import parse_sparsity
 from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving
 from topokit_trainer.runner.algorithms.compressed import CompressedGossip
 from topokit_trainer.runner.config import TrainConfig
@@ -71,8 +69,6 @@ class OuterGossip(Configured):
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize the slow weights from the parameters, or from their mean if all nodes must share them."""
         self.nodes = nodes
-        if self.config.problem and self.outer_step.kind.averaging == "gather":
-            self._refuse_two_entries(nodes.parameters[0].shape[1])
         packed = None if self.packed is None else self.packed.ready
         averaging = self.outer_step.averaging(nodes.schedule, nodes, self.compressor, packed)
         slow = nodes.parameters
@@ -80,7 +76,7 @@ class OuterGossip(Configured):
             mean = [nodes.world.sum(x.sum(0, dtype=torch.float64)) / nodes.living for x in slow]
             slow = [row.to(x.dtype).expand_as(x) for row, x in zip(mean, slow, strict=True)]
         self.outer = OuterSteps(self.outer_step, self.local_steps, slow, averaging, nodes.stacks.layout())
-        self.outer.unscaled = nodes.unscaled
+        self.outer.arithmetic = nodes.arithmetic
         if self.outer.errors:
             nodes.keep("compression error", self.outer.errors)
         nodes.keep("slow weights", self.outer.slow)
@@ -88,15 +84,6 @@ class OuterGossip(Configured):
             nodes.keep("outer momentum", self.outer.kept)
         if self.packed is not None:
             self.packed.prepare(nodes, step)
-
-    def _refuse_two_entries(self, dimension: int) -> None:
-        """Refuse messages of two values, which SparseLoCo's quantizer always puts into one bin below 3 bits."""
-        sparsity = parse_sparsity(self.compressor)
-        if sparsity.bits < 3 and tiling_of((dimension,), sparsity.density).capacity == 2:
-            raise InputError(
-                f"{self.name} would stall: it selects two of the problem's {dimension} entries and rounds both to "
-                f"their mean, so opposite signs cancel; pass --outer-compressor sparse:{sparsity.density},3"
-            )
 
     def notes(self) -> list[str]:
         """Return the notes for the user, with a hint if `local_steps` is 1."""

@@ -26,6 +26,7 @@ from torch import Tensor, nn
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.text.files import read_bytes, replacing
+from topokit_trainer.common.averaging.arithmetic import CURRENT, arithmetic_of
 from topokit_trainer.common.averaging.engine import Counts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import World
@@ -47,7 +48,7 @@ class RunProgress:
     seconds: float = 0.0  # the training time, summed over restarts, without evaluations and checkpoints
     engine: str = ""  # the name of the gradient engine
     data: Fingerprint = field(default_factory=dict)  # empty in the checkpoints of topokit 0.6 and before
-    unscaled: bool = False  # see `OuterSteps`; the checkpoints that need it lack this field
+    arithmetic: int = CURRENT  # see `OuterSteps`
     outcomes: dict[str, int | None] = field(default_factory=dict)  # see `ProblemEvaluator`
 
 
@@ -134,7 +135,9 @@ class Checkpoints:
         header = read_header(path / "run.json", VERSION, ("trajectory", "progress", "places"), advice)
         self._newest = path, header, advice
         self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory)
-        return RunProgress(**{"unscaled": True} | header["progress"])
+        progress = header["progress"] | {"arithmetic": arithmetic_of(header["progress"])}
+        progress.pop("unscaled", None)
+        return RunProgress(**progress)
 
     def load(self, nodes: Nodes) -> list[int]:
         """Load the checkpoint that `progress` found, and return the nodes that had been lost before it was saved.
