@@ -10,9 +10,11 @@ from topokit_trainer.runner.algorithms.algorithm import Algorithm
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.nodes import Nodes
+from topokit_trainer.runner.record.criteria import EXPLOSION, OF_PROBLEMS, in_words
 from topokit_trainer.runner.record.telemetry import Metrics
 
 GROWTH = 2  # a loss of this many times the initial one counts as diverging
+ROUNDING = 1e-12  # a problem's metric that starts below this is at its optimum, so any noise multiplies it
 
 
 def notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:
@@ -33,9 +35,9 @@ def notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorith
 def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> list[str]:
     """Return notes if the last of the evaluations `rows` is the first to show that the run diverges."""
     if config.problem:
-        if rows[-1]["gradient_norm"] is not None or (len(rows) > 1 and rows[-2]["gradient_norm"] is None):
+        if not (symptom := _symptom_of_problem(rows, config.steps)):
             return []
-        return [f"the run has diverged; {_likely_cause(nodes, config, algorithm) or 'a lower --lr may help'}"]
+        return [f"{symptom}; {_likely_cause(nodes, config, algorithm) or 'a lower --lr may help'}"]
     *earlier, last = rows
     notes = []
     if last["loss"] is None and last["step"] == 0:
@@ -60,6 +62,27 @@ def notes_on_traffic(last: Metrics, schedule: Schedule, config: TrainConfig) -> 
         "the algorithm has sent nothing that topokit counts. A rank sees only its own rows of nodes.parameters; reach "
         "other nodes with nodes.mix, nodes.mix_with or nodes.messages"
     ]
+
+
+def _symptom_of_problem(rows: Sequence[Metrics], steps: int) -> str:
+    """Say what has gone wrong in the last evaluation, unless an earlier one has shown it. Finite runs go on."""
+    first, last = rows[0], rows[-1]
+    if last["gradient_norm"] is None:
+        return "" if len(rows) > 1 and rows[-2]["gradient_norm"] is None else "the run has diverged"
+    exploded = _growth(first, last, EXPLOSION)
+    worse = _growth(first, last, GROWTH) if last["step"] == steps else ""
+    if not (exploded or worse) or any(_growth(first, row, EXPLOSION) for row in rows[:-1]):
+        return ""
+    return f"the run has diverged: {exploded}" if exploded else f"the run ends worse than it began: {worse}"
+
+
+def _growth(first: Metrics, row: Metrics, factor: float) -> str:
+    """Describe a metric of a problem that has grown by more than `factor`, if there is one."""
+    for name in OF_PROBLEMS:
+        start, now = first[name] or 0, row[name] or 0
+        if start > ROUNDING and now > factor * start:
+            return f"its {in_words(name)} has grown from {start:.3g} to {now:.3g}"
+    return ""
 
 
 def _has_grown(row: Metrics, initial: float) -> bool:

@@ -217,11 +217,7 @@ def _assemble_problem(
         raise InputError(f"{type(template).__name__} needs each node's loss, but a problem gives only gradients")
     algorithm.check(schedule, optimizer)
     engine = ProblemGradients(problem, stacks, schedule.nodes, config.seed)
-    if engine.is_random:
-        notes.append(
-            "the problem's function draws random numbers, so gradient_norm is noisy, and results depend on the number "
-            "of ranks; the arguments sigma and batch of Problem avoid that"
-        )
+    notes += engine.notes
     batches = ProblemBatches(problem, local)
     nodes = Nodes(stacks, engine, optimizer, batches, schedule, world, config.clip, _sharing(config, world))
     evaluator = ProblemEvaluator(problem, stacks, schedule.nodes, world, config.target_distance)

@@ -21,7 +21,7 @@ from topokit_trainer.runner.option_values import (
     parse_outer_step,
 )
 from topokit_trainer.runner.problem_specs import check_problem
-from topokit_trainer.runner.settings import Automatic, NameOrCode, NameOrSplit, abridged, checked, flag
+from topokit_trainer.runner.settings import DEFAULT_LR, Automatic, NameOrCode, NameOrSplit, abridged, checked, flag
 
 __all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_arguments"]
 
@@ -180,6 +180,14 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         """Return a copy in which an `Automatic` value stays one."""
         return copy(self)
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Omit the default rate, which would lose its identity in a pickle."""
+        return {name: value for name, value in vars(self).items() if name != "lr" or value is not DEFAULT_LR}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Undo `__getstate__`."""
+        vars(self).update({"lr": DEFAULT_LR} | state)
+
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as plain JSON values."""
         return {name: str(v) if isinstance(v, Path) else v for name, v in asdict(self).items()}
@@ -202,7 +210,7 @@ def changed_settings(config: TrainConfig) -> dict[str, Any]:
     for f in fields(config):
         value = getattr(config, f.name)
         is_default = isinstance(value, Automatic) if isinstance(f.default, Automatic) else value == f.default
-        if not is_default:
+        if not is_default or (f.default is DEFAULT_LR and value is not DEFAULT_LR):
             changed[f.name] = value
     return changed
 

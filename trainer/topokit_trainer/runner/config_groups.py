@@ -19,7 +19,7 @@ from topokit_trainer.runner.option_values import (
     text_length,
 )
 from topokit_trainer.runner.problem_specs import parse_problem
-from topokit_trainer.runner.settings import Automatic, NameOrCode, NameOrSplit, option
+from topokit_trainer.runner.settings import DEFAULT_LR, Automatic, NameOrCode, NameOrSplit, option
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -139,7 +139,9 @@ class OptimizerSettings:
         group="Optimizer",
         everyday=True,
     )
-    lr: float = option(0.1, "learning rate", at_least=0, everyday=True)
+    lr: float = option(
+        DEFAULT_LR, "learning rate; a built-in --problem may lower the default", at_least=0, everyday=True
+    )
     momentum: float = option(0.0, "momentum of sgd", at_least=0, everyday=True)
     lr_schedule: Literal["constant", "cosine", "step"] = option(
         "constant",

@@ -40,6 +40,7 @@ from topokit_trainer.runner.local.pace import pace_of
 from topokit_trainer.runner.local.stacks import LossFunction
 from topokit_trainer.runner.nodes import Losses
 from topokit_trainer.runner.own_draws import OwnDraws
+from topokit_trainer.runner.problems.default_rate import with_default_rate
 from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
 from topokit_trainer.runner.problems.loading import ProblemLike
 from topokit_trainer.runner.ranks.process_group import lines_on_device, open_world
@@ -180,6 +181,7 @@ class Trainer:
 
     def _set_up(self, given: Overrides) -> None:
         """Build the nodes and the algorithm."""
+        self.config, notes_on_rate = with_default_rate(self.config, self.schedule, given.optimizer)
         config, world, schedule = self.config, self.world, self.schedule
         # Nothing here may wait for another rank: if this rank fails, `World.agreed` must be able to tell the others.
         self._code = RunCode(config, vars(given), self.folder.path)
@@ -193,6 +195,7 @@ class Trainer:
             self._code.require_same()
         assembly = self._assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
+        assembly.notes.extend(notes_on_rate)
         self.given = assembly.given
         self.schedule = assembly.schedule
         if isinstance(self.evaluator, ProblemEvaluator):

@@ -159,7 +159,8 @@ class Nodes(RoundEngine):
     def generator(self, step: int, node: int | None = None) -> torch.Generator:
         """Return a new CPU generator that depends only on the run's seed, the step and the node.
 
-        Calls with equal arguments give equal numbers, on every rank and after resuming.
+        Calls with equal arguments give equal numbers, on every rank and after resuming. For a tensor on a GPU, draw on
+        the CPU, as in ``torch.randn(x.shape, generator=generator).to(x.device)``.
 
         Parameters
         ----------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from reprlib import repr as brief
@@ -15,6 +16,7 @@ _LINEAR = ("dimension", "samples", "batch", "l2", "sigma", "zeta")
 PROBLEMS = {"quadratic": ("dimension", "smoothness", "sigma", "zeta"), "least-squares": _LINEAR, "logistic": _LINEAR}
 WHOLE = ("dimension", "samples", "batch")
 POSITIVE = (*WHOLE, "smoothness")
+SEVERAL = re.compile(r"(?P<key>\w+)=(?P<first>[^,]*), *(?P<second>[-+.\d][^,]*)(, *[-+.\d][^,]*)*")  # sigma=0,1,3
 LARGEST = 1e100  # the square of a setting must be finite
 UNUSED = {
     **dict.fromkeys(("data", "model", "loss", "loader_workers", "for_data"), "it replaces the data and the model"),
@@ -46,6 +48,13 @@ def parse_problem(text: str) -> tuple[str, dict[str, Any]]:
     if name not in PROBLEMS:
         raise InputError(f"--problem must be one of {', '.join(PROBLEMS)}, or package.module:name; got {brief(name)}")
     settings: dict[str, Any] = {}
+    if listing := SEVERAL.search(rest):
+        start = f"{name}:{rest[: listing.start('first')]}"
+        first, second = (start + listing[value] + rest[listing.end() :] for value in ("first", "second"))
+        raise InputError(
+            f"--problem: {listing['key']} takes one value; to compare several, repeat the whole problem, as in "
+            f"--problem {first},{second}, or pass a list to sweep()"
+        )
     for word in rest.split(",") if rest else ():
         key, _, value = map(str.strip, word.partition("="))
         if key not in PROBLEMS[name] or key in settings:

@@ -36,6 +36,9 @@ else:
 
 SHOWN = 60  # characters of a value in a message
 LONGEST_MESSAGE = 700
+# The identity of this object tells the default from a passed 0.1. A subclass like `Automatic` would reach the states of
+# optimizers, which ``torch.load`` would then refuse.
+DEFAULT_LR = float("0.1")
 
 
 class Automatic(str):

@@ -126,11 +126,23 @@ def run_trials(nodes: int, inner: Sequence[str], options: Mapping[str, Any], see
     configs = [config_from_arguments(task) for task in tasks]
     out.status("loading the data")
     batch = {} if options.keys() & {"batch_size", "problem"} else _smaller_batch(nodes, configs[0])
+    if configs[0].problem and "lr" not in options:
+        tasks = [tasks[0] | {"lr": _default_rate(nodes, configs[0])}]
     tried = [_trial(nodes, name, task | batch, seeds) for name, task in product(inner, tasks)]
     trials = [trial for trial in tried if trial is not None]
     if not trials:
         raise InputError("no number of active nodes ended with a finite loss: a lower --lr or --clip may help")
     return sorted(trials, key=lambda trial: (list(trial.shown).index(trial.criterion), trial.losses[trial.best].value))
+
+
+def _default_rate(nodes: int, config: TrainConfig) -> float:
+    """Return the rate that a problem gets by default, so that the table can show it."""
+    from topokit_trainer.runner.problems.default_rate import with_default_rate
+
+    config, notes = with_default_rate(config, topokit.design("no-communication", nodes))
+    for note in notes:
+        out.note(f"note: {note}")
+    return config.lr
 
 
 def _smaller_batch(nodes: int, config: TrainConfig) -> dict[str, int]:

@@ -13,7 +13,7 @@ from topokit_trainer.runner.settings import flag
 
 SEPARATORS = {  # sweep separators for options whose values may contain commas; other options split at each comma
     "algorithm": r",(?![^,]*=)",  # "own:Class,beta=0.9" is one value
-    "problem": r",(?![\w\s-]*=)",  # so is "quadratic:sigma=3,zeta=3"
+    "problem": r",(?![\w\s-]*=|\s*[-+.\d])",  # so is "quadratic:sigma=3,zeta=3"; its parser explains "sigma=0,1"
     "compressor": r",(?=\s*[a-z])",  # "qsgd:7,64" is one value
     "outer_compressor": r",(?=\s*[a-z])",
     "trigger": r",(?=\s*[a-z])",

@@ -73,6 +73,11 @@ class Data:
 def load_data(config: TrainConfig) -> Data:
     """Load the data set that the configuration names."""
     if config.data == "digits":
+        if config.data_path is not None and config.data_path.is_file():
+            raise InputError(
+                f"--data digits reads no files: if {config.data_path} is in LIBSVM format, add --problem logistic or "
+                "--problem least-squares; if it is text, add --data text"
+            )
         if config.data_path is not None:
             raise InputError(
                 f"--data digits reads no files: to use those in {config.data_path}, add --data text or --data mnist"

@@ -14,13 +14,14 @@ from numpy.typing import NDArray
 from scipy.special import ndtri
 from torch import Tensor, nn
 
-from topokit.errors import InputError
 from topokit.matrix import FloatArray, IntArray
 from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded
 from topokit_trainer.runner.local.fingerprint import Fingerprint
 from topokit_trainer.runner.local.stacks import NodeStacks
 from topokit_trainer.runner.problems.linear import Linear
 from topokit_trainer.runner.problems.problem import SIZE, Index, Problem
+from topokit_trainer.runner.problems.quadratic import Quadratic
+from topokit_trainer.runner.problems.trial import NOTES_ON_DRAWS, draws_of, notes_on_optimum
 
 GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # SplitMix64's increment, and its shifts and factors
 SCRAMBLE = ((np.uint64(30), np.uint64(0xBF58476D1CE4E5B9)), (np.uint64(27), np.uint64(0x94D049BB133111EB)))
@@ -89,15 +90,6 @@ class ProblemBatches:
         """Do nothing, since there are no workers."""
 
 
-def _is_random(problem: Problem, nodes: int) -> bool:
-    """Return whether two calls give different gradients."""
-    with seeded(0):
-        first, second = (problem.gradients_at(np.zeros(problem.dimension), nodes).copy() for _ in range(2))
-    if not np.isfinite(first).all():
-        raise InputError("the problem's gradients are not finite at the start, x = 0")
-    return not np.allclose(first, second, rtol=1e-9, atol=1e-12)
-
-
 class ProblemGradients:
     """Compute the gradients in NumPy, in float64. There are no training losses."""
 
@@ -113,8 +105,13 @@ class ProblemGradients:
         self._no_losses = torch.empty(0)
         self._samples = np.broadcast_to(np.asarray(problem.samples), nodes)[:, None]
         self._seed = seed
-        # A built-in linear model is not random, and the trial would pass over all its samples in each run of a sweep.
-        self.is_random = not isinstance(problem, Linear) and _is_random(problem, nodes)
+        self.is_random = False
+        self.notes: list[str] = []
+        if not isinstance(problem, Linear | Quadratic):  # a trial would pass over all samples in each run of a sweep
+            draws = draws_of(problem, nodes)
+            self.is_random = draws != "none"
+            self.notes = [NOTES_ON_DRAWS[draws]] if self.is_random else []
+            self.notes += notes_on_optimum(problem, nodes, self.is_random)
 
     def fingerprint(self) -> Fingerprint:
         """Return numbers that change with the problem, so that a run does not resume with another."""

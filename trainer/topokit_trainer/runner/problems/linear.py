@@ -18,6 +18,7 @@ from topokit_trainer.runner.problems.quadratic import spread_gradients
 
 MOST_DENSE = 2000  # the largest dimension for which the Hessian is formed
 NEWTON_STEPS = 100
+FEW = 200  # up to this many rows or columns, a dense eigensolver is faster than ARPACK
 NO_OPTIMUM = "the problem has no unique optimum that float64 can resolve; pass a larger l2, such as l2=0.01"
 
 
@@ -144,24 +145,39 @@ class Linear(Problem):
             raise InputError(NO_OPTIMUM)
         return np.asarray(np.linalg.solve(hessian, gradient), dtype=np.float64)
 
+    def curvature(self) -> float:
+        """Return the largest curvature that a step meets on average. Small batches have more than a node's loss."""
+        of_nodes = self._smoothness()
+        if not self.batch:
+            return of_nodes
+        squares = self._features**2
+        of_samples = float(self._sample_loss.curvature(0.0) * squares.sum(axis=1).max() + self._l2)
+        return of_nodes + (of_samples - of_nodes) / self.batch
+
+    def _smoothness(self) -> float:
+        shares = zip(self._starts, self._sizes, strict=True)
+        largest = max(_squared_norm(self._features[start : start + size]) / size for start, size in shares)
+        return float(self._sample_loss.curvature(0.0) * largest + self._l2)
+
     def constants(self, nodes: int) -> dict[str, float]:
         """Return all constants of the bound. The noise includes that of the batches."""
         slopes = self._sample_loss.slope(self._features @ self.optimum, self._targets)
-        largest = variance = 0.0
+        variance = 0.0
         for start, size in zip(self._starts, self._sizes, strict=True):
             features = self._features[start : start + size]
-            largest = max(largest, _squared_norm(features) / size)
             gradients = features * slopes[start : start + size, None]
             variance += max(0, (gradients**2).sum() / size - np.square(gradients.mean(axis=0)).sum()) / nodes
         return super().constants(nodes) | {
-            "smoothness": float(self._sample_loss.curvature(0.0) * largest + self._l2),
+            "smoothness": self._smoothness(),
             "noise": sqrt(self.sigma**2 + (variance / self.batch if self.batch else 0)),
         }
 
 
 def _squared_norm(matrix: Any) -> float:
     """Return the square of the largest singular value."""
-    squares = float((matrix**2).sum())
-    if min(matrix.shape) == 1 or not squares:  # ARPACK accepts neither
-        return squares
+    if min(matrix.shape) <= FEW:
+        gram = matrix @ matrix.T if matrix.shape[0] < matrix.shape[1] else matrix.T @ matrix
+        return float(np.linalg.eigvalsh(gram.toarray() if sparse.issparse(gram) else gram)[-1])
+    if not (matrix**2).sum():  # ARPACK would fail
+        return 0.0
     return float(svds(matrix, k=1, return_singular_vectors=False, random_state=0)[0] ** 2)

@@ -45,13 +45,18 @@ def load_problem(
         return _own(given if name == OWN else import_seeded(name, "--problem"), schedule.nodes, config.seed), []
     if name == "quadratic":
         return Quadratic(schedule.nodes, config.seed, **settings), []
-    split = schedule.nodes, schedule.labels, partition_hash(config), config.alpha
-    key = config.problem, config.seed, split, config.data_path and _version(config.data_path)
+    key = problem_key(config, schedule)
     if key not in _BUILT:
         if len(_BUILT) == KEPT:
             del _BUILT[next(iter(_BUILT))]
         _BUILT[key] = _linear(name, settings, config, schedule)
     return _BUILT[key]
+
+
+def problem_key(config: TrainConfig, schedule: Schedule) -> object:
+    """Return a value that is equal for runs with the same built-in problem."""
+    split = schedule.nodes, schedule.labels, partition_hash(config), config.alpha
+    return config.problem, config.seed, split, config.data_path and _version(config.data_path)
 
 
 def _own(made: Any, nodes: int, seed: int) -> Problem:

@@ -24,11 +24,13 @@ class Problem:
     ----------
     gradients : callable
         ``gradients(x, index)`` returns one gradient for each row of the NumPy array ``x``. The rows may belong to any
-        of the nodes: if ``data`` has one entry per node, ``data[index]`` has one per row of ``x``.
+        of the nodes: if ``data`` has one entry per node, ``data[index]`` has one per row of ``x``. It may call
+        global functions such as ``np.random.normal``, which the run seeds, but should not have its own generator.
     dimension : int
         The number of parameters.
     optimum : array, optional
-        The minimizer, for the metric ``distance_to_optimum``.
+        The minimizer, for the metric ``distance_to_optimum``. A note says if the mean gradient there is not zero. After
+        a rank is lost, the metrics still refer to the optimum of all nodes, which the survivors may never reach.
     loss : callable, optional
         ``loss(point)`` returns the mean of all nodes' losses at one point, for ``loss`` and ``excess_loss``.
     sigma : float, default 0

@@ -49,6 +49,10 @@ class Quadratic(Problem):
         """Return the mean loss and its gradient."""
         return self._loss(point), self._curvature.mean() * (point - self.optimum)
 
+    def curvature(self) -> float:
+        """Return the largest curvature of a node's loss."""
+        return float(self._curvature.max())
+
     def constants(self, nodes: int) -> dict[str, float]:
         """Return all constants of the bound."""
-        return super().constants(nodes) | {"smoothness": float(self._curvature.max())}
+        return super().constants(nodes) | {"smoothness": self.curvature()}

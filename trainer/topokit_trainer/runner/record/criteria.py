@@ -20,6 +20,7 @@ OF_MODELS = (
 )
 OF_PROBLEMS = ("distance_to_optimum", "excess_loss", "gradient_norm")
 OF_MIXING = ("consensus_distance", "consensus_step", "contraction", "contraction_bound", "contraction_expected")
+EXPLOSION = 1e3  # a curve that ends this many times above its start has diverged
 TO_TARGET = "steps_to_target"
 BOOKKEEPING = (
     *("step", "round", "epoch", "lr", "seconds", "estimated", "best", "teams", "living", "ranks", TO_TARGET),

@@ -37,6 +37,7 @@ from topokit.text.tables import (
 )
 from topokit_trainer.runner.config import TrainConfig, config_from_arguments, stored_settings
 from topokit_trainer.runner.record.criteria import (
+    EXPLOSION,
     OF_PROBLEMS,
     TO_TARGET,
     Choice,
@@ -57,7 +58,6 @@ from topokit_trainer.runner.record.telemetry import (
 OLD_COLUMNS = {"MB sent a node": "MB sent per node"}  # earlier names that `Runs.table` still accepts
 SENT = "MB sent per node"
 ACTIVE = "active nodes"
-EXPLOSION = 1e3  # a curve that ends this many times above its start has diverged
 
 
 @dataclass(frozen=True)

@@ -38,10 +38,11 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None]) -> None:
 
 
 def settled(run: Run) -> TrainConfig:
-    """Return the run's configuration as it is stored in its folder, with ``auto`` resolved to an algorithm."""
+    """Return the run's configuration as it is stored in its folder, with its algorithm and its default rate."""
     from topokit_trainer.runner.algorithms import with_algorithm
+    from topokit_trainer.runner.problems.default_rate import with_default_rate
 
-    return with_algorithm(run.config, run.schedule)
+    return with_default_rate(with_algorithm(run.config, run.schedule), run.schedule, run.parts.get("optimizer"))[0]
 
 
 def record_of(run: Run, rows: Evaluations) -> Record:

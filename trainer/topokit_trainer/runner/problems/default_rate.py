@@ -1,0 +1,78 @@
+"""Lower the default learning rate to one at which a built-in problem converges."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import replace
+from math import floor, log10
+
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit.text.files import read_bytes
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.problem_specs import PROBLEMS, parse_problem
+from topokit_trainer.runner.problems.linear import Linear
+from topokit_trainer.runner.problems.loading import load_problem, problem_key
+from topokit_trainer.runner.problems.quadratic import Quadratic
+from topokit_trainer.runner.settings import DEFAULT_LR
+
+# Gradient descent is stable up to 2 / L. Gossip that mixes before its step, or that tracks gradients, needs less.
+SAFE = 0.5
+UNSCALED = 1e4  # features of order 1 do not reach this curvature
+_CURVATURES: dict[object, float] = {}  # a sweep asks several times for each run
+
+
+def with_default_rate(
+    config: TrainConfig, schedule: Schedule, optimizer: object = None
+) -> tuple[TrainConfig, list[str]]:
+    """Return the settings with the rate that the run uses, and notes. A rate that was passed never changes.
+
+    `optimizer` is the script's own, if it has passed one. That has its own rate.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> with_default_rate(TrainConfig(problem="quadratic:smoothness=20"), design("ring", 4))[0].lr
+    0.02
+    """
+    is_built_in = config.problem and parse_problem(config.problem)[0] in PROBLEMS
+    # The steps of Adam do not grow with the curvature.
+    if config.lr is not DEFAULT_LR or not is_built_in or config.optimizer != "sgd" or optimizer:
+        return config, []
+    curvature = _curvature(config, schedule)
+    if DEFAULT_LR * curvature <= SAFE:
+        return config, []
+    rate = _rounded_down(SAFE / curvature)
+    if _has_stored_default(config):
+        return config, [f"the run keeps its stored --lr {DEFAULT_LR}; a new run would use {rate:g}"]
+    note = f"the default --lr is {rate:g}, because the problem's curvature reaches {curvature:.3g}"
+    if config.data_path is not None and curvature > UNSCALED:
+        note += "; at this rate, the weights of small features hardly move, so scale all features to [-1, 1]"
+    return replace(config, lr=rate), [note]
+
+
+def _curvature(config: TrainConfig, schedule: Schedule) -> float:
+    """Return the curvature for seed 0, so that all seeds share one rate, and thus one row of a table."""
+    config = replace(config, seed=0)
+    key = problem_key(config, schedule)
+    if key not in _CURVATURES:
+        problem, _ = load_problem(config, schedule)
+        assert isinstance(problem, Linear | Quadratic)
+        _CURVATURES[key] = problem.curvature()
+    return _CURVATURES[key]
+
+
+def _rounded_down(rate: float) -> float:
+    """Round to 1, 2 or 5 times a power of ten, so that a run resumes on a processor that rounds differently."""
+    rate *= 1 + 1e-9
+    exponent = floor(log10(rate))
+    return max(rounded for digit in (1, 2, 5) if (rounded := float(f"{digit}e{exponent}")) <= rate)
+
+
+def _has_stored_default(config: TrainConfig) -> bool:
+    """Return whether the run continues one with the rate 0.1, which topokit 0.8 used for all problems."""
+    if config.out is not None and not config.overwrite:
+        with suppress(InputError, ValueError):  # the folder is new, or the file is damaged
+            return bool(json.loads(read_bytes(config.out / "config.json")).get("lr") == DEFAULT_LR)
+    return False
