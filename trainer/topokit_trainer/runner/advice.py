@@ -32,6 +32,13 @@ def notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorith
     ]
 
 
+def notes_on_trees(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:
+    """Return a note if the algorithm ignores the schedule's trees."""
+    if schedule.trees is None or algorithm.uses_trees:
+        return []
+    return [f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"]
+
+
 def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> list[str]:
     """Return notes if the last of the evaluations `rows` is the first to show that the run diverges."""
     if config.problem:

@@ -176,8 +176,8 @@ class Linear(Problem):
 def _squared_norm(matrix: Any) -> float:
     """Return the square of the largest singular value."""
     if min(matrix.shape) <= FEW:
-        gram = matrix @ matrix.T if matrix.shape[0] < matrix.shape[1] else matrix.T @ matrix
-        return float(np.linalg.eigvalsh(gram.toarray() if sparse.issparse(gram) else gram)[-1])
+        gram: Any = matrix @ matrix.T if matrix.shape[0] < matrix.shape[1] else matrix.T @ matrix
+        return float(np.linalg.eigvalsh(gram if isinstance(gram, np.ndarray) else gram.toarray())[-1])
     if not (matrix**2).sum():  # ARPACK would fail
         return 0.0
     return float(svds(matrix, k=1, return_singular_vectors=False, random_state=0)[0] ** 2)
