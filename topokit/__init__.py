@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from topokit.pictures import plot_comparison, plot_consensus, plot_graph, plot_spectra, plot_sweep, plot_weights
     from topokit.planner import Plan, Plans, plan
     from topokit.readers.files import read_graph
-    from topokit.recommender import Recommendation, recommend
+    from topokit.request.recommender import Recommendation, recommend
     from topokit.schedule import Claims, Schedule
     from topokit.topologies.active_nodes import optimal_active_nodes
 
@@ -120,7 +120,7 @@ _HOMES = {
     "names": ("as_schedule",),
     "pictures": ("plot_comparison", "plot_consensus", "plot_graph", "plot_spectra", "plot_sweep", "plot_weights"),
     "planner": ("Plan", "Plans", "plan"),
-    "recommender": ("Recommendation", "recommend"),
+    "request.recommender": ("Recommendation", "recommend"),
     "schedule": ("Claims", "Schedule"),
     "topologies.active_nodes": ("optimal_active_nodes",),
 }

@@ -39,14 +39,13 @@ def learn_once(limits, objective, **options):
 def run(monkeypatch, capsys, tmp_path):
     """Run a command in this process, in an empty folder, the way the console script does."""
     # Not above: the process that hands out the tests needs none.
-    from topokit import recommender
     from topokit_cli.main import main
 
-    from support.commands.quick_commands import build_once, once
+    from support.commands.quick_commands import build_once, rank_once
 
     build_once(monkeypatch)
-    monkeypatch.setattr(recommender, "recommend", once(recommender.recommend))
-    monkeypatch.setattr("topokit_cli.commands.design.learn.learn", learn_once)
+    rank_once(monkeypatch)
+    monkeypatch.setattr("topokit.request.searches.learn", learn_once)
 
     monkeypatch.chdir(tmp_path)
     for name, value in {"TERM": "dumb", "COLUMNS": "100"}.items():

@@ -25,7 +25,7 @@ def test_the_answer_the_json_and_the_file_agree(run, screen):
 @pytest.mark.integration
 def test_the_time_limit_reaches_the_searches_for_label_counts(run, monkeypatch):
     limits = []
-    monkeypatch.setattr("topokit.learned.for_training.deadline_of", lambda seconds: limits.append(seconds) or 0)
+    monkeypatch.setattr("topokit.request.judge.deadline_of", lambda seconds: limits.append(seconds) or 0)
     Path("counts.csv").write_text("cats,dogs\n" + "9,1\n" * 6 + "1,9\n" * 6)
     assert run(*DESIGN, "--label-counts", "counts.csv", "--time-limit", 90).status == 0
     assert limits == [90]

@@ -210,7 +210,7 @@ def test_ctrl_c_while_a_graph_is_searched_keeps_the_sequence(run, monkeypatch):
     def interrupt(*arguments, **options):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("topokit_cli.commands.design.learn.learn_on_network", interrupt)
+    monkeypatch.setattr("topokit.request.searches.learn_on_network", interrupt)
     outcome = run("design", "--learn", "-n", 8, *HOSTS, "--time-limit", 1, "-o", "s.json")
     assert outcome.status == 130
     assert Schedule.load("s.json").provenance["search"]["stopped"] == "interrupt"

@@ -45,7 +45,7 @@ TOO_LARGE = {
 # Runs commands with some megabytes of address space beyond what the imports need, and some seconds of processor time.
 CAPPED = """
 import contextlib, io, json, resource, sys
-import numpy, scipy.io, scipy.linalg, topokit.analysis.comparison, topokit.recommender
+import numpy, scipy.io, scipy.linalg, topokit.analysis.comparison, topokit.request.recommender
 from topokit_cli.main import main
 
 scipy.linalg.eigh(numpy.ones((300, 300)) @ numpy.ones((300, 300)))  # BLAS reserves its buffers

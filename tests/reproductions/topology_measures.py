@@ -23,7 +23,7 @@ from training_runs import Run, Table
 from topokit import recommend, spectral_gap
 from topokit.convergence.neighbours import effective_neighbours
 from topokit.pictures.style import COLOURS, new_figure, styled
-from topokit.ranking import Candidate, most_peers
+from topokit.request.ranking import Candidate, most_peers
 from topokit.skew import steady_distance
 
 LIMITS = (1, 2, 4)  # peers

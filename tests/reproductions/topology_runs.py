@@ -14,7 +14,7 @@ from torch.utils.data import TensorDataset
 from training_runs import COMMON, RESULTS_FOLDER, Result, Run, Spread, rounded
 
 from topokit import Schedule, as_schedule, recommend, with_failures
-from topokit.ranking import Candidate
+from topokit.request.ranking import Candidate
 from topokit_trainer import Data, TrainConfig, train
 from topokit_trainer.runner.for_data import label_counts
 from topokit_trainer.runner.local.data import load_data

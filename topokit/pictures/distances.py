@@ -8,7 +8,7 @@ from topokit.analysis.table import Comparison
 from topokit.errors import InputError
 from topokit.pictures.figures import CAPTIONS, add_legend, canvas, scale_to
 from topokit.pictures.style import MUTED, line_styles
-from topokit.ranking import Recommendation
+from topokit.request.ranking import Recommendation
 
 Points = dict[str, tuple[float, float]]  # messages and distance by label
 
@@ -62,7 +62,7 @@ def _of_comparison(table: Comparison) -> Points:
 
 def _of_ranking(ranking: Recommendation) -> tuple[Points, Points]:
     """Return the best candidate for each number of peers, and the others."""
-    from topokit.learned.for_training import TrainingRecommendation  # slow to import
+    from topokit.request.training import TrainingRecommendation  # slow to import
 
     if not isinstance(ranking, TrainingRecommendation):
         raise InputError("expected the result of topokit.compare, or of topokit.recommend with goal='training'")

@@ -70,7 +70,8 @@ def _fault(value: object, annotation: str) -> str | None:
     """Say how a value differs from its annotation. Any other annotation stands for a schedule or a table."""
     kinds = annotation.split(" | ")
     if not all(kind in EXPECTED or kind in CLASSES for kind in kinds):
-        is_wrong = isinstance(value, Real) or any(_is(value, kind) for kind in NO_INPUTS if kind not in kinds)
+        is_number = isinstance(value, Real) and not ("int" in kinds and EXPECTED["int"][1](value))
+        is_wrong = is_number or any(_is(value, kind) for kind in NO_INPUTS if kind not in kinds)
         return "has the wrong type" if is_wrong else None
     if any(_is(value, kind) if kind in CLASSES else EXPECTED[kind][1](value) for kind in kinds):
         return None

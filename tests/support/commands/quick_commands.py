@@ -16,6 +16,27 @@ def build_once(monkeypatch):
     monkeypatch.setattr(typer.main, "get_command", once(typer.main.get_command))
 
 
+RANKINGS = {}
+
+
+def rank_once(monkeypatch):
+    """Compute each ranking of named topologies for the first command only."""
+    from topokit.request import recommender
+
+    rank = recommender.rank
+
+    def remembered(request):
+        if not request.is_free or request.label_counts is not None or request.renumbers or request.caller.status:
+            return rank(request)
+        limits = (request.nodes, request.max_degree, request.undirected, request.for_training, request.fewest)
+        key = (*limits, request.trees, request.seed, request.failures, request.network, request.message_bytes)
+        if key not in RANKINGS:
+            RANKINGS[key] = rank(request)
+        return RANKINGS[key]
+
+    monkeypatch.setattr(recommender, "rank", remembered)
+
+
 def leave_unpainted(monkeypatch):
     """Write empty files for pictures, which are composed all the same."""
     monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda self, target, **options: None)

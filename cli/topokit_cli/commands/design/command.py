@@ -3,27 +3,23 @@
 from __future__ import annotations
 
 import shlex
-from dataclasses import fields, replace
+from dataclasses import fields
 from itertools import pairwise
 from typing import TYPE_CHECKING, cast
 
-import topokit
-from topokit.errors import InputError
+from topokit.request.refusals import RefusedError
 from topokit_cli.commands.design.options import DesignOptions
-from topokit_cli.commands.design.ranking import RankingResult, ranked
+from topokit_cli.commands.design.ranking import RankingResult
+from topokit_cli.commands.design.request import check_plan_or_design, read_request
 from topokit_cli.commands.design.result import ScheduleResult
 from topokit_cli.commands.design.training import TrainingResult
 from topokit_cli.commands.plan.command import plan
 from topokit_cli.commands.plan.options import TaskOptions
 from topokit_cli.options.help import Command
-from topokit_cli.options.shared import TableOptions, header_for, refuse
+from topokit_cli.options.shared import header_for, refuse
 from topokit_cli.options.sources import (
     check_figure,
     check_schedule,
-    noted,
-    read_label_counts,
-    read_links,
-    topologies,
     write_figure,
     write_schedule,
 )
@@ -31,14 +27,10 @@ from topokit_cli.printing.output import out
 from topokit_cli.printing.schedules import has_small_matrix, numbered
 
 if TYPE_CHECKING:
-    from topokit.graphs.links import Links
-    from topokit.learned.for_training import TrainingRecommendation
-    from topokit.learned.graphs import LearnedGraph
-    from topokit.matrix import Graph
-    from topokit.network import Network
-    from topokit.recommender import Candidate, Recommendation
+    from topokit.request import Answer, Request
+    from topokit.request.ranking import Candidate, Recommendation
+    from topokit.request.training import TrainingRecommendation
     from topokit.schedule import Schedule
-    from topokit.skew import LabelCounts
 
 TRAINABLE = 32  # up to this many nodes, the default dataset of `topokit train` has a whole batch for each
 
@@ -63,6 +55,9 @@ def design(options: DesignOptions) -> None:
     network, it predicts the seconds instead. With --link-failures, the ranking uses the expected error. No file is
     written unless you pass -o.
 
+    A file or a named graph stands for the links that exist. They get their default weights, unless you pass a goal
+    (--for), label counts, a network or a lower --max-degree: then weights and rounds on these links are ranked.
+
     With --for training, it ranks by the steady distance between the nodes' models, which predicts the order of their
     losses. Without --max-degree, it tries up to log2 N peers, and stops where more hardly help. With --label-counts,
     placed and learned graphs compete too; their searches share --time-limit (default: 30 s).
@@ -76,121 +71,55 @@ def design(options: DesignOptions) -> None:
     \b
     More examples:
       topokit design -n 32 --max-degree 4 --for training -o schedule.json
+      topokit design grid -n 36 --max-degree 1 --for training
       topokit design -n 8 --model-size 100MB --bandwidth 1Gbit/s
     """
     options = options.spelled_out()
-    options.check()
-    if options.task.step_time is not None:
-        plan(options.as_plan())
-        return
+    try:
+        check_plan_or_design(options)
+        if options.task.step_time is None:
+            _design(options)
+        else:
+            plan(options.as_plan())
+    except RefusedError as error:
+        refuse(error.option, error.why)
+
+
+def _design(options: DesignOptions) -> None:
     check_schedule(options.form.out)
     check_figure(options.plot)
-    links = _own_links(options)
-    nodes, network, counts = _nodes_network_and_counts(options, None if links is None else links.merged())
-    from topokit.designer import was_interrupted  # imported late, so that usage errors do not wait for NumPy
-    from topokit_cli.commands.design.placement import on_machines, pinned_nodes, placed, placed_for_data
+    request = read_request(options)
+    from topokit.request.recommender import NothingFitsError, answer  # late, so that --help does not wait for NumPy
 
-    pinned = pinned_nodes(options.pin, nodes, network, None if counts is None else counts.names)
-    ranking = ranked(nodes, options, network, counts, pinned) if options.ranks else None
-    schedule, search = _schedule(nodes, options, links, network, counts, ranking)
-    if options.place and counts is not None and not was_interrupted(schedule):
-        schedule = placed_for_data(schedule, counts, options, pinned)
-        search = None  # the schedule now describes the search for its placement
-    interrupted = was_interrupted(schedule)
-    if options.place and network is not None and not interrupted:
-        schedule, placement = placed(schedule, network, options, pinned)
-        interrupted = placement.stopped == "interrupt"
-        ranking = None if ranking is None else ranking.with_round_time(placement.seconds)
-    schedule = on_machines(schedule, network, options, pinned)
-    if schedule.labels and not options.form.on_terminal:
-        out.note(f"nodes were numbered: {numbered(schedule.labels)} (all in provenance.labels)")
-    _check_limits(schedule, options)
-    _save_and_show(_with_failures(schedule, options), options, ranking, search)
-    if interrupted:
+    try:
+        found = answer(request, set() if options.plot is None else {"plot"})
+    except NothingFitsError as error:
+        if not options.form.json:
+            with out.results_as_notes():
+                out.table(*error.ranking.table(), keys=2)
+        raise
+    if found.schedule.labels and not options.form.on_terminal:
+        out.note(f"nodes were numbered: {numbered(found.schedule.labels)} (all in provenance.labels)")
+    if found.ranking is not None and any(request.failures) and options.form.out is not None:
+        out.note("the saved schedule has no failures; to simulate them, pass the same options to `topokit train`")
+    _save_and_show(found, request, options)
+    if found.interrupted:
         raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
 
 
-def _own_links(options: DesignOptions) -> Links | None:
-    from topokit.schedule.given import require_table
-
-    directed = options.directed if options.directed or options.undirected else None
-    table = TableOptions(directed, options.header, options.round_length)
-    links = None if options.graph is None else read_links(options.graph, table, options.nodes)
-    require_table([links], table.reading["header"], table.round_length)
-    return links
-
-
-def _nodes_network_and_counts(
-    options: DesignOptions, graph: Graph | None
-) -> tuple[int, Network | None, LabelCounts | None]:
-    """Return the number of nodes, from --nodes or one of the files, and their network and label counts, if any."""
-    counts = read_label_counts(options.label_counts, options.header)
-    nodes = options.nodes if graph is None else graph.number_of_nodes()
-    if nodes is None and counts is not None:
-        nodes = counts.nodes
-    network_options = options.network
-    if options.learn and network_options.given is None:
-        # Without a network, a search uses --nodes-per-host to limit the edges between hosts.
-        network_options = replace(network_options, nodes_per_host=None)
-    network = network_options.read(nodes)
-    if network is not None:
-        nodes = network.nodes
-    if nodes is None:
-        refuse("--nodes' / '-n", "pass the number of nodes, or --graph FILE")
-    if counts is not None:
-        names = None if graph is None else [graph.nodes[node].get("label", node) for node in sorted(graph)]
-        counts = counts.of_nodes(nodes, names)
-    return nodes, network, counts
-
-
-def _schedule(
-    nodes: int,
-    options: DesignOptions,
-    links: Links | None,
-    network: Network | None,
-    counts: LabelCounts | None,
-    ranking: Recommendation | None,
-) -> tuple[Schedule, LearnedGraph | None]:
-    """Take the best schedule of the ranking, search for one or build one. Also return the graph of a search."""
-    if ranking is not None and (best := ranking.candidates[0].schedule) is not None:
-        return best, None
-    if links is not None:
-        links = _prepared(links, options, network)
-    if options.learn:
-        from topokit_cli.commands.design.learn import learned
-
-        return learned(nodes, options, None if links is None else links.merged(), network, counts)
-    return noted(_made(nodes, options, links, network), options.graph or str(options.topology)), None
-
-
-def _prepared(links: Links, options: DesignOptions, network: Network | None) -> Links:
-    """Give the user's links the numbers of the network's hosts, and print the notes that no schedule will hold."""
-    from topokit.network.names import graph_by_name
-
-    graph = links.merged()
-    graph.name = links.name
-    if options.learn or options.topology:
-        out.notes(str(options.graph), graph.graph["notes"])
-        links = replace(links, graph=graph, rounds=())
-    elif links.rounds and network is not None:
-        refuse(str(options.network.given), "designing for a network needs one graph, but these links change by round")
-    return links if network is None else replace(links, graph=graph_by_name(graph, network))
-
-
-def _save_and_show(
-    schedule: Schedule, options: DesignOptions, ranking: Recommendation | None, search: LearnedGraph | None
-) -> None:
-    form = options.form
+def _save_and_show(found: Answer, request: Request, options: DesignOptions) -> None:
+    schedule, ranking, form = found.schedule, found.ranking, options.form
     if form.on_terminal and form.out is not None:
         schedule.save(form.out)  # first, so that Ctrl-C during the analysis for the answer does not lose it
     if ranking is None:
-        form.show(ScheduleResult(schedule, form.out, search))
-    elif options.for_training:
-        form.show(TrainingResult(schedule, cast("TrainingRecommendation", ranking), form.out))
+        form.show(ScheduleResult(schedule, form.out, found.search))
+    elif request.for_training:
+        form.show(TrainingResult(schedule, cast("TrainingRecommendation", ranking), form.out, request.busiest))
     else:
         form.show(RankingResult(schedule, ranking, options))
         _note_best_gossip(ranking, options)
-        _advise_placing(schedule, options)
+        if not ranking.on_links:
+            _advise_placing(schedule, options)
     if form.on_terminal:
         out.note("\nSee the mixing matrix with --all." if form.is_brief and has_small_matrix(schedule) else "")
         _advise_next(schedule, form.out, options)
@@ -198,7 +127,7 @@ def _save_and_show(
         write_schedule(schedule, form.out)
     else:
         out.note("no file was written: add -o FILE to save the schedule")
-        if ranking is not None:
+        if ranking is not None and not ranking.on_links:
             out.advise("to create the best schedule directly, run", _command(ranking.candidates[0], options))
     if ranking is not None and options.plot is not None:
         from topokit.pictures import plot_steady_distance
@@ -218,55 +147,6 @@ def _advise_next(schedule: Schedule, file: str | None, options: DesignOptions) -
         out.advise("Train with it", shlex.join(["topokit", "train", file, *split, "--steps", "200"]))
     else:
         out.advise("Analyse it", f"topokit analyze {shlex.quote(file)}")
-
-
-def _made(nodes: int, options: DesignOptions, links: Links | None, network: Network | None) -> Schedule:
-    """Design the schedule of the named topology, or apply weights to the user's graph."""
-    weighted = dict(options.weight_options)
-    if weighted and network is not None and not options.place:
-        weighted |= {"network": network, "message_bytes": options.network.model_size}
-    if options.topology is None:
-        from topokit.designer import design_links
-
-        assert links is not None
-        return design_links(links, options.weights, weighted)
-    from topokit.topologies.own import find_topology
-
-    given = find_topology(options.topology)[0].read_parameters([*options.param, *_active(nodes, options)])
-    if links is not None:
-        given["graph"] = links.graph
-    if options.packs_trees and network is not None:
-        given |= {"network": network, "message_bytes": options.network.model_size}
-    given |= {"weights": options.weights, "weight_options": weighted, "seed": options.seed}
-    return topokit.design(options.topology, nodes, **given)
-
-
-def _active(nodes: int, options: DesignOptions) -> list[str]:
-    """Convert --active to a topology parameter. For ``auto``, minimize the bound with all constants set to 1."""
-    if options.active != "auto" or options.iterations is None:
-        return [] if options.active is None else [f"active={options.active}"]
-    from topokit.topologies.active_nodes import optimal_active_nodes
-
-    given = topologies()["teleportation"].parameters | topologies().read_parameters("teleportation", options.param)
-    best = optimal_active_nodes(nodes, given["inner"], iterations=options.iterations, seed=options.seed)
-    out.note(
-        f"warning: --active auto chose {best.active} of {nodes} nodes without knowing your task, which can be far too "
-        "few"
-    )
-    inner = shlex.quote(given["inner"])
-    out.advise("Measure it", f"topokit active-nodes -n {nodes} -T {options.iterations} --inner {inner} --search")
-    return [f"active={best.active}"]
-
-
-def _with_failures(schedule: Schedule, options: DesignOptions) -> Schedule:
-    """Add the failures to a schedule that the user chose. The winner of a ranking is meant for real links."""
-    if not any(options.failures.values()):
-        return schedule
-    if not options.ranks:
-        return topokit.with_failures(schedule, seed=options.seed, **options.failures)
-    if options.form.out is not None:
-        out.note("the saved schedule has no failures; to simulate them, pass the same options to `topokit train`")
-    return schedule
 
 
 def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
@@ -293,22 +173,6 @@ def _without_output() -> str:
     words = shlex.split(out.command)
     kept = [word for before, word in pairwise(["", *words]) if not {before, word} & {"-o", "--out"}]
     return shlex.join(kept)
-
-
-def _check_limits(schedule: Schedule, options: DesignOptions) -> None:
-    from topokit.ranking import most_peers
-
-    most, limit = most_peers(schedule), options.max_degree
-    if limit is not None and most > limit:
-        raise InputError(
-            f"a node of {schedule.name} has {most} peers in a round, more than --max-degree {limit}: raise it to "
-            f"{most}, or omit --topology to see which topologies fit"
-        )
-    if options.undirected and not schedule.claims.symmetric:
-        raise InputError(
-            f"{schedule.name} is not symmetric, but --undirected requires that: omit --topology to see which "
-            "topologies fit"
-        )
 
 
 def _command(best: Candidate, options: DesignOptions) -> str:

@@ -1,25 +1,19 @@
-"""The ranking of topologies that ``topokit design`` computes and prints."""
+"""The ranking of topologies that ``topokit design`` prints for agreement."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from topokit.errors import InputError
 from topokit.text.answers import pace
-from topokit.text.tables import is_terminal
 from topokit_cli.commands.design.result import described
-from topokit_cli.printing.output import Ticker, out
+from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
-from topokit_cli.printing.schedules import COSTS, gap_of, show_matrix
+from topokit_cli.printing.schedules import COSTS, gap_of, note_negative_weights, show_matrix
 
 if TYPE_CHECKING:
     from topokit import Schedule
-    from topokit.network import Network
-    from topokit.ranking import Candidate, Recommendation
-    from topokit.skew import LabelCounts
+    from topokit.request.ranking import Candidate, Recommendation
     from topokit_cli.commands.design.options import DesignOptions
 
 LEADERS = 4  # rows of a ranking, not counting the baselines
@@ -28,38 +22,6 @@ FOR_TRAINING = "To rank by what predicts the training loss, add --for training."
 EQUAL_LINKS = "this ranking assumes that all links are equally fast; to plan training on your network"
 AVERAGING_ONLY = "this ranking covers averaging only; to rank complete training plans by time"
 DRIFT = "Drift: how far lost messages move the mean, relative to the initial error."
-
-
-def ranked(
-    nodes: int, options: DesignOptions, network: Network | None, counts: LabelCounts | None, pinned: Sequence[int]
-) -> Recommendation:
-    """Rank the topologies. If none fits, print why, and raise `InputError`."""
-    from topokit.recommender import recommend
-    from topokit_cli.commands.design.placement import placed_seconds
-
-    found = recommend(
-        nodes,
-        max_degree=options.max_degree,
-        undirected=options.undirected,
-        network=network,
-        message_bytes=None if network is None else options.network.model_size,
-        seed=options.seed,
-        fewest=options.fewest,
-        # These options renumber the nodes, but trees are already designed for specific hosts.
-        trees=not (options.place or options.keep),
-        progress=Ticker() if is_terminal(sys.stderr) else None,
-        round_time=placed_seconds(network, options, pinned) if options.place and network is not None else None,
-        goal=options.goal,
-        label_counts=counts if options.for_training else None,
-        time_limit=options.time_limit if options.for_training else None,
-        **options.failures,
-    )
-    if found.best is None:
-        if not options.form.json:
-            with out.results_as_notes():
-                out.table(*found.table(), keys=2)
-        raise InputError(found.sentence())
-    return found
 
 
 @dataclass(frozen=True)
@@ -92,7 +54,7 @@ class RankingResult(Result):
         ranking = self.ranking
         fitting = [candidate for candidate in ranking.candidates if candidate.ranked]
         best = fitting[0]
-        out.answer(f"Best for {ranking.nodes} nodes{ranking.condition}: {best.label}. It {_pace(best)}.\n")
+        out.answer(f"{heading(ranking, 'for')}: {best.label}. It {_pace(best)}.\n")
         shown = [each for place, each in enumerate(fitting) if place < LEADERS or each.name in BASELINES]
         if everything:
             _show_all(ranking)
@@ -103,7 +65,8 @@ class RankingResult(Result):
         if best.failures is not None:
             out.text(DRIFT)
         links = ", for equally fast links" if best.seconds is None else ""
-        more = "" if everything else f" See {len(ranking.candidates) - len(shown)} more with --all."
+        hidden = 0 if everything else len(ranking.candidates) - len(shown)
+        more = f" See {hidden} more with --all." if hidden else ""
         out.text(f"Ranked by {ranking.fewest} to agree{links}.{more}")
         if best.seconds is None:
             out.text(FOR_TRAINING)
@@ -111,12 +74,22 @@ class RankingResult(Result):
             out.text("The complete graph comes last, because an all-reduce is cheaper.")
         if ranking.all_reduce is not None:
             out.text(f"A ring all-reduce takes {ranking.all_reduce:.4g} s. To rank training plans, run `topokit plan`.")
+        if ranking.on_links:
+            note_negative_weights([(best.label, self.schedule)])
         if everything:
             show_matrix(self.schedule)
 
     def _note_scope(self) -> None:
         if self.options.form.out is None:
             out.note(f"{AVERAGING_ONLY if self.options.network.given else EQUAL_LINKS}, run `topokit plan`")
+
+
+def heading(ranking: Recommendation, purpose: str) -> str:
+    """Return the words before the winner, such as "Best for training on 8 nodes"."""
+    scope = f"{purpose} {ranking.nodes} nodes"
+    if len(ranking.candidates) == 1:
+        return f"Your choice {scope}{ranking.condition}"
+    return f"Best {scope}{' with these links' if ranking.on_links else ''}{ranking.condition}"
 
 
 def _show_all(ranking: Recommendation) -> None:

@@ -38,7 +38,7 @@ class ScheduleResult(Result):
 
     def print_answer(self, everything: bool) -> None:
         """Print how well the schedule mixes, what it consists of, and how it was found."""
-        from topokit.ranking import DRAWN, most_peers
+        from topokit.request.ranking import DRAWN, most_peers
 
         schedule = self.schedule
         out.status("computing the spectral gap")

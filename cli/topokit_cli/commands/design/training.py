@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from topokit.errors import count, listed
 from topokit.system.search import ENDINGS
-from topokit_cli.commands.design.ranking import BASELINES
+from topokit_cli.commands.design.ranking import BASELINES, heading
 from topokit_cli.commands.design.result import described
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
@@ -15,7 +15,7 @@ from topokit_cli.printing.schedules import DISTANCE, show_matrix
 
 if TYPE_CHECKING:
     from topokit import Schedule
-    from topokit.learned.for_training import TrainingRecommendation
+    from topokit.request.training import TrainingRecommendation
 
 
 @dataclass(frozen=True)
@@ -25,6 +25,7 @@ class TrainingResult(Result):
     schedule: Schedule
     ranking: TrainingRecommendation
     file: str | None
+    busiest: int  # the most peers that a node can have
 
     def print_json(self) -> None:
         """Print the descriptions of the schedule and of all candidates."""
@@ -49,7 +50,7 @@ class TrainingResult(Result):
     def print_answer(self, everything: bool) -> None:
         """Print the best topology for each number of peers, and the usual baselines."""
         ranking = self.ranking
-        out.answer(f"Best for training on {ranking.nodes} nodes{ranking.condition}: {ranking.candidates[0].label}.\n")
+        out.answer(f"{heading(ranking, 'for training on')}: {ranking.candidates[0].label}.\n")
         shown = {c.label: (c, count(c.max_degree or 0, "peer")) for c in ranking.by_peers}
         for candidate in ranking.candidates:
             if candidate.ranked and candidate.name in BASELINES:
@@ -63,23 +64,25 @@ class TrainingResult(Result):
         self._print_advice()
         if everything:
             show_matrix(self.schedule)
-        else:
-            out.text(f"See {len(ranking.candidates) - len(shown)} more with --all.")
+        elif hidden := len(ranking.candidates) - len(shown):
+            out.text(f"See {hidden} more with --all.")
 
     def _print_advice(self) -> None:
         ranking = self.ranking
         best = ranking.candidates[0]
+        if len(ranking.candidates) == 1:
+            return
         if equals := ranking.equals(best):
             out.text(f"About as good: {listed((other.label for other in equals), most=3)}.")
-        if best.period == 1 and not best.symmetric:
+        if best.period == 1 and not best.symmetric and not ranking.on_links:
             out.text("The best graph is directed; for links that work both ways, pass --undirected.")
         enough = ranking.enough.max_degree or 0
         most = ranking.peers_tried[-1]
         if enough < most:
             out.text(f"More than {count(enough, 'peer')} per round would hardly help (tried up to {most}).")
-        elif enough < ranking.nodes - 1:
+        elif enough < self.busiest:
             out.text(f"More than {count(enough, 'peer')} per round may still help; raise --max-degree to see.")
         if any(candidate.why.endswith(ENDINGS["time"]) for candidate in ranking.candidates):
-            out.text("Some searches for the data were cut short; raise --time-limit for better graphs.")
+            out.text("Some searches were cut short; raise --time-limit for better schedules.")
         if best.steady_distance == 0 and ranking.nodes > 3:
             out.text("An all-reduce computes the same exact mean with fewer bytes.")

@@ -5,7 +5,7 @@ import pytest
 
 from topokit import InputError, as_schedule, recommend, with_failures
 from topokit.pictures import plot_steady_distance
-from topokit.ranking import most_peers
+from topokit.request.ranking import most_peers
 from topokit.skew import steady_distance
 
 pytestmark = pytest.mark.integration
@@ -59,8 +59,7 @@ def test_failures_and_symmetry():
     [
         ({"goal": "train"}, "'agreement' or 'training'"),
         ({"goal": "training", "message_bytes": "1MB"}, "topokit.plan"),
-        ({"goal": "training", "time_limit": 5}, "searches for label_counts"),
-        ({"label_counts": [[1, 2]] * 4}, "only apply with goal='training'"),
+        ({"goal": "training", "time_limit": 5}, "a graph or label_counts"),
         ({"goal": "training", "nodes": 10**6}, "limited to 5,000 nodes"),
     ],
 )

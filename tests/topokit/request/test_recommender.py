@@ -6,15 +6,14 @@ from math import ceil, log
 import numpy as np
 import pytest
 
-from topokit import recommender
-from topokit import recommender as recommend_module
 from topokit.analysis.comparison import compare
 from topokit.designer import design
 from topokit.errors import GraphError, InputError
 from topokit.kinds import Drawn
 from topokit.network import Host, Link, Network, allreduce_seconds, round_seconds
-from topokit.recommender import Candidate, Recommendation, recommend
 from topokit.registry import TOPOLOGIES, TopologyRegistry
+from topokit.request import agreement, families
+from topokit.request.recommender import Candidate, Recommendation, recommend
 from topokit.schedule import Schedule
 
 recommended = cache(recommend)  # by all families: not for tests that use `periodic`
@@ -24,13 +23,13 @@ designed = cache(design)
 @pytest.fixture
 def periodic(monkeypatch):
     """Leave out what takes most of the time: the families that draw their rounds, and the search."""
-    families = TopologyRegistry("topology")
+    chosen = TopologyRegistry("topology")
     for entry in TOPOLOGIES.values():
         if entry.kind != "random":
-            families.add(entry)
-    monkeypatch.setattr(recommend_module, "TOPOLOGIES", families)
-    monkeypatch.setattr(recommend_module, "SEARCHED", 0)
-    monkeypatch.setattr(recommend_module, "design", designed)
+            chosen.add(entry)
+    monkeypatch.setattr(families, "TOPOLOGIES", chosen)
+    monkeypatch.setattr(families, "SEARCHED", 0)
+    monkeypatch.setattr(families, "design", designed)
 
 
 def count_by_brute_force(schedule):
@@ -111,7 +110,7 @@ def test_what_to_rank_by_can_be_chosen(periodic):
     [
         ({"nodes": 1}, "at least 2 nodes, got 1"),
         ({"nodes": 8, "max_degree": 0}, "max_degree must be at least 1, got 0"),
-        ({"nodes": 8, "fewest": "seconds"}, "ranking by seconds requires a network"),
+        ({"nodes": 8, "fewest": "seconds"}, "fewest: predicting seconds requires a network"),
         ({"nodes": 8, "fewest": "bytes"}, "expected one of rounds, messages, seconds"),
     ],
 )
@@ -122,7 +121,7 @@ def test_refusals(arguments, message):
 
 @pytest.mark.slow
 def test_a_short_search_beats_what_has_a_name(periodic, monkeypatch):
-    monkeypatch.setattr(recommend_module, "SEARCHED", 7)
+    monkeypatch.setattr(families, "SEARCHED", 7)
     best = recommend(7, max_degree=2).best
     assert (best.name, best.parameters) == ("learned-sequence", {"period": 3, "max_degree": 2, "seed": 0})
     assert (best.score, best.exact) == (count_by_brute_force(best.schedule), True) == (4, True)
@@ -171,7 +170,7 @@ def test_where_nothing_fits_it_says_what_would():
 
 def test_the_complete_graph_is_not_built_where_it_is_large(periodic, monkeypatch):
     built = next(c for c in recommend(12).candidates if c.name == "complete")
-    monkeypatch.setattr(recommend_module, "MAX_COMPLETE", 10)
+    monkeypatch.setattr(families, "MAX_COMPLETE", 10)
     known = next(c for c in recommend(12).candidates if c.name == "complete")
     assert known.schedule is None
     assert known.to_dict() == built.to_dict()
@@ -232,8 +231,8 @@ def test_no_exact_family_needs_fewer_rounds(periodic, nodes, limit):
 
 def test_a_large_ranking_builds_the_schedules_of_the_losers_again(monkeypatch):
     kept = recommended(12)
-    monkeypatch.setattr(recommender, "MAX_KEPT", 11)
-    released = recommender.recommend(12)
+    monkeypatch.setattr(agreement, "MAX_KEPT", 11)
+    released = recommend(12)
     assert sum(isinstance(vars(c)["schedule"], Schedule) for c in released.candidates) == 1
     for one, other in zip(kept.candidates, released.candidates, strict=True):
         assert one.to_dict() == other.to_dict()
@@ -259,11 +258,11 @@ def test_a_large_ranking_builds_the_schedules_of_the_losers_again(monkeypatch):
     ],
 )
 def test_bounds_drop_only_candidates_that_lose_the_exhaustive_ranking(monkeypatch, nodes, limits):
-    monkeypatch.setattr(recommender, "design", designed)
+    monkeypatch.setattr(families, "design", designed)
     monkeypatch.setattr(Drawn, "round", cache(Drawn.round))  # both rankings draw the same rounds
     exhaustive = recommend(nodes, **limits)
-    monkeypatch.setattr(recommender, "DENSE_LIMIT", 0)
-    monkeypatch.setattr(recommender, "_is_slow_to_measure", lambda s: s.period and s.copies == 1)
+    monkeypatch.setattr(families, "DENSE_LIMIT", 0)
+    monkeypatch.setattr(agreement, "_is_slow_to_measure", lambda s: s.period and s.copies == 1)
     bounded = recommend(nodes, **limits)
     assert bounded.best.to_dict() == exhaustive.best.to_dict()
     assert any(c.why.startswith("cannot win") for c in bounded.candidates)
@@ -282,10 +281,10 @@ def test_a_large_ranking_names_what_it_drops_and_reports_its_progress(periodic):
 
 
 def test_a_sequence_that_is_too_large_to_prove_still_wins(monkeypatch):
-    families = TopologyRegistry("topology")
+    chosen = TopologyRegistry("topology")
     for name in ("euclid", "random-regular"):
-        families.add(TOPOLOGIES[name])
-    monkeypatch.setattr(recommender, "TOPOLOGIES", families)
+        chosen.add(TOPOLOGIES[name])
+    monkeypatch.setattr(families, "TOPOLOGIES", chosen)
     monkeypatch.setattr("topokit.schedule.claims.MAX_PROOF_WORK", 1e6)  # give up the proof sooner
     euclid, ring = recommend(10_007, max_degree=2).candidates
     assert (euclid.name, euclid.exact, euclid.rounds) == ("euclid", None, TOPOLOGIES["euclid"].promise(10_007).period)

@@ -108,12 +108,15 @@ class Recommendation:
         Predicted seconds of a ring all-reduce of the same vector, if a network was given.
     fewest : {"rounds", "messages", "seconds"}
         The metric that the topologies are ranked by.
+    on_links : bool
+        Whether the candidates use only given links, or the request chose its schedule.
     """
 
     nodes: int
     candidates: tuple[Candidate, ...]
     all_reduce: float | None = None
     fewest: Fewest = "messages"
+    on_links: bool = False
 
     @property
     def best(self) -> Candidate | None:
@@ -178,6 +181,8 @@ class Recommendation:
         return f"<p>{escape(self.sentence())}</p>{to_html(headings, rows[:SHOWN])}"
 
     def _way_out(self) -> str:
+        if self.on_links:
+            return "; ".join({c.why: f"{c.name}: {c.why}" for c in reversed(self.candidates)}.values())
         unlinked = [c for c in self.candidates if c.score is not None]  # unranked only because a link is missing
         if unlinked:
             return (

@@ -1,0 +1,20 @@
+"""One request for a design, and its answer. `topokit.recommend` and ``topokit design`` both use this package.
+
+`model` has the `Request`, and `refusals` the combinations that it cannot have. `recommender` answers it: with the
+schedule that the user chose (`chosen`, `searches`), or with the best of a `ranking`. `sources` lists where candidates
+come from (`families`, `on_links`, `for_data`), and the `judge` of the goal measures them (`agreement`, `training`).
+Finally, `placing` assigns the nodes to machines.
+"""
+
+from typing import TYPE_CHECKING
+
+import lazy_loader
+
+if TYPE_CHECKING:
+    from topokit.request.model import Request
+    from topokit.request.recommender import Answer, answer
+
+__all__ = ["Answer", "Request", "answer"]
+
+# The command line imports `caller` and `refusals` without waiting for NumPy.
+__getattr__, _, _ = lazy_loader.attach(__name__, [], {"model": ["Request"], "recommender": ["Answer", "answer"]})

@@ -1,0 +1,55 @@
+"""Who made a request: how its options are spelled in messages, and where notes and progress go."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from topokit.system.search import Tell
+
+
+@dataclass(eq=False)
+class Caller:
+    """A caller in Python. The command line has a subclass, which names flags and prints the notes.
+
+    Attributes
+    ----------
+    progress, status : callable, optional
+        Called with the progress of a search that the caller asked for, and with the progress of a ranking.
+    notes : list of str
+        The notes so far.
+    """
+
+    progress: Tell | None = None
+    status: Tell | None = None
+    notes: list[str] = field(default_factory=list)
+
+    def name(self, option: str, value: str = "") -> str:
+        """Return how the caller writes an option, or an option with a value."""
+        if not value:
+            return "a graph" if option == "graph" else option
+        return f"{option}={value if value.isdecimal() else repr(value)}"
+
+    def origin(self, option: str) -> str:
+        """Return what to call the input that was passed as ``graph`` or as ``keep``."""
+        return "the graph" if option == "graph" else "the older schedule"
+
+    def note(self, text: str) -> None:
+        """Tell the caller something that the result does not show."""
+        self.notes.append(text)
+
+    def advise(self, purpose: str, command: str) -> None:
+        """Suggest a command to run next."""
+        self.note(f"{purpose}: {command}")
+
+    def spelled(self, text: str) -> str:
+        """Replace each option in braces by its name.
+
+        Examples
+        --------
+        >>> Caller().spelled("pass {goal=training} or {max_degree}")
+        "pass goal='training' or max_degree"
+        """
+        return re.sub(r"\{([a-z_]+)=?([\w-]*)\}", lambda found: self.name(found[1], found[2]), text)

@@ -1,0 +1,80 @@
+"""The schedule that the user chose: a named topology, or weights on given links."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from typing import Any
+
+from topokit.designer import design_links, finished
+from topokit.errors import InputError
+from topokit.request.judge import Judge
+from topokit.request.model import Request
+from topokit.request.ranking import Candidate, most_peers
+from topokit.schedule import Schedule
+from topokit.topologies.active_nodes import optimal_active_nodes
+
+
+def chosen(request: Request) -> Schedule:
+    """Design the schedule of the named topology, or apply weights to the user's links."""
+    schedule = request.plain or _with_choices(request)
+    for note in schedule.notes:
+        request.caller.note(f"{request.topology if request.links is None else request.caller.origin('graph')}: {note}")
+    return schedule
+
+
+def chosen_candidate(judge: Judge) -> Iterator[Candidate]:
+    """Yield the user's choice, so that it is measured by the goal."""
+    schedule, weights = finished(chosen(judge.request)), judge.request.weights
+    yield judge.measured(schedule.provenance["topology"], {"weights": weights} if weights else {}, schedule)
+
+
+def _with_choices(request: Request) -> Schedule:
+    links, weighted = request.links, request.weight_options
+    on_network = {} if request.network is None else {"network": request.network, "message_bytes": request.message_bytes}
+    if request.optimises and not request.place:
+        weighted |= on_network
+    if request.topology is None:
+        assert links is not None
+        return design_links(links, request.weights, weighted)
+    arguments: dict[str, Any] = {"weights": request.weights, "weight_options": weighted}
+    if links is not None:
+        arguments["graph"] = links.graph
+    if request.packs_trees:
+        arguments |= on_network
+    if request.active == "auto":
+        arguments["active"] = _guessed_active_nodes(request)
+    return request.named(**arguments)
+
+
+def _guessed_active_nodes(request: Request) -> int:
+    """Minimize TELEPORTATION's bound with all constants set to 1."""
+    assert request.entry is not None
+    assert request.iterations is not None
+    request.entry.read_parameters(["active=1"])  # raises an error for other topologies
+    nodes, steps, caller = request.nodes, request.iterations, request.caller
+    inner = {**request.entry.parameters, **request.given_parameters}["inner"]
+    active = optimal_active_nodes(nodes, inner, iterations=steps, seed=request.seed).active
+    caller.note(
+        f"warning: {caller.name('active', 'auto')} chose {active} of {nodes} nodes without knowing your task, which "
+        "can be far too few"
+    )
+    caller.advise("Measure it", f"topokit active-nodes -n {nodes} -T {steps} --inner {shlex.quote(inner)} --search")
+    return active
+
+
+def require_limits(schedule: Schedule, request: Request) -> None:
+    """Raise an error if the schedule that the user chose breaks the limits."""
+    limit, caller = request.max_degree, request.caller
+    choice = caller.name("topology" if request.weights is None else "weights")
+    if limit is not None and (most := most_peers(schedule)) > limit:
+        is_fixed = request.topology is None and request.weights is None  # links that change by round
+        raise InputError(
+            f"{schedule.name} has {most} peers in a round, more than {caller.name('max_degree', str(limit))}: raise it "
+            f"to {most}, or {'pass one graph' if is_fixed else f'omit {choice}'} to see what fits"
+        )
+    if request.undirected and not schedule.claims.symmetric:
+        raise InputError(
+            f"{schedule.name} is not symmetric, but {caller.name('undirected')} requires that: omit {choice} to see "
+            "what fits"
+        )

@@ -1,0 +1,184 @@
+"""The candidates if any node can talk to any other: the named families, short exact sequences, and trees."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from math import inf
+from typing import Any
+
+from topokit.convergence.lower_bounds import least_mean_degree
+from topokit.convergence.messages import expected_rounds
+from topokit.designer import design
+from topokit.errors import ConvergenceError, GraphError, LinkError
+from topokit.learned.schedules import sequence_schedule
+from topokit.learned.sequences.sequences import learn_sequence
+from topokit.registry import TOPOLOGIES, Topology
+from topokit.request.agreement import MAX_PEERS, Agreement
+from topokit.request.judge import Judge
+from topokit.request.ranking import FACTOR, LEARNED, Candidate, cost_of
+from topokit.request.training import Training, place
+from topokit.spectral import DENSE_LIMIT
+from topokit.system.sizes import RANKED_PERIOD
+from topokit.topologies.tree_packing import TREE_PACKING
+
+MAX_PERIOD = 200  # topologies with a longer period, in rounds, are not ranked
+SEARCHED = 10  # sequences are searched only up to this many nodes, where a search takes about a second
+STEPS = 50  # number of moves in each chain of that sequence search
+MAX_COMPLETE = 300  # above this many nodes, the complete graph is not built, because all its metrics are known
+# The parameters that set a static graph's degree, and their smallest useful values. Degree 2 would be a ring.
+LEAST_VALUES = {"degree": 3, "base": 2, "shifts": 1}
+
+
+def _families(judge: Judge) -> Iterator[Topology]:
+    entries = [entry for entry in TOPOLOGIES.values() if entry.ranked]
+    for number, entry in enumerate(entries, start=1):
+        judge.say(f"ranking {number} of {len(entries)}: {entry.name}")
+        yield entry
+
+
+def fastest_of_each(judge: Agreement) -> Iterator[Candidate]:
+    """Yield the member of each family that agrees fastest."""
+    for entry in _families(judge):
+        yield judge.best_of(_variants(judge, entry))
+
+
+def _variants(judge: Agreement, entry: Topology) -> Iterator[Candidate]:
+    """Yield the candidates of one topology family, one for each number of peers that is worth trying.
+
+    If the family has a ``degree`` parameter, the largest feasible degree up to its default is used.
+    """
+    request = judge.request
+    parameters: dict[str, Any] = {"seed": request.seed} if "seed" in entry.parameters else {}
+    if "degree" in entry.parameters:
+        usual = int(entry.parameters["degree"])
+        fitting = range(min(usual, request.max_degree or usual), 1, -1)
+        exist = (degree for degree in fitting if entry.obstacle(request.nodes, degree=degree) is None)
+        parameters["degree"] = next(exist, usual)
+    if "peers" not in entry.parameters:
+        yield _candidate(judge, entry, parameters)
+        return
+    least = int(entry.parameters["peers"])
+    most = max(least, min(MAX_PEERS, request.max_degree or MAX_PEERS))
+    tried = {*range(least, most + 1), *(_shortest(judge, entry, least) if judge.fewest == "rounds" else ())}
+    to_beat = inf
+    for peers in sorted(tried):
+        variant = {**parameters, "peers": peers}
+        if to_beat < inf and not any(request.failures) and _least_messages(judge, entry, variant) > to_beat:
+            continue  # a ranking shows only the best candidate of a family
+        found = _candidate(judge, entry, variant)
+        # On a network, a candidate can still turn out to need a missing link.
+        if found.ranked and judge.fewest == "messages" and request.network is None and request.nodes > DENSE_LIMIT:
+            to_beat = min(to_beat, cost_of(found, "messages"))
+        yield found
+
+
+def _least_messages(judge: Agreement, entry: Topology, parameters: Mapping[str, Any]) -> float:
+    """Return a lower bound on the messages of a random topology without drawing its rounds, and 0 for others."""
+    request = judge.request
+    if entry.kind != "random" or entry.obstacle(request.nodes, **parameters) is not None:
+        return 0
+    contraction = design(entry.name, request.nodes, **parameters).claims.expected_contraction
+    if contraction is None:
+        return 0
+    return (expected_rounds(contraction, FACTOR) or 0) * least_mean_degree(request.nodes, contraction)
+
+
+def _shortest(judge: Agreement, entry: Topology, least: int) -> list[int]:
+    """Return the numbers of peers to try when minimising rounds: the smallest for each achievable exact period.
+
+    All-to-all exchanges are excluded.
+    """
+    request = judge.request
+    found: dict[int, int] = {}  # maps each period to the fewest peers that achieve it
+    for peers in range(least, min(request.nodes - 2, request.max_degree or request.nodes) + 1):
+        if entry.obstacle(request.nodes, peers=peers) is None and entry.promise is not None:
+            promise = entry.promise(request.nodes, peers=peers)
+            if promise.exact and promise.period is not None:
+                found.setdefault(promise.period, peers)
+    return list(found.values())
+
+
+def _candidate(judge: Agreement, entry: Topology, parameters: dict[str, Any]) -> Candidate:
+    """Build and evaluate one topology. It is not ranked if it does not exist or would take too long to evaluate."""
+    request = judge.request
+    name, shown = _name_and_parameters(entry, parameters)
+    if (obstacle := entry.obstacle(request.nodes, **parameters)) is not None:
+        near = " or ".join(map(str, entry.nearest(request.nodes, **parameters)))
+        return Candidate(name, shown, False, f"{obstacle}: use {near} nodes" if near else obstacle)
+    promise = None if entry.promise is None else entry.promise(request.nodes, **parameters)
+    if promise is not None and promise.period is not None and promise.period > MAX_PERIOD:
+        return Candidate(name, shown, False, f"its period of {promise.period} rounds is too long")
+    if entry.name == "random-regular" and parameters["degree"] == 2 and request.nodes > DENSE_LIMIT:
+        # Few such graphs are connected, so drawing one can take minutes.
+        return Candidate(name, shown, False, "not measured: it is a ring in random order, and mixes as slowly")
+    if entry.name == "complete" and request.nodes > MAX_COMPLETE:
+        most = request.nodes - 1  # the metrics are known without building the n(n - 1) messages
+        known = Candidate(name, shown, True, "", period=1, max_degree=most, rounds=1, score=most)
+        return judge.judged(replace(known, exact=True, contraction=0.0, symmetric=True))
+    try:
+        if promise is not None:
+            RANKED_PERIOD.check(promise.nonzeros(request.nodes))
+        return judge.counted(name, shown, design(name, request.nodes, **shown))
+    except (GraphError, ConvergenceError) as error:
+        return Candidate(name, shown, False, str(error))
+
+
+def exact_sequence(judge: Agreement) -> Iterator[Candidate]:
+    """Yield the best result of a short search for exact sequences, which `topokit design --learn` reproduces."""
+    nodes, seed, found = judge.request.nodes, judge.request.seed, []
+    for degree in judge.peer_counts if nodes <= SEARCHED else ():
+        judge.say(f"searching for an exact sequence of degree {degree}")
+        short = learn_sequence(nodes, degree=degree, seed=seed, steps=STEPS)
+        if short.method == "search" and short.exact:
+            parameters = {"period": short.period, "max_degree": degree, "seed": seed}
+            again = learn_sequence(nodes, degree=degree, seed=seed, period=short.period)
+            found.append(judge.counted(LEARNED, parameters, sequence_schedule(again)))
+    if found:
+        yield judge.best_of(found)
+
+
+def packed_trees(judge: Agreement) -> Iterator[Candidate]:
+    """Yield trees for the network, unless it is too large or is not connected by links in both directions."""
+    request = judge.request
+    judge.say("packing trees")
+    try:
+        schedule = design(TREE_PACKING, request.nodes, network=request.network, message_bytes=request.message_bytes)
+    except (GraphError, LinkError) as error:
+        yield Candidate(TREE_PACKING, {}, False, str(error))
+    else:
+        yield judge.measured(TREE_PACKING, {}, schedule)
+
+
+def closest_of_each(judge: Training) -> Iterator[Candidate]:
+    """Yield each family's best candidate for training with each number of peers, or one that says why none fits."""
+    seed = judge.request.seed
+    for entry in _families(judge):
+        fixed: dict[str, Any] = {"seed": seed} if seed and "seed" in entry.parameters else {}
+        least: dict[str, Any] = LEAST_VALUES if entry.kind == "static" else {"peers": entry.parameters.get("peers")}
+        variants = [
+            {name: k} for name in entry.parameters if name in least for k in judge.peer_counts if k >= least[name]
+        ]
+        tried = sorted((_for_training(judge, entry, variant | fixed) for variant in variants or [{}]), key=place)
+        yield from {c.max_degree: c for c in reversed(tried) if c.ranked}.values() or tried[:1]
+
+
+def _for_training(judge: Training, entry: Topology, parameters: Mapping[str, Any]) -> Candidate:
+    nodes, (name, shown) = judge.request.nodes, _name_and_parameters(entry, parameters)
+    if (obstacle := entry.obstacle(nodes, **parameters)) is not None:
+        return Candidate(name, shown, False, obstacle)
+    try:
+        promise = None if entry.promise is None else entry.promise(nodes, **parameters)
+        # Dense graphs take long to build. The factor allows for promises that are loose upper bounds.
+        if promise is not None and (promise.mean_degree or promise.degree) > 2 * judge.most_peers:
+            why = f"a node has up to {promise.degree} peers, more than the limit of {judge.most_peers}"
+            return Candidate(name, shown, False, why)
+        return judge.measured(name, shown, design(name, nodes, **shown))
+    except (GraphError, ConvergenceError) as error:
+        return Candidate(name, shown, False, str(error))
+
+
+def _name_and_parameters(entry: Topology, parameters: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Return a name such as ``base-3``, and the parameters that are not part of it."""
+    in_name = None if entry.numbered is None else entry.numbered.parameter
+    return entry.label(parameters), {key: value for key, value in parameters.items() if key != in_name}

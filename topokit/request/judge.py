@@ -1,0 +1,83 @@
+"""What the rankings of all goals have in common, and what a source of candidates may use."""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import cached_property
+from typing import Any
+
+from topokit.designer import finished
+from topokit.errors import ConvergenceError, InputError
+from topokit.request.model import Request
+from topokit.request.ranking import Candidate, Recommendation
+from topokit.schedule import Schedule
+from topokit.system.search import ENDINGS, Search, deadline_of
+
+SEARCH_SECONDS = 30.0  # default time limit of all searches of a ranking together
+
+
+class Judge(ABC):
+    """Measures the candidates for a request by its goal, and ranks them.
+
+    Attributes
+    ----------
+    found : list of Candidate
+        The candidates of the sources so far.
+    """
+
+    def __init__(self, request: Request) -> None:
+        self.request = request
+        self.found: list[Candidate] = []
+        self.say = Search[None](tell=request.caller.status).say
+
+    @property
+    @abstractmethod
+    def peer_counts(self) -> tuple[int, ...]:
+        """The numbers of peers that sources should try, in ascending order."""
+
+    @abstractmethod
+    def measured(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
+        """Return the candidate of a schedule. It is not ranked if it breaks a limit or cannot be measured."""
+
+    @abstractmethod
+    def ranking(self) -> Recommendation:
+        """Rank the candidates that were added."""
+
+    def add(self, candidate: Candidate) -> None:
+        """Let a candidate compete."""
+        self.found.append(candidate)
+
+    def tried(self, name: str, parameters: Mapping[str, Any], build: Callable[[], Schedule]) -> Candidate:
+        """Build a schedule and measure it, or return a candidate that says why it cannot be built.
+
+        On the user's links, the schedule gets the nodes' names. Ctrl-C during a search ends the ranking.
+        """
+        self.say(f"trying {Candidate(name, parameters, False, '').label}")
+        try:
+            schedule = finished(build())
+            found = self.measured(
+                name, parameters, replace(schedule, provenance={**schedule.provenance, **self._known})
+            )
+        except (InputError, ConvergenceError) as error:
+            return Candidate(name, parameters, False, str(error))
+        stops = (schedule.provenance.get(part, {}).get("stopped") for part in ("optimality", "search"))
+        return replace(found, why=found.why + ENDINGS["time"]) if "time" in stops else found
+
+    def seconds(self, share: float) -> float:
+        """Return a time limit for one search: this share of the time that is left for all searches."""
+        return max(share * (self._deadline - time.monotonic()), 1e-3)
+
+    @cached_property
+    def _deadline(self) -> float:
+        """The clock starts with the first search."""
+        limit = self.request.shares[0]
+        return deadline_of(SEARCH_SECONDS if limit is None else limit)
+
+    @cached_property
+    def _known(self) -> dict[str, Any]:
+        """What every schedule's provenance says about the user's links."""
+        labels = None if self.request.plain is None else self.request.plain.labels
+        return {"labels": list(labels)} if labels else {}

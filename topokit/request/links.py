@@ -1,0 +1,62 @@
+"""The links that exist, from whatever describes them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import networkx as nx
+
+from topokit.errors import InputError, count
+from topokit.graphs.adjacency import pattern_of
+from topokit.graphs.edge_weights import is_weighted
+from topokit.graphs.links import Links
+from topokit.matrix import Graph
+from topokit.names import as_schedule, is_name
+from topokit.schedule import Schedule
+from topokit.schedule.given import read_input
+
+IGNORED = "the values on its edges were ignored; pass latencies or bandwidths as a network (--links)"
+
+
+def as_links(what: Any, nodes: int | None, *, undirected: bool) -> Links:
+    """Read a graph, and keep it as a networkx graph. Of a mixing matrix or a schedule, only the links count."""
+    if is_name(what) or callable(what):
+        what = as_schedule(what, nodes)
+    found = read_input(what, as_graph=True, directed=False if undirected else None)
+    if isinstance(found, Schedule):
+        if found.period != 1:
+            raise InputError(f"expected the links that exist as one graph, but the rounds of {found.name} differ")
+        found = Links(graph_of(found), name=str(found.provenance.get("topology", "graph")))
+    if nodes not in (None, found.nodes):
+        raise InputError(f"the graph has {found.nodes} nodes, but the argument nodes is {nodes!r}; omit it")
+    if isinstance(found.graph, nx.Graph):
+        return found
+    kind: Any = nx.DiGraph if found.directed else nx.Graph
+    return replace(found, graph=nx.from_scipy_sparse_array(pattern_of(found.graph), create_using=kind))
+
+
+def graph_of(schedule: Schedule) -> Graph:
+    """Return the links of a schedule's first round, with the nodes' names."""
+    W = schedule.round(0)
+    graph: Graph = nx.DiGraph()
+    graph.add_nodes_from(range(schedule.nodes))
+    nx.set_node_attributes(graph, dict(enumerate(schedule.labels or ())), "label")
+    graph.add_edges_from(zip(W.source.tolist(), W.target.tolist(), strict=True))
+    return without_values(graph, "")
+
+
+def without_values(graph: Graph, name: str) -> Graph:
+    """Copy a graph without self-loops and without values on its edges. It is directed only if it has one-way links."""
+    is_one_way = not all(graph.has_edge(v, u) for u, v in graph.edges)
+    bare: Graph = nx.DiGraph(name=name) if is_one_way else nx.Graph(name=name)
+    bare.add_nodes_from(sorted(graph.nodes(data=True)))
+    bare.add_edges_from((u, v) for u, v in graph.edges if u != v)
+    return bare
+
+
+def reading_notes(links: Links) -> list[str]:
+    """Return how the links were read, for a design that uses nothing else of them."""
+    form = f"a directed {links.form}" if links.directed else f"an undirected {links.form}"
+    reading = [f"read as {form} of {count(links.nodes, 'node')}"] if links.form else []
+    return [*reading, *links.notes, *([IGNORED] if is_weighted(links.graph) else [])]

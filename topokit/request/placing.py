@@ -1,0 +1,130 @@
+"""Assign nodes to machines: for a network or for their data (`place`), or after a cluster has changed (`keep`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from topokit.errors import InputError
+from topokit.learned import Placement, keep_links, place, place_for_data
+from topokit.learned.placement.kept_links import machines_of
+from topokit.network import Network, round_seconds
+from topokit.network.names import are_unnamed, node_names
+from topokit.request.model import Request
+from topokit.request.refusals import RefusedError
+from topokit.schedule import Schedule
+from topokit.system.search import deadline_of
+
+
+def pinned_nodes(request: Request) -> list[int]:
+    """Return the numbers of the pinned nodes. Each pin is a node's number or name, or the name of a host."""
+    pins, network, counts = list(map(str, request.pin)), request.network, request.label_counts
+    if not pins:
+        return []
+    named: dict[str, Sequence[int]] = {str(k): [k] for k in range(request.nodes)}
+    if counts is not None:
+        named |= {name: [k] for k, name in enumerate(counts.names or ())}
+    if network is not None:
+        named |= {name: [k] for k, name in enumerate(node_names(network))}
+        named |= {host.name: host.nodes for host in network.hosts}
+    if strange := [pin for pin in pins if pin not in named]:
+        why = f"there is no node {strange[0]}: pass a number from 0 to {request.nodes - 1}, or a host of the network"
+        raise RefusedError(request.caller.name("pin"), why)
+    return [node for pin in pins for node in named[pin]]
+
+
+def _network_and_size(request: Request) -> tuple[Network, str | float]:
+    assert request.network is not None
+    assert request.message_bytes is not None
+    return request.network, request.message_bytes
+
+
+def placed_seconds(request: Request) -> Callable[[Schedule], float]:
+    """Return a function that predicts the seconds of a schedule's round after a short search for its placement."""
+    network, size = _network_and_size(request)
+    deadline, pinned = deadline_of(request.shares[0]), pinned_nodes(request)
+
+    def seconds(schedule: Schedule) -> float:
+        with suppress(InputError):  # rounds that are drawn by node number cannot be placed
+            found = place(schedule, network, size, seed=request.seed, restarts=1, deadline=deadline, pinned=pinned)
+            if found.stopped == "interrupt":
+                raise KeyboardInterrupt
+            return found.seconds
+        return round_seconds(schedule, network, size).seconds
+
+    return seconds
+
+
+def placed(schedule: Schedule, request: Request) -> tuple[Schedule, Placement]:
+    """Renumber the nodes so that rounds take the least time. Also return the result of the search."""
+    (network, size), caller = _network_and_size(request), request.caller
+    deadline, pinned = deadline_of(request.shares[1]), pinned_nodes(request)
+    found = place(schedule, network, size, seed=request.seed, deadline=deadline, tell=caller.progress, pinned=pinned)
+    caller.note(found.sentence())
+    hosts, moved = {host.name for host in network.hosts}, found.permutation.tolist() != list(range(schedule.nodes))
+    if moved and hosts == set(schedule.provenance.get("labels", ())):
+        caller.note(
+            caller.spelled(
+                "{place} moved machines to other positions in the graph, so its edges now connect different machines; "
+                "omit {place} to keep the original edges"
+            )
+        )
+    return found.relabelled(schedule), found
+
+
+def on_machines(schedule: Schedule, request: Request) -> Schedule:
+    """Label the nodes with their machines' names and, with `keep`, renumber them to reuse old links."""
+    old, network, hosts = request.keep, request.network, request.all_hosts
+    if hosts is None and network is not None and not are_unnamed(network):
+        hosts = network
+    if network is not None and hosts is not None and (old or request.avoids):
+        if schedule.labels is None:
+            schedule = _named(schedule, node_names(network))
+        if old is not None and machines_of(old) is None:
+            # The old schedule has no labels, so assume that its nodes are in the order of all hosts, including those
+            # that were left out. Any further nodes of the old schedule are machines that no longer exist.
+            names = node_names(hosts)
+            old = _named(old, [*names, *range(len(names), old.nodes)][: old.nodes])
+    return schedule if old is None else _kept(schedule, old, request)
+
+
+def _named(schedule: Schedule, names: Sequence[int | str]) -> Schedule:
+    return replace(schedule, provenance={**schedule.provenance, "labels": list(names)})
+
+
+def _kept(schedule: Schedule, old: Schedule, request: Request) -> Schedule:
+    """Renumber a schedule to reuse the links of an old schedule. Note how many are reused, and any slowdown."""
+    caller, origin = request.caller, request.caller.origin("keep")
+    found = keep_links(schedule, old, network=request.network, pinned=pinned_nodes(request), seed=request.seed)
+    told = f"keeps {found.kept} of the {found.links} links of {origin}"
+    if request.network is not None:
+        before, after = (round_seconds(each, *_network_and_size(request)) for each in (schedule, found.schedule))
+        if after.seconds > 1.01 * before.seconds:
+            told += (
+                f"; a round now takes {after.seconds:.3g} s instead of {before.seconds:.3g} s, limited by "
+                f"{after.bottleneck}: pass {caller.name('pin', 'HOST')} to keep a slow host at its node number"
+            )
+    caller.note(told)
+    if old.trees is not None:
+        why = " uses trees, but {keep} designs a gossip schedule; omit {keep} to design trees again"
+        caller.note(origin + caller.spelled(why))
+    return found.schedule
+
+
+def placed_for_data(schedule: Schedule, request: Request) -> Schedule:
+    """Renumber the nodes so that they disagree least."""
+    counts, caller, pinned = request.label_counts, request.caller, pinned_nodes(request)
+    assert counts is not None
+    limit = request.shares[1]
+    moved = place_for_data(
+        schedule, counts, seed=request.seed, time_limit=limit, progress=caller.progress, pinned=pinned
+    )
+    if request.links is not None and moved != schedule:
+        caller.note(
+            caller.spelled(
+                "{place} moved nodes to other positions in the graph, so its edges now connect different nodes; to use "
+                "only the graph's edges, pass {goal=training} or {learn} instead"
+            )
+        )
+    return moved

@@ -1,0 +1,239 @@
+"""Answer a request: check it, rank the candidates or design the user's choice, and assign the nodes to machines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Set
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+
+from topokit.designer import design, was_interrupted
+from topokit.errors import InputError
+from topokit.failures import with_failures
+from topokit.learned import LearnedGraph
+from topokit.names import ScheduleLike
+from topokit.network import Network
+from topokit.request.agreement import Agreement
+from topokit.request.caller import Caller
+from topokit.request.chosen import chosen, require_limits
+from topokit.request.links import reading_notes
+from topokit.request.model import Goal, Request
+from topokit.request.placing import on_machines, pinned_nodes, placed, placed_for_data
+from topokit.request.ranking import Candidate, Fewest, Recommendation
+from topokit.request.refusals import refuse_misfits
+from topokit.request.searches import learned
+from topokit.request.sources import sources_for
+from topokit.request.training import Training
+from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
+from topokit.skew import LabelCountsLike
+from topokit.system.search import Tell
+from topokit.system.threads import few_threads
+
+__all__ = ["Answer", "Candidate", "Fewest", "NothingFitsError", "Recommendation", "answer", "recommend"]
+
+
+@checks_positions
+def recommend(
+    what: int | ScheduleLike | None = None,
+    nodes: int | None = None,
+    *,
+    max_degree: int | None = None,
+    undirected: bool = False,
+    network: Network | None = None,
+    message_bytes: str | float | None = None,
+    seed: int = 0,
+    fewest: Fewest | None = None,
+    trees: bool = True,
+    progress: Tell | None = None,
+    link_failures: float = 0.0,
+    node_failures: float = 0.0,
+    round_time: Callable[[Schedule], float] | None = None,
+    goal: Goal | None = None,
+    label_counts: LabelCountsLike | None = None,
+    time_limit: float | None = None,
+) -> Recommendation:
+    """Rank the schedules that fit the limits, for a number of nodes or on the links that exist.
+
+    Parameters
+    ----------
+    what : int, str, Path, graph, matrix or edges
+        The number of nodes, at least 2, if any node can talk to any other. Otherwise the links that exist, as any graph
+        that `topokit.as_schedule` reads. The candidates then use only these links, and carry the nodes' names.
+    nodes : int, optional
+        Number of nodes. Required for the name of a graph, such as ``"grid"``.
+    max_degree : int, optional
+        Maximum number of messages that a node may send, and receive, per round.
+    undirected : bool, default False
+        If True, only topologies whose mixing matrices are all symmetric are ranked.
+    network, message_bytes : optional
+        The network on which to predict seconds, and the size of the model: a string such as "100MB", or bytes.
+    seed : int, default 0
+        Seed for the random topologies and for the search.
+    fewest : {"rounds", "messages", "seconds"}, optional
+        The metric to rank by. Default: seconds if a network is given, otherwise messages.
+    trees : bool, default True
+        Whether a ranking by seconds includes ``tree-packing``, designed for the network. If False, only gossip
+        topologies are ranked.
+    progress : callable, optional
+        Called with the progress before each family of topologies is evaluated.
+    link_failures, node_failures : float, default 0
+        As in `topokit.with_failures`. The ranking then uses the expected squared error from random initial values.
+    round_time : callable, optional
+        Returns the seconds of a schedule's round on the network. By default, node k runs on the network's node k.
+    goal : {"agreement", "training"}, optional
+        "training" ranks by `topokit.skew.steady_distance`, and returns a `TrainingRecommendation`. Without
+        `max_degree`, it tries up to log2 n peers, or up to all given links, and recommends the number after which more
+        hardly help. Named topologies have at most 32. Default: "training" with `label_counts`, otherwise "agreement".
+    label_counts : array_like, DataFrame, mapping, str or Path, optional
+        Each node's samples per class (see `topokit.skew.as_label_counts`), matched to a graph's nodes by name. Without
+        a graph, placed and learned graphs then compete too. They do not affect agreement.
+    time_limit : float, default 30
+        The seconds that the searches for label counts or on a graph share.
+
+    Returns
+    -------
+    Recommendation
+        The candidates, best first. Ties are broken by fewer rounds, then fewer messages, exact averaging, symmetric
+        matrices, and the shorter period. Up to 10 nodes, the result of a short search for sequences is included. The
+        complete graph of more than three nodes comes last, because an all-reduce computes the same mean with 2(n-1)/n
+        messages per node instead of n-1. Above 1,000 nodes, a topology that is slow to measure is not ranked if a lower
+        bound shows that it cannot win; its ``why`` says so.
+
+    Examples
+    --------
+    >>> recommend(16).best.name
+    'one-peer-hypercube'
+    >>> recommend(12, max_degree=2, undirected=True).best.label
+    'base-3'
+    >>> recommend(20, fewest="rounds", max_degree=1).best.label
+    'euclid'
+    >>> recommend(10, goal="training", max_degree=2).best.max_degree
+    2
+    >>> recommend("grid", 16, goal="training", max_degree=1).best.max_degree
+    1
+    """
+    request = Request.of(
+        what,
+        nodes,
+        goal=goal,
+        fewest=fewest,
+        max_degree=max_degree,
+        undirected=undirected,
+        trees=trees,
+        label_counts=label_counts,
+        link_failures=link_failures,
+        node_failures=node_failures,
+        network=network,
+        message_bytes=message_bytes,
+        round_time=round_time,
+        seed=seed,
+        time_limit=time_limit,
+        caller=Caller(status=progress),
+    )
+    if not request.for_training:
+        request = replace(request, goal="agreement")  # without a goal, links that fit the limits would not be ranked
+    check(request)
+    return rank(request)
+
+
+@dataclass(frozen=True)
+class Answer:
+    """The answer to a request.
+
+    Attributes
+    ----------
+    ranking : Recommendation or None
+        The ranking that the schedule won, unless the request chose a topology, weights or a search.
+    search : LearnedGraph or None
+        The result of a search for the one graph with the best gap.
+    interrupted : bool
+        Whether Ctrl-C ended a search, so that the schedule is the best so far.
+    """
+
+    schedule: Schedule
+    ranking: Recommendation | None = None
+    search: LearnedGraph | None = None
+    interrupted: bool = False
+
+
+class NothingFitsError(InputError):
+    """No candidate fits the limits. The `ranking` says why."""
+
+    ranking: Recommendation
+
+
+def answer(request: Request, other_options: Set[str] = frozenset()) -> Answer:
+    """Return the schedule that ``topokit design`` saves for a request. `other_options` are those only it has.
+
+    Examples
+    --------
+    >>> answer(Request.of(6, learn=True, period="auto")).schedule.period
+    3
+    >>> answer(Request.of("ring", 8, max_degree=1)).schedule.period
+    2
+    """
+    check(request, other_options)
+    found = _renumbered(_designed(request), request)
+    require_limits(found.schedule, request)
+    if found.ranking is not None or not any(request.failures):
+        return found  # the winner of a ranking is meant for real links, and so simulates no failures
+    if request.learn:
+        request.caller.note("the search assumed reliable links; the failures were added afterwards")
+    links, nodes = request.failures
+    failing = with_failures(found.schedule, link_failures=links, node_failures=nodes, seed=request.seed)
+    return replace(found, schedule=failing, search=None)
+
+
+def check(request: Request, other_options: Set[str] = frozenset()) -> None:
+    """Refuse options that do not combine, before any time is spent on a search."""
+    facts = request.facts() | other_options
+    # Whether a source uses the time limit depends on the links, which only a valid request may design.
+    refuse_misfits(facts - {"time_limit"}, request.caller)
+    if request.time_limit is not None:
+        is_searching = request.ranks and any(source.searches for source in sources_for(request))
+        refuse_misfits(facts | {"searching"} if is_searching else facts, request.caller)
+    pinned_nodes(request)
+
+
+def rank(request: Request) -> Recommendation:
+    """Rank the candidates of all sources that serve a request, by the measure of its goal."""
+    judge = Training(request) if request.for_training else Agreement(request)
+    with few_threads(request.nodes) if request.for_training else nullcontext():
+        for source in sources_for(request):
+            for candidate in source.candidates(judge):
+                judge.add(candidate)
+    return judge.ranking()
+
+
+def _designed(request: Request) -> Answer:
+    caller = request.caller
+    if request.label_counts is not None and not (request.for_training or request.learn or request.place):
+        caller.note(caller.spelled("agreement does not depend on {label_counts}; to use them, pass {goal=training}"))
+    if request.learn:
+        schedule, search = learned(request)
+        return Answer(schedule, search=search)
+    if not request.ranks:
+        return Answer(chosen(request))
+    if request.graph is not None and request.links is not None:
+        for note in reading_notes(request.links):
+            caller.note(f"{caller.origin('graph')}: {note}")
+    ranking = rank(request)
+    if ranking.best is None:
+        error = NothingFitsError(ranking.sentence())
+        error.ranking = ranking
+        raise error
+    # A ranking does not build a large complete graph.
+    return Answer(ranking.best.schedule or design(ranking.best.name, request.nodes), ranking)
+
+
+def _renumbered(found: Answer, request: Request) -> Answer:
+    """Place the nodes for their data or on the network, or so that they keep the links of an older schedule."""
+    if request.place and request.label_counts is not None and not was_interrupted(found.schedule):
+        # The schedule then describes the search for its placement.
+        found = replace(found, schedule=placed_for_data(found.schedule, request), search=None)
+    found = replace(found, interrupted=was_interrupted(found.schedule))
+    if request.place and request.network is not None and not found.interrupted:
+        schedule, placement = placed(found.schedule, request)
+        ranking = None if found.ranking is None else found.ranking.with_round_time(placement.seconds)
+        found = Answer(schedule, ranking, found.search, placement.stopped == "interrupt")
+    return replace(found, schedule=on_machines(found.schedule, request))

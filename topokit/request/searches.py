@@ -1,0 +1,213 @@
+"""The searches that `learn` asks for: for one graph within limits, or for a sequence of rounds."""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+
+from topokit.errors import GraphError, InputError, choices
+from topokit.graphs.edge_weights import is_weighted
+from topokit.learned import (
+    OBJECTIVES,
+    LearnedGraph,
+    LearnedSequence,
+    Limits,
+    learn,
+    learn_for_data,
+    learn_on_network,
+    learn_sequence,
+)
+from topokit.learned.schedules import graph_schedule, sequence_schedule
+from topokit.network import Network, allreduce_seconds, consensus_seconds
+from topokit.registry import WEIGHTS
+from topokit.request.links import IGNORED
+from topokit.request.model import SEARCH_SHARE, SEQUENCE_WEIGHTS, Request
+from topokit.request.refusals import RefusedError
+from topokit.schedule import Schedule
+from topokit.system.search import deadline_of
+from topokit.system.threads import usable_cores
+
+FEW = 24  # up to this many nodes, a search ends before worker processes would have started
+BRIEF = 10.0  # seconds; with a shorter time limit, starting worker processes does not pay off
+SEQUENCE_SHARE = 0.5  # share of the time limit for the sequence, if both a graph and a sequence are tried
+
+
+@dataclass(frozen=True)
+class NamedLimits(Limits):
+    """Limits whose error messages name them as the caller does."""
+
+    spellings: Mapping[str, str] = field(default_factory=dict, repr=False)
+
+    def name_of(self, limit: str) -> str:
+        """Return the option that sets a limit."""
+        return self.spellings.get(limit, limit)
+
+
+def learned(request: Request) -> tuple[Schedule, LearnedGraph | None]:
+    """Return the best schedule, and the result of a search for the one graph with the best gap."""
+    _check_values(request)
+    found: LearnedGraph | None = None
+    limits = _limits(request)
+    if request.weights == "uniform" and limits.regular is None:
+        why = "uniform weights need a regular graph, which these limits do not guarantee: choose other {weights}"
+        raise InputError(request.caller.spelled(why))
+    if request.search == "sequence":
+        schedule = sequence_schedule(_sequence(limits, request, request.shares[0]))
+    elif request.search == "for-seconds" and request.network is not None:
+        schedule = _on_network(limits, request, request.network)
+    elif request.search == "for-data":
+        schedule = _for_data(limits, request)
+    else:
+        schedule, found = _one_graph(limits, request)
+    graph = None if request.links is None else request.links.merged()
+    names = None if graph is None else [graph.nodes[node].get("label") for node in sorted(graph)]
+    if names is None or None in names:
+        return schedule, found
+    return replace(schedule, provenance={**schedule.provenance, "labels": names}), found
+
+
+def _check_values(request: Request) -> None:
+    objective, period, known = request.objective, request.period, (*OBJECTIVES, "seconds", "disagreement")
+    if objective is not None and objective not in known:
+        raise InputError(f"unknown objective {objective!r}; {choices(objective, known)}")
+    if period is not None and not re.fullmatch("auto|[1-9][0-9]{0,5}", str(period)):
+        raise RefusedError(request.caller.name("period"), f"expected a number of rounds or auto, got {period!r}")
+
+
+def _limits(request: Request) -> Limits:
+    nodes, network, caller, allowed = request.nodes, request.network, request.caller, None
+    if request.links is not None:
+        graph = request.links.merged()
+        if graph.is_directed():
+            raise GraphError(
+                caller.spelled("{learn} needs an undirected graph, but this one is directed: omit {directed}")
+            )
+        if is_weighted(graph):
+            caller.note(f"{caller.origin('graph')}: {IGNORED}")
+        allowed = [(min(pair), max(pair)) for pair in graph.edges if pair[0] != pair[1]]
+    spellings = {limit: caller.name(limit) for limit in ("max_degree", "edges", "min_edges", "host_edges")}
+    given: dict[str, Any] = {
+        "spellings": spellings | {"allowed": caller.name("graph")},
+        "allowed": allowed,
+        # For a sequence, the degree limits each round, not the union of the rounds.
+        "max_degree": None if request.search == "sequence" else request.max_degree,
+        "edges": request.edges,
+        "min_edges": request.min_edges,
+        "host_edges": request.host_edges,
+    }
+    if network is not None:
+        limits = NamedLimits.of_network(network, **given)
+    else:
+        per_host = request.nodes_per_host
+        if per_host is not None and nodes % per_host:
+            raise InputError(f"{nodes} nodes cannot be split into hosts of {per_host}; expected a divisor of {nodes}")
+        limits = NamedLimits(nodes, hosts=None if per_host is None else np.arange(nodes) // per_host, **given)
+    limits.require()
+    return limits
+
+
+def _one_graph(limits: Limits, request: Request) -> tuple[Schedule, LearnedGraph]:
+    """Search for the single graph that minimizes the objective."""
+    # On regular graphs, uniform weights equal Metropolis-Hastings weights.
+    suits = {name: name for name in OBJECTIVES} | {"auto": "fmmc", "sdp": "fdla", "uniform": "metropolis-hastings"}
+    limit, weighted = request.shares[0], dict(request.weight_options)
+    if request.optimises and limit is not None:  # reserve time to optimize the weights of the resulting graph
+        limit, weighted["time_limit"] = SEARCH_SHARE * limit, (1 - SEARCH_SHARE) * limit
+    named = request.topology is not None  # learned:degree=3 is the same graph here as in every other command
+    rule = "" if named or request.weights is None else WEIGHTS[request.weights].name
+    found = learn(
+        limits,
+        request.objective or suits.get(rule, "laplacian"),
+        searches=1 if named else None,
+        seed=request.seed,
+        time_limit=limit,
+        workers=_workers(limits.nodes, request),
+        progress=request.caller.progress,
+    )
+    if (request.max_degree, request.edges, request.host_edges, request.links, request.network) == (None,) * 5:
+        advice = "without a limit, the complete graph is best; for a sparse one, pass {max_degree} or {edges}"
+        request.caller.note(request.caller.spelled(advice))
+    return graph_schedule(found, request.weights, weight_options=weighted), found
+
+
+def _for_data(limits: Limits, request: Request) -> Schedule:
+    assert request.label_counts is not None
+    return learn_for_data(
+        limits,
+        request.label_counts,
+        undirected=request.undirected,
+        seed=request.seed,
+        time_limit=request.shares[0],
+        workers=_workers(limits.nodes, request),
+        progress=request.caller.progress,
+    )
+
+
+def _workers(nodes: int, request: Request) -> int:
+    brief = request.shares[0] is not None and request.shares[0] < BRIEF
+    return request.workers or (1 if nodes <= FEW or brief else usable_cores())
+
+
+def _sequence(limits: Limits, request: Request, time_limit: float | None) -> LearnedSequence:
+    return learn_sequence(
+        limits.nodes,
+        degree=request.max_degree or (1 if request.network is None else limits.nodes - 1),
+        period=None if request.period in (None, "auto") else int(request.period or 0),
+        allowed=limits.pairs,
+        network=request.network,
+        message_bytes=request.message_bytes or "",
+        nonnegative=request.weights != "fdla",
+        seed=request.seed,
+        deadline=deadline_of(time_limit),
+        tell=request.caller.progress,
+    )
+
+
+def _on_network(limits: Limits, request: Request, network: Network) -> Schedule:
+    """Search for both a sequence of rounds and one graph, and return the one that reaches consensus sooner."""
+    size, limit = request.message_bytes or "", request.shares[0]
+    # Edge limits and most weightings only apply to one graph, not to a sequence.
+    fixed = any(value is not None for value in (request.edges, request.min_edges, request.host_edges))
+    begin, sequence = time.monotonic(), None
+    if fixed or request.weights not in (None, *SEQUENCE_WEIGHTS):
+        request.caller.note(
+            "the edge limits or weights that you passed only apply to one graph, so no sequence of rounds is tried"
+        )
+    else:
+        try:
+            sequence = _sequence(limits, request, None if limit is None else limit * SEQUENCE_SHARE)
+        except InputError as error:
+            request.caller.note(f"found no sequence of rounds: {error}")
+    if sequence is not None and sequence.stopped == "interrupt":
+        return sequence_schedule(sequence)
+    left = None if limit is None else max(0.1, limit - (time.monotonic() - begin))
+    workers = _workers(limits.nodes, request)
+    try:
+        graph = learn_on_network(
+            network, size, limits, seed=request.seed, time_limit=left, workers=workers, progress=request.caller.progress
+        )
+    except KeyboardInterrupt:
+        if sequence is None:
+            raise
+        return sequence_schedule(replace(sequence, stopped="interrupt"))
+    one = graph_schedule(graph, request.weights)
+    if sequence is None or sequence.seconds is None:
+        return one
+    if graph.graph.stopped == "interrupt":
+        sequence = replace(sequence, stopped="interrupt")
+    seconds = consensus_seconds(one, network, size).worst_seconds or math.inf
+    told = (
+        f"time to reduce the consensus error 1000-fold: one graph {seconds:.4g} s, a sequence of rounds "
+        f"{sequence.seconds:.4g} s"
+    )
+    with suppress(InputError):  # a ring all-reduce may be impossible if links are missing
+        told += f", a ring all-reduce {allreduce_seconds(network, size):.4g} s"
+    request.caller.note(told)
+    return sequence_schedule(sequence) if (sequence.seconds or 0) < seconds else one

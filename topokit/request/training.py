@@ -1,0 +1,137 @@
+"""The ranking for training, by the steady distance at each number of peers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from math import ceil, log2
+from typing import Any
+
+from topokit.errors import ConvergenceError, InputError, count
+from topokit.kinds.failing import Failing, failure_words
+from topokit.request.judge import Judge
+from topokit.request.ranking import DRAWN, Candidate, Recommendation, described, misfit
+from topokit.schedule import Schedule
+from topokit.skew import steady_distance
+
+EQUAL = 1.1  # distances within this factor do not predict which schedule trains better
+WORTH_A_PEER = 0.05  # each further peer should remove this share of the distance that the fewest peers leave
+MOST_PEERS = 32
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingRecommendation(Recommendation):
+    """A ranking by `topokit.skew.steady_distance`. The recommended candidate comes first, and `fewest` has no effect.
+
+    Attributes
+    ----------
+    peers_tried : tuple of int
+        The numbers of peers at which the families were tried, in ascending order.
+    failures : tuple of float
+        The probabilities with which links and nodes fail.
+    """
+
+    peers_tried: tuple[int, ...]
+    failures: tuple[float, float] = (0.0, 0.0)
+
+    @property
+    def condition(self) -> str:
+        """The failures that the ranking assumes, such as " if 10% of the links fail"; usually empty."""
+        return f" if {failure_words(*self.failures)} fail" if any(self.failures) else ""
+
+    @property
+    def by_peers(self) -> list[Candidate]:
+        """The best candidate for each number of peers that was tried, if it beats all with fewer peers."""
+        ranked = sorted((c for c in self.candidates if c.ranked), key=place)
+        best = (next((c for c in ranked if _peers(c) <= peers), None) for peers in self.peers_tried)
+        return list({c.label: c for c in best if c is not None}.values())
+
+    @property
+    def enough(self) -> Candidate:
+        """The candidate of `by_peers` after which more peers hardly help."""
+        price = WORTH_A_PEER * _distance(self.by_peers[0])
+        return min(self.by_peers, key=lambda candidate: _distance(candidate) + price * _peers(candidate))
+
+    def equals(self, candidate: Candidate) -> list[Candidate]:
+        """Return the other candidates that have no more peers, and at most 10 % more distance."""
+        others = (c for c in self.candidates if c.ranked and c is not candidate and _peers(c) <= _peers(candidate))
+        return [other for other in others if _distance(other) <= EQUAL * _distance(candidate)]
+
+    def sentence(self) -> str:
+        """Return one sentence that names the recommended topology."""
+        if self.best is None:
+            return super().sentence()
+        peers = count(_peers(self.best), "peer")
+        return f"{self.best.label} keeps the nodes' models closest with at most {peers} per round{self.condition}"
+
+    def table(self) -> tuple[list[str], list[list[Any]]]:
+        """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
+        return ["", "topology", "peers", "messages", "steady distance", "why"], [
+            [place if c.ranked else "out", c.label, c.max_degree, c.messages_per_round, c.steady_distance, c.why]
+            for place, c in enumerate(self.candidates, start=1)
+        ]
+
+
+def _distance(candidate: Candidate) -> float:
+    return round(candidate.steady_distance or 0, 9)  # rounded, so that all machines break ties alike
+
+
+def _peers(candidate: Candidate) -> int:
+    return candidate.max_degree or 0
+
+
+def place(c: Candidate) -> tuple[object, ...]:
+    """Return the sort key. Symmetric rounds win ties, because they preserve the mean if links fail."""
+    return not c.ranked, _distance(c), _peers(c), not c.symmetric, len(c.parameters), c.name != "complete"
+
+
+class Training(Judge):
+    """Ranks by the steady distance. Without a limit on the peers, it recommends those after which more hardly help."""
+
+    @property
+    def most_peers(self) -> int:
+        """The limit on the peers. On given links, it is by default the most that a node has."""
+        request = self.request
+        if not request.is_free:
+            return min(request.max_degree or request.busiest, request.busiest)
+        return min(request.max_degree or self._usual_peers, request.nodes - 1, MOST_PEERS)
+
+    @property
+    def _usual_peers(self) -> int:
+        return ceil(log2(self.request.nodes))
+
+    @property
+    def peer_counts(self) -> tuple[int, ...]:
+        """The numbers of peers to try: all up to log2 n, and then only powers of two and the limit."""
+        most = self.most_peers
+        return tuple(k for k in range(1, most + 1) if k <= self._usual_peers or k.bit_count() == 1 or k == most)
+
+    def measured(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
+        """Return the candidate of a schedule, with its steady distance for the label counts and the failures."""
+        request, found, rule = self.request, described(name, parameters, schedule), schedule.rule
+        if (why := misfit(found, self.most_peers, request.undirected)) is not None:
+            return replace(found, ranked=False, why=why)
+        try:
+            failing = Failing(rule, *request.failures, request.seed) if any(request.failures) else rule
+            distance = steady_distance(failing, request.label_counts)
+        except (InputError, ConvergenceError) as error:
+            return replace(found, ranked=False, why=str(error))
+        rounds = rule.period or DRAWN
+        messages = sum(map(rule.messages, range(rounds))) / rounds / request.nodes
+        why = {None: "new peers in every round", 1: "one graph"}.get(rule.period, f"a period of {rounds} rounds")
+        return replace(found, why=why, steady_distance=distance, messages_per_round=messages)
+
+    def ranking(self) -> TrainingRecommendation:
+        """Rank the candidates that were added."""
+        request, found = self.request, sorted(self.found, key=place)
+        ranking = TrainingRecommendation(
+            request.nodes,
+            tuple(found),
+            on_links=not request.is_free,
+            peers_tried=self.peer_counts,
+            failures=request.failures,
+        )
+        if request.max_degree is None and ranking.best is not None:
+            enough = _peers(ranking.enough)
+            found.sort(key=lambda candidate: (not candidate.ranked, _peers(candidate) > enough))
+        return replace(ranking, candidates=tuple(found))
