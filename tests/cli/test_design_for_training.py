@@ -57,8 +57,7 @@ def test_both_commands_plot_it(run, command):
     ("line", "advice"),
     [
         ("--for training --bandwidth 1Gbit/s --model-size 1MB", "topokit plan"),
-        ("--for training ring", "omit --topology"),
-        ("--for training --graph links.csv", "topokit compare"),
+        ("--for training --learn", "--learn"),
         ("--for training --fewest rounds", "--fewest"),
         ("--for training --time-limit 5", "--label-counts"),
         ("--plot a.png", "--for training"),

@@ -23,7 +23,7 @@ REFUSED = """
 1 | design -t random-regular -n 8 -p degree=x | degree must be an integer, got 'x'
 1 | design -t teleportation -n 8 --active x | active must be an integer, got 'x'
 1 | design -t ring -n 8 -p degree=3 | ring has no parameter 'degree'; its parameters: none
-1 | design -t ring -n 8 --max-degree 1 | 2 peers in a round, more than --max-degree 1
+1 | design -t base-3 -n 9 --max-degree 1 | 2 peers in a round, more than --max-degree 1
 1 | design -t exponential -n 8 --undirected | not symmetric, but --undirected requires that
 1 | design -t ring -n 8 -o s.txt | must end in .json, .json.gz or .npz
 1 | design -t ring -n 8 -o no/s.json | cannot write no/s.json: the folder no does not exist
@@ -39,18 +39,17 @@ REFUSED = """
 1 | design -n 8 --step-time soon | the time of a step is 'soon'
 2 | design | pass the number of nodes, or --graph FILE
 2 | design -n 1 | expected at least 2
-2 | design -t ring --graph g.csv | only matcha, pairwise can be designed on a graph
-2 | design -t matcha --graph g.csv --weights laplacian | defines its own weights
+2 | design -t ring --graph petersen.graphml | only topologies such as matcha can be designed on a graph
+1 | design -t matcha --graph petersen.graphml --weights laplacian | matcha does not accept weights
 2 | design -n 8 -p degree=3 | pass --topology
 2 | design -n 8 --weights uniform | pass --topology or --graph
 2 | design -n 8 --json -o - | both write to standard output
 2 | design -n 8 --fewest seconds | predicting seconds requires a network
-2 | design -n 8 -t ring --fewest rounds | it only applies when topologies are ranked
+2 | design -n 8 --learn --fewest rounds | --learn already searches by a measure of its own
 2 | design -n 8 --place | predicting seconds requires a network
-2 | design -n 8 -t ring $NET | add --weights fmmc or --place
-2 | design -n 8 -t ring --active 4 | only teleportation has active
-2 | design -n 8 -t teleportation --active auto | --iterations T
-2 | design -n 8 -t ring --iterations 9 | only applies with --active auto
+1 | design -n 8 -t ring --active 4 | ring has no parameter 'active'
+2 | design -n 8 -t teleportation --active auto | pass --active auto and --iterations
+2 | design -n 8 -t ring --iterations 9 | pass --active auto and --iterations
 2 | design -n 8 -t ring --time-limit 3 | only applies to optimal weights (--weights sdp, fdla, fmmc or auto), or
 2 | design -n 8 -t ring --keep ring.json --place $HOSTS | pass only one of them
 2 | design -n 8 -t ring --pin 2 | when nodes are renumbered: pass --keep or --place
@@ -62,7 +61,7 @@ REFUSED = """
 2 | plan -n 8 | pass the time of a training step
 2 | plan -n 8 --step-time 1s --json -o - | both write to standard output
 2 | design -n 8 --step-time 1s -t ring | it ranks complete training plans
-2 | design -n 8 --step-time 1s --keep ring.json | then pass --keep with the plan's --topology
+2 | design -n 8 --step-time 1s --keep ring.json | omit --keep; you can then pass it with the plan's --topology
 2 | design --step-time 1s | pass the number of nodes
 2 | design -n 8 --step-time 1s --speeds 9:0.5 | there is no node 9
 2 | design -n 8 --learn -t ring | pass only one of them
@@ -71,13 +70,13 @@ REFUSED = """
 2 | design -n 8 --learn --weights given | 'given' reads weights from a file
 1 | design -n 8 --learn --weights uniform --edges 9 | uniform weights need a regular graph
 2 | design -n 8 --learn --period auto --weights fmmc --width 0.3 | minimizing the SLEM of one graph
-2 | design -n 8 --learn $NET --weights fdla --no-self-loops | --learn does not support this limit
-2 | design -n 8 --learn --period auto --workers 2 | it does not apply to a sequence of rounds
+2 | design -n 8 --learn $NET --weights fdla --no-self-loops | no search limits the weights
+2 | design -n 8 --learn --period auto --workers 2 | a sequence of rounds has only the limit --max-degree
 2 | design -n 8 --learn --period auto --weights laplacian | a sequence supports only fmmc
 2 | design -n 8 --learn --period 0 | a number of rounds or auto, got '0'
 2 | design -n 8 --learn $NET --period 3 | on a network the search chooses the period
-2 | design -n 8 --learn --host-edges 2 | also pass --nodes-per-host
-2 | design -n 8 --learn --nodes-per-host 4 | also pass --host-edges
+2 | design -n 8 --learn --host-edges 2 | --nodes-per-host together
+2 | design -n 8 --learn --nodes-per-host 4 | pass --host-edges and
 1 | design -n 8 --learn --nodes-per-host 3 --host-edges 2 | 8 nodes cannot be split into hosts of 3
 1 | design -n 8 --learn --edges 6 | at most 6 edges cannot connect 8 nodes: allow 7 or more
 1 | design -n 8 --learn --max-degree 3 --min-edges 20 | --min-edges asks for 20 edges

@@ -43,7 +43,8 @@ def _with_choices(request: Request) -> Schedule:
     if request.packs_trees:
         arguments |= on_network
     if request.active == "auto":
-        arguments["active"] = _guessed_active_nodes(request)
+        assert request.entry is not None
+        arguments |= request.entry.read_parameters([f"active={_guessed_active_nodes(request)}"])
     return request.named(**arguments)
 
 
@@ -51,7 +52,7 @@ def _guessed_active_nodes(request: Request) -> int:
     """Minimize TELEPORTATION's bound with all constants set to 1."""
     assert request.entry is not None
     assert request.iterations is not None
-    request.entry.read_parameters(["active=1"])  # raises an error for other topologies
+    request.entry.read_parameters(["active=1"])  # raises an error if the topology has no active nodes
     nodes, steps, caller = request.nodes, request.iterations, request.caller
     inner = {**request.entry.parameters, **request.given_parameters}["inner"]
     active = optimal_active_nodes(nodes, inner, iterations=steps, seed=request.seed).active

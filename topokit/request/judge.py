@@ -11,6 +11,7 @@ from typing import Any
 
 from topokit.designer import finished
 from topokit.errors import ConvergenceError, InputError
+from topokit.graphs.sketch import graph_provenance
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, Recommendation
 from topokit.schedule import Schedule
@@ -53,7 +54,7 @@ class Judge(ABC):
     def tried(self, name: str, parameters: Mapping[str, Any], build: Callable[[], Schedule]) -> Candidate:
         """Build a schedule and measure it, or return a candidate that says why it cannot be built.
 
-        On the user's links, the schedule gets the nodes' names. Ctrl-C during a search ends the ranking.
+        On the user's links, the schedule keeps the graph's names and positions. Ctrl-C ends the ranking.
         """
         self.say(f"trying {Candidate(name, parameters, False, '').label}")
         try:
@@ -79,5 +80,4 @@ class Judge(ABC):
     @cached_property
     def _known(self) -> dict[str, Any]:
         """What every schedule's provenance says about the user's links."""
-        labels = None if self.request.plain is None else self.request.plain.labels
-        return {"labels": list(labels)} if labels else {}
+        return graph_provenance(self.request.graph, with_links=True)

@@ -59,4 +59,6 @@ def reading_notes(links: Links) -> list[str]:
     """Return how the links were read, for a design that uses nothing else of them."""
     form = f"a directed {links.form}" if links.directed else f"an undirected {links.form}"
     reading = [f"read as {form} of {count(links.nodes, 'node')}"] if links.form else []
+    if links.form in ("edge list", "adjacency list") and not links.directed:
+        reading[0] += "; for one-way links, pass --directed"
     return [*reading, *links.notes, *([IGNORED] if is_weighted(links.graph) else [])]

@@ -14,10 +14,12 @@ from topokit.designer import design, design_links
 from topokit.errors import InputError
 from topokit.graphs.links import Links
 from topokit.kinds.failing import check_probability
+from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import Graph
 from topokit.names import LEARNED, ScheduleLike, is_name
 from topokit.network import Network
-from topokit.network.names import graph_by_name
+from topokit.network.losses import LinkFailuresLike, as_link_failures
+from topokit.network.names import are_unnamed, graph_by_name, node_names
 from topokit.registry import WEIGHTS, Topology
 from topokit.request.caller import Caller
 from topokit.request.links import as_links, graph_of, without_values
@@ -71,7 +73,7 @@ class Request:
     trees: bool = True
     # What is known.
     label_counts: LabelCounts | None = None
-    link_failures: float = 0.0
+    link_failures: float | LinkLosses = 0.0
     node_failures: float = 0.0
     network: Network | None = None
     message_bytes: str | float | None = None
@@ -108,9 +110,10 @@ class Request:
         nodes: int | None = None,
         *,
         label_counts: LabelCountsLike | None = None,
+        link_failures: LinkFailuresLike = 0.0,
         **options: Any,
     ) -> Request:
-        """Read the nodes or the links, and match the label counts and the network's hosts to the nodes' names.
+        """Read the nodes or the links, and match label counts, loss rates and the network's hosts to the nodes' names.
 
         `what` is a number of nodes, the name of a topology, or any graph that `topokit.as_schedule` reads.
         """
@@ -128,7 +131,9 @@ class Request:
             raise InputError("pass the number of nodes, or a graph, as in recommend(8) or recommend('grid', 36)")
         request = cls(nodes, **options)
         request = replace(request, links=request._prepared_links())
-        return replace(request, label_counts=None if counts is None else counts.of_nodes(nodes, request.names))
+        counts = None if counts is None else counts.of_nodes(nodes, request.names)
+        request = replace(request, label_counts=counts)
+        return replace(request, link_failures=as_link_failures(link_failures, nodes, request.names))
 
     def __post_init__(self) -> None:
         if self.nodes < 2:
@@ -142,7 +147,6 @@ class Request:
             raise InputError("the argument 'goal' must be 'agreement' or 'training'")
         if self.fewest not in (None, *get_args(Fewest)):
             raise InputError(f"the argument 'fewest' is {self.fewest!r}; expected one of {', '.join(get_args(Fewest))}")
-        check_probability(self.link_failures, "link")
         check_probability(self.node_failures, "node")
         self._size_limit.check(self.nodes)
 
@@ -172,12 +176,14 @@ class Request:
         return sizes.RANKING if self.is_free else sizes.SCHEDULE
 
     @property
-    def names(self) -> list[int | str] | None:
-        """The name of each node of the user's links."""
-        if self.links is None:
-            return None
-        graph = self.links.merged()
-        return [graph.nodes[node].get("label", node) for node in sorted(graph)]
+    def names(self) -> Sequence[int | str] | None:
+        """The name of each node: in the user's links, or else in the network or the label counts."""
+        if self.links is not None:
+            graph = self.links.merged()
+            return [graph.nodes[node].get("label", node) for node in sorted(graph)]
+        if self.network is not None and not are_unnamed(self.network):
+            return node_names(self.network)
+        return None if self.label_counts is None else self.label_counts.names
 
     @property
     def is_free(self) -> bool:
@@ -252,7 +258,7 @@ class Request:
         return self.goal == "training" or (self.goal is None and has_data)
 
     @property
-    def failures(self) -> tuple[float, float]:
+    def failures(self) -> tuple[float | LinkLosses, float]:
         """How often links and nodes fail."""
         return self.link_failures, self.node_failures
 
@@ -324,6 +330,7 @@ class Request:
             "changing-links": self.links is not None and bool(self.links.rounds),
             "own-links": self.entry is not None and not self.entry.takes_graph,
             "goal=training": self.for_training,
+            "own-rates": isinstance(self.link_failures, LinkLosses),
             "optimal": self.optimises,
             "other-weights": self.weights not in SEQUENCE_WEIGHTS,
             str(self.search): self.learn,

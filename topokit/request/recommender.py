@@ -6,12 +6,16 @@ from collections.abc import Callable, Set
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
+import numpy as np
+
 from topokit.designer import design, was_interrupted
-from topokit.errors import InputError
+from topokit.errors import InputError, located
 from topokit.failures import with_failures
+from topokit.kinds.link_losses import LinkLosses
 from topokit.learned import LearnedGraph
 from topokit.names import ScheduleLike
 from topokit.network import Network
+from topokit.network.losses import LinkFailuresLike
 from topokit.request.agreement import Agreement
 from topokit.request.caller import Caller
 from topokit.request.chosen import chosen, require_limits
@@ -45,7 +49,7 @@ def recommend(
     fewest: Fewest | None = None,
     trees: bool = True,
     progress: Tell | None = None,
-    link_failures: float = 0.0,
+    link_failures: LinkFailuresLike = 0.0,
     node_failures: float = 0.0,
     round_time: Callable[[Schedule], float] | None = None,
     goal: Goal | None = None,
@@ -76,7 +80,7 @@ def recommend(
         topologies are ranked.
     progress : callable, optional
         Called with the progress before each family of topologies is evaluated.
-    link_failures, node_failures : float, default 0
+    link_failures, node_failures : optional
         As in `topokit.with_failures`. The ranking then uses the expected squared error from random initial values.
     round_time : callable, optional
         Returns the seconds of a schedule's round on the network. By default, node k runs on the network's node k.
@@ -197,12 +201,23 @@ def check(request: Request, other_options: Set[str] = frozenset()) -> None:
 
 def rank(request: Request) -> Recommendation:
     """Rank the candidates of all sources that serve a request, by the measure of its goal."""
+    _require_loss_rates(request)
     judge = Training(request) if request.for_training else Agreement(request)
     with few_threads(request.nodes) if request.for_training else nullcontext():
         for source in sources_for(request):
             for candidate in source.candidates(judge):
                 judge.add(candidate)
     return judge.ranking()
+
+
+def _require_loss_rates(request: Request) -> None:
+    """Raise an error if the links have their own loss rates, but one that a candidate may use has none."""
+    losses = request.link_failures
+    if isinstance(losses, LinkLosses) and request.graph is not None:
+        losses.rates(*np.array(request.graph.edges).T)
+    elif isinstance(losses, LinkLosses) and request.is_free:
+        with located("without a graph, any two nodes may be linked"):
+            losses.rates(*np.triu_indices(request.nodes, 1))
 
 
 def _designed(request: Request) -> Answer:

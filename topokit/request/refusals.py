@@ -36,7 +36,8 @@ NETWORK = "network message_bytes"
 NO_NETWORK = "predicting seconds requires a network: pass {message_bytes}, and {network}"
 ONE_WAY_TO_NUMBER = (
     "keep place, keep graph, keep label_counts, keep topology=tree-packing, keep learn network, "
-    "place topology=tree-packing, place learn for-data"
+    "place topology=tree-packing, place learn for-data, "
+    "keep link_failures own-rates, place link_failures own-rates"
 )
 NOT_IN_THIS_SEARCH = (
     "max_weight learn, no_self_loops learn, width sequence, method sequence, width for-seconds, method for-seconds, "

@@ -9,10 +9,12 @@ from typing import Any
 
 from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds.failing import Failing, failure_words
+from topokit.kinds.link_losses import LinkLosses
 from topokit.request.judge import Judge
 from topokit.request.ranking import DRAWN, Candidate, Recommendation, described, misfit
 from topokit.schedule import Schedule
 from topokit.skew import steady_distance
+from topokit.weights.optimal.period import period_norm
 
 EQUAL = 1.1  # distances within this factor do not predict which schedule trains better
 WORTH_A_PEER = 0.05  # each further peer should remove this share of the distance that the fewest peers leave
@@ -32,7 +34,7 @@ class TrainingRecommendation(Recommendation):
     """
 
     peers_tried: tuple[int, ...]
-    failures: tuple[float, float] = (0.0, 0.0)
+    failures: tuple[float | LinkLosses, float] = (0.0, 0.0)
 
     @property
     def condition(self) -> str:
@@ -85,6 +87,13 @@ def place(c: Candidate) -> tuple[object, ...]:
     return not c.ranked, _distance(c), _peers(c), not c.symmetric, len(c.parameters), c.name != "complete"
 
 
+def _amplifies(schedule: Schedule) -> bool:
+    """Return whether a round can increase the error, as those of Chebyshev acceleration do."""
+    if schedule.period is None or schedule.claims.nonnegative:
+        return False
+    return any(period_norm([W]) > 1 + 1e-9 for W in schedule.rounds)
+
+
 class Training(Judge):
     """Ranks by the steady distance. Without a limit on the peers, it recommends those after which more hardly help."""
 
@@ -111,6 +120,8 @@ class Training(Judge):
         request, found, rule = self.request, described(name, parameters, schedule), schedule.rule
         if (why := misfit(found, self.most_peers, request.undirected)) is not None:
             return replace(found, ranked=False, why=why)
+        if not request.is_free and _amplifies(schedule):
+            return replace(found, ranked=False, why="single rounds amplify the differences that each step adds")
         try:
             failing = Failing(rule, *request.failures, request.seed) if any(request.failures) else rule
             distance = steady_distance(failing, request.label_counts)
