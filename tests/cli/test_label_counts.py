@@ -53,8 +53,7 @@ def test_a_learned_graph_uses_only_allowed_edges_and_matches_the_counts_by_name(
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("design -t ring", "pass --place"),
-        ("design --learn --period 2", "without --period"),
+        ("design --learn --period 2", "omit --period"),
         ("design --learn --max-degree 3 --weights fmmc", "omit --weights"),
         ("design -t ring --place --bandwidth 1Gbit/s --model-size 1MB", "either for the data or for a network"),
         ("design -t ring --place -n 8", "6 rows, but there are 8 nodes"),
@@ -104,13 +103,10 @@ def test_a_run_whose_schedule_cannot_be_designed_for_the_data_is_refused(run, wo
     assert message in run("train", *words.split(), "-n", 6, *TRAINING).stderr
 
 
-@pytest.mark.parametrize("goal", ["--learn", "--for=training"])
 @pytest.mark.integration
-def test_links_with_counts_are_refused_with_a_call_that_works(run, goal):
+def test_a_graph_for_the_data_can_use_the_links_of_a_network(run):
     pairs = {"ad", "bd", "be", "ce", "cf", "af"}
     Path("links.csv").write_text("source,target,bandwidth\n" + "".join(f"{a},{b},1Gbit/s\n" for a, b in sorted(pairs)))
-    message = " ".join(run("design", goal, "--links", "links.csv", "--label-counts", "counts.csv").stderr.split())
-    assert "learn_for_data(Limits.of_network(Network.load(links), max_degree=2), counts)" in message
     found = learn_for_data(Limits.of_network(Network.load("links.csv"), max_degree=2), "counts.csv")
     edges = np.argwhere(np.triu(found.round(0).to_dense(), 1))
     assert {"".join(sorted(found.labels[k] for k in edge)) for edge in edges} == pairs

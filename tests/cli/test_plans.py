@@ -427,4 +427,4 @@ def test_design_with_a_step_time_is_the_same_command(run, form):
     new = run("plan", *words)
     assert (old.status, old.stdout, old.stderr) == (0, new.stdout, new.stderr)
     assert "--step-time" not in run("design", "--help-all").stdout
-    assert "read no edge list" in run("design", *words, "--round-length", 5).stderr
+    assert "omit --round-length" in run("design", *words, "--round-length", 5).stderr

@@ -81,7 +81,7 @@ REFUSALS = (
         "label_counts network goal=training, label_counts network learn, label_counts network place, goal=training "
         "network, goal=training message_bytes",
         "",
-        "a design is either for training and its data, or for a network: omit {other}, or train on your network as "
+        "a design is either for the data or for a network: omit {other}, or train on your network as "
         "`topokit plan` (topokit.plan) suggests",
     ),
     Refusal("fewest=seconds, objective=seconds, message_bytes, network, round_time", NETWORK, NO_NETWORK),
@@ -109,7 +109,7 @@ REFUSALS = (
     Refusal(
         "weights=given learn, weights other-weights sequence, weights for-data",
         "",
-        "this search cannot use them: a sequence supports only fmmc (nonnegative weights, the default) and fdla "
+        "omit {weights}: a sequence supports only fmmc (nonnegative weights, the default) and fdla "
         "(weights of any sign), a graph for the data has its own, and 'given' reads weights from a file",
     ),
     Refusal(

@@ -70,8 +70,7 @@ def design(options: DesignOptions) -> None:
 
     \b
     More examples:
-      topokit design -n 32 --max-degree 4 --for training -o schedule.json
-      topokit design grid -n 36 --max-degree 1 --for training
+      topokit design grid -n 36 --max-degree 1 --for training -o schedule.json
       topokit design -n 8 --model-size 100MB --bandwidth 1Gbit/s
     """
     options = options.spelled_out()
