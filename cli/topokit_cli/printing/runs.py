@@ -69,7 +69,9 @@ class RunsResult(TableResult):
     def _criteria(self) -> list[Criterion]:
         """Return what may name the best row. The first that has values does."""
         if quality := self.runs.quality:
-            return [self.runs.records[0].criterion or Criterion(quality, maximize=quality == "accuracy")]
+            first = self.runs.records[0]
+            if first.criterion is None and first.config.target_loss is None:
+                return [Criterion(quality, maximize=quality == "accuracy")]
         return self.runs.records[0].criteria if self.runs.records else []
 
 

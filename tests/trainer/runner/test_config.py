@@ -123,7 +123,7 @@ def test_command_lines_lead_back_to_the_configuration(values):
 
 
 def test_every_field_is_covered_by_the_round_trip():
-    rest = {f.name for f in fields(TrainConfig)} - set(ANYTHING) - {"problem", "target_distance"}  # see problems/
+    rest = {f.name for f in fields(TrainConfig)} - set(ANYTHING) - {"problem", "target_distance", "target_loss"}
     assert rest == {"algorithm", "momentum", "nesterov", "beta2", "scale_beta2", "autocast", "correct_drift"}
     adam = TrainConfig(optimizer="adam", beta2=0.9, scale_beta2=True, autocast=True, correct_drift=True)
     assert config_from_arguments(parser().parse_args(list(arguments_from_config(adam)))) == adam

@@ -146,7 +146,7 @@ def assemble(
     if config.problem:
         return _assemble_problem(schedule, config, world, given, algorithm)
     if config.target_distance is not None:
-        raise InputError("--target-distance needs a --problem, whose optimum is known")
+        raise InputError("--target-distance needs a --problem, whose optimum is known; for a model, use --target-loss")
     data = load_data(config) if given.data is None else given_data(given.data, config.seed)
     local = world.nodes_of(world.rank, schedule.nodes)
     dtype = getattr(torch, config.dtype)
@@ -187,6 +187,7 @@ def assemble(
     nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, _sharing(config, world))
     evaluator = Evaluator(stacks, loss, readable.test, world, dtype, config.autocast)
     evaluator.own, evaluator.average_only = given.evaluate, config.average_only
+    evaluator.target = config.target_loss
     evaluator.is_random = traits.random
     evaluator.split_eval = config.split_eval
     evaluator.validation = split.test if config.validate else None

@@ -81,6 +81,8 @@ class TrainConfig(  # dataclasses take the fields of the last base first
             check_problem(changed_settings(self))
         self._check_data()
         self._check_optimizer()
+        if self.target_loss is not None and self.average_only:
+            raise InputError("--target-loss needs the losses of the nodes' own models; omit --average-only")
         if self.warmup > self.steps:
             raise InputError(f"--warmup {self.warmup} is more than the {self.steps} --steps of the run")
         if self.algorithm in WITH_NESTEROV and self.optimizer != "sgd":

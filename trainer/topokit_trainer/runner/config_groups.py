@@ -80,6 +80,9 @@ class DataSettings:
     target_distance: float | None = option(
         None, "stop when the nodes are this close to the problem's optimum, and report steps_to_target", above=0
     )
+    target_loss: float | None = option(
+        None, "stop when the mean test loss of the nodes' own models is this low, and report steps_to_target"
+    )
     partition: NameOrSplit = option(
         "iid",
         "split of the training data: 'iid', 'dirichlet', 'sorted' (by label), or a file of label counts or indices",

@@ -41,7 +41,6 @@ from topokit_trainer.runner.local.stacks import LossFunction
 from topokit_trainer.runner.nodes import Losses
 from topokit_trainer.runner.own_draws import OwnDraws
 from topokit_trainer.runner.problems.default_rate import with_default_rate
-from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
 from topokit_trainer.runner.problems.loading import ProblemLike
 from topokit_trainer.runner.ranks.process_group import lines_on_device, open_world
 from topokit_trainer.runner.ranks.recovery import Recovery, require_recoverable
@@ -49,6 +48,7 @@ from topokit_trainer.runner.ranks.signals import stop_request
 from topokit_trainer.runner.record import telemetry
 from topokit_trainer.runner.record.checkpoint import Checkpoints, RunProgress, notes_on_more_steps, schedule_to_resume
 from topokit_trainer.runner.record.code_hashes import RunCode, partition_hash, require_same_as_first
+from topokit_trainer.runner.record.estimates import EXACT, is_checked
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, predicted_contraction
 from topokit_trainer.runner.record.telemetry import Metrics, Observer, Reporter, RunFolder, RunResult
 
@@ -167,7 +167,7 @@ class Trainer:
         self.recovery: Recovery | None = None
         self.lost: list[dict[str, Any]] = []
         self._is_copy_due = False
-        self._last_step = config.steps  # a problem may end sooner
+        self._last_step = config.steps  # a run with a target or a problem may end sooner
         self.folder = RunFolder(config.out if self.world.rank == 0 else None)
         with self.world.agreed():
             if config.on_failure == "reweight":
@@ -198,8 +198,7 @@ class Trainer:
         assembly.notes.extend(notes_on_rate)
         self.given = assembly.given
         self.schedule = assembly.schedule
-        if isinstance(self.evaluator, ProblemEvaluator):
-            self.evaluator.outcomes = self.progress.outcomes
+        self.evaluator.outcomes = self.progress.outcomes
         if saved and config.out:
             require_same_as_saved(assembly.fingerprint, saved.data, config.out)
             if not saved.data and (callable(given.data) or config.data.partition(":")[0] not in DATASETS):
@@ -310,7 +309,8 @@ class Trainer:
         self.report(f"loss: {self._assembly.loss_name}")
         if self.world.why:
             self.report(f"messages: {self.world.backend}, {self.world.why}")
-        self._check_end()
+        if self.progress.outcomes or is_checked(config, self.progress.step, self.algorithm.local_steps):
+            self._check_end()
         if 0 < self.progress.step == self._last_step:
             self.report(f"the run is already finished, with {self._last_step} steps")
         elif self.progress.step:
@@ -327,8 +327,9 @@ class Trainer:
         self.progress.step += 1
         if self.on_step is not None and self.world.rank == 0:
             self.on_step(self.progress.step)
-        if self.config.target_distance or self._is_due(self.progress.step, self.config.eval_every):
-            self._check_end()
+        if is_checked(self.config, self.progress.step, self.algorithm.local_steps):
+            with self._untimed():
+                self._check_end()
         if self.progress.step == self._last_step:
             self.algorithm.finish()
         self._copy_followed_state()
@@ -337,10 +338,8 @@ class Trainer:
                 self._evaluate()
 
     def _check_end(self) -> None:
-        """Make this step the last, if the nodes of a problem have reached the target or have diverged."""
+        """Make this step the last, if the nodes have reached the target or have diverged."""
         evaluator = self.evaluator
-        if not isinstance(evaluator, ProblemEvaluator):
-            return
         self._meet("check")
         averages = self.algorithm.averages(self.nodes)
         # Store only the final answer. If a rank is lost, some of the others may have got an earlier one.
@@ -394,7 +393,8 @@ class Trainer:
         nodes, step = self.nodes, self.progress.step
         self._meet("evaluate")
         averages = self.algorithm.averages(nodes)
-        sizes = self.evaluator.sizes_at(step, self.config, sum(self.world.gather(nodes.stacks.rows)), len(averages))
+        models = sum(self.world.gather(nodes.stacks.rows))
+        sizes = EXACT if step == self._last_step else self.evaluator.sizes_at(step, self.config, models, len(averages))
         teams = self.evaluator(averages, sizes)
         best = min(teams, key=lambda name: telemetry.score(teams[name]))
         mine = {"loss": float(nodes.losses.total), "losses": nodes.losses.count, "wire": nodes.exchange.bytes_sent}
@@ -412,6 +412,7 @@ class Trainer:
             **self._predicted(rounds - 1 if nodes.contraction is not None else None),
             "bytes_sent_per_node": round(nodes.bytes_per_node + total["bytes"] / nodes.living),
             "bytes_on_the_wire": total["wire"],
+            "model_bytes": nodes.stacks.bytes_per_node,
             "seconds": self.progress.seconds,
             **self.algorithm.figures(),
             "estimated": "nodes" if self.config.split_eval else sizes.estimated,

@@ -22,6 +22,7 @@ UNUSED = {
     **dict.fromkeys(("data", "model", "loss", "loader_workers", "for_data"), "it replaces the data and the model"),
     **dict.fromkeys(("validate", "split_eval"), "it has no held-out data"),
     **dict.fromkeys(("autocast", "gradients"), "its gradients come from a formula"),
+    "target_loss": "its target is --target-distance",
     "batch_size": "batches are one of its own settings, as in logistic:batch=8",
     "weight_decay": "that would move the optimum; use a penalty, as in logistic:l2=0.01",
 }

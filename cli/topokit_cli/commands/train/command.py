@@ -221,7 +221,7 @@ def train(
 
     To run a sweep, pass several schedules, or comma-separated values for any option. Each combination is one run. The
     table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest validation loss.
-    For a --problem, the steps to the target choose the rate, or else the distance to the optimum.
+    With --target-loss or a --problem, the steps to the target choose the rate, or else the closest end.
 
     Random topologies and failures are the same for every --seed; `topokit design --seed` draws others.
 

@@ -52,6 +52,8 @@ def on_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool:
 
 def check_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> Path:
     """Raise `InputError` if the run cannot use a real clock. Return the run's folder."""
+    if config.target_loss is not None:
+        raise InputError("--target-loss needs all nodes at the same step; pass --clock simulated")
     if ranks != schedule.nodes:
         are = "is 1 process" if ranks == 1 else f"are {ranks} processes"
         raise InputError(

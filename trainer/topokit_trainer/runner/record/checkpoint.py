@@ -49,7 +49,7 @@ class RunProgress:
     engine: str = ""  # the name of the gradient engine
     data: Fingerprint = field(default_factory=dict)  # empty in the checkpoints of topokit 0.6 and before
     arithmetic: int = CURRENT  # see `OuterSteps`
-    outcomes: dict[str, int | None] = field(default_factory=dict)  # see `ProblemEvaluator`
+    outcomes: dict[str, int | None] = field(default_factory=dict)  # see `Evaluator`
 
 
 class Checkpoints:

@@ -25,7 +25,7 @@ TO_TARGET = "steps_to_target"
 BOOKKEEPING = (
     *("step", "round", "epoch", "lr", "seconds", "estimated", "best", "teams", "living", "ranks", TO_TARGET),
     *("bytes_sent_per_node", "bytes_on_the_wire", "bytes_packed_per_node", "messages_per_node", "silent_per_node"),
-    *("gradients", "gradients_per_second", "averagings_per_gradient"),
+    *("gradients", "gradients_per_second", "averagings_per_gradient", "model_bytes"),
 )
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sized
 from dataclasses import dataclass
+from math import log
 from typing import Any, cast
 
 import numpy as np
@@ -25,6 +26,7 @@ SHARE_OF_AVERAGES = 0.6  # of the budget; the nodes get the rest
 MIN_TARGETS_OF_AVERAGE = 512
 MIN_TARGETS_OF_NODE = 64
 MIN_SAMPLES = 8
+CHECK_GROWTH = 1.05  # a target loss is checked whenever the steps have grown by this factor
 
 
 @dataclass(frozen=True)
@@ -64,6 +66,29 @@ def sample_sizes(config: TrainConfig, nodes: int, averages: int, held_out: list[
     # The averaged models are also tested on the nodes' sample; see `corrected`.
     node = max(MIN_SAMPLES, MIN_TARGETS_OF_NODE // targets, left // (nodes + averages))
     return SampleSizes(average if average < max(held_out) else None, node if max(node, least) < test else None)
+
+
+def is_checked(config: TrainConfig, step: int, local_steps: int) -> bool:
+    """Return whether a run may end after a step. A target loss is checked at the end of rounds, and ever more rarely.
+
+    >>> [step for step in range(100, 130) if is_checked(TrainConfig(target_loss=0.5), step, 1)]
+    [104, 109, 114, 120, 126]
+    """
+    if config.problem:
+        return bool(config.target_distance) or step % config.eval_every == 0 or step == config.steps
+    rounds, rest = divmod(step, local_steps)
+    has_grown = rounds < 2 or int(log(rounds, CHECK_GROWTH)) > int(log(rounds - 1, CHECK_GROWTH))
+    return config.target_loss is not None and (step == config.steps or (has_grown and not rest))
+
+
+def screenings(targets: int) -> list[tuple[SampleSizes, float]]:
+    """Return cheap estimates of the nodes' loss, each with the fraction above the target that rules the target out.
+
+    A sample has `targets` targets.
+    """
+    node = max(MIN_SAMPLES, MIN_TARGETS_OF_NODE // targets)
+    average = max(MIN_SAMPLES, MIN_TARGETS_OF_AVERAGE // targets)
+    return [(SampleSizes(average, node), 0.5), (SampleSizes(None, average), 0.03)]
 
 
 def sample_of(dataset: Dataset[Any], size: int | None) -> Dataset[Any]:

@@ -28,7 +28,8 @@ from topokit_trainer.runner.local.losses import Loss, logits_of
 from topokit_trainer.runner.local.samples import Request, Samples
 from topokit_trainer.runner.local.scores import Scorer
 from topokit_trainer.runner.local.stacks import NodeStacks
-from topokit_trainer.runner.record.estimates import EXACT, SampleSizes, corrected, sample_of, sample_sizes
+from topokit_trainer.runner.record.criteria import TO_TARGET
+from topokit_trainer.runner.record.estimates import EXACT, SampleSizes, corrected, sample_of, sample_sizes, screenings
 
 Averages = dict[str, Tensor]  # for each averaged model, by name: the weights of the local nodes
 EvaluationFunction = Callable[[nn.Module], Mapping[str, float]]
@@ -70,7 +71,13 @@ def own_metrics(evaluate: EvaluationFunction | None, model: nn.Module, taken: Co
 
 
 class Evaluator:
-    """Evaluates the nodes on a test set."""
+    """Evaluates the nodes on a test set.
+
+    Attributes
+    ----------
+    outcomes : dict
+        For each averaged model whose nodes have reached the `target` loss, the step; or None if they have diverged.
+    """
 
     def __init__(
         self,
@@ -92,6 +99,8 @@ class Evaluator:
         self.is_random = False  # whether the model or the loss draws random numbers
         self.own: EvaluationFunction | None = None  # the user's function that returns more metrics
         self.validation: Dataset[Any] | None = None
+        self.target: float | None = None
+        self.outcomes: dict[str, int | None] = {}
 
     def sizes_at(self, step: int, config: TrainConfig, nodes: int, averages: int = 1) -> SampleSizes:
         """Return how many samples the evaluation after `step` may use, if `nodes` models train on all ranks."""
@@ -100,9 +109,27 @@ class Evaluator:
         held_out = [len(cast(Sized, data)) for data in (self.dataset, self.validation) if data is not None]
         return sample_sizes(config, nodes, averages, held_out, max(1, self._example.numel()))
 
-    @torch.no_grad()
-    def __call__(self, averages: Averages, sizes: SampleSizes = EXACT) -> dict[str, dict[str, float]]:
+    def __call__(self, averages: Averages, sizes: SampleSizes = EXACT) -> dict[str, dict[str, Any]]:
         """Return the test metrics and the consensus distance for each averaged model. All ranks must call this."""
+        found = self._figures(averages, sizes)
+        if self.target is None:
+            return found
+        return {name: metrics | {TO_TARGET: self.outcomes.get(name)} for name, metrics in found.items()}
+
+    def new_outcomes(self, averages: Averages, step: int) -> dict[str, int | None]:
+        """Return what this step adds to `outcomes`. Only the whole test set can confirm the target."""
+        assert self.target is not None
+        estimates = [] if self.split_eval else screenings(max(1, self._example.numel()))
+        losses = dict.fromkeys(averages.keys() - self.outcomes.keys(), math.nan)
+        for sizes, margin in [*estimates, (EXACT, 0.0)]:
+            found = self._figures(averages, sizes) if losses else {}
+            limit = self.target + margin * abs(self.target)
+            losses = {name: found[name]["node_loss_mean"] for name in losses}
+            losses = {name: loss for name, loss in losses.items() if not limit < loss < math.inf}
+        return {name: step if math.isfinite(loss) else None for name, loss in losses.items()}
+
+    @torch.no_grad()
+    def _figures(self, averages: Averages, sizes: SampleSizes) -> dict[str, dict[str, float]]:
         models = [self.average, *(self.stacks.copier.independent() for _ in range(len(averages) - 1))]
         means = [self.load_average(weights, model) for weights, model in zip(averages.values(), models, strict=True)]
         on_shares = self.split_eval and not self.average_only

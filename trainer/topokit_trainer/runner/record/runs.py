@@ -118,6 +118,8 @@ class Record:
             return [self.criterion]
         if self.is_problem:
             return [Criterion(metric) for metric in (TO_TARGET, *OF_PROBLEMS)]
+        if self.config.target_loss is not None:
+            return [Criterion(TO_TARGET), Criterion("node_loss_mean")]
         return [Criterion("validation_loss")] if self.config.validate else []
 
     @property
@@ -467,8 +469,8 @@ def compare_runs(folders: str | Path | Iterable[str | Path], labels: Sequence[st
     -------
     Runs
         Runs that differ only in their seed share one row. If runs with ``validate`` also differ in their learning rate,
-        the row shows the rate with the lowest mean validation loss. For problems, it shows the rate that reaches the
-        target first, or else ends closest to the optimum.
+        the row shows the rate with the lowest mean validation loss. With a target or a problem, it shows the rate that
+        reaches the target first, or else ends closest to it.
 
     Examples
     --------

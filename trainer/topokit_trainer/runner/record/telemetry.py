@@ -198,12 +198,8 @@ def is_of_problem(row: Metrics) -> bool:
 
 def score(row: Metrics) -> tuple[float, float]:
     """Return a key that sorts evaluations from the best: by the steps to the target, then by distance or loss."""
-    if is_of_problem(row):
-        steps = row.get("steps_to_target")
-        error = finite(row[quality_of([row])])
-    else:
-        steps = None
-        error = finite(row.get("validation_loss", row["loss"]))
+    steps = row.get("steps_to_target")
+    error = finite(row[quality_of([row])] if is_of_problem(row) else row.get("validation_loss", row["loss"]))
     return inf if steps is None else steps, inf if error is None else error
 
 

@@ -148,7 +148,7 @@ def _needs_validation(combinations: Sequence[Combination], criterion: Criterion 
         return True
     if criterion is not None:
         return criterion.metric == "validation_loss"
-    return any(method.varies("lr") for method, _ in combinations)
+    return any(method.varies("lr") and options.get("target_loss") is None for method, options in combinations)
 
 
 def _named(method: MethodSweep, options: Mapping[str, Any], config: TrainConfig, schedule: Schedule) -> Run:

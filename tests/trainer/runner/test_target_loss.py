@@ -1,0 +1,73 @@
+"""Runs that stop at a loss of the nodes' own models."""
+
+from dataclasses import replace
+
+import pytest
+
+from topokit import design
+from topokit.errors import InputError
+from topokit_trainer import TrainConfig, sweep, train
+
+from support.processes.ranks import run_ranks
+
+RING = design("ring", 4)
+DIGITS = TrainConfig(steps=60, lr=0.2, partition="sorted", dtype="float64", gradients="loop", device="cpu")
+TARGET = 1.75
+
+
+def first_step_below(config, target):
+    """Return what exact evaluations after every step say, in a run without a target."""
+    rows = train(RING, replace(config, eval_every=1, exact_eval=True)).metrics
+    return next(row["step"] for row in rows if row["node_loss_mean"] <= target), rows
+
+
+def stopped():
+    final = train(RING, replace(DIGITS, target_loss=TARGET)).final
+    return final["steps_to_target"], final["node_loss_mean"]
+
+
+def test_a_run_stops_soon_after_its_nodes_reach_the_loss():
+    first, rows = first_step_below(DIGITS, TARGET)
+    assert rows[first - 2]["loss"] < TARGET  # the averaged model was there sooner
+    for eval_every in (7, 50):
+        final = train(RING, replace(DIGITS, target_loss=TARGET, eval_every=eval_every)).final
+        assert first <= final["steps_to_target"] == final["step"] <= 1.05 * first + 1
+        assert final["estimated"] is None
+        assert final["node_loss_mean"] == pytest.approx(rows[final["step"]]["node_loss_mean"])
+
+
+def test_local_steps_stop_at_the_end_of_a_round():
+    final = train(RING, replace(DIGITS, target_loss=TARGET, algorithm="local-sgd", local_steps=7)).final
+    assert final["steps_to_target"] in range(7, 60, 7)
+
+
+def test_a_resumed_run_stops_at_the_same_step_and_stays_there(tmp_path):
+    config = replace(DIGITS, target_loss=TARGET, out=tmp_path)
+    assert train(RING, replace(config, steps=5)).final["steps_to_target"] is None
+    steps, _ = stopped()
+    for planned in (60, 80):
+        final = train(RING, replace(config, steps=planned)).final
+        assert final["step"] == final["steps_to_target"] == steps
+
+
+def test_the_steps_choose_the_rate_and_no_data_is_held_out():
+    runs = sweep(RING, DIGITS, lr=[0.001, 0.2, 1e200], target_loss=TARGET)
+    [[best]] = runs.methods.values()
+    assert (best.config.lr, best.config.validate) == (0.2, False)
+    assert f"(0.001: not reached, 0.2: {best.rows[-1]['step']}, 1e+200: diverged)" in runs.notes[0]
+    assert runs.records[-1].rows[-1]["step"] < 10
+
+
+@pytest.mark.integration
+@pytest.mark.dist
+def test_two_ranks_stop_where_one_does():
+    assert run_ranks(stopped, 2) == [pytest.approx(stopped())] * 2
+
+
+@pytest.mark.parametrize(
+    ("more", "message"),
+    [({"average_only": True}, "omit --average-only"), ({"problem": "quadratic"}, "target-distance")],
+)
+def test_settings_without_a_loss_of_the_nodes_are_refused(more, message):
+    with pytest.raises(InputError, match=message):
+        TrainConfig(target_loss=1.0, **more)
