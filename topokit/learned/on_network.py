@@ -3,7 +3,7 @@
 Reducing the error by a factor F takes ln F / -ln(SLEM) rounds, and a round takes as long as the busiest resource. A
 limit on the time per round bounds the number of messages per network card, and excludes links that are too slow. For
 each of several such limits, the search finds the graph with the smallest SLEM. The graph with the smallest total time
-wins.
+wins, unless one round on the complete graph is faster.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 import numpy as np
+from scipy.sparse.csgraph import minimum_spanning_tree
 
 from topokit.errors import GraphError, InputError
 from topokit.learned.graphs import LearnedGraph, learn
@@ -31,6 +32,8 @@ from topokit.weights.optimal.weights import optimal_weights
 
 FACTOR = 1000
 MESSAGES = (1, 2, 3, 4, 6, 8)  # limits to try on the number of messages that the slowest network card sends per round
+FAR = 2  # a link is far if it takes this many times as long as one message
+DELAYS = 4  # the number of limits to try on the seconds of far links
 WIDTH = 1e-4
 
 
@@ -137,11 +140,23 @@ def learn_on_network(
                 raise KeyboardInterrupt
             if search.timed_out:
                 break
+        if _is_complete_faster(network, size, own, search.cost):
+            complete = replace(own, min_edges=math.comb(network.nodes, 2))
+            found = _weighed(learn(complete, seed=seed, searches=1), network, size, own)
+            search.offer(found, found.seconds)
     if search.cost is None:
         raise InputError(
             "no connected graph was found within the limits and the time: relax the limits, or allow more time"
         )
     return replace(search.best, graph=replace(search.best.graph, stopped=search.stopped))
+
+
+def _is_complete_faster(network: Network, size: float, own: Limits, seconds: float | None) -> bool:
+    """Return whether the links and the limits allow the complete graph, and its round takes less than `seconds`."""
+    others = ~np.eye(network.nodes, dtype=np.bool_)
+    if not network.linked[others].all() or own.broken(np.argwhere(np.triu(others))):
+        return False
+    return seconds is None or message_seconds(network, *np.nonzero(others), size).seconds < seconds
 
 
 def _levels(network: Network, alone: FloatArray, size: float, own: Limits) -> Iterator[Limits]:
@@ -153,8 +168,8 @@ def _levels(network: Network, alone: FloatArray, size: float, own: Limits) -> It
     # If the network cards are unlimited, the fastest link sets the time unit.
     unit = max(float(seconds.max()), float(alone[usable].min()))
     seen = set()
-    for count in MESSAGES:
-        limit = count * unit * (1 + 1e-9)
+    for budget in _budgets(unit, np.where(usable, alone, np.inf)):
+        limit = budget * (1 + 1e-9)
         with np.errstate(divide="ignore"):
             carried = np.minimum(np.floor(limit / seconds), network.nodes**2).astype(np.int64)
         limits = replace(own, allowed=usable & (alone <= limit))
@@ -170,6 +185,15 @@ def _levels(network: Network, alone: FloatArray, size: float, own: Limits) -> It
         with suppress(GraphError):
             limits.require()
             yield limits
+
+
+def _budgets(unit: float, alone: FloatArray) -> list[float]:
+    """Return seconds per round: those of a few messages, and steps from the slowest necessary link to the slowest."""
+    linked = alone < np.inf
+    necessary = max(unit, float(minimum_spanning_tree(np.where(linked, alone, 0)).max()))
+    slowest = float(alone[linked].max())
+    far = np.geomspace(necessary, slowest, DELAYS).tolist() if slowest > FAR * unit > 0 else []
+    return sorted([*(count * unit for count in MESSAGES), *far])
 
 
 def _weighed(graph: LearnedGraph, network: Network, size: float, own: Limits) -> NetworkGraph:

@@ -7,6 +7,7 @@ from topokit.network.names import without_hosts
 from topokit.network.parts import Host, Link, Site
 from topokit.network.prediction import ConsensusTime, Prediction, consensus_seconds, predict
 from topokit.network.quantities import format_rate, format_seconds, format_size, parse_rate, parse_seconds, parse_size
+from topokit.network.steps import seconds_per_step
 
 __all__ = [
     "BytesPerNode",
@@ -29,5 +30,6 @@ __all__ = [
     "parse_size",
     "predict",
     "round_seconds",
+    "seconds_per_step",
     "without_hosts",
 ]

@@ -177,6 +177,19 @@ def _busy(
     yield vectors * size / bandwidth, latency, link_name
 
 
+def transfer_seconds(network: Network, messages: MessageList, size: float) -> FloatArray:
+    """Return for each message the seconds for which the busiest of its resources is busy, without latency."""
+    source, target, vectors = messages
+    _check_links(network, source, target)
+    seconds = vectors * size / network.link(source, target)[0]
+    for shared in shared_things(network, source, target):
+        used = shared.used.reshape(-1, source.size)  # two rows for combined limits
+        through = used >= 0
+        load = np.bincount(used[through], np.broadcast_to(vectors * size, used.shape)[through], shared.rate.size)
+        seconds = np.maximum(seconds, np.where(through, (load / shared.rate)[used], 0.0).max(axis=0))
+    return seconds
+
+
 def busy_seconds(network: Network, messages: MessageList, size: float) -> FloatArray:
     """Return the busy time, including latency, of every network resource when all messages start together.
 
@@ -204,7 +217,7 @@ def exchange_seconds(network: Network, message_bytes: float, allowed: BoolArray 
 def round_seconds(
     what: Schedule | MatrixLike, network: Network, message_bytes: str | float, *, copies: int = 1
 ) -> RoundCost:
-    """Predict the seconds of a round of gossip.
+    """Predict the seconds of a round of gossip that all nodes start together. For training, use `seconds_per_step`.
 
     Parameters
     ----------
@@ -224,7 +237,9 @@ def round_seconds(
     Notes
     -----
     Messages of a round start together. TELEPORTATION first sends its models to the next active nodes, and then mixes
-    them. Trees are pipelined; see `topokit.trees.tree_seconds`.
+    them. Trees are pipelined; see `topokit.trees.tree_seconds`. The busiest node adds the network's ``overhead`` for
+    each further message. The model ignores other traffic, routes through switches of different rates, TCP's slow start,
+    and the time to add up received values.
 
     Pairwise gossip is asynchronous, and its "round" is one exchange between two nodes. Exchanges overlap, but each node
     takes part in only one at a time. The result is the busy time of the busiest node or network card, divided by the
@@ -240,8 +255,8 @@ def round_seconds(
     size = parse_size(message_bytes, "the size of a message")
     nodes, rounds = _phases_by_round(what, copies)
     require_nodes(nodes, network)
-    if isinstance(what, Schedule) and what.placement is None:
-        network = network_by_name(network, what.labels)
+    if isinstance(what, Schedule):
+        network = network_of(what, network)
     if isinstance(what, Schedule) and isinstance(what.rule, Pairwise):
         return _event_seconds(what.rule, network, size)
     if isinstance(what, Schedule) and isinstance(what.rule, Trees):
@@ -252,6 +267,12 @@ def round_seconds(
         parts = [_cost(network, messages, size) for messages in lists]
         costs.append(_sum(parts, max(parts, key=lambda part: part.seconds).bottleneck))
     return _sum(costs, Counter(cost.bottleneck for cost in costs).most_common(1)[0][0], len(costs))
+
+
+def network_of(schedule: Schedule, network: Network) -> Network:
+    """Return the network with the schedule's numbers of the nodes, which differ if its labels name hosts."""
+    require_nodes(schedule.nodes, network)
+    return network_by_name(network, schedule.labels) if schedule.placement is None else network
 
 
 def _phases_by_round(what: Schedule | MatrixLike, copies: int) -> tuple[int, Iterable[Iterable[MessageList]]]:

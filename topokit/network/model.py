@@ -43,6 +43,7 @@ class Network:
     window : float, default 4 MiB
         The TCP window in bytes. gloo opens one connection per pair of nodes, and a connection between two hosts carries
         at most one window per round trip. Pass ``math.inf`` for RDMA, or for many parallel connections.
+        BBR may not fill a link even then: it slows down when acknowledgements queue behind a host's outgoing data.
 
     Raises
     ------
@@ -161,6 +162,12 @@ class Network:
             The value for all links, if the file has only latencies or only bandwidths.
         header : str, optional
             The roles of the columns of a single table of links, such as ``"source,target,-,rtt_ms"``.
+
+        Notes
+        -----
+        A row applies to both directions if the file lists each pair once, has neither a table of hosts nor a ``*``,
+        and would otherwise not connect all hosts. Of repeated measurements, the median counts, and a failed
+        measurement means that the pair has no link.
         """
         if is_frame(path):
             with located("the frame as CSV"):

@@ -14,6 +14,7 @@ from topokit.network.allreduce import linked_allreduce_seconds
 from topokit.network.cost import BytesPerNode, RoundCost, bytes_per_node, round_seconds
 from topokit.network.model import Network
 from topokit.network.quantities import parse_seconds, parse_size
+from topokit.network.steps import seconds_per_step
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.claims import averages
@@ -66,10 +67,8 @@ class Prediction:
         The name of the schedule, and the arguments of `predict`.
     round, bytes_per_node, consensus
         The results of `round_seconds`, `bytes_per_node` and `consensus_seconds`.
-    iteration_seconds : float
-        The time of a step followed by a round (ATC, CTA).
-    overlapped_seconds : float
-        The maximum of the step time and the round time, which applies if the round overlaps the step (AWC).
+    iteration_seconds, overlapped_seconds : float
+        The results of `seconds_per_step` if the round follows the step (ATC, CTA), and if it overlaps the step (AWC).
     allreduce_seconds, tree_seconds : float or None
         The time to all-reduce the same vector over a ring, and over a pipelined binary tree; None if a link is missing.
     """
@@ -140,8 +139,8 @@ def predict(
     --------
     >>> from topokit.designer import design
     >>> found = predict(design("ring", 8), Network.uniform(8, "1Gbit/s"), "100MB", "1s")
-    >>> found.iteration_seconds, found.overlapped_seconds, round(found.allreduce_seconds, 6)
-    (2.6, 1.6, 1.4)
+    >>> [round(x, 6) for x in (found.iteration_seconds, found.overlapped_seconds, found.allreduce_seconds)]
+    [2.6, 1.6, 1.4]
     """
     size = parse_size(message_bytes, "the size of a message")
     step = parse_seconds(step_seconds, "the time of a step")
@@ -153,8 +152,8 @@ def predict(
         round=cost,
         bytes_per_node=bytes_per_node(schedule, size),
         consensus=_consensus(schedule, cost.seconds, 1000, report),
-        iteration_seconds=step + cost.seconds,
-        overlapped_seconds=max(step, cost.seconds),
+        iteration_seconds=seconds_per_step(schedule, network, size, step),
+        overlapped_seconds=seconds_per_step(schedule, network, size, step, overlap=True),
         allreduce_seconds=linked_allreduce_seconds(network, size),
         tree_seconds=linked_allreduce_seconds(network, size, "tree"),
     )

@@ -23,6 +23,7 @@ from topokit.kinds.trees import MOST_NODES as MOST_EVEN_TREES
 from topokit.matrix import FloatArray
 from topokit.network import Network, parse_seconds, parse_size
 from topokit.network.names import of_nodes
+from topokit.network.steps import Clocks
 from topokit.planner.devices import Device, device_named
 from topokit.planner.exchanges import INT8, SIGNS, Exchanges
 from topokit.planner.machines import Machines
@@ -303,16 +304,23 @@ class Cluster:
                     yield self._exact_plan(method, self._any_schedule, seconds)
 
     def _by_gossip(self, schedule: Schedule) -> Iterator[Plan]:
-        round_seconds = cache(partial(self.exchanges.round, schedule))
+        rounds = cache(partial(self.exchanges.rounds, schedule))
         apart = disagreement(schedule.rule, self.replicas)
         peers = most_messages(schedule.rule) if schedule.period else int(schedule.rule.sent(0).max())
         for method in self._methods("round", "hidden"):
             late = method.exchange == "hidden"
-            seconds = round_seconds(INT8 if "message_dtype" in method.options else 1.0)
+            seconds = self._round_seconds(rounds(INT8 if "message_dtype" in method.options else 1.0), method)
             yield self._plan(method, schedule, seconds, apart.at_gradients(method.local_steps, late=late), peers)
         if schedule.period == 1 and schedule.claims.symmetric:
             for method in self._methods("signs"):
-                yield self._plan(method, schedule, round_seconds(SIGNS), apart.at_gradients(UNPACKED), peers)
+                seconds = self._round_seconds(rounds(SIGNS), method)
+                yield self._plan(method, schedule, seconds, apart.at_gradients(UNPACKED), peers)
+
+    def _round_seconds(self, rounds: Clocks, method: PlanMethod) -> float:
+        """Return the seconds of a round's messages. They depend on the pause in which the connections are idle."""
+        pause = method.local_steps * self.compute
+        seconds = rounds.seconds(pause) - pause
+        return min(seconds, rounds.seconds(pause, overlap=True)) if method.exchange == "hidden" else seconds
 
     def _with_tokens(self) -> Iterator[Plan]:
         """Yield the plan in which a quarter of the nodes is active at a time."""
@@ -322,7 +330,8 @@ class Cluster:
         if self.limits.allow(quarter):
             peers = int(quarter.rule.sent(0).max())
             for method in self._methods("tokens"):
-                yield self._plan(method, quarter, self.exchanges.round(quarter), (0.0, 0.0), peers)
+                seconds = self._round_seconds(self.exchanges.rounds(quarter), method)
+                yield self._plan(method, quarter, seconds, (0.0, 0.0), peers)
 
     def _in_pairs(self) -> Iterator[Plan]:
         """Yield the plan of asynchronous gossip."""

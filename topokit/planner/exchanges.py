@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
-from math import ceil, log2
+from math import ceil
 
 import networkx as nx
 import numpy as np
@@ -14,11 +14,12 @@ from topokit.designer import design
 from topokit.errors import LinkError
 from topokit.kinds.trees import even_trees
 from topokit.matrix import IntArray
-from topokit.matrix.traffic import messages_of_matrix
+from topokit.matrix.traffic import MessageList
 from topokit.network import Network, message_seconds, round_seconds
 from topokit.network.capacities import Capacities
-from topokit.network.cost import RoundCost
+from topokit.network.cost import RoundCost, network_of
 from topokit.network.names import of_nodes
+from topokit.network.steps import Clocks, slow_start_trips, tree_handshake
 from topokit.network.tree_cost import cost_of_trees, handling_seconds
 from topokit.planner.machines import sampled_pairs
 from topokit.planner.methods import FP16_HOOK, POWER_SGD, REAL_SIZE, PlanMethod
@@ -30,8 +31,6 @@ INT4 = 36 / 256  # 64 numbers in 4 bits each, and their scale
 INT8 = 264 / 1024  # 256 numbers in 8 bits each, with their scale and offset
 SIGNS = 0.02  # a tenth of the numbers, as positions and signs
 SAMPLED_PEERS = 63  # that stand for all peers of a node in a large all-to-all
-FIRST_WINDOW = 14_480  # bytes: TCP starts with ten segments
-LONG_LINK = 0.005  # seconds of latency; below that, a connection is rarely idle for long enough to matter
 
 _designed = lru_cache(maxsize=32)(design)  # DDP and FSDP inside sites share their trees
 
@@ -82,18 +81,16 @@ class Exchanges:
         hop = message_seconds(self.network, self.mesh.ravel(), following.ravel(), size / length)
         return 2 * (length - 1) * _with_handshake(hop)
 
-    def round(self, schedule: Schedule, fraction: float = 1.0) -> float:
-        """Return the seconds of a gossip round whose messages are compressed to `fraction` of the model's size."""
-        share = fraction * self.size / self.team
-        if self.team == 1:
-            cost = round_seconds(schedule, self.network, share)
-            return _with_handshake(cost) + _slow_start(cost, share)
-        seconds = []
-        for number in rounds_looked_at(schedule.rule):
-            source, target, _ = messages_of_matrix(schedule.round(number))
-            cost = message_seconds(self.network, self.mesh[source].ravel(), self.mesh[target].ravel(), share)
-            seconds.append(_with_handshake(cost) + _slow_start(cost, share))
-        return sum(seconds) / len(seconds)
+    def rounds(self, schedule: Schedule, fraction: float = 1.0) -> Clocks:
+        """Return the gossip rounds of a schedule whose messages are compressed to `fraction` of the model's size."""
+
+        def of_machines(sent: MessageList) -> MessageList:
+            source, target = self.mesh[sent.source].ravel(), self.mesh[sent.target].ravel()
+            return MessageList(source, target, sent.vectors.repeat(self.team))
+
+        network = network_of(schedule, self.network) if self.team == 1 else self.network
+        rounds = [map(of_machines, schedule.rule.phases(t)) for t in rounds_looked_at(schedule.rule)]
+        return Clocks(network, rounds, fraction * self.size / self.team)
 
     @cached_property
     def column(self) -> Network:
@@ -142,10 +139,9 @@ class Exchanges:
         assert trees is not None
         fraction = INT4 if method.is_compressed else 1.0
         cost = cost_of_trees(trees, self.capacities, fraction * self.size / self.team / method.fragments)
-        stages = 2 * max(tree.depth for tree in trees)
         if not method.overlap:
-            # Receives are posted ahead, so only the first stage waits for gloo's handshake.
-            return method.fragments * (cost.seconds + cost.latency / stages)
+            return method.fragments * (cost.seconds + tree_handshake(trees, cost.latency))
+        stages = 2 * max(tree.depth for tree in trees)
         transfer = cost.seconds - cost.latency
         if trees != even_trees(self.replicas):
             # Stages advance only between local steps, so the pipeline has a few large pieces, and fills slowly.
@@ -156,15 +152,20 @@ class Exchanges:
     def gather(self, schedule: Schedule, fragments: int) -> float:
         """Return the seconds in which every replica receives the sparse messages of all others, along trees."""
         size = sparse_message_bytes(ceil(self.size / 4 / self.team / fragments))
+        return fragments * self.gather_bytes(schedule, size)
+
+    def gather_bytes(self, schedule: Schedule, size: float) -> float:
+        """Return the seconds in which every replica receives `size` bytes from each of the others."""
         handshake = float(self.capacities.latency[self.capacities.linked].max())
-        return fragments * (gather_seconds(schedule.trees, self.column, size) + handshake)
+        return gather_seconds(schedule.trees, self.column, size) + handshake
 
     def pairs(self, schedule: Schedule) -> float:
         """Return the seconds in which asynchronous gossip averages once per node, which takes n/2 exchanges."""
         one = round_seconds(schedule, self.network, self.size)
         count = self.replicas / 2
         cost = replace(one, seconds=count * one.seconds, transfer=count * one.transfer, latency=count * one.latency)
-        return _with_handshake(cost) + _slow_start(cost, self.size)
+        trips = float(slow_start_trips(self.size, cost.transfer, cost.latency))
+        return _with_handshake(cost) + 2 * cost.latency * trips
 
     @cached_property
     def final_average(self) -> float:
@@ -200,17 +201,3 @@ def _low_rank_fraction(size: float, rank: int) -> float:
 def _with_handshake(cost: RoundCost) -> float:
     """Add one latency: gloo sends a message only after the receiver has announced that it is ready."""
     return cost.seconds + cost.latency
-
-
-def _slow_start(cost: RoundCost, size: float) -> float:
-    """Return the extra round trips of a gossip message on a long link, in seconds.
-
-    A connection is idle between its turns, so TCP starts again with a small window. The window doubles in each round
-    trip, until the message has arrived or the link is full.
-    """
-    if cost.latency < LONG_LINK or not cost.transfer:
-        return 0.0
-    round_trip = 2 * cost.latency
-    until_arrived = ceil(log2(size / FIRST_WINDOW + 1)) - 1
-    until_full = log2(max(size / cost.transfer * round_trip / FIRST_WINDOW, 1))
-    return round_trip * min(until_arrived, until_full)

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from topokit_trainer.runner.loop import Trainer, train
     from topokit_trainer.runner.problems.problem import Problem
     from topokit_trainer.runner.record.plots import plot_runs
+    from topokit_trainer.runner.record.predicted import with_predicted_seconds
     from topokit_trainer.runner.record.runs import Runs, compare_runs
     from topokit_trainer.runner.record.telemetry import RunResult
     from topokit_trainer.runner.sweeps.api import SweepResult, sweep
@@ -36,6 +37,7 @@ __all__ = [
     "plot_runs",
     "sweep",
     "train",
+    "with_predicted_seconds",
 ]
 
 # Names are imported on first use, so the mixers do not load the runner, and the command line does not load PyTorch.
@@ -48,6 +50,7 @@ _HOMES = {
     "runner.loop": ["Trainer", "train"],
     "runner.problems.problem": ["Problem"],
     "runner.record.plots": ["plot_runs"],
+    "runner.record.predicted": ["with_predicted_seconds"],
     "runner.record.runs": ["Runs", "compare_runs"],
     "runner.record.telemetry": ["RunResult"],
     "runner.sweeps.api": ["SweepResult", "sweep"],

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from topokit_cli.options.formats import TableFormat
-from topokit_cli.options.network import NetworkOptions
+from topokit_cli.options.network import TimingOptions
 from topokit_cli.options.shared import FIGURE_WIDTH, PLOT, argument, option, refuse
 from topokit_cli.options.sources import check_figure, write_figure
 from topokit_cli.printing.output import out
@@ -17,8 +17,6 @@ from topokit_cli.printing.runs import RunsResult
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-    from topokit.network import Network
-    from topokit_trainer.runner.record.runs import Runs
 
 AxisLimits = tuple[float | None, float | None]
 
@@ -46,12 +44,7 @@ def compare_runs(
     ),
     xlim: str | None = option(None, "--xlim", "Limits of the x-axis, such as 0:500.", "A:B"),
     ylim: list[str] = option([], "--ylim", "Limits of the y-axis, such as 0.8:1; pass it once per panel.", "A:B"),
-    step_time: str | None = option(
-        None, "--step-time", "Compute time per step, such as 10ms.", "TIME", "Predicted seconds"
-    ),
-    bandwidth: str | None = NetworkOptions.bandwidth,
-    latency: str | None = NetworkOptions.latency,
-    links: str | None = NetworkOptions.links,
+    timing: TimingOptions = ...,  # type: ignore[assignment]
 ) -> None:
     """Compare training runs by their latest metrics and learning curves.
 
@@ -62,11 +55,11 @@ def compare_runs(
       topokit compare-runs dsgd/ squarm/ --plot bytes.png --against bytes
 
     Runs that differ only in their seed share one row and one curve. If runs with --validate differ in their learning
-    rate, the one with the lowest validation loss is shown; for a --problem, the one that reaches the target first, or
-    else ends closest to the optimum. For an unfinished run, the table shows how many steps are done.
+    rate, the one with the lowest validation loss is shown; for --target-loss or a --problem, the one that reaches the
+    target first, or else ends closest to it. For an unfinished run, the table shows how many steps are done.
 
-    To plot against the time that a network would need, pass --against predicted, --step-time, and --bandwidth or
-    --links.
+    For the seconds that a network would need, pass --step-time, and --bandwidth or --links. To plot against them, add
+    --against predicted.
     """
     from topokit_trainer.runner.record.runs import compare_runs as read
 
@@ -77,9 +70,11 @@ def compare_runs(
     upward = [_limits("--ylim", text) for text in ylim]
     if form.json and columns:
         refuse("--columns", "it does not apply to --json, which prints all metrics of every run")
-    _check_prediction(against, step_time, bandwidth or links, latency)
+    timing.check(against)
     check_figure(plot)
     found = read(runs, labels)
+    nodes = next((run.schedule.nodes for run in found.records if run.schedule), 2)
+    found = timing.added_to(found, timing.network(nodes))
     evaluations = [{"run": run.name, "finished": run.finished, **run.last()} for run in found.records]
     form.show(RunsResult(found, evaluations, [key.strip() for key in columns.split(",")] if columns else None))
     out.notes("note", found.notes)
@@ -92,9 +87,7 @@ def compare_runs(
     if len(found.records) == 1 and against == "step" and not (metrics or figure_width):
         figure = plot_details(next(iter(found.labels.values())), found.records[0].rows)
     else:
-        network = _network(found, bandwidth, latency, links)
-        width = figure_width or 7.2
-        figure = plot_runs(found, metrics, against, band=band, network=network, step_time=step_time or 0, width=width)
+        figure = plot_runs(found, metrics, against, band=band, width=figure_width or 7.2)
     _set_limits(figure, across, upward)
     write_figure(figure, plot)
 
@@ -115,21 +108,3 @@ def _limits(name: str, text: str) -> AxisLimits:
         if all(map(isfinite, given)) and given == sorted(set(given)):
             return low, high
     refuse(name, f"expected A:B with A below B, such as 0.8:1, or 0.8: for one limit; got {text!r}")
-
-
-def _check_prediction(against: str, step_time: str | None, network: str | None, latency: str | None) -> None:
-    """Reject an incomplete set of options for predicted seconds."""
-    needed = against == "predicted", step_time, network
-    if (any(needed) or latency) and not all(needed):
-        refuse("--against", "pass --against predicted, --step-time, and --bandwidth or --links together")
-
-
-def _network(runs: Runs, bandwidth: str | None, latency: str | None, links: str | None) -> Network | None:
-    from topokit.network import Network
-
-    nodes = next((run.schedule.nodes for run in runs.records if run.schedule), 2)
-    if links:
-        network = Network.load(links, nodes=nodes, bandwidth=bandwidth, latency=latency)
-        out.notes(links, network.notes)
-        return network
-    return Network.uniform(nodes, bandwidth, latency or 0.0) if bandwidth else None

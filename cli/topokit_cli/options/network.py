@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from math import inf
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from topokit.errors import InputError
 from topokit_cli.options.shared import HEADER, header_for, option, refuse
@@ -12,6 +12,7 @@ from topokit_cli.printing.output import out
 
 if TYPE_CHECKING:
     from topokit.network import Network
+    from topokit_trainer.runner.record.runs import Runs
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -160,3 +161,51 @@ class NetworkOptions:
                 f"{path} has {left.nodes} nodes without {', '.join(hosts)}, but --nodes is {nodes}; pass {left.nodes}"
             )
         return left
+
+
+@dataclass(frozen=True, kw_only=True)
+class TimingOptions:
+    """The options from which the seconds of training runs are predicted."""
+
+    step_time: str | None = option(
+        None, "--step-time", "Compute time per step, such as 10ms.", "TIME", "Predicted seconds"
+    )
+    model_size: str | None = option(
+        None, "--model-size", "Predict for a model of this size, such as 100MB; default: the trained one.", "SIZE"
+    )
+    bandwidth: str | None = NetworkOptions.bandwidth
+    latency: str | None = NetworkOptions.latency
+    links: str | None = NetworkOptions.links
+    tcp_window: str | None = NetworkOptions.tcp_window
+    waiting: Literal["mixer", "warm", "published"] = option(
+        "mixer",
+        "--waiting",
+        "Nodes wait as the mixer does, as it does without TCP's slow start, or as in Marfoq et al. (2020).",
+    )
+
+    def check(self, against: str | None) -> None:
+        """Reject incomplete options, and values that cannot be read."""
+        from topokit.network import parse_seconds, parse_size
+
+        details = self.latency or self.model_size or self.tcp_window or self.waiting != "mixer"
+        needed = self.step_time, self.bandwidth or self.links
+        if (any(needed) or details or against == "predicted") and not all(needed):
+            refuse("--step-time", "for predicted seconds, pass --step-time, and --bandwidth or --links together")
+        parse_seconds(self.step_time or 0.0, "the time of a step")
+        if self.model_size is not None and parse_size(self.model_size, "the size of the model", of_model=True) <= 0:
+            raise InputError("the size of the model must be positive, for instance 100MB")
+
+    def network(self, nodes: int) -> Network | None:
+        """Return the network, or None if the options describe none."""
+        given: dict[str, Any] = {f.name: getattr(self, f.name, None) for f in fields(NetworkOptions)}
+        given["model_size"] = "1MB"  # the runs know the size of their model, so any size will do here
+        return NetworkOptions(**given).read(nodes)
+
+    def added_to(self, runs: Runs, network: Network | None) -> Runs:
+        """Return the runs with their predicted seconds, if there is a network."""
+        if network is None:
+            return runs
+        from topokit_trainer.runner.record.predicted import with_predicted_seconds
+
+        step = self.step_time or 0.0
+        return with_predicted_seconds(runs, network, step, model_size=self.model_size, waiting=self.waiting)

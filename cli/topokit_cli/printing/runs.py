@@ -12,7 +12,7 @@ from topokit.text.answers import finite_means, winner
 from topokit.text.tables import is_number
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import TableResult
-from topokit_trainer.runner.record.criteria import QUALITIES, TO_TARGET, Criterion, in_words
+from topokit_trainer.runner.record.criteria import QUALITIES, SECONDS_TO_TARGET, TO_TARGET, Criterion, in_words
 
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Runs
@@ -68,6 +68,8 @@ class RunsResult(TableResult):
 
     def _criteria(self) -> list[Criterion]:
         """Return what may name the best row. The first that has values does."""
+        if self.runs.has(SECONDS_TO_TARGET):
+            return [Criterion(SECONDS_TO_TARGET), *self.runs.records[0].criteria]
         if quality := self.runs.quality:
             first = self.runs.records[0]
             if first.criterion is None and first.config.target_loss is None:
@@ -76,13 +78,14 @@ class RunsResult(TableResult):
 
 
 def _winner(scores: dict[str, float], metric: str, maximize: bool) -> str:
-    if metric != TO_TARGET:
+    if metric not in (TO_TARGET, SECONDS_TO_TARGET):
         words = f"test {metric}" if metric in QUALITIES else in_words(metric)
         return winner(scores, words, "highest" if maximize else "lowest")
     fewest = min(scores.values())
     names = [name for name, steps in scores.items() if steps == fewest]
     first = " first," if len(scores) > 1 else ""
-    return f"{listed(names, most=3)} reached the target{first} after {count(round(fewest), 'step')}"
+    after = count(round(fewest), "step") if metric == TO_TARGET else f"a predicted {fewest:.3g} s"
+    return f"{listed(names, most=3)} reached the target{first} after {after}"
 
 
 def doubt_about_lead(leaders: list[list[Any]]) -> str:

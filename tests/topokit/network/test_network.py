@@ -253,7 +253,7 @@ def test_seconds_until_consensus():
         assert found.worst_seconds == pytest.approx(report.worst_case_rounds * (A + M / B))
     assert consensus_seconds(schedule, network, M, 10).worst_rounds < report.worst_case_rounds
     prediction = predict(schedule, network, M, "1s")
-    assert prediction.iteration_seconds == pytest.approx(1 + A + M / B)
+    assert prediction.iteration_seconds == pytest.approx(1 + 2 * A + M / B)  # the receiver asks first
     assert prediction.overlapped_seconds == 1
     assert prediction.to_dict()["round"]["seconds"] == prediction.round.seconds
     push_pull = consensus_seconds(topokit.design("tree-push-pull", 24), network, M)

@@ -24,7 +24,12 @@ from topokit_trainer.runner.settings import DEFAULT_LR, Automatic, NameOrCode, N
 
 @dataclass(frozen=True, kw_only=True)
 class RunSettings:
-    """The length of a run, and what it records."""
+    """The length of a run, and what it records.
+
+    Evaluations before the last test about one sample for every three that were trained on: at least 512 labels or
+    tokens for the averaged model, and 64 for each node. The worst node's estimate is the least accurate. With
+    `average_only` or `split_eval`, the averaged model's metrics are always exact.
+    """
 
     steps: int = option(200, "number of gradient steps per node", at_least=1, group="Run", everyday=True)
     seed: int = option(0, "seed for the initial model, data split, batches and noise", at_least=0, everyday=True)

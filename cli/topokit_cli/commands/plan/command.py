@@ -80,7 +80,8 @@ def _note_assumptions(plans: Plans, options: PlanOptions, note: Callable[[str], 
 
 def _is_far_apart(plans: Plans) -> bool:
     """Return whether the best plan uses several hosts, on a network with the latency of the internet."""
-    from topokit.planner.exchanges import LONG_LINK, Exchanges
+    from topokit.network.steps import LONG_LINK
+    from topokit.planner.exchanges import Exchanges
 
     return len(ranks_by_host(plans)) > 1 and Exchanges(plans.network, 0.0).longest_latency >= LONG_LINK
 

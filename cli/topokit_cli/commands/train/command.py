@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields, replace
 from difflib import get_close_matches
 from functools import partial
@@ -20,6 +20,7 @@ from topokit_cli.commands.train.sweep import methods_of, plan
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, explain
 from topokit_cli.options.formats import Format, LatexFormat
 from topokit_cli.options.help import Command, show_all
+from topokit_cli.options.network import TimingOptions
 from topokit_cli.options.shared import FIGURE_WIDTH, WEIGHTS, LinkOptions, argument, option, refuse
 from topokit_cli.options.sources import check_figure, write_figure
 from topokit_cli.options.training import settings_options
@@ -28,12 +29,13 @@ from topokit_cli.printing.result import Result
 from topokit_cli.printing.runs import RunsResult
 from topokit_trainer.runner.config import TYPES, TrainConfig
 from topokit_trainer.runner.config_file import COMMAND, SINGLE, is_settings_file, read_settings, require_schedule
-from topokit_trainer.runner.record.criteria import OF_MIXING, OF_MODELS, OF_PROBLEMS
+from topokit_trainer.runner.record.criteria import OF_MIXING, OF_MODELS, OF_PROBLEMS, PREDICTED
 from topokit_trainer.runner.settings import flag
 from topokit_trainer.runner.sweeps.execution import Evaluations, check_all, record_of, train_missing
 from topokit_trainer.runner.sweeps.planning import Run
 
 if TYPE_CHECKING:
+    from topokit.network import Network
     from topokit_trainer.runner.record.runs import Runs
 
 SWITCHES = [name for name, kind in TYPES.items() if kind is bool and name not in SINGLE]
@@ -117,8 +119,11 @@ class Curves:
 
     plot: str | None = option(None, "--plot", "Also plot the learning curves (.png, .svg or .pdf).", "FILE", "Output")
     metric: list[str] = option([], "--metric", "Column of metrics.csv to plot; may be repeated.", "KEY")
-    against: Literal["step", "rounds", "bytes", "seconds", "nodes"] = option(
-        "step", "--against", "The x-axis: steps, rounds, megabytes sent per node, seconds, or nodes (last values)."
+    against: Literal["step", "rounds", "bytes", "seconds", "predicted", "nodes"] | None = option(
+        None,
+        "--against",
+        "The x-axis: steps, rounds, megabytes sent per node, measured or predicted seconds, or nodes (last values); "
+        "default: steps, or predicted seconds with a network.",
     )
     figure_width: float | None = FIGURE_WIDTH
 
@@ -136,7 +141,8 @@ class Curves:
         from topokit_trainer.runner.record.plots import plot_runs
 
         if self.plot is not None and table.records:
-            write_figure(plot_runs(table, self.metric, self.against, width=self.figure_width or 7.2), self.plot)
+            against = self.against or ("predicted" if table.has(PREDICTED) else "step")
+            write_figure(plot_runs(table, self.metric, against, width=self.figure_width or 7.2), self.plot)
 
 
 class TrainCommand(Command):
@@ -146,6 +152,7 @@ class TrainCommand(Command):
         *("config_file", "weights", "vary", "survive", "restarts", "latex", "everything"),
         *(f.name for f in fields(LinkOptions)),
         *(f.name for f in fields(Curves)),
+        *(f.name for f in fields(TimingOptions)),
         *(f.name for f in fields(TrainConfig) if not f.metadata["everyday"]),
     )
 
@@ -185,7 +192,7 @@ def train(
     ),
     nodes: str | None = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", "Run"),
     weights: str | None = WEIGHTS,
-    links: LinkOptions = ...,  # type: ignore[assignment]
+    edges: LinkOptions = ...,  # type: ignore[assignment]
     vary: list[str] = option(
         [],
         "--vary",
@@ -203,6 +210,7 @@ def train(
     ),
     settings: Settings = ...,
     launch: Launch = ...,  # type: ignore[assignment]
+    timing: TimingOptions = ...,  # type: ignore[assignment]
     curves: Curves = ...,  # type: ignore[assignment]
     help_all: bool = option(
         False, "--help-all", "Show all options and exit.", heading="Output", callback=show_all, is_eager=True
@@ -227,6 +235,7 @@ def train(
 
     \b
     More examples:
+      topokit train a.json b.json --target-loss 0.5 --links links.csv --step-time 25ms
       topokit train run.toml --lr 0.05 --link-failures 0,0.3
       torchrun --nproc-per-node 4 -m topokit_trainer schedule.json --out run
     """
@@ -236,18 +245,31 @@ def train(
         if curves.plot is None and _was_typed(context, name):
             refuse(flag(name), "it only applies with --plot")
     curves.check()
-    options = {"nodes": nodes, "weights": weights, **vars(links), **vars(settings)}
+    timing.check(curves.against)
+    options = {"nodes": nodes, "weights": weights, **vars(edges), **vars(settings)}
     given = {name: value for name, value in options.items() if _was_typed(context, name)}
     given |= {_switch(word): [False, True] for word in vary}
     if not is_settings_file(schedules[0]):
         given["schedule"] = schedules
     runs = plan(methods_of(context.meta.get(FILE, {}), given), plotted=curves.plot is not None)
-    if runs[0].config.search_active and (curves.plot or form.latex):
-        refuse("--search-active", "it only supports --plot and --latex in a sweep, such as one over several seeds")
+    if runs[0].config.search_active and (curves.plot or form.latex or timing.step_time):
+        refuse("--search-active", "it only supports --plot, --latex and a network in a sweep, such as one over seeds")
+    timed = partial(timing.added_to, network=_network_of(runs, timing))
     if len(runs) == 1:
-        _train_one(runs[0], launch, curves, form)
+        _train_one(runs[0], launch, curves, form, timed)
     else:
-        _train_several(runs, launch, curves, form)
+        _train_several(runs, launch, curves, form, timed)
+
+
+def _network_of(runs: Sequence[Run], timing: TimingOptions) -> Network | None:
+    """Return the network for predicted seconds. A run that does not fit it is refused before any training."""
+    network = timing.network(runs[0].schedule.nodes)
+    if network is not None:
+        from topokit_trainer.runner.record.predicted import require_links
+
+        for run in runs:
+            require_links(run.name, run.config, run.schedule, network)
+    return network
 
 
 def _was_typed(context: typer.Context, name: str) -> bool:
@@ -263,8 +285,8 @@ def _switch(word: str) -> str:
     return name
 
 
-def _train_one(run: Run, launch: Launch, curves: Curves, form: Format) -> None:
-    from topokit_trainer.runner.record.runs import Record, Runs
+def _train_one(run: Run, launch: Launch, curves: Curves, form: Format, timed: Callable[[Runs], Runs]) -> None:
+    from topokit_trainer.runner.record.runs import Runs
 
     rows = launch.train(run)
     folder = run.config.out
@@ -273,20 +295,22 @@ def _train_one(run: Run, launch: Launch, curves: Curves, form: Format) -> None:
     else:
         name = folder.name if folder else run.source
         label = folder.name if folder else run.label
-        table = Runs([Record(name, run.config, None, rows, method=name, label=label)])
-        form.show(RunsResult(table, rows[-1]))
+        table = timed(Runs([replace(record_of(run, rows), name=name, method=name, label=label)]))
+        form.show(RunsResult(table, table.records[0].last()))
     if curves.plot is not None:
-        curves.draw(Runs([record_of(run, rows)]))
+        curves.draw(timed(Runs([record_of(run, rows)])))
     elif form.on_terminal and folder:
         out.advise("Plot the curves", shlex.join(["topokit", "compare-runs", str(folder), "--plot", "curves.png"]))
 
 
-def _train_several(runs: Sequence[Run], launch: Launch, curves: Curves, form: Format) -> None:
+def _train_several(
+    runs: Sequence[Run], launch: Launch, curves: Curves, form: Format, timed: Callable[[Runs], Runs]
+) -> None:
     from topokit_trainer.runner.record.runs import Runs
 
     check_all(runs, launch.check)
     done = train_missing(runs, partial(launch.train, brief=True), out.note, _report_failure)
-    table = Runs([record_of(run, rows) for run, rows in done.items()])
+    table = timed(Runs([record_of(run, rows) for run, rows in done.items()]))
     chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}
     described = {run.name: _described(run) for run in done}
     evaluations = [described[r.name] | {"chosen": (r.name, r.active) in chosen} | r.last() for r in table.records]

@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,8 +13,9 @@ from topokit.errors import InputError
 from topokit.network import Network
 from topokit.pictures import caption, plot_comparison
 from topokit.pictures.style import figure_bytes, line_styles, new_figure, save_figure
+from topokit.planner.exchanges import Exchanges
 from topokit_cli.main import main
-from topokit_trainer import compare_runs, train
+from topokit_trainer import compare_runs, train, with_predicted_seconds
 from topokit_trainer.runner.record.plots import plot_run, plot_runs
 from topokit_trainer.runner.record.runs import Record, Runs
 
@@ -78,9 +80,56 @@ def test_predicted_seconds_have_their_closed_forms(runs):
     size = sum(p.numel() for p in linear().parameters()) * 8
     network = Network.uniform(4, 1000.0, 0.5)
     [axes] = plot_runs(compare_runs(runs), "loss", "predicted", network=network, step_time=2).axes
-    rounds = {"allreduce": 6 * (0.5 + size / 4000), "one-peer-exponential": 0.5 + size / 1000, "ring": 0.5 + size / 500}
+    # Each message takes two latencies, since its receiver first asks for it.
+    rounds = {"allreduce": 6 * (1 + size / 4000), "one-peer-exponential": 1 + size / 1000, "ring": 1 + size / 500}
     found = {line.get_label(): line.get_xdata()[-1] for line in axes.lines}
     assert found == pytest.approx({name: 6 * (2 + seconds) for name, seconds in rounds.items()})
+
+
+def test_a_slow_run_does_not_squeeze_the_others(runs):
+    scales = []
+    for latency in (0.0, 10.0):
+        network = Network.uniform(4, "1Gbit/s", latency)
+        scales.append(plot_runs(compare_runs(runs), "loss", "predicted", network=network, step_time=1).axes[0])
+    assert [axes.get_xscale() for axes in scales] == ["linear", "log"]
+
+
+def test_outer_steps_on_trees_take_the_seconds_of_the_planner():
+    network = Network.uniform(6, "100Mbit/s", "50ms")
+    planner = Exchanges(network, 4e6)
+    trees = planner.design_trees()
+    config = settings(algorithm="diloco", local_steps=3, steps=6)
+    run = Record("trees", config, trees, train(trees, config, model=linear, data=blobs()).metrics)
+    [timed] = with_predicted_seconds(Runs([run]), network, 0.02, model_size=4e6).records
+    exchange = planner.along_trees(trees, SimpleNamespace(is_compressed=False, fragments=1, overlap=0))
+    assert timed.last()["predicted_seconds"] == pytest.approx(6 * 0.02 + 2 * exchange, rel=0.01)
+
+
+def test_one_command_races_schedules_on_a_network(tmp_path, capsys):
+    race = [
+        "train",
+        "ring",
+        "complete",
+        "-n",
+        "4",
+        "--steps",
+        "40",
+        "--lr",
+        "0.2",
+        "--target-loss",
+        "1.9",
+        "--bandwidth",
+        "1MB/s",
+        "--step-time",
+        "1s",
+    ]
+    assert main([*race, "--model-size", "2MB", "--json", "--plot", str(tmp_path / "race.svg")]) == 0
+    rows = json.loads(capsys.readouterr().out)
+    assert [row["seconds_to_target"] / row["steps_to_target"] for row in rows] == pytest.approx([5, 7])
+    assert {"predicted seconds", "test loss, mean node"} <= set(texts(tmp_path / "race.svg"))
+    assert main([*race, "--outer-every", "5", "--out", str(tmp_path / "runs")]) != 0
+    assert "cannot be predicted" in capsys.readouterr().err
+    assert not (tmp_path / "runs").exists()
 
 
 def test_runs_that_are_not_finished_are_shown_so(runs, tmp_path, monkeypatch, capsys):

@@ -22,10 +22,12 @@ OF_PROBLEMS = ("distance_to_optimum", "excess_loss", "gradient_norm")
 OF_MIXING = ("consensus_distance", "consensus_step", "contraction", "contraction_bound", "contraction_expected")
 EXPLOSION = 1e3  # a curve that ends this many times above its start has diverged
 TO_TARGET = "steps_to_target"
+SECONDS_TO_TARGET = "seconds_to_target"
+PREDICTED = "predicted_seconds"
 BOOKKEEPING = (
     *("step", "round", "epoch", "lr", "seconds", "estimated", "best", "teams", "living", "ranks", TO_TARGET),
     *("bytes_sent_per_node", "bytes_on_the_wire", "bytes_packed_per_node", "messages_per_node", "silent_per_node"),
-    *("gradients", "gradients_per_second", "averagings_per_gradient", "model_bytes"),
+    *("gradients", "gradients_per_second", "averagings_per_gradient", "model_bytes", PREDICTED, SECONDS_TO_TARGET),
 )
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -13,21 +12,20 @@ import numpy as np
 
 from topokit.errors import InputError
 from topokit.matrix import FloatArray
-from topokit.network import Network, allreduce_seconds, bytes_per_node, parse_seconds, round_seconds
+from topokit.network import Network
 from topokit.pictures.bands import Band, band_title, draw_mean, spread_of
 from topokit.pictures.figures import CAPTIONS, WIDE, add_legend, canvas, fitted, scale_to, topology_styles
 from topokit.pictures.style import DASHES, SCREEN_DPI, line_styles, save_figure, styled
-from topokit.trees import gather_seconds
-from topokit_trainer.runner.catalog import ALGORITHMS
-from topokit_trainer.runner.config import ASYNCHRONOUS, readers
 from topokit_trainer.runner.record.criteria import (
     OF_MIXING,
     OF_MODELS,
+    PREDICTED,
     QUALITIES,
     TO_TARGET,
     further_metrics,
     in_words,
 )
+from topokit_trainer.runner.record.predicted import averaging_of, rounds_key, with_predicted_seconds
 from topokit_trainer.runner.record.runs import Record, Runs, at_common_steps, column
 from topokit_trainer.runner.record.telemetry import Metrics, is_of_problem, quality_of, read_metrics
 
@@ -42,6 +40,8 @@ ACROSS = {
     "predicted": "predicted seconds",
     "nodes": "nodes",
 }
+UNEQUAL = {"bytes": "bytes_sent_per_node", "predicted": PREDICTED}  # axes on which curves differ in length
+SQUEEZED = 4  # if one curve is this many times as long as another, the axis is logarithmic
 ROUNDING = 1e-5  # float32 leaves a consensus distance below this after exact averaging
 ROUNDING_IN_FLOAT64 = 1e-13
 MAX_FURTHER = 4  # the most panels for a problem's or the user's metrics, unless they are asked for
@@ -146,14 +146,14 @@ def plot_runs(
         The result of `compare_runs`.
     metrics : str, or several
         The metrics to plot, one panel each. Default: accuracy or perplexity; a wide figure also shows the loss, the
-        worst node and the consensus distance. It starts with the metrics of a problem and your own.
+        worst node and the consensus distance. It starts with the metrics of a problem and your own. Runs with a target
+        loss show the nodes' mean loss, and the target as a line.
     against : {"step", "rounds", "bytes", "seconds", "predicted", "nodes"}
         With "nodes", a line joins the last values of the rows of a sweep that differ only in their number of nodes.
     band : {"std", "ci95", "range"}
         The sample standard deviation, Student's 95 % interval of the mean, or minimum to maximum.
     network, step_time : Network, and seconds or text such as "10ms"
-        Needed for ``against="predicted"``, which adds the compute time of the steps and the time of the run's messages
-        on this network.
+        Needed for ``against="predicted"``, unless the runs come from `with_predicted_seconds`.
     width : float, default 7.2
         The width of the figure in inches.
     ax : matplotlib.axes.Axes, or one for each metric, optional
@@ -165,9 +165,13 @@ def plot_runs(
     """
     if against not in ACROSS:
         raise InputError(f"against must be one of {', '.join(ACROSS)}; got {against!r}")
-    last = [run.rows[-1] for run in runs.records]
-    if not last:
+    if not runs.records:
         raise InputError("there is nothing to plot: no run has been evaluated yet")
+    if against == "predicted" and network is not None:
+        runs = with_predicted_seconds(runs, network, step_time)
+    if against == "predicted" and not runs.has(PREDICTED):
+        raise InputError("predicted seconds need a network; pass network= and step_time=")
+    last = [run.rows[-1] for run in runs.records]
     wide = ax is None and width >= WIDE
     if against == "nodes" and not metrics and TO_TARGET in last[0]:
         metrics = TO_TARGET
@@ -175,16 +179,15 @@ def plot_runs(
     title = band_title(band, [len(seeds) for seeds in runs.methods.values()])
     columns = min(len(keys), 2 if wide else 1)
     height = min(2.8, 0.62 * width) * math.ceil(len(keys) / columns)
-    if against == "nodes":
-        methods = _over_nodes(runs)
-    else:
-        methods = _over_time(runs, partial(_places, against=against, network=network, step_time=step_time))
+    methods = _over_nodes(runs) if against == "nodes" else _over_time(runs, against)
     with np.errstate(over="ignore", invalid="ignore"), canvas(ax, width, height, len(keys), columns) as panels:
         for axes, key in zip(panels, keys, strict=True):
             # What the caller has already drawn in these axes stays in view.
             earlier = [(x, y, y, y) for x, y in axes.dataLim.get_points()]
             lines = [draw_mean(axes, method.x, method.values(key), band, **method.style) for method in methods]
             _fit_axes(axes, key, against, last, np.vstack([earlier, *_in_view(axes, methods, key, band)]))
+            for target in _target_losses(runs) if key == "node_loss_mean" else ():
+                axes.axhline(target, color="0.5", linewidth=0.6, zorder=1)
             axes.set(xlabel=ACROSS[against], ylabel=_axis_label(key) if runs.quality else in_words(key))
         add_legend(
             panels[0], {method.label: line for method, line in zip(methods, lines, strict=True)}, ax is None, title
@@ -197,7 +200,7 @@ def _add_caption(axes: Any, runs: Runs, keys: Sequence[str], against: str) -> No
     if note := _note_on_estimates((row for run in runs.records for row in run.rows), keys):
         CAPTIONS[axes] = f"{CAPTIONS.get(axes, '')} {note}".strip()
     if against == "predicted":
-        predicted = "Seconds are predicted as computation plus communication, without overlap."
+        predicted = "Seconds are predicted from the time of a step and from the messages on the network."
         CAPTIONS[axes] = f"{predicted} {CAPTIONS.get(axes, '')}".strip()
 
 
@@ -223,13 +226,13 @@ class _Method(NamedTuple):
         return np.array([(self.x[i], *spread_of(values[i], band)) for i in start + self.under_way])
 
 
-def _over_time(runs: Runs, places: Callable[[Record, Sequence[Metrics]], Any]) -> list[_Method]:
+def _over_time(runs: Runs, against: str) -> list[_Method]:
     """Return one line for each row of the table."""
     styles = _styles([seeds[0] for seeds in runs.methods.values()])
     methods = []
     for (name, seeds), label, style in zip(runs.methods.items(), _labels(runs), styles, strict=True):
         rows = at_common_steps(seeds)
-        x = np.mean([places(seeds[0], some) for some in rows], axis=0).tolist()
+        x = np.mean([_places(seeds[0], some, against) for some in rows], axis=0).tolist()
         style["label"] = runs.labels[name]
         at_x = list(zip(*rows, strict=True))
         diverges = any(run.has_diverged for run in seeds)
@@ -254,8 +257,14 @@ def _over_nodes(runs: Runs) -> list[_Method]:
     return methods
 
 
+def _target_losses(runs: Runs) -> set[float]:
+    return {run.config.target_loss for run in runs.records if run.config.target_loss is not None}
+
+
 def _default_metrics(runs: Runs) -> list[str]:
     """Return the metrics of a wide figure."""
+    if _target_losses(runs):
+        return ["node_loss_mean"]
     further = runs.further_metrics[:MAX_FURTHER]
     if (quality := runs.quality) is None:
         return [*further, "consensus_distance"]
@@ -270,7 +279,7 @@ def _metric_keys(metrics: str | Sequence[str], runs: Runs, wide: bool) -> list[s
     last = [run.rows[-1] for run in runs.records]
     keys = [metrics] if isinstance(metrics, str) else list(metrics)
     if not keys:
-        keys = _default_metrics(runs) if wide else [runs.quality or _default_metrics(runs)[0]]
+        keys = _default_metrics(runs) if wide or _target_losses(runs) else [runs.quality or _default_metrics(runs)[0]]
     known = dict.fromkeys(key for row in last for key, value in row.items() if not isinstance(value, str | dict))
     known.pop("estimated", None)
     for key in keys:
@@ -296,7 +305,8 @@ def _styles(firsts: Sequence[Record]) -> list[dict[str, Any]]:
     ranks = [(run.config.algorithm not in BASELINES, run.config.acid, Path(run.name).name) for run in firsts]
     order = sorted(range(len(firsts)), key=ranks.__getitem__)
     # All-reduce runs count as their own topology: their schedule only sets the number of nodes.
-    styles = topology_styles([None if _averaging(firsts[k]) == "all-reduce" else firsts[k].schedule for k in order])
+    schedules = [None if averaging_of(run.config) == "all-reduce" else run.schedule for run in firsts]
+    styles = topology_styles([schedules[k] for k in order])
     return [styles[place] | {"linestyle": DASHES[place % len(DASHES)]} for place in map(order.index, range(len(order)))]
 
 
@@ -338,8 +348,8 @@ def _fit_axes(axes: Any, key: str, against: str, last: Sequence[Metrics], points
     if not points.size:
         return
     x, heights = points[:, 0], points[:, 1:]
-    sent = column(last, "bytes_sent_per_node")
-    if against == "nodes" or (against == "bytes" and max(sent) > 10 * min(sent) > 0 and x.max() > 0):
+    ends = column(last, UNEQUAL[against]) if against in UNEQUAL else [0.0]
+    if against == "nodes" or (max(ends) > SQUEEZED * min(ends) > 0 and x.max() > 0):
         scale_to(axes.xaxis, x.tolist())
         axes.dataLim.intervalx = x[x > 0].min(), x.max()
     _scale(axes, key, heights[:, 0])
@@ -355,41 +365,10 @@ def _axis_label(key: str) -> str:
     return in_words(re.sub(r"node_(.*)_(.*)", r"test \1, \2 node", key) if key in OF_MODELS else key)
 
 
-def _averaging(run: Record) -> str:
-    """Return what one exchange of a run consists of. A user's own algorithm counts as rounds of the schedule."""
-    facts = ALGORITHMS.get(run.config.algorithm)
-    return "round" if facts is None else facts.averaging
-
-
-def _places(run: Record, rows: Sequence[Metrics], against: str, network: Network | None, step_time: str | float) -> Any:
+def _places(run: Record, rows: Sequence[Metrics], against: str) -> Any:
     """Return the x coordinate of each evaluation."""
-    config, sent = run.config, np.array(column(rows, "bytes_sent_per_node"))
-    in_every_step = _averaging(run) == "all-reduce" and config.algorithm not in readers("local_steps")
-    rounds = np.array(column(rows, "step" if in_every_step else "round"))
-    if against == "rounds" and np.isnan(rounds).all():
+    key = rounds_key(run.config) if against == "rounds" else UNEQUAL.get(against, against)
+    x = np.array(column(rows, key))
+    if against == "rounds" and np.isnan(x).all():
         raise InputError(f"{run.name} ran on a real clock and has no rounds; plot it against bytes or seconds")
-    if against != "predicted":
-        return {"bytes": sent / 1e6, "rounds": rounds}.get(against, column(rows, against))
-    if network is None or run.schedule is None or network.nodes != run.schedule.nodes:
-        raise InputError(
-            f"predicted seconds need the schedule of {run.name}, and a network with the same number of nodes"
-        )
-    if config.algorithm in ASYNCHRONOUS or config.canonical().outer_every:
-        raise InputError(
-            f"seconds of {run.name} cannot be predicted: the rounds of asynchronous runs and of --outer-every differ "
-            "in cost"
-        )
-    parts = config.fragments * config.power_iterations  # the number of exchanges per round; each adds latency
-    if _averaging(run) == "period":
-        parts *= run.schedule.period or 1
-    size, n = sent[-1] / max(rounds[-1], 1) / parts, network.nodes
-    if not size:
-        exchange = 0.0
-    elif _averaging(run) == "gather":
-        exchange = gather_seconds(run.schedule.trees, network, size / (n - 1))
-    elif _averaging(run) == "all-reduce":
-        exchange = allreduce_seconds(network, size * n / (2 * (n - 1)))
-    else:
-        schedule = run.designed or run.schedule
-        exchange = round_seconds(schedule, network, size / bytes_per_node(schedule, 1).mean).seconds
-    return np.array(column(rows, "step")) * parse_seconds(step_time, "the time of a step") + rounds * parts * exchange
+    return x / 1e6 if against == "bytes" else x

@@ -39,6 +39,8 @@ from topokit_trainer.runner.config import TrainConfig, config_from_arguments, st
 from topokit_trainer.runner.record.criteria import (
     EXPLOSION,
     OF_PROBLEMS,
+    PREDICTED,
+    SECONDS_TO_TARGET,
     TO_TARGET,
     Choice,
     Criterion,
@@ -328,13 +330,17 @@ class Runs:
         if "distance to optimum" in results:
             minor.add("gradient norm")
         if "steps to target" in results and all(run.finished for run in self.records):
-            minor.add("steps")
+            minor |= {"steps", "worst node"}
         return minor
+
+    def has(self, metric: str) -> bool:
+        """Return whether the last evaluation of any run has a metric."""
+        return any(metric in run.rows[-1] for run in self.records)
 
     def _results(self) -> dict[str, str]:
         """Return the metrics that say how good a run is, by their headings."""
-        has_target = any(TO_TARGET in run.rows[-1] for run in self.records)
-        keys = [TO_TARGET, *self.further_metrics] if has_target else self.further_metrics
+        times = [key for key in (TO_TARGET, SECONDS_TO_TARGET, PREDICTED) if self.has(key)]
+        keys = [*times[:2], *self.further_metrics]  # the seconds to a target replace those of the whole run
         taken = ("run", "seeds", "steps", "worst node", "consensus", ACTIVE)
         further = {in_words(f"own {key}" if in_words(key) in taken else key): key for key in keys}
         if (quality := self.quality) is None:

@@ -1,0 +1,90 @@
+"""The seconds of a step: against the cycles of a graph, and against a simulation of one message after another."""
+
+import math
+from dataclasses import replace
+from itertools import pairwise, permutations
+
+import networkx as nx
+import numpy as np
+import pytest
+
+from topokit import as_schedule, design
+from topokit.errors import InputError, LinkError
+from topokit.learned import Limits, learn_on_network
+from topokit.network import Link, Network, round_seconds, seconds_per_step
+
+N, CARD, SIZE, COMPUTE = 6, 2e6, 1e4, 0.03
+RNG = np.random.default_rng(0)
+LATENCY, RATE = RNG.uniform(0.001, 0.1, (N, N)), RNG.uniform(5e5, 2e6, (N, N))  # [sender, receiver]
+LINKS = tuple(Link(i, j, float(RATE[i, j]), float(LATENCY[i, j])) for i, j in permutations(range(N), 2))
+FAR = Network(Network.uniform(N, CARD).hosts, LINKS, window=math.inf)
+
+
+def delays(W):
+    """Return the seconds of each message, as Marfoq et al. define them."""
+    sent = [(j, i) for i, j in np.argwhere(W.to_dense()).tolist() if i != j]
+    senders, receivers = zip(*sent, strict=True)
+    share = {(j, i): CARD / max(senders.count(j), receivers.count(i)) for j, i in sent}
+    return {pair: LATENCY[pair] + SIZE / min(RATE[pair], share[pair]) for pair in sent}
+
+
+def simulated(schedule, overlap, asks, steps=1200):
+    rounds, clocks, ends = [delays(W) for W in schedule.rounds], [0.0] * N, []
+    for t in range(steps):
+        posted = [clock + (0 if overlap else COMPUTE) for clock in clocks]
+        clocks = [clock + COMPUTE for clock in clocks]
+        for (j, i), delay in rounds[t % len(rounds)].items():
+            leaves = max(posted[j], posted[i] + LATENCY[i, j]) if asks else posted[j]
+            clocks[j], clocks[i] = max(clocks[j], leaves), max(clocks[i], leaves + delay)
+        ends.append(max(clocks))
+    return (ends[-1] - ends[steps // 2 - 1]) / (steps // 2)
+
+
+@pytest.mark.parametrize("name", ["directed-ring", "star", "exponential", "complete"])
+def test_the_published_rule_gives_the_largest_mean_of_a_cycle(name):
+    schedule = design(name, N)
+    delay = delays(schedule.round(0))
+    means = [np.mean([delay[e] for e in pairwise([*c, c[0]])]) for c in nx.simple_cycles(nx.DiGraph(list(delay)))]
+    found = seconds_per_step(schedule, FAR, SIZE, COMPUTE, waiting="published")
+    assert found == pytest.approx(COMPUTE + max(means), rel=0.005)
+
+
+@pytest.mark.parametrize("waiting", ["mixer", "published"])
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("name", ["directed-ring", "path", "base-2", "one-peer-exponential"])
+def test_both_rules_agree_with_a_simulation(name, overlap, waiting):
+    schedule = design(name, N)
+    found = seconds_per_step(schedule, FAR, SIZE, COMPUTE, overlap=overlap, waiting=waiting)
+    assert found == pytest.approx(simulated(schedule, overlap, asks=waiting == "mixer"), rel=0.005)
+
+
+@pytest.mark.parametrize("name", ["ring", "base-2", "teleportation:active=2"])
+def test_without_latency_equal_nodes_take_the_time_of_a_round(name):
+    network = replace(Network.uniform(8, "1Gbit/s", duplex="half"), fabric=3e8, overhead=0.01)
+    schedule = as_schedule(name, 8)
+    expected = 2 + round_seconds(schedule, network, "100MB").seconds
+    found = seconds_per_step(schedule, network, "100MB", 2)
+    assert found == pytest.approx(expected) if schedule.period else 2 < found <= expected
+
+
+@pytest.mark.parametrize(("pause", "waiting", "trips"), [(0.1, "mixer", 0), (9, "mixer", 3), (9, "warm", 0)])
+def test_only_an_idle_connection_starts_slowly(pause, waiting, trips):
+    """TCP delivers 10, 30, 70 and 150 segments of 1,448 bytes in one to four flights."""
+    found = seconds_per_step(design("complete", 2), Network.uniform(2, 1e9, 0.05), 2e5, pause, waiting=waiting)
+    assert found == pytest.approx(pause + 0.1 * (1 + trips), abs=0.01)
+
+
+def test_bad_arguments_are_named():
+    with pytest.raises(InputError, match="expected 'mixer', 'warm' or 'published'"):
+        seconds_per_step(design("ring", N), FAR, SIZE, waiting="all")
+    with pytest.raises(LinkError, match="no link from"):
+        seconds_per_step(design("ring", N), replace(FAR, links=LINKS[1:]), SIZE)
+
+
+def test_a_learned_graph_crosses_far_links_and_is_no_slower_than_the_complete_one():
+    near = [Link(i, j, 1e8, 0.002) for i, j in permutations(range(6), 2) if i // 3 == j // 3]
+    network = Network(Network.uniform(6, 1e8).hosts, (Link(None, None, 1e8, 0.1), *near))
+    assert learn_on_network(network, 1e5).seconds == pytest.approx(0.1 + 5 * 1e5 / 1e8)
+    sparse = learn_on_network(network, 1e5, Limits(6, max_degree=3))
+    assert sparse.graph.degree.max() <= 3
+    assert sparse.seconds < math.inf

@@ -1,0 +1,186 @@
+"""The seconds of a training step, when each node waits only for the messages that concern it.
+
+Every node has its own clock, and the rounds are simulated until the clocks advance at a steady rate. A message shares
+links, network cards and uplinks with the other messages of its round, as in `topokit.network.cost`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from math import ceil
+from typing import Literal, NamedTuple, get_args
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from topokit.convergence.messages import rounds_looked_at
+from topokit.errors import InputError
+from topokit.kinds import Pairwise
+from topokit.kinds.trees import Tree
+from topokit.matrix import FloatArray, IntArray
+from topokit.matrix.traffic import MessageList
+from topokit.network.cost import network_of, round_seconds, transfer_seconds
+from topokit.network.model import Network
+from topokit.network.quantities import parse_seconds, parse_size
+from topokit.schedule import Schedule
+from topokit.schedule.arguments import checks_positions
+
+Waiting = Literal["mixer", "warm", "published"]
+
+SIMULATED = 300  # rounds that are timed, after as many in which the clocks settle
+FIRST_WINDOW = 14_480  # bytes: TCP starts with ten segments
+LONG_LINK = 0.005  # seconds of latency; below that, a connection is rarely idle for long enough to matter
+LEAST_TIMEOUT = 0.2  # Linux halves the window of an idle connection whenever this time and a round trip have passed
+
+
+@checks_positions
+def seconds_per_step(
+    schedule: Schedule,
+    network: Network,
+    message_bytes: str | float,
+    step_seconds: str | float = 0.0,
+    *,
+    overlap: bool = False,
+    waiting: Waiting = "mixer",
+) -> float:
+    """Predict the mean seconds of a training step with one round of a schedule, in a long run.
+
+    Parameters
+    ----------
+    schedule, network, message_bytes
+        As in `round_seconds`, which also lists the errors.
+    step_seconds : str or float, default 0
+        The compute time between two rounds: "120ms", or seconds.
+    overlap : bool, default False
+        Whether the messages travel during the computation, as with ``start()`` and ``finish()``.
+    waiting : {"mixer", "warm", "published"}
+        With "published", a node sends at once and waits for the messages to it. That is the cycle time of Marfoq et al.
+        (Throughput-optimal topology design for cross-silo federated learning, 2020), if the network has no TCP window.
+        The mixer waits for those too, but gloo sends a message only after its receiver has asked for it. On a
+        long link, TCP also needs further round trips after a pause. "warm" leaves those out, for hosts that set
+        ``net.ipv4.tcp_slow_start_after_idle=0``.
+
+    Notes
+    -----
+    All nodes wait for the mean along trees. For asynchronous pairs, the round is one exchange of `round_seconds`.
+
+    Examples
+    --------
+    One link of a directed ring is long. In the published model, the ring pays for it once in three steps:
+
+    >>> from topokit.designer import design
+    >>> from topokit.network import Link
+    >>> network = Network(Network.uniform(3, "1Tbit/s").hosts, (Link(None, None, 1e11), Link(0, 1, 1e11, 0.3)))
+    >>> ring = design("directed-ring", 3)
+    >>> [round(seconds_per_step(ring, network, "1kB", "1s", waiting=rule), 2) for rule in ("mixer", "published")]
+    [1.3, 1.1]
+    """
+    if waiting not in get_args(Waiting):
+        raise InputError(f"waiting is {waiting!r}; expected 'mixer', 'warm' or 'published'")
+    size = parse_size(message_bytes, "the size of a message")
+    compute = parse_seconds(step_seconds, "the time of a step")
+    if schedule.trees is None and not isinstance(schedule.rule, Pairwise):
+        rounds = [schedule.rule.phases(t) for t in rounds_looked_at(schedule.rule)]
+        return Clocks(network_of(schedule, network), rounds, size, waiting).seconds(compute, overlap=overlap)
+    cost = round_seconds(schedule, network, size)
+    exchange = cost.seconds
+    if schedule.trees is not None and waiting != "published":
+        exchange += tree_handshake(schedule.trees, cost.latency)
+    return max(compute, exchange) if overlap else compute + exchange
+
+
+def tree_handshake(trees: Sequence[Tree], latency: float) -> float:
+    """Return the seconds of gloo's request for the first stage of trees. Later stages are requested ahead."""
+    return latency / max(1, 2 * max(tree.depth for tree in trees))
+
+
+def slow_start_trips(size: ArrayLike, transfer: ArrayLike, latency: ArrayLike) -> FloatArray:
+    """Return the further round trips of messages on connections that start with TCP's first window.
+
+    The window doubles in each round trip, until the message has arrived or the link is full.
+    """
+    windows, transfer, latency = np.divide(size, FIRST_WINDOW), np.asarray(transfer), np.asarray(latency)
+    until_arrived = np.ceil(np.log2(windows + 1)) - 1
+    with np.errstate(divide="ignore", invalid="ignore"):
+        until_full = np.log2(np.maximum(windows * 2 * latency / transfer, 1))
+    return np.where((latency >= LONG_LINK) & (transfer > 0), np.minimum(until_arrived, until_full), 0.0)
+
+
+class _Phase(NamedTuple):
+    """Messages that their senders post together. Times are in seconds."""
+
+    source: IntArray
+    target: IntArray
+    connection: IntArray  # the number of each message's pair of nodes
+    transfer: FloatArray
+    blocked: FloatArray  # for how long the sender waits, because the message does not fit its socket's buffer
+    latency: FloatArray
+    back: FloatArray  # the latency of the receiver's request
+    trips: FloatArray  # see `slow_start_trips`
+    overhead: FloatArray  # of each node
+
+
+class Clocks:
+    """Simulates rounds that repeat. Each round is a list of phases, whose vectors have `size` bytes."""
+
+    def __init__(
+        self, network: Network, rounds: Sequence[Iterable[MessageList]], size: float, waiting: Waiting = "mixer"
+    ) -> None:
+        self._network, self._size, self._waiting = network, size, waiting
+        sent = [[messages for messages in phases if messages.source.size] for phases in rounds]
+        pairs = [self._pairs(messages) for phases in sent for messages in phases]
+        self._connections = np.unique(np.concatenate([np.zeros(0, dtype=np.int64), *pairs]))
+        self._rounds = [[self._phase(messages) for messages in phases] for phases in sent]
+
+    def _pairs(self, messages: MessageList) -> IntArray:
+        return messages.source.astype(np.int64) * self._network.nodes + messages.target
+
+    def _phase(self, messages: MessageList) -> _Phase:
+        network, (source, target, vectors) = self._network, messages
+        sizes = vectors * self._size
+        transfer = transfer_seconds(network, messages, self._size)
+        blocked = transfer * (1 - np.minimum(1, network.window / np.maximum(sizes, 1)))
+        latency, back = network.link(source, target)[1], network.link(target, source)[1]
+        back = np.where(np.isnan(back), latency, back)
+        trips = slow_start_trips(sizes, transfer, (latency + back) / 2) * (self._waiting == "mixer")
+        handled = np.bincount(np.concatenate((source, target)), minlength=network.nodes)
+        overhead = network.overhead * np.maximum(handled - 1.0, 0.0)
+        connection = np.searchsorted(self._connections, self._pairs(messages))
+        return _Phase(source, target, connection, transfer, blocked, latency, back, trips, overhead)
+
+    def seconds(self, compute: float, *, overlap: bool = False) -> float:
+        """Return the mean seconds of a round with its `compute` seconds, which precede it or `overlap` it."""
+        clocks = np.zeros(self._network.nodes)
+        last_sent = np.zeros(self._connections.size)
+        periods = ceil(SIMULATED / len(self._rounds))
+        ends, before = [], clocks
+        for _ in range(2 * periods):
+            start = clocks
+            for phases in self._rounds:
+                ready = clocks + compute
+                clocks = clocks if overlap else ready
+                for phase in phases:
+                    clocks = self._after(phase, clocks, last_sent)
+                clocks = np.maximum(clocks, ready)
+            gain = clocks - start
+            if np.ptp([gain, before]) <= 1e-12 * gain.max():  # all clocks have advanced equally, twice
+                return float(gain.max()) / len(self._rounds)
+            before = gain
+            ends.append(float(clocks.max()))
+        return (ends[-1] - ends[periods - 1]) / periods / len(self._rounds)
+
+    def _after(self, phase: _Phase, clocks: FloatArray, last_sent: FloatArray) -> FloatArray:
+        """Return the clocks after a phase, and note in `last_sent` when each connection falls idle."""
+        after = clocks.copy()
+        begin = posted = clocks[phase.source]
+        if self._waiting != "published":
+            begin = np.maximum(posted, clocks[phase.target] + phase.back)
+            trip = phase.latency + phase.back
+            # gloo announces a message when it is posted, which divides the pause in two.
+            pauses = np.maximum([posted - last_sent[phase.connection], begin - posted], 0)
+            halvings = np.floor(pauses / (LEAST_TIMEOUT + trip)).sum(axis=0)
+            begin = begin + trip * np.minimum(halvings, phase.trips)
+            last_sent[phase.connection] = begin + phase.transfer
+            np.maximum.at(after, phase.source, begin + phase.blocked)
+        np.maximum.at(after, phase.target, begin + phase.transfer + phase.latency)
+        return after + phase.overhead

@@ -1,0 +1,141 @@
+"""The seconds that recorded runs would take on a network, from the bytes that they have sent."""
+
+from __future__ import annotations
+
+from copy import copy
+from dataclasses import replace
+
+from topokit.errors import InputError
+from topokit.network import Network, allreduce_seconds, bytes_per_node, parse_seconds, parse_size, seconds_per_step
+from topokit.network.cost import network_of
+from topokit.network.steps import Waiting
+from topokit.planner.exchanges import Exchanges
+from topokit.planner.timing import all_reduce_step
+from topokit.schedule import Schedule
+from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, readers
+from topokit_trainer.runner.record.criteria import PREDICTED, SECONDS_TO_TARGET, TO_TARGET
+from topokit_trainer.runner.record.runs import Record, Runs
+from topokit_trainer.runner.record.telemetry import Metrics
+
+DESIGNED = "--for-data stores its schedule in --out; predict the seconds of that folder with `topokit compare-runs`"
+
+
+def with_predicted_seconds(
+    runs: Runs,
+    network: Network,
+    step_time: str | float,
+    *,
+    model_size: str | float | None = None,
+    waiting: Waiting = "mixer",
+) -> Runs:
+    """Return the runs with the metric ``predicted_seconds``, and with ``seconds_to_target`` if they have a target.
+
+    The time to compress messages and to add them up is left out. Asynchronous runs and ``outer_every`` are refused.
+
+    Parameters
+    ----------
+    network, waiting
+        As in `topokit.network.seconds_per_step`.
+    step_time : str or float
+        The compute time of a step: "10ms", or seconds.
+    model_size : str or float, optional
+        Scale all messages to a model of this size, such as "100MB". Default: the size of the model that was trained.
+
+    Examples
+    --------
+    >>> from topokit_trainer import sweep
+    >>> runs = sweep("ring", nodes=4, problem="quadratic", steps=10)
+    >>> timed = with_predicted_seconds(runs, Network.uniform(4, "1Gbit/s"), "1s", model_size="125MB")
+    >>> timed.records[0].last()["predicted_seconds"]
+    30.0
+    """
+    compute = parse_seconds(step_time, "the time of a step")
+    size = None if model_size is None else parse_size(model_size, "the size of the model", of_model=True)
+
+    def timed(run: Record) -> Record:
+        each = _step_seconds(run, network, compute, size, waiting)
+        return replace(run, rows=[_with_seconds(row, each) for row in run.rows])
+
+    found = copy(runs)
+    found.records = [timed(run) for run in runs.records]
+    by_name = {(run.name, run.active): run.rows for run in found.records}
+    found.methods = {
+        name: [replace(run, rows=by_name[run.name, run.active]) for run in seeds]
+        for name, seeds in runs.methods.items()
+    }
+    return found
+
+
+def _with_seconds(row: Metrics, each: float) -> Metrics:
+    timed = row | {PREDICTED: row["step"] * each}
+    if TO_TARGET in row:
+        timed[SECONDS_TO_TARGET] = None if row[TO_TARGET] is None else row[TO_TARGET] * each
+    return timed
+
+
+def averaging_of(config: TrainConfig) -> str:
+    """Return what one exchange of a run consists of. A user's own algorithm counts as rounds of the schedule."""
+    facts = ALGORITHMS.get(config.algorithm)
+    return "round" if facts is None else facts.averaging
+
+
+def rounds_key(config: TrainConfig) -> str:
+    """Return the metric that counts a run's exchanges."""
+    in_every_step = averaging_of(config) == "all-reduce" and config.algorithm not in readers("local_steps")
+    return "step" if in_every_step else "round"
+
+
+def require_links(name: str, config: TrainConfig, schedule: Schedule, network: Network) -> None:
+    """Raise `InputError` if the seconds of a run cannot be predicted, for instance because a link is missing."""
+    if config.for_data != "no":
+        raise InputError(DESIGNED)
+    _exchange_seconds(config, _predictable(name, config, schedule, network), network, 1.0, 0.0, "published")
+
+
+def _predictable(name: str, config: TrainConfig, schedule: Schedule | None, network: Network) -> Schedule:
+    """Return the schedule, or raise `InputError` if the seconds of such a run cannot be predicted."""
+    if schedule is None or network.nodes != schedule.nodes:
+        raise InputError(f"predicted seconds need the schedule of {name}, and a network with the same number of nodes")
+    if config.algorithm in ASYNCHRONOUS or schedule.kind == "pairwise" or config.canonical().outer_every:
+        raise InputError(
+            f"seconds of {name} cannot be predicted: asynchronous runs and --outer-every have unequal rounds"
+        )
+    return schedule
+
+
+def _step_seconds(run: Record, network: Network, compute: float, size: float | None, waiting: Waiting) -> float:
+    """Return the mean seconds of one step of a run."""
+    config, last = run.config, run.rows[-1]
+    if config.for_data != "no" and run.designed is None:
+        raise InputError(DESIGNED)
+    schedule = _predictable(run.name, config, run.designed or run.schedule, network)
+    rounds, sent = last[rounds_key(config)], last["bytes_sent_per_node"]
+    if not (rounds and sent):
+        return compute
+    if size is not None:
+        if "model_bytes" not in last:
+            raise InputError(f"{run.name} has not recorded the size of its model; omit --model-size, or train it again")
+        sent *= size / last["model_bytes"]
+    exchanges = rounds * config.fragments * config.power_iterations  # each of them adds latency
+    steps = last["step"] / exchanges
+    seconds = _exchange_seconds(config, schedule, network, sent / exchanges, steps * compute, waiting)
+    return float(compute + max(0.0, seconds - config.outer_overlap * compute) / steps)
+
+
+def _exchange_seconds(
+    config: TrainConfig, schedule: Schedule, network: Network, sent: float, pause: float, waiting: Waiting
+) -> float:
+    """Return the seconds that an exchange of `sent` bytes per node adds to the computation of `pause` seconds."""
+    averaging, n = averaging_of(config), network.nodes
+    is_reduced = averaging == "all-reduce" and (schedule.trees is None or rounds_key(config) == "step")
+    if averaging == "gather":
+        return Exchanges(network_of(schedule, network), 0).gather_bytes(schedule, sent / (n - 1))
+    if is_reduced:
+        size = sent * n / (2 * (n - 1))
+        ring = allreduce_seconds(network, size) if waiting == "published" else Exchanges(network, size).ring()
+        return all_reduce_step(pause, ring, size) - pause if rounds_key(config) == "step" else ring
+    rounds = (schedule.period or 1) if averaging == "period" else 1
+    size = sent / rounds / bytes_per_node(schedule, 1).mean
+    each = seconds_per_step(schedule, network, size, pause / rounds, overlap=config.order == "awc", waiting=waiting)
+    return rounds * each - pause
