@@ -30,7 +30,7 @@ Waiting = Literal["mixer", "warm", "published"]
 SIMULATED = 300  # rounds that are timed, after as many in which the clocks settle
 FIRST_WINDOW = 14_480  # bytes: TCP starts with ten segments
 LONG_LINK = 0.005  # seconds of latency; below that, a connection is rarely idle for long enough to matter
-LEAST_TIMEOUT = 0.2  # Linux halves the window of an idle connection whenever this time and a round trip have passed
+LEAST_TIMEOUT = 0.2  # the seconds by which TCP's timeout exceeds a round trip
 
 
 @checks_positions
@@ -106,6 +106,11 @@ def slow_start_trips(size: ArrayLike, transfer: ArrayLike, latency: ArrayLike) -
     return np.where((latency >= LONG_LINK) & (transfer > 0), np.minimum(until_arrived, until_full), 0.0)
 
 
+def halvings(pause: ArrayLike, round_trip: ArrayLike) -> FloatArray:
+    """Return how often Linux halves a connection's window in a pause. A round trip undoes each of them."""
+    return np.asarray(np.floor(np.divide(pause, np.add(round_trip, LEAST_TIMEOUT))))
+
+
 class _Phase(NamedTuple):
     """Messages that their senders post together. Times are in seconds."""
 
@@ -178,8 +183,7 @@ class Clocks:
             trip = phase.latency + phase.back
             # gloo announces a message when it is posted, which divides the pause in two.
             pauses = np.maximum([posted - last_sent[phase.connection], begin - posted], 0)
-            halvings = np.floor(pauses / (LEAST_TIMEOUT + trip)).sum(axis=0)
-            begin = begin + trip * np.minimum(halvings, phase.trips)
+            begin = begin + trip * np.minimum(halvings(pauses, trip).sum(axis=0), phase.trips)
             last_sent[phase.connection] = begin + phase.transfer
             np.maximum.at(after, phase.source, begin + phase.blocked)
         np.maximum.at(after, phase.target, begin + phase.transfer + phase.latency)

@@ -340,8 +340,9 @@ class Cluster:
         pairs = _designed("pairwise", self.replicas, seed=self.limits.seed)
         # The pairs are the edges of a ring.
         apart = disagreement(_designed("ring", self.replicas).rule, self.replicas).at_gradients(late=True)
+        pause = min(2, self.replicas - 1) * self.compute  # a node's neighbours take turns
         for method in self._methods("pairs"):
-            yield self._plan(method, pairs, self.exchanges.pairs(pairs), apart)
+            yield self._plan(method, pairs, self.exchanges.pairs(pairs, pause), apart)
 
     def schedules(self, families: Sequence[str]) -> Iterator[Schedule]:
         """Yield the gossip schedules that exist for the replicas and respect the limits."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
-from math import ceil
+from math import ceil, inf
 
 import networkx as nx
 import numpy as np
@@ -19,7 +19,7 @@ from topokit.network import Network, message_seconds, round_seconds
 from topokit.network.capacities import Capacities
 from topokit.network.cost import RoundCost, network_of
 from topokit.network.names import of_nodes
-from topokit.network.steps import Clocks, slow_start_trips, tree_handshake
+from topokit.network.steps import Clocks, halvings, slow_start_trips, tree_handshake
 from topokit.network.tree_cost import cost_of_trees, handling_seconds
 from topokit.planner.machines import sampled_pairs
 from topokit.planner.methods import FP16_HOOK, POWER_SGD, REAL_SIZE, PlanMethod
@@ -159,13 +159,17 @@ class Exchanges:
         handshake = float(self.capacities.latency[self.capacities.linked].max())
         return gather_seconds(schedule.trees, self.column, size) + handshake
 
-    def pairs(self, schedule: Schedule) -> float:
-        """Return the seconds in which asynchronous gossip averages once per node, which takes n/2 exchanges."""
+    def pairs(self, schedule: Schedule, pause: float = inf) -> float:
+        """Return the seconds in which asynchronous gossip averages once per node, which takes n/2 exchanges.
+
+        A connection is idle for `pause` seconds between its turns.
+        """
         one = round_seconds(schedule, self.network, self.size)
         count = self.replicas / 2
         cost = replace(one, seconds=count * one.seconds, transfer=count * one.transfer, latency=count * one.latency)
         trips = float(slow_start_trips(self.size, cost.transfer, cost.latency))
-        return _with_handshake(cost) + 2 * cost.latency * trips
+        trip = 2 * cost.latency
+        return _with_handshake(cost) + trip * min(trips, float(halvings(pause, trip)))
 
     @cached_property
     def final_average(self) -> float:

@@ -331,7 +331,7 @@ class Runs:
             minor.add("gradient norm")
         if "steps to target" in results and all(run.finished for run in self.records):
             minor |= {"steps", "worst node"}
-        return minor
+        return minor | {SENT} if self.has(PREDICTED) else minor
 
     def has(self, metric: str) -> bool:
         """Return whether the last evaluation of any run has a metric."""
