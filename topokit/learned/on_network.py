@@ -156,7 +156,8 @@ def _is_complete_faster(network: Network, size: float, own: Limits, seconds: flo
     others = ~np.eye(network.nodes, dtype=np.bool_)
     if not network.linked[others].all() or own.broken(np.argwhere(np.triu(others))):
         return False
-    return seconds is None or message_seconds(network, *np.nonzero(others), size).seconds < seconds
+    source, target = np.nonzero(others)
+    return seconds is None or message_seconds(network, source, target, size).seconds < seconds
 
 
 def _levels(network: Network, alone: FloatArray, size: float, own: Limits) -> Iterator[Limits]:

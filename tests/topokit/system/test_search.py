@@ -52,7 +52,8 @@ def test_ctrl_c_keeps_the_best_so_far(name):
         assert figure(found) == pytest.approx(told[-1])
     elif name in ("graph", "edges", "placement", "hosts"):
         assert f"{figure(found):.{dict(placement=3, hosts=4).get(name, 6)}g}" in told[-1].sentence()
-    assert 0 < figure(found) < math.inf
+    is_complete = name == "network graph"  # one round on the complete graph is fastest there, and is exact
+    assert figure(found) == 0 if is_complete else 0 < figure(found) < math.inf
 
 
 @pytest.mark.parametrize("name", SEARCHES)

@@ -229,13 +229,13 @@ def train(
 
     To run a sweep, pass several schedules, or comma-separated values for any option. Each combination is one run. The
     table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest validation loss.
-    With --target-loss or a --problem, the steps to the target choose the rate, or else the closest end.
+    With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run ends. With
+    --step-time, and --bandwidth or --links, the table also predicts seconds.
 
     Random topologies and failures are the same for every --seed; `topokit design --seed` draws others.
 
     \b
     More examples:
-      topokit train a.json b.json --target-loss 0.5 --links links.csv --step-time 25ms
       topokit train run.toml --lr 0.05 --link-failures 0,0.3
       torchrun --nproc-per-node 4 -m topokit_trainer schedule.json --out run
     """
