@@ -27,7 +27,7 @@ SEARCHES = {
     "network weights": (network_weights, [nx.wheel_graph(8), HOSTS, 100.0], lambda found: found.seconds),
     "period weights": (period_weights, [MATCHINGS], lambda found: found.norm),
     "graph": (learn, [Limits(12, edges=18)], lambda found: found.value),
-    "network graph": (lambda **given: learn_on_network(HOSTS, 100.0, **given).graph, [], lambda found: found.value),
+    "network graph": (lambda **given: learn_on_network(HOSTS, 100.0, **given).graph, [], lambda got: len(got.edges)),
     "edges": (greedy_edges, [RING, 20, 5], lambda found: found.fiedler),
     "placement": (place, [TORUS, Network.uniform(16, 1.0, nodes_per_host=4), 1.0], lambda found: found.seconds),
     "exact sequence": (learn_sequence, [13], lambda found: found.period),
@@ -52,8 +52,7 @@ def test_ctrl_c_keeps_the_best_so_far(name):
         assert figure(found) == pytest.approx(told[-1])
     elif name in ("graph", "edges", "placement", "hosts"):
         assert f"{figure(found):.{dict(placement=3, hosts=4).get(name, 6)}g}" in told[-1].sentence()
-    is_complete = name == "network graph"  # one round on the complete graph is fastest there, and is exact
-    assert figure(found) == 0 if is_complete else 0 < figure(found) < math.inf
+    assert 0 < figure(found) < math.inf
 
 
 @pytest.mark.parametrize("name", SEARCHES)

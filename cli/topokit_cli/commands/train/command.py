@@ -229,8 +229,8 @@ def train(
 
     To run a sweep, pass several schedules, or comma-separated values for any option. Each combination is one run. The
     table shows the mean ± the standard deviation over the seeds, at the learning rate with the lowest validation loss.
-    With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run ends. With
-    --step-time, and --bandwidth or --links, the table also predicts seconds.
+    With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run ends. With a
+    network and a step time, the table also predicts seconds.
 
     Random topologies and failures are the same for every --seed; `topokit design --seed` draws others.
 
