@@ -51,7 +51,9 @@ def as_schedule(
         (see `topokit.design`); a file of a schedule, of matrices or of edges; or a graph or a matrix, or one for each
         round of a period. A matrix of 0 and 1 is an adjacency matrix. In other matrices, W[i, j] is the weight that
         node i gives to the value from node j. `Schedule.notes` says how the input was read and repaired.
-        A frame, a list of edges and ``{node: [neighbours]}`` are read like their files.
+        A frame, a list of edges and ``{node: [neighbours]}`` are read like their files. An edge of weight 0 is no link.
+        Self-loops without a weight are dropped, as is a first line that counts nodes and edges. Frames are matched by
+        name, as they are in `Network.load` and as label counts. A MATLAB cell array of rounds is read column by column.
     nodes : int, optional
         Number of nodes. Required for a name or a function, and otherwise ignored.
     weights : str, optional
@@ -62,9 +64,12 @@ def as_schedule(
         The role of each column of an edge list, such as ``"time,source,target,-"``, whether or not the file has a
         header. The roles are ``source`` and ``target`` (or ``sender`` and ``receiver``), ``weight``, ``connected``,
         ``round``, ``date``, ``time`` (or ``start``), ``end``, ``duration`` and ``state``; ``-`` ignores a column.
+        The ONE simulator's ``CONN`` lines need no roles.
     round_length : str, float or timedelta, optional
         Divides the times of an edge list into rounds of this length, such as ``"5min"``. A number means seconds. Rounds
-        start at the first time, and have every link that exists at any moment in them.
+        start at the first time, and have every link that exists at any moment in them. Intervals and events need
+        it. A trace has at most 20 million rounds times nodes, its intervals may add 5 million links to the rounds, and
+        it cannot have ``laplacian`` or ``sdp`` weights.
 
     Examples
     --------

@@ -22,6 +22,7 @@ from topokit.errors import GraphError, InputError, choices, did_you_mean, locate
 from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges
 from topokit.kinds.draws import check_seed
 from topokit.matrix import Graph, IntArray, MixingMatrix
+from topokit.system.integers import takes_numpy
 from topokit.system.sizes import PERIOD, SCHEDULE
 
 __all__ = [
@@ -433,6 +434,7 @@ def topology(
     def register(build: BuilderT) -> BuilderT:
         signature = inspect.signature(build)
 
+        @takes_numpy
         @wraps(build)
         def checked(*values: Any, **named: Any) -> Any:
             given = signature.bind(*values, **named)

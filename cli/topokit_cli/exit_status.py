@@ -74,6 +74,8 @@ def _with_suggestion(message: str, context: Any) -> str:
     hint = ""
     if found := re.search(r"'([^']*)' is not one of (.*)", message):
         hint = did_you_mean(found[1], re.findall(r"'([^']*)'", found[2]))
+    elif context is not None and (found := re.match(r"No such option: (--quiet|-q)\b", message)):
+        message, hint = found[0], f"it belongs before the command: topokit {found[1]} {context.command.name} ..."
     elif context is not None and (found := re.match(r"No such option: --(\S+)", message)):
         # Without their dashes, which would make all short names look alike.
         names = [flag[2:] for each in context.command.params for flag in each.opts if flag.startswith("--")]

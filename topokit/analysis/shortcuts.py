@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator
 from os import PathLike
-from typing import Any
+from typing import Any, cast
 
 import networkx as nx
 import numpy as np
@@ -17,13 +17,14 @@ from topokit.convergence import averaging
 from topokit.convergence.push_sum import one_sided, worst_case_of_any
 from topokit.errors import InputError
 from topokit.graphs.edge_weights import warn_if_weighted
+from topokit.graphs.links import Links
 from topokit.kinds import Cyclic, Kind
 from topokit.matrix import FloatArray
 from topokit.names import ScheduleLike, as_schedule
 from topokit.readers.objects import needs_conversion
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
-from topokit.schedule.given import are_graphs, is_adjacency
+from topokit.schedule.given import are_graphs, is_adjacency, read_input
 from topokit.system.own_code import is_function
 from topokit.text.frames import by_names
 
@@ -182,7 +183,7 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None) -> float:
     """
     if isinstance(graph, nx.Graph) or are_matrices(graph):
         warn_if_weighted(graph, "fiedler_value")
-        numbered: Any = nx.convert_node_labels_to_integers(graph) if isinstance(graph, nx.Graph) else graph
+        numbered: Any = cast(Links, read_input(graph)).graph if isinstance(graph, nx.Graph) else graph
         return spectral.fiedler_value(by_names([numbered])[0])
     schedule = as_schedule(graph, nodes)
     report = Report.of(schedule.rule)

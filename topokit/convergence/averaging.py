@@ -29,6 +29,7 @@ from topokit.kinds.rounding import given_rounds
 from topokit.matrix import MixingMatrix
 from topokit.spectral.periods import mixed, transposed_rounds
 from topokit.spectral.products import bounded_exp, scaled_errors, sums_are_one
+from topokit.system.integers import takes_numpy
 
 __all__ = [
     "AveragingProof",
@@ -287,6 +288,7 @@ def _witness(nodes: int, column: int, values: Sequence[Fraction | float]) -> Wit
     return Witness(target, source, values[target], expected, copy)
 
 
+@takes_numpy
 def one_peer_exponential_contraction(nodes: int) -> float:
     """Contraction of one period of the one-peer exponential, in closed form.
 

@@ -27,6 +27,7 @@ from topokit.kinds.kind import HasRule
 from topokit.matrix import MixingMatrix
 from topokit.spectral import DENSE_LIMIT, period_product
 from topokit.spectral.products import LARGE
+from topokit.system.integers import takes_numpy
 
 __all__ = ["MixingTime", "Transient", "effective_mixing_time", "transient_iterations"]
 
@@ -198,6 +199,7 @@ def _of_norm(kind: Cyclic, contraction: float) -> MixingTime:
     return MixingTime(tau / p, tau, p, method)
 
 
+@takes_numpy
 def transient_iterations(
     nodes: int,
     h: float,

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
+from numbers import Number
 from typing import Any, TypeAlias
 
 import networkx as nx
 import numpy as np
 
-from topokit.errors import count
+from topokit.errors import GraphError, count
 from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
 from topokit.matrix import Graph
+from topokit.text.files import read_number
 
 Edges: TypeAlias = list[tuple[Any, Any, Any]]  # source, target, and the user's weight or None
 
@@ -21,6 +23,7 @@ Edges: TypeAlias = list[tuple[Any, Any, Any]]  # source, target, and the user's 
 INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
 SCIENTIFIC = re.compile(r"[0-9](\.[0-9]+)?[eE]\+0[0-9]")  # as numpy.savetxt writes integers
 ROWS_SEND = "in an adjacency matrix, A[u, v] is the edge from u to v"
+NO_LINK = "a weight of 0 was read as no link"
 ONE_WAY_HEADER = "the header makes the links one-way; for two-way links, pass --undirected"
 
 
@@ -84,8 +87,28 @@ def integer_of(name: object) -> int | None:
     return int(float(text)) if SCIENTIFIC.fullmatch(text) and float(text).is_integer() else None
 
 
+def is_zero(weight: object) -> bool:
+    """Return whether the weight of an edge says that there is no link."""
+    if isinstance(weight, str):
+        return read_number(weight) == 0
+    return weight is not None and isinstance(weight, Number | np.bool_) and weight == 0
+
+
+def numbers_of_texts(nodes: Collection[Any]) -> dict[Any, Any]:
+    """Find the names such as "3" whose number is a node too, as after JSON has turned the keys into text."""
+    numbers: dict[Any, Any] = {node: node for node in nodes if isinstance(node, Number)}
+    texts = (node for node in nodes if numbers and isinstance(node, str))
+    return {text: numbers[number] for text in texts if (number := integer_of(text)) in numbers}
+
+
 def node_order(graph: Graph) -> dict[Any, Any]:
     """Return the label of each node, in the order in which `relabel` numbers them."""
+    if twice := numbers_of_texts(graph):
+        text, number = twice.popitem()
+        raise GraphError(
+            f"the graph has both the node {text!r} and the node {number}; if they are one node, pass "
+            "networkx.relabel_nodes(graph, str), and otherwise networkx.convert_node_labels_to_integers(graph)"
+        )
     nodes = {number: name for name in graph if (number := integer_of(name)) is not None}
     if len(nodes) < len(graph):
         return {name: name for name in graph}

@@ -16,6 +16,7 @@ from scipy.sparse.csgraph import connected_components
 
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import GraphLike, adjacency_of_edges, asymmetric_pair, pattern_of, reached_from
+from topokit.graphs.links import is_zero
 from topokit.matrix import Graph, IntArray
 
 
@@ -117,12 +118,12 @@ def messages_of(
             f"node {target[own][0]} has a self-loop, but {rule} weights set the self weights; remove the loop"
         )
     if not disconnected:
-        require_connected(graph)
+        require_connected(pattern)
     return Messages(nodes, target[~own], source[~own], one_way)
 
 
 def _pattern_of_networkx(graph: Graph) -> sparse.csr_array:
-    """Return the adjacency matrix of a simple graph with numbered nodes, without loops that carry a weight."""
+    """Return the adjacency matrix of a simple graph with numbered nodes, without zeros and weighted loops."""
     nodes = graph.number_of_nodes()
     if set(graph.nodes) != set(range(nodes)):
         odd = next(node for node in graph.nodes if not isinstance(node, int) or not 0 <= node < nodes)
@@ -133,5 +134,9 @@ def _pattern_of_networkx(graph: Graph) -> sparse.csr_array:
         pair = next(((u, v) for u, v in graph.edges() if graph.number_of_edges(u, v) > 1), None)
         where = f" (nodes {pair[0]} and {pair[1]} are joined more than once)" if pair else ""
         raise GraphError(f"the graph is a multigraph{where}; make it simple first: nx.Graph(graph)")
-    edges = [(u, v) for u, v, data in graph.edges(data=True) if u != v or "weight" not in data]
+    edges = [
+        (u, v)
+        for u, v, data in graph.edges(data=True)
+        if "weight" not in data or (u != v and not is_zero(data["weight"]))
+    ]
     return adjacency_of_edges(nodes, np.array(edges, dtype=np.int64).reshape(-1, 2), directed=graph.is_directed())

@@ -75,7 +75,7 @@ class Words:
     """
 
     def __init__(self, seed: int, t: int, stream: int = 0) -> None:
-        self._generator = np.random.Philox(key=np.array([seed, t], dtype=np.uint64), counter=stream * WORD)
+        self._generator = np.random.Philox(key=np.array([seed, t], dtype=np.uint64), counter=int(stream) * WORD)
         self._words: list[int] = []  # prefetched words in reverse order, so that `pop` returns the next one
 
     def word(self) -> int:
@@ -91,11 +91,11 @@ class Words:
         """
         if not 1 <= bound <= WORD:
             raise InputError(f"the bound of a random integer must be from 1 to 2^64, got {bound}")
-        limit = WORD - WORD % bound
+        limit = WORD - WORD % int(bound)
         word = self.word()
         while word >= limit:
             word = self.word()
-        return word % bound
+        return word % int(bound)
 
     def below_each(self, bounds: ArrayLike) -> IntArray:
         """Call `below` for each of several bounds (at most 2^63 - 1), in order."""

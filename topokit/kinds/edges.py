@@ -24,6 +24,7 @@ from topokit.kinds.kind import (
     round_content,
 )
 from topokit.matrix import IntArray, MixingMatrix
+from topokit.system.integers import plain
 
 
 class Matchings(Kind):
@@ -57,7 +58,7 @@ class Matchings(Kind):
     def __init__(
         self, nodes: int, matchings: Iterable[Iterable[Any]], probabilities: Iterable[Any], weight: Any, seed: int
     ) -> None:
-        self.nodes, self.seed = nodes, check_seed(seed)
+        self.nodes, self.seed = plain(nodes), check_seed(seed)
         self.matchings: tuple[IntArray, ...] = tuple(
             edge_array(nodes, edges, f"matchings[{m}]") for m, edges in enumerate(matchings)
         )
@@ -138,7 +139,7 @@ class Pairwise(Kind):
     mixing = "doubly-stochastic"
 
     def __init__(self, nodes: int, edges: Iterable[Any], rates: Iterable[Any], seed: int) -> None:
-        self.nodes, self.seed = nodes, check_seed(seed)
+        self.nodes, self.seed = plain(nodes), check_seed(seed)
         self.edges = edge_array(nodes, edges, "edges")
         self.rates: tuple[Number, ...] = tuple(number(rate, f"rates[{k}]") for k, rate in enumerate(rates))
         one_each(edges=self.edges.tolist(), rates=self.rates)

@@ -25,6 +25,7 @@ from topokit.kinds.kind import (
 from topokit.kinds.samplers import SAMPLERS
 from topokit.matrix import MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace
+from topokit.system.integers import plain
 
 
 class Cyclic(Kind):
@@ -164,9 +165,9 @@ class Drawn(Kind):
     def __init__(self, nodes: int, sampler: str, parameters: Mapping[str, Any], seed: int) -> None:
         if sampler not in SAMPLERS:
             raise ScheduleError(f'there is no sampler "{sampler}"; known: {", ".join(SAMPLERS)}')
-        self.nodes, self.seed = nodes, check_seed(seed)
+        self.nodes, self.seed = plain(nodes), check_seed(seed)
         self.sampler = SAMPLERS[sampler]
-        self.parameters = self.sampler.checked(nodes, parameters)
+        self.parameters = self.sampler.checked(self.nodes, {name: plain(value) for name, value in parameters.items()})
         self.mixing = self.sampler.mixing
 
     def round(self, t: int) -> MixingMatrix:

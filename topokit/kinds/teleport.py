@@ -13,6 +13,7 @@ from topokit.kinds.draws import Words, check_seed
 from topokit.kinds.kind import Encoder, Kind, round_content, rounds_of
 from topokit.matrix import IntArray, MatrixLike, MixingMatrix
 from topokit.matrix.traffic import MessageList
+from topokit.system.integers import plain
 
 
 @dataclass(frozen=True)
@@ -67,7 +68,7 @@ class Teleport(Kind):
     mixing = "doubly-stochastic"
 
     def __init__(self, nodes: int, teams: Iterable[Iterable[MatrixLike]], seed: int) -> None:
-        self.nodes, self.seed = nodes, check_seed(seed)
+        self.nodes, self.seed = plain(nodes), check_seed(seed)
         self.teams = tuple(Team(rounds_of(rounds, f"teams[{k}]: ")) for k, rounds in enumerate(teams))
         if not self.teams:
             raise ScheduleError(

@@ -16,6 +16,7 @@ from topokit.kinds.kind import Encoder, found_value, means_within, round_content
 from topokit.kinds.sequences import Cyclic
 from topokit.matrix import FloatArray
 from topokit.matrix.traffic import MessageList, Traffic
+from topokit.system.integers import takes_numpy
 
 MOST_NODES = 4096  # limited because the mixing matrix J and the result of `even_trees` have n * n entries
 
@@ -108,6 +109,7 @@ def _checked_parents(given: Iterable[int]) -> tuple[int, ...]:
     return parents
 
 
+@takes_numpy
 def even_trees(nodes: int) -> tuple[Tree, ...]:
     """Return n stars with equal shares, star k rooted at node k. This all-to-all is optimal on identical hosts.
 

@@ -16,6 +16,7 @@ from topokit.graphs.adjacency import adjacency_of_edges, reached_from
 from topokit.matrix import BoolArray, IntArray
 from topokit.network.model import Network
 from topokit.network.names import are_unnamed, node_names
+from topokit.system.integers import make_plain
 from topokit.system.sizes import SEARCH
 
 
@@ -68,6 +69,7 @@ class Limits:
     names: Sequence[str] | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
+        make_plain(self)
         if int(_whole(self.nodes, "the number of nodes", ())) < 2:
             raise InputError(f"a graph to learn needs at least 2 nodes, got {self.nodes}")
         SEARCH.check(self.nodes)

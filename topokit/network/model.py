@@ -17,6 +17,7 @@ from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.network.files import format_tables, parse_network
 from topokit.network.parts import RESERVED, WINDOW, Duplex, Host, Link, LinkTable, Site, index_of
 from topokit.network.quantities import parse_rate, parse_seconds
+from topokit.system.integers import takes_numpy
 from topokit.system.sizes import NETWORK
 from topokit.text.files import read_bytes, write_text
 from topokit.text.frames import Frame, is_frame, table_of_frame
@@ -88,6 +89,7 @@ class Network:
             _check_seconds(link.latency, f"the latency of the link from {source} to {target}")
 
     @classmethod
+    @takes_numpy
     def uniform(
         cls,
         nodes: int,

@@ -77,11 +77,9 @@ class EdgeTable:
 
     @cached_property
     def zeros(self) -> set[str]:
-        """The spellings of the weight 0, if it surely means that there is no link. Elsewhere, it may be a distance."""
+        """The spellings of the weight 0, which means that there is no link."""
         cells = self.values(self.used["weight"]) if "weight" in self.used else set()
-        zeros = {cell for cell in cells if read_number(cell) == 0}
-        is_sure = zeros and (self.is_given or len(cells) == 2 or self.lists_all_pairs)
-        return zeros if is_sure else set()
+        return {cell for cell in cells if read_number(cell) == 0}
 
     @cached_property
     def linked(self) -> list[bool]:

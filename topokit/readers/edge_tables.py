@@ -168,6 +168,11 @@ def _without_header(rows: list[Row], columns: list[Column], separator: str) -> l
     line, cells = rows[0]
     if len(columns) < 2:
         raise GraphError(f"line {line}: an edge needs source,target, found {cells[0][:40]!r}")
+    if len(columns) > 3 and (odd := [k for k, row in rows if row[-1].endswith("}") and not has_attributes(row)]):
+        raise GraphError(
+            f"line {odd[0]} has more than two words before its attributes; if the names of the nodes contain spaces, "
+            "save the graph with networkx.write_graphml"
+        )
     if separator != "|" and len(columns) > 3 and len(cells) > 3:
         raise unclear(rows, columns, f"line {line}: {len(cells)} columns without a header")
     roles = dict(enumerate(ENDS if separator == "|" else (*ENDS, "weight")))
@@ -184,7 +189,7 @@ def _role_in(table: EdgeTable, column: Column, how: Reading) -> str:
         case "round":
             fits = has_rounds and not times
         case "date" if "time" in times:
-            fits = any(column.cells) and form_of(table.used["time"].cells[0]) == "time of day"
+            fits = any(column.cells) and form_of(table.used["time"].cells[0]) in ("time of day", "duration")
         case "date" | "time":
             fits = column.role in times
         case "end" | "duration":

@@ -24,12 +24,14 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import GraphError, InputError, count, listed, located
-from topokit.graphs.links import ROWS_SEND, Edges, Links, integer_of, node_order, relabel, renumbered
+from topokit.graphs.links import NO_LINK, ROWS_SEND, Edges, Links, integer_of, is_zero, node_order, relabel, renumbered
 from topokit.matrix import Graph
 from topokit.readers import matrix_files
+from topokit.readers.adjacency_lists import require_spaces
 from topokit.readers.edge_rows import EdgeTable, attributes_in, is_directed
 from topokit.readers.edge_tables import MEASURED, Reading, edge_table, is_matrix, table_with_header
 from topokit.readers.matrix_files import NUMBER, Matrices, named_numbers
+from topokit.readers.objects import converted, needs_conversion
 from topokit.readers.pajek import Pajek
 from topokit.readers.table_extras import explained, refuse, totals_row
 from topokit.readers.traces import LASTING, rounds_of_table
@@ -52,9 +54,9 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
     path : str or Path
         The suffix, optionally followed by ``.gz``, selects the format: a table of edges ``source,target,weight`` or a
         matrix (``.csv``, ``.tsv``, ``.txt``, ``.dat``, ``.edgelist``, ``.edges``; in UTF-8, UTF-16 or a Windows
-        encoding), ``.adjlist``, ``.graphml``, ``.gml``, ``.net`` (Pajek), ``.json`` (node-link), or a matrix (``.npy``,
-        ``.npz``, ``.mtx``, ``.mat``). An adjacency matrix has the edge u -> v where A[u, v] is not 0. A mixing matrix,
-        which is known by its sums of 1, has the edge j -> i where W[i, j] is not 0.
+        encoding), ``.adjlist``, ``.graphml``, ``.gml``, ``.net`` (Pajek), ``.json`` (node-link, neighbours or
+        records), or a matrix (``.npy``, ``.npz``, ``.mtx``, ``.mat``). An adjacency matrix has the edge u -> v where
+        A[u, v] is not 0. A mixing matrix, known by its sums of 1, has the edge j -> i where W[i, j] is not 0.
     directed : bool, optional
         Whether the edges of an edge table are directed. Other formats specify this themselves, and a matrix is
         undirected if it is symmetric. Default: Gephi's column ``Type`` if present, directed below the header
@@ -67,8 +69,8 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
     networkx.Graph or networkx.DiGraph
         A graph with nodes 0 to n - 1 (see `relabel`) and their names in the attribute ``label``. If the file has
         weights, edges have the attribute ``weight``: a float, or a Fraction if it is written as one ("1/3"). An edge u
-        -> v means that u sends to v. Duplicate edges are merged, and self-loops without a weight are dropped.
-        Warnings about ambiguous input are in ``graph["notes"]``.
+        -> v means that u sends to v. Duplicate edges are merged, and self-loops without a weight are dropped, as
+        are edges of weight 0. Warnings about ambiguous input are in ``graph["notes"]``.
 
     Examples
     --------
@@ -81,7 +83,7 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
     ([(0, 1), (0, 2), (1, 2)], {'label': 'c'})
     """
     suffix = _graph_suffix(path)
-    if directed is not None and READERS[suffix] not in (_read_table, _read_adjlist):
+    if directed is not None and READERS[suffix] not in (_read_table, _read_adjlist, _read_json):
         raise GraphError(f"{path}: a {suffix} file already specifies whether it is directed; omit the option")
     try:
         data = read_bytes(path)
@@ -114,13 +116,17 @@ def links_of_file(path: str | Path, data: bytes, how: Reading, *, is_edges: bool
 def links_of_object(what: Matrices | Table | Graph, how: Reading) -> Links:
     """Read an adjacency or mixing matrix, a table or a networkx graph as its file would be read."""
     draft = _Draft(how)
+    _add_object(draft, what)
+    return draft.finish()
+
+
+def _add_object(draft: _Draft, what: Matrices | Table | Graph) -> None:
     if isinstance(what, Matrices):
         draft.add_matrices(what)
     elif isinstance(what, Table):
         _add_table(draft, what)
     else:
         _read_by_networkx(draft, "networkx", lambda: what)
-    return draft.finish()
 
 
 @dataclass
@@ -134,6 +140,7 @@ class _Draft:
     nodes: dict[Hashable, dict[str, Any]] = field(default_factory=dict)
     edges: list[tuple[Hashable, Hashable, str, Any]] = field(default_factory=list)
     unread: set[str] = field(default_factory=set)  # the edge attributes that may have been meant as weights
+    has_zeros: bool = False
     notes: list[str] = field(default_factory=list)
     summary: list[str] = field(default_factory=list)  # the last note, on the columns of a table
     provenance: dict[str, Any] = field(default_factory=dict)
@@ -147,6 +154,9 @@ class _Draft:
         if weight is None and NUMBER.fullmatch(str(named.get("value", ""))):
             weight = named.pop("value")
         self.unread.update(name for name in named if name in MEASURED or read_number(str(named[name])) is not None)
+        if u != v and is_zero(weight):
+            self.has_zeros = True
+            return
         self.edges.append((u, v, place, None if weight is None else _weight(weight, place)))
 
     def add_matrices(self, found: Matrices) -> None:
@@ -182,6 +192,7 @@ class _Draft:
         """Validate the collected edges, and return them with the nodes numbered 0 to n - 1."""
         if not self.edges:
             raise GraphError("the file contains no edges")
+        self.notes += [NO_LINK] if self.has_zeros else []
         self._drop_plain_loops()
         names = self._typed_names()
         graph = self._graph(names)
@@ -285,12 +296,12 @@ def _read_table(draft: _Draft, data: bytes) -> None:
 
 
 def _read_adjlist(draft: _Draft, data: bytes) -> None:
-    lines = [line for line in _text_of_nodes(data).split("\n") if line.partition("#")[0].strip()]
+    text = _text_of_nodes(data)
+    lines = [line for line in text.split("\n") if line.partition("#")[0].strip()]
     kind: Any = nx.DiGraph if draft.how.directed else nx.Graph
     _read_by_networkx(draft, "adjacency list", lambda: nx.parse_adjlist(lines, create_using=kind))
     draft.form = "adjacency list"
-    if odd := [str(node) for node in draft.nodes if re.search(r"[,;{]|:$", str(node))]:
-        raise GraphError(f"each line must list a node and its neighbours with spaces between them; see {odd[0][:40]!r}")
+    require_spaces([line.partition("#")[0].split() for line in lines], text)
 
 
 def _text_of_nodes(data: bytes) -> str:
@@ -341,8 +352,7 @@ def _read_edges(draft: _Draft, table: EdgeTable, separator: str) -> None:
 
 
 def _note_columns(draft: _Draft, table: EdgeTable) -> None:
-    if table.zeros:
-        draft.notes.append("a weight of 0 was read as no link")
+    draft.has_zeros |= bool(table.zeros)
     if len(table.columns) > 2 or table.is_given:
         draft.summary = [summary(table.columns)]
     draft.provenance["columns"] = {
@@ -420,6 +430,9 @@ def _read_json(draft: _Draft, data: bytes) -> None:
         return
     document = read_json(as_text(data), finite=False)
     lists = [key for key in ("edges", "links") if isinstance(document, dict) and isinstance(document.get(key), list)]
+    if not lists and needs_conversion(document):
+        _add_object(draft, converted(document, draft.how.directed, has_roles=False))
+        return
     if not lists or not isinstance(document.get("nodes"), list):
         raise GraphError(
             "node-link data must be an object with a list 'nodes' and a list 'edges'; save a matrix or a list of "

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Set
+from datetime import date, timedelta
+from itertools import chain
 from numbers import Integral, Number
 from typing import Any
 
@@ -10,6 +12,7 @@ import networkx as nx
 import numpy as np
 
 from topokit.errors import GraphError, InputError
+from topokit.graphs.links import is_zero, numbers_of_texts
 from topokit.matrix import Graph
 from topokit.readers.edge_tables import edge_columns, lists_edges
 from topokit.text.files import Table, read_number
@@ -17,6 +20,10 @@ from topokit.text.frames import has_same_names, is_frame, is_numbered, table_of_
 
 SAMPLE = 1000  # the rows that decide whether a list has edges
 AS_TUPLES = "if the rows are edges, pass them as tuples"
+AS_MATRIX = (
+    "for the mixing matrix W[i][j], pass pandas.DataFrame.from_dict(W, orient='index'), and for the result of "
+    "frame.to_dict(), pass the frame"
+)
 
 
 def needs_conversion(what: Any) -> bool:
@@ -27,7 +34,7 @@ def needs_conversion(what: Any) -> bool:
     >>> [needs_conversion(what) for what in ([(0, 1), (1, 2)], {0: [1], 1: [0]}, [[0, 1], [1, 0]], {"a": "ring"})]
     [True, True, False, False]
     """
-    if _is_edge_view(what):
+    if _is_edge_view(what) or _is_list_of(what, Set) or _are_records(what):
         return True
     if isinstance(what, Mapping):
         return bool(what) and all(_are_peers(peers, what) for peers in what.values())
@@ -44,6 +51,14 @@ def converted(what: Any, directed: bool | None, has_roles: bool) -> Table | Grap
         return _graph([(u, v, *rest[-1:]) for u, v, *rest in edges], is_directed)
     if isinstance(what, Mapping):
         return _of_neighbours(what, directed)
+    if _is_list_of(what, Set):
+        raise GraphError(
+            "if each set is an edge, pass list(map(tuple, sets)); if set i holds the neighbours of node i, pass "
+            "dict(enumerate(sets))"
+        )
+    if _are_records(what):
+        keys = list(dict.fromkeys(chain.from_iterable(what)))
+        return _table([keys, *([record.get(key) for key in keys] for record in what)])._replace(header_rows=1)
     if is_frame(what):
         table = table_of_frame(what)
         return table._replace(rows=table.rows[1:], header_rows=0) if is_numbered(what.columns) else table
@@ -80,9 +95,22 @@ def has_rows(what: Any) -> bool:
     return _has_axes(what, 2)
 
 
+def _is_list_of(what: Any, kind: type) -> bool:
+    """Return whether `what` is a list of sets or dictionaries of single values, and not of edges or neighbours."""
+    if not isinstance(what, list | tuple | Set) or not what or not all(isinstance(item, kind) for item in what):
+        return False
+    cells = chain.from_iterable(item.values() if isinstance(item, Mapping) else item for item in what)
+    return all(isinstance(cell, str) or not isinstance(cell, Collection) for cell in cells)
+
+
+def _are_records(what: Any) -> bool:
+    """Return whether `what` has one dictionary for each row, such as ``{"source": 0, "target": 1}``."""
+    return _is_list_of(what, Mapping) and all(isinstance(key, str) for key in chain.from_iterable(what))
+
+
 def _is_node(cell: Any, row: Any) -> bool:
     # The nodes of a grid are tuples, and so are its edges. A list of tuples is a list of edges instead.
-    return isinstance(cell, str | Number) or (isinstance(cell, tuple) and isinstance(row, tuple))
+    return isinstance(cell, str | Number | date | timedelta) or (isinstance(cell, tuple) and isinstance(row, tuple))
 
 
 def _has_axes(what: Any, axes: int) -> bool:
@@ -182,7 +210,7 @@ def _are_peers(peers: Any, nodes: Mapping[Any, Any]) -> bool:
 def _is_edge_data(data: Any) -> bool:
     if isinstance(data, Mapping):
         return all(isinstance(name, str) and not isinstance(value, Mapping) for name, value in data.items())
-    return isinstance(data, Number)
+    return isinstance(data, Number | np.bool_ | None)
 
 
 def _is_tuple_in(peer: Any, nodes: Mapping[Any, Any]) -> bool:
@@ -190,31 +218,59 @@ def _is_tuple_in(peer: Any, nodes: Mapping[Any, Any]) -> bool:
 
 
 def _of_neighbours(neighbours: Mapping[Any, Any], directed: bool | None) -> Graph:
-    edges = {
-        (node, peer): peers[peer] if isinstance(peers, Mapping) else None
-        for node, peers in neighbours.items()
+    same = numbers_of_texts({*neighbours, *chain.from_iterable(map(_listed, neighbours.values()))})
+    nodes = [same.get(node, node) for node in neighbours]
+    listing = {
+        (node, same.get(peer, peer)): peers[peer] if isinstance(peers, Mapping) else None
+        for node, peers in zip(nodes, neighbours.values(), strict=True)
         for peer in _listed(peers)
     }
-    if directed is None and (one_way := next(((u, v) for u, v in edges if (v, u) not in edges), None)):
-        u, v = (str(node)[:40] for node in one_way)
-        raise GraphError(
-            f"{u} lists {v} as a neighbour, but {v} does not list {u}; pass networkx.Graph(neighbours) for two-way "
-            "links, or networkx.DiGraph(neighbours) if each node sends to those in its list"
-        )
-    # The reverse of a two-way link is no duplicate. If its weight differs, it is kept, and then refused.
-    for u, v in () if directed else list(edges):
-        if u != v and (v, u) in edges and edges[v, u] == edges[u, v]:
-            del edges[u, v]
-    return _graph([(*pair, data) for pair, data in edges.items()], bool(directed), neighbours)
+    # A frame's `to_dict` has this form. As there, an empty cell is 0, and a matrix of 0 and 1 has no weights.
+    if any(isinstance(data, Number) for data in listing.values()):
+        listing = {pair: 0 if data is None or data != data else data for pair, data in listing.items()}
+    absent = {pair for pair, data in listing.items() if is_zero(_attributes(data).get("weight"))}
+    edges = {pair: data for pair, data in listing.items() if pair not in absent}
+    if all(isinstance(data, Number | np.bool_) and data == 1 for data in edges.values()):
+        edges = dict.fromkeys(edges)
+    if not directed:
+        edges = _two_way(edges, is_asked=directed is False)
+    zeros = [(u, v, 0) for u, v in listing if (u, v) in absent and u != v]  # they name nodes, and cause a note
+    return _graph([*((*pair, data) for pair, data in edges.items()), *zeros], bool(directed), nodes)
+
+
+def _two_way(edges: dict[tuple[Any, Any], Any], is_asked: bool) -> dict[tuple[Any, Any], Any]:
+    """Return each two-way link once. Raise `GraphError` if its two directions differ."""
+    kept: dict[tuple[Any, Any], Any] = {}
+    for (u, v), data in edges.items():
+        weights = [_attributes(each).get("weight") for each in (data, edges.get((v, u), data))]
+        if (v, u) not in edges and not is_asked:
+            raise GraphError(
+                f"{u!s:.40} lists {v!s:.40} as a neighbour, but {v!s:.40} does not list {u!s:.40}; pass --undirected "
+                "for two-way links, or --directed if each node sends to those in its list (in Python, directed= of "
+                f"topokit.as_schedule){'' if weights[0] is None else f'; {AS_MATRIX}'}"
+            )
+        if weights[0] != weights[1]:
+            raise GraphError(
+                f"{u!s:.40} has the weight {weights[0]} for {v!s:.40}, but the reverse weight is {weights[1]}; "
+                f"{AS_MATRIX}; if each node sends with its weights, pass --directed (in Python, directed=True)"
+            )
+        if (v, u) not in kept:
+            kept[u, v] = data
+    return kept
+
+
+def _attributes(data: Any) -> dict[Any, Any]:
+    return dict(data) if isinstance(data, Mapping) else {"weight": data}
 
 
 def _graph(edges: list[Any], directed: bool, nodes: Collection[Any] = ()) -> Graph:
     """Build a multigraph, so that duplicates are checked as in files. An edge may end in its attributes or weight."""
     graph: Graph = nx.MultiDiGraph() if directed else nx.MultiGraph()
     try:
+        same = numbers_of_texts({node for edge in edges for node in edge[:2]})
         graph.add_nodes_from(nodes)
         for u, v, data, *_ in ((*edge, None) for edge in edges):
-            graph.add_edges_from([(u, v, dict(data) if isinstance(data, Mapping) else {"weight": data})])
+            graph.add_edges_from([(same.get(u, u), same.get(v, v), _attributes(data))])
     except (TypeError, ValueError) as error:
         raise InputError(f"a node must be a name or a number: {error}") from None
     return graph

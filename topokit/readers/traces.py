@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import networkx as nx
 
 from topokit.errors import GraphError, InputError, count
-from topokit.graphs.links import Edges, Links, node_order, relabel, renumbered
+from topokit.graphs.links import NO_LINK, Edges, Links, is_zero, node_order, relabel, renumbered
 from topokit.matrix import Graph
 from topokit.readers.edge_rows import EdgeTable
 from topokit.system.sizes import TRACE, TRACE_CONTACTS, TRACE_NODES
@@ -257,12 +257,14 @@ def links_of_graphs(graphs: Sequence[Graph]) -> Links:
     directed = any(graph.is_directed() for graph in graphs)
     union: Graph = nx.DiGraph() if directed else nx.Graph()
     rounds: list[Edges] = []
+    has_zeros = False
     for graph in graphs:
-        edges = (graph.to_directed(as_view=True) if directed else graph).edges
+        listed: Edges = list((graph.to_directed(as_view=True) if directed else graph).edges(data="weight"))
         union.add_nodes_from(graph.nodes(data=True))
-        union.add_edges_from(edges())
-        rounds.append(list(edges(data="weight")))
+        rounds.append([(u, v, weight) for u, v, weight in listed if u == v or not is_zero(weight)])
+        union.add_edges_from(edge[:2] for edge in rounds[-1])
+        has_zeros |= len(rounds[-1]) < len(listed)
     if not union.number_of_edges():
         raise GraphError("none of the graphs has an edge")
     number = {name: k for k, name in enumerate(node_order(union))}
-    return Links(relabel(union), renumbered(rounds, number), "list of graphs", name="graphs")
+    return Links(relabel(union), renumbered(rounds, number), "list of graphs", [NO_LINK] if has_zeros else [], "graphs")

@@ -129,10 +129,11 @@ def _says_absent(values: set[str], column: Column) -> bool:
 def _of_weights(table: EdgeTable, column: Column) -> Iterator[Doubt]:
     values = table.values(column)
     if not table.has_header and (_ascends(column.cells) or _has_times(column.cells)):
-        yield Doubt("column 3 may hold times", mild=True)
+        yield Doubt("column 3 may hold times", mild=not table.zeros)
     if not table.has_header and _varies(column, table.pairs):
         yield Doubt("pairs of nodes repeat with different values in column 3")
-    if not table.zeros and 0 in map(read_number, values):
+    # A column without a heading may hold distances, of which 0 is a link.
+    if table.zeros and not (table.has_header or len(values) == 2 or table.lists_all_pairs):
         yield Doubt(f"a 0 in {column.heading!r} may mean that there is no link", mild=True)
     if values and all(cell[:1].isalpha() and cell.lower() not in MISSING for cell in values):
         yield Doubt(f"{column.heading} holds text, such as {column.cells[0][:40]!r}")
@@ -142,7 +143,7 @@ def _of_weights(table: EdgeTable, column: Column) -> Iterator[Doubt]:
 
 def _adds_no_time(table: EdgeTable, column: Column) -> bool:
     """Return whether a second clock only repeats the one that is used, or subdivides its numbered rounds."""
-    if not table.clocks or form_of(table.clocks[0][0]) == "time of day":
+    if not table.clocks or form_of(table.clocks[0][0]) in ("time of day", "duration"):
         return False
     repeats = not _varies(column, list(zip(*table.clocks, strict=True)))
     if "round" in table.used:
@@ -173,7 +174,7 @@ def _has_times(cells: Sequence[str]) -> bool:
     """Return whether a column begins with dates, times of day, or seconds since 1970."""
     first = cells[:5]
     is_unix = len(set(first)) > 1 and all(re.fullmatch(r"1[0-9]{9}(\.[0-9]+)?", cell) for cell in first)
-    return is_unix or all(form_of(cell) in ("date", "time of day") for cell in first)
+    return is_unix or all(form_of(cell) in ("date", "time of day", "duration") for cell in first)
 
 
 def _ascends(cells: Sequence[str]) -> bool:

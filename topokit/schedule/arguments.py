@@ -15,6 +15,7 @@ from topokit.errors import InputError
 from topokit.kinds.kind import found_value
 from topokit.registry import WEIGHTS
 from topokit.schedule.model import Schedule
+from topokit.system.integers import plain
 from topokit.text.frames import is_frame
 
 P = ParamSpec("P")
@@ -36,7 +37,7 @@ SUBJECTS = {"nodes": "the number of nodes", "what": "the schedule"}
 
 
 def checks_positions(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
-    """Check the arguments that may be passed by position against their annotations, before the function runs."""
+    """Check the arguments that may be passed by position against their annotations, and make NumPy's numbers plain."""
     parameters = inspect.signature(function).parameters
     places = {name: each.annotation for name, each in parameters.items() if each.kind is each.POSITIONAL_OR_KEYWORD}
     call = f"{function.__name__}({', '.join(places)})"
@@ -44,7 +45,8 @@ def checks_positions(function: Callable[P, ResultT]) -> Callable[P, ResultT]:
     expected = places | {name: each.annotation for name, each in parameters.items() if name == "network"}
 
     @wraps(function)
-    def checked(*values: P.args, **named: P.kwargs) -> ResultT:
+    def checked(*values: Any, **named: Any) -> ResultT:
+        values, named = tuple(map(plain, values)), {name: plain(value) for name, value in named.items()}
         if extra := values[len(places) :]:
             raise TypeError(f"{call} takes no more positional arguments{_advice(extra[0], parameters)}")
         for name, value in (*zip(places, values, strict=False), *named.items()):

@@ -17,7 +17,7 @@ from scipy import sparse
 from topokit import __version__
 from topokit.errors import InputError, ScheduleError, by_name, count, located
 from topokit.graphs.adjacency import graph_of_edges
-from topokit.graphs.links import ROWS_SEND, Links, relabel
+from topokit.graphs.links import ROWS_SEND, Links, is_zero, relabel
 from topokit.kinds import Cyclic
 from topokit.kinds.faults import mixing_fault, symmetry_fault
 from topokit.kinds.kind import is_matrix, rounds_of
@@ -33,7 +33,7 @@ from topokit.readers.traces import links_of_graphs
 from topokit.registry import TOPOLOGIES
 from topokit.schedule.model import Schedule
 from topokit.system.own_code import is_function
-from topokit.text.files import Table, as_text, read_bytes
+from topokit.text.files import Table, as_text, read_bytes, read_json
 from topokit.text.frames import is_frame, matrix_names
 from topokit.text.times import RoundLength
 
@@ -121,7 +121,10 @@ def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule |
         _refuse_pairs_with_schedules(what)
         return _read_converted(converted(what, how.directed, has_roles), how, weights)
     if isinstance(what, Mapping):
-        raise InputError("a dictionary must have the form {node: [neighbours]}; for several, use topokit.compare")
+        raise InputError(
+            "a dictionary must have the form {node: [neighbours]} or {node: {neighbour: weight}}; for that of a "
+            "multigraph, pass networkx.MultiGraph(dictionary), and for several schedules, use topokit.compare"
+        )
     if weights is not None:  # without a rule, its sums decide
         require_matrix(what)
     items = [what] if is_matrix(what) else list(what)
@@ -129,6 +132,8 @@ def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule |
         return links_of_graphs(items)
     if any(isinstance(item, Schedule | str | os.PathLike | nx.Graph) or is_function(item) for item in items):
         raise InputError("expected one schedule and one number of nodes; for several, use topokit.compare")
+    if items and isinstance(items[0], Mapping) and not needs_conversion(items[0]):
+        raise InputError("if item i holds the neighbours of node i, pass dict(enumerate(items))")
     if items and needs_conversion(items[0]):
         raise InputError("for one graph per round, pass [networkx.Graph(edges), ...]; for several, use topokit.compare")
     names = next((matrix_names(item) for item in items if is_frame(item)), None)
@@ -137,7 +142,7 @@ def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule |
 
 def _refuse_pairs_with_schedules(what: Any) -> None:
     """Refuse a list such as ``[("ring", 8), ("star", 8)]`` or ``[("a", graph)]``, which would pass for edges."""
-    columns = list(zip(*what[:SAMPLE], strict=False)) if isinstance(what, list | tuple) else []
+    columns = list(zip(*what[:SAMPLE], strict=False)) if isinstance(what, list | tuple) and has_rows(what) else []
     for cells in columns[:2]:
         are_topologies = all(isinstance(cell, str) and TOPOLOGIES.knows(cell) for cell in cells)
         if are_topologies or any(isinstance(cell, Schedule | nx.Graph | MixingMatrix | np.ndarray) for cell in cells):
@@ -154,8 +159,10 @@ def _read_converted(what: Table | Graph, how: Reading, weights: str | None) -> S
 
 
 def is_simple(graph: Graph) -> bool:
-    """Return whether a graph has neither parallel edges to merge, nor self-loops without a weight to drop."""
-    return not graph.is_multigraph() and all("weight" in data for *_, data in nx.selfloop_edges(graph, data=True))
+    """Return whether a graph has neither parallel edges to merge, nor zeros or self-loops without a weight to drop."""
+    if graph.is_multigraph() or any(u != v and is_zero(data.get("weight")) for u, v, data in graph.edges(data=True)):
+        return False
+    return all("weight" in data for *_, data in nx.selfloop_edges(graph, data=True))
 
 
 def are_graphs(what: object) -> bool:
@@ -199,7 +206,7 @@ def holds_edges(path: str, data: bytes, has_roles: bool = False) -> bool:
     if suffix in READERS and suffix not in (*matrix_files.TEXT, ".json"):
         return suffix not in matrix_files.BINARY
     if suffix == ".json" and not holds_matrices(path, data):
-        return Schedule.FORMAT.encode() not in data and bool(NODE_LINK.search(data))
+        return Schedule.FORMAT.encode() not in data and (bool(NODE_LINK.search(data)) or _holds_object(data))
     if suffix not in READERS and data.startswith(b"\x1f\x8b") and not has_roles:  # it may be a huge schedule
         return False
     with suppress(InputError):  # the reader of matrices reports it
@@ -211,6 +218,13 @@ def holds_edges(path: str, data: bytes, has_roles: bool = False) -> bool:
         table = table_with_header(text)
         is_table = suffix in READERS or bool(edge_columns(table)[1]) or is_long_list(table)
         return has_roles or (is_table and lists_edges(table))
+    return False
+
+
+def _holds_object(data: bytes) -> bool:
+    """Return whether a JSON file holds neighbours or the records of edges."""
+    with suppress(InputError):  # the reader of schedules reports it
+        return needs_conversion(read_json(as_text(unpacked(data)), finite=False))
     return False
 
 

@@ -19,15 +19,16 @@ from topokit.errors import InputError, count, listed, located
 from topokit.matrix import FloatArray
 from topokit.skew.extras import without_extras
 from topokit.skew.tables import Counted, by_class, long_roles, node_column, table_counts
-from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES, COUNTS_FILE
+from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES, COUNTS_FILE, PER_SAMPLE
 from topokit.text.columns import HEADINGS, are_names
 from topokit.text.files import as_text, read_bytes, read_json, read_table
-from topokit.text.frames import csv_of_frame, is_frame, table_of_csv
+from topokit.text.frames import csv_of_frame, is_frame, is_numbered, table_of_csv
 
 LabelCountsLike: TypeAlias = "LabelCounts | str | Path | ArrayLike | Mapping[Any, Any]"
 SHAPE = "expected one row per node and one column per class"
 MAPPING = 'JSON of the form {node: {label: count}}, such as {"0": {"cat": 30, "dog": 5}, "1": {"dog": 20}}'
 LOGGED = re.compile(r"\{\s*([0-9]+|'[^']*')\s*:")  # the start of a dictionary, as Python prints it
+NUMBERED_NODE = re.compile(r"(?i)(node|client|worker|rank|site|host|machine|party|user|device)[\W_]?[0-9]+")
 FEWEST_INDICES = 20  # lists of sample indices are recognised from this length
 
 
@@ -170,7 +171,8 @@ def counts_as_csv(frame: Any, header: str | None = None) -> bytes:
     headings = list(map(str, frame.columns))
     has_text = any(are_names(list(map(str, cells.dropna()[:100]))) for _, cells in frame.items())
     has_ids = node_column(headings) is not None or long_roles(headings) or headings[:1] == ["label"]
-    if frame.index.nlevels > 1 or has_text or has_ids:
+    may_be_samples = "label" in headings and is_numbered(frame.index)
+    if frame.index.nlevels > 1 or has_text or has_ids or may_be_samples:
         return csv_of_frame(frame)
     is_turned = HEADINGS["label"].fullmatch(str(frame.index.name))
     return csv_of_frame(frame.rename_axis("label" if is_turned else "node"))
@@ -194,6 +196,11 @@ def _of_object(what: Any) -> Counted:
 def _classes_only(found: Counted) -> Counted:
     """Leave out what is no node or no class, and say what was read."""
     _require_table(found.counts)
+    if _name_nodes(found.classes) and not _name_nodes(found.names or ()):
+        raise InputError(
+            f"the columns {listed(found.classes, most=3)} seem to be nodes; {SHAPE}: transpose the table, as with "
+            "frame.T, or if they are classes, rename them"
+        )
     if not found.classes and _are_indices(found.counts):
         raise InputError(
             "no number occurs twice, so the rows seem to list the indices of samples; count each node's labels, for "
@@ -208,6 +215,11 @@ def _classes_only(found: Counted) -> Counted:
     return Counted(counts, names, [*notes, summary], classes)
 
 
+def _name_nodes(headings: Sequence[str]) -> bool:
+    """Return whether most headings are such as ``client_0``. Others may be those of totals."""
+    return 2 * sum(map(bool, map(NUMBERED_NODE.fullmatch, headings))) > len(headings)
+
+
 def _are_indices(counts: FloatArray) -> bool:
     """Return whether the numbers are whole and all differ, although so many counts of that size would repeat."""
     if counts.shape[1] < FEWEST_INDICES or not np.array_equal(counts, counts.round()):
@@ -217,7 +229,10 @@ def _are_indices(counts: FloatArray) -> bool:
 
 def _require_table(counts: FloatArray) -> None:
     if counts.ndim != 2 or min(counts.shape) < 2:
-        raise InputError(f"the label counts have shape {counts.shape}; {SHAPE}, and at least 2 of each, or {MAPPING}")
+        advice = f"; {PER_SAMPLE}" if counts.shape[1:] in ((), (1,)) else ""
+        raise InputError(
+            f"the label counts have shape {counts.shape}; {SHAPE}, and at least 2 of each, or {MAPPING}{advice}"
+        )
 
 
 def _without_ids(records: Sequence[Mapping[Any, Any]]) -> tuple[list[str] | None, Sequence[Mapping[Any, Any]]]:
@@ -252,7 +267,7 @@ def in_node_order(counts: FloatArray, names: Sequence[str] | None) -> LabelCount
     if times > 1:
         raise InputError(
             f"node {name} has {times} rows; expected one row per node, or the header node,label,count for one row per "
-            "node and class"
+            f"node and class; {PER_SAMPLE}"
         )
     if not all(name.isdecimal() and len(name) < 10 for name in names):
         return LabelCounts(counts, tuple(names))

@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from topokit.errors import InputError, count
+from topokit.graphs.links import numbers_of_texts
 from topokit.matrix import FloatArray
 from topokit.readers.table_extras import are_units, is_mean, is_total
-from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES
+from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES, PER_SAMPLE
 from topokit.text.columns import (
     COUNTS,
     HEADINGS,
@@ -47,6 +48,8 @@ class Counted(NamedTuple):
 
 def by_class(nodes: Sequence[Mapping[Any, Any]]) -> tuple[list[list[Any]], list[str]]:
     """Convert one ``{label: count}`` per node to rows of equal length, and their labels. A missing label counts 0."""
+    same = numbers_of_texts({label for node in nodes for label in node})  # JSON turns the label 3 into "3"
+    nodes = [{same.get(label, label): number for label, number in node.items()} for node in nodes]
     labels = sorted({label for node in nodes for label in node}, key=repr)
     COUNTED_NODES.check(len(nodes))
     COUNTED_CLASSES.check(len(labels))
@@ -131,6 +134,8 @@ def long_roles(header: Sequence[str]) -> str | None:
     if sorted(roles) != sorted(COUNTS):
         if len(roles) != 3 or roles.count(IGNORED) > 1 or "label" not in roles[1:]:
             return None
+        if header[start].casefold() in ROW_NUMBERS and "count" not in roles:  # each row may be one sample
+            return None
         missing = set(COUNTS) - set(roles)
         is_clear = len(missing) == 1 and IGNORED in roles
         roles = [min(missing) if role == IGNORED else role for role in roles] if is_clear else list(COUNTS)
@@ -148,6 +153,11 @@ def _with_wide_roles(columns: list[Column], header: Sequence[str], turned: bool)
     roles = [IGNORED if k < start or k in texts else "count" for k in range(len(columns))]
     if named is not None:
         roles[named] = "label" if turned else "node"
+    if any(k != named and heading.casefold() in ("label", "class") for k, heading in enumerate(header)):
+        raise InputError(
+            f"the labels are in one column, but no column is known to hold their counts; {PER_SAMPLE}; otherwise, name "
+            "the roles node, label and count with --header"
+        )
     if texts:
         heading, _, _, cells = columns[texts[0]]
         called = heading if heading.startswith("column ") else f"the column {heading}"
@@ -186,7 +196,7 @@ def _of_columns(columns: list[Column], lines: list[int], header: Sequence[str], 
         if counts.shape[1] != 1 or not (node and label and cells["count"][k]):
             raise InputError(f"line {lines[k]}: expected a node, a label and one count")
         if label in nodes.setdefault(node, {}):
-            raise InputError(f"line {lines[k]}: node {node} already has a count for the label {label}")
+            raise InputError(f"line {lines[k]}: node {node} already has a count for the label {label}; {PER_SAMPLE}")
         nodes[node][label] = counts[k, 0]
     table, classes = by_class(list(nodes.values()))
     return Counted(np.array(table), list(nodes), classes=classes)

@@ -47,9 +47,10 @@ RANKING_ON_LINKS = SizeLimit("a ranking on given links", 5000, advice="choose th
 PLANS = SizeLimit("a ranking of plans", 300_000, advice="count machines, not GPUs, as nodes")
 SEARCH = SizeLimit("a search", 20_000, advice="at this size, the topology random-regular is nearly optimal")
 PLACEMENT = SizeLimit("a placement", 20_000)
-COUNTED_NODES = SizeLimit("a table of label counts", 1024, advice="each row is one node")
+PER_SAMPLE = "if each row is one sample, count them first, as with pandas.crosstab(nodes, labels)"
+COUNTED_NODES = SizeLimit("a table of label counts", 1024, advice=f"each row is one node; {PER_SAMPLE}")
 COUNTED_CLASSES = SizeLimit("a table of label counts", 25_000, "classes", "merge similar classes")
-COUNTS_FILE = SizeLimit("a file of label counts", 10_000_000, "bytes", "expected counts, not one row per sample")
+COUNTS_FILE = SizeLimit("a file of label counts", 10_000_000, "bytes", PER_SAMPLE)
 MATCHA = SizeLimit("MATCHA", 20_000, advice="random-matching has no such limit")
 WITHOUT_CVXPY = "use --weights fdla (or fmmc), whose default method solves the same problem without cvxpy"
 SDP = SizeLimit("the SDP through cvxpy", 400, advice=WITHOUT_CVXPY, error=GraphError)

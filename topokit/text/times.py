@@ -27,6 +27,7 @@ UNITS = {
     "w|weeks?": "604800",
 }
 TIME_OF_DAY = re.compile(r"(?i)([0-9]{1,4}):([0-5][0-9])(?::([0-5][0-9](?:[.,][0-9]+)?))? ?([ap]m)?")
+TIMEDELTA = re.compile(r"(-?[0-9]{1,6}) days?(?:,? \+?(.+))?")  # as pandas and Python write one
 THOUSANDS = re.compile(r"[1-9][0-9]{0,2}\.[0-9]{3}")
 DATE = re.compile(r"([0-9]{1,4})([-/.])([0-9]{1,2})\2([0-9]{1,4})(?:(?:,? +|T)(.*))?")
 
@@ -55,11 +56,13 @@ def round_seconds(length: RoundLength) -> Decimal:
 
 
 def form_of(cell: str) -> str:
-    """Return "date", "time of day" or "number", or an empty string for any other text."""
+    """Return "date", "time of day", "duration" or "number", or an empty string for any other text."""
     if read_number(cell) is not None:
         return "number"
     if TIME_OF_DAY.fullmatch(cell):
         return "time of day"
+    if TIMEDELTA.fullmatch(cell):
+        return "duration"
     return "date" if DATE.fullmatch(cell) or _seconds(cell, Decimal(1), day_first=True) else ""
 
 
@@ -103,6 +106,8 @@ def _seconds(cell: str, unit: Decimal, day_first: bool) -> Decimal | None:
         return Decimal(repr(float(number))) * unit
     if found := TIME_OF_DAY.fullmatch(cell):
         return _since_midnight(found)
+    if (days := TIMEDELTA.fullmatch(cell)) and (clock := TIME_OF_DAY.fullmatch(days[2] or "0:00")):
+        return DAY * int(days[1]) + _since_midnight(clock)
     with suppress(ValueError, OverflowError):
         return _since_1970(datetime.fromisoformat(cell.replace("/", "-").replace(" UTC", "Z")))
     date = DATE.fullmatch(cell)

@@ -27,6 +27,7 @@ from topokit.errors import InputError, count
 from topokit.matrix import FloatArray, IntArray
 from topokit.registry import TOPOLOGIES
 from topokit.schedule.arguments import checks_positions
+from topokit.system.integers import takes_numpy
 from topokit.system.sizes import ACTIVE_NODES
 from topokit.topologies.inner_mixing import inner_mixing
 from topokit.topologies.teleportation import search_plan
@@ -162,6 +163,7 @@ def conclusion(found: Sequence[ActiveNodes]) -> str:
     )
 
 
+@takes_numpy
 def candidate_plan(nodes: int) -> CandidatePlan:
     """Return the plan of a two-run search: first the numbers from `search_plan` simultaneously, then n.
 

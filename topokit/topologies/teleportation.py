@@ -10,9 +10,11 @@ from topokit.errors import InputError
 from topokit.kinds import Teleport
 from topokit.matrix import MixingMatrix
 from topokit.registry import Promise, topology
+from topokit.system.integers import takes_numpy
 from topokit.topologies.underlying import rounds_obstacle, underlying_rounds
 
 
+@takes_numpy
 def search_plan(nodes: int) -> tuple[int, ...]:
     """Return the numbers of active nodes that a search tries simultaneously: 1, 2, 4, ... 2^m.
 

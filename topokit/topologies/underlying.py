@@ -8,6 +8,7 @@ import networkx as nx
 
 import topokit.weights  # noqa: F401  # fills the registry that graphs without weights take theirs from
 from topokit.errors import GraphError, InputError
+from topokit.graphs.links import is_zero
 from topokit.graphs.messages import messages_of
 from topokit.kinds import Cyclic
 from topokit.matrix import Graph, MixingMatrix
@@ -41,6 +42,7 @@ def underlying_graph(nodes: int, graph: str | Graph, seed: int, what: str) -> Gr
     messages_of(graph, what)
     plain = graph.copy()
     plain.remove_edges_from(list(nx.selfloop_edges(graph)))  # an exported round stores its self weights as self-loops
+    plain.remove_edges_from([(u, v) for u, v, data in graph.edges(data=True) if is_zero(data.get("weight"))])
     return plain
 
 

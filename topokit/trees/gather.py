@@ -29,6 +29,7 @@ from topokit.network.capacities import Capacities
 from topokit.network.model import Network
 from topokit.network.quantities import parse_size
 from topokit.network.tree_cost import check_trees_fit
+from topokit.system.integers import takes_numpy
 
 DENSITY = 0.03125  # the default fraction of entries in a sparse message: 128 of 4,096
 BITS = 2  # the default number of bits per value in a sparse message
@@ -55,6 +56,7 @@ def position_coding(count: int, length: int) -> tuple[int, int | None]:
     return (size, low) if size < length else (length, None)
 
 
+@takes_numpy
 def sparse_message_bytes(parameters: int, density: float = DENSITY, bits: int = BITS, tensors: int = 1) -> int:
     """Estimate the size of one node's message in a sparse outer step.
 

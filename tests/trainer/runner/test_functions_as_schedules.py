@@ -26,3 +26,9 @@ def test_a_run_and_a_sweep_train_on_the_graph_of_a_function():
 def test_a_mixer_calls_the_function_with_its_number_of_ranks():
     assert combine(ring, Settings.of(None, None, None), 5).schedule == design_graph(nx.path_graph(5))
     assert GossipMixer(nn.Linear(2, 2), ring).size == 1
+
+
+def test_a_sweep_reads_a_dictionary_of_neighbours_as_one_graph():
+    expected = train(nx.path_graph(6), CONFIG).final["consensus_distance"]
+    runs = sweep(nx.to_dict_of_lists(nx.path_graph(6)), CONFIG)
+    assert runs.table(["consensus_distance"])[1] == [["schedule", expected]]

@@ -17,6 +17,7 @@ from topokit.network.cost import round_seconds
 from topokit.network.model import Network
 from topokit.network.prediction import consensus_seconds
 from topokit.schedule import Schedule
+from topokit.system.integers import takes_numpy
 from topokit.system.search import ENDINGS, Search, Stopped
 from topokit.weights.optimal.period import period_norm
 
@@ -55,6 +56,7 @@ class LearnedSequence:
     details: dict[str, Any] = field(default_factory=dict)
 
     @classmethod
+    @takes_numpy
     def of(cls, rounds: tuple[MixingMatrix, ...], bound: int, method: str = "search", **more: Any) -> LearnedSequence:
         """Create a `LearnedSequence` from rounds, computing their contraction.
 

@@ -21,9 +21,11 @@ from topokit.learned.sequences.sequence_search import STEPS, SequenceSearch, col
 from topokit.matrix import BoolArray
 from topokit.network.cost import require_nodes
 from topokit.network.model import Network
+from topokit.system.integers import takes_numpy
 from topokit.system.search import Tell
 
 
+@takes_numpy
 def learn_sequence(
     nodes: int,
     *,

@@ -1,5 +1,7 @@
 """The built-in problems, against closed forms, scikit-learn and sampling."""
 
+import lzma
+
 import numpy as np
 import pytest
 from scipy import stats
@@ -81,6 +83,12 @@ def test_the_streams_are_splitmix64():
     streams = Streams(0, "", 1, 1)
     streams._seeds[:] = 0
     assert streams.words(np.array([0, 0]), np.array([0, 1])).tolist() == [[0xE220A8397B1DCDAF], [0x6E789E6AA1B965F4]]
+
+
+@pytest.mark.integration
+def test_a_libsvm_file_may_be_compressed_with_xz(tmp_path):
+    (tmp_path / "data.xz").write_bytes(lzma.compress(b"3 1:1\n-2 2:1\n" * 12))
+    assert built("least-squares:l2=0.5", data_path=tmp_path / "data.xz").optimum == pytest.approx([1.5, -1])
 
 
 @pytest.mark.integration

@@ -10,6 +10,7 @@ from torch import Tensor
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit.spectral import is_symmetric
+from topokit.system.integers import make_plain
 from topokit_trainer.common.averaging.all_reduce import AllReduce
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.gather import SparseGather
@@ -68,6 +69,7 @@ class OuterStep:
 
     def __post_init__(self) -> None:
         """Fill in the method's defaults."""
+        make_plain(self)
         if self.method not in METHODS:
             raise InputError(f"the outer step must be one of {', '.join(METHODS)}; got {self.method!r}")
         if self.lr is None:

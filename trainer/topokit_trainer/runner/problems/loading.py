@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import lzma
 import textwrap
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -122,8 +124,10 @@ def _read_libsvm(path: Path) -> tuple[Any, FloatArray]:
     from sklearn.datasets import load_svmlight_file  # imported late, because it takes a second
 
     try:
-        features, targets = load_svmlight_file(str(path))
-    except (ValueError, OSError, EOFError, OverflowError) as error:
+        # scikit-learn unpacks only gz and bz2.
+        with lzma.open(path) if path.suffix == ".xz" else nullcontext(str(path)) as file:
+            features, targets = load_svmlight_file(file)
+    except (ValueError, OSError, EOFError, OverflowError, lzma.LZMAError) as error:
         reason = textwrap.shorten(str(error), 100)
         raise InputError(f"{path} is not in LIBSVM format, with lines such as '-1 3:0.5 7:1' ({reason})") from error
     if not features.nnz or not (np.isfinite(features.data).all() and np.isfinite(targets).all()):

@@ -15,6 +15,7 @@ import numpy as np
 from topokit.analysis.shortcuts import is_several
 from topokit.errors import InputError, TopokitError, did_you_mean, listed
 from topokit.names import is_name, name_of
+from topokit.readers.objects import needs_conversion
 from topokit.text.frames import is_frame
 from topokit.text.tables import distinct
 from topokit_trainer.common.messages import NoteLogger, warn
@@ -180,7 +181,7 @@ def _is_several(name: str, given: Any) -> bool:
 
 def _schedules(given: Any) -> list[Any]:
     """Return names and files as they are, and other schedules with a label."""
-    if isinstance(given, Mapping):
+    if isinstance(given, Mapping) and not needs_conversion(given):
         return [Labelled(str(label), what) for label, what in given.items()]
     if isinstance(given, list | tuple) and not is_several(given):
         raise InputError(

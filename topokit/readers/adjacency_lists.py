@@ -1,0 +1,27 @@
+"""Check the lines of an ``.adjlist`` file, which networkx splits at spaces whatever they contain."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from topokit.errors import GraphError
+
+BY_NETWORKX = re.compile(r"#.*\n# GMT ")  # the header of `networkx.write_adjlist`
+
+
+def require_spaces(rows: Sequence[Sequence[str]], text: str) -> None:
+    """Raise `GraphError` unless the words in the `rows` of a file with this `text` are the names of its nodes."""
+    heads = dict.fromkeys(row[0] for row in rows)
+    neighbours = [word for row in rows for word in row[1:]]
+    odd = [word for word in (*heads, *neighbours) if re.search(r"[,;{]|:$", word)]
+    # Names such as host:port have their colon everywhere.
+    if not neighbours or (all(":" in head for head in heads) and not any(":" in word for word in neighbours)):
+        odd += [head for head in heads if re.search(r"[:|]", head)]
+    if odd:
+        raise GraphError(f"each line must list a node and its neighbours with spaces between them; see {odd[0][:40]!r}")
+    if BY_NETWORKX.match(text) and (parts := [word for word in neighbours if word not in heads]):
+        raise GraphError(
+            f"networkx begins a line with each node, but none begins with {parts[0][:40]!r}; if the names of the nodes "
+            "contain spaces, save the graph with networkx.write_graphml, and otherwise add a line with that node"
+        )
