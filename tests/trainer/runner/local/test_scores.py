@@ -90,3 +90,42 @@ def test_labels_of_embeddings_are_not_taken_for_padding():
     batches = zip(torch.tensor(TABLE[x]).split(10), torch.tensor(y).split(10), strict=True)
     assert found["loss"] == pytest.approx(np.mean([contrastive(*batch) for batch in batches]))
     assert found["accuracy"] is None
+
+
+def focal(log_probabilities, targets):
+    right = log_probabilities.gather(-1, targets[..., None])[..., 0]
+    return -((1 - right.exp()) ** 1.5) * right
+
+
+def checked(log_probabilities, targets):
+    assert (log_probabilities <= 0).all()
+    return focal(log_probabilities, targets)
+
+
+# For each target, the loss of log-probabilities. At equal outputs of 0.5, each is undefined or flat.
+UNPROBED = {
+    "NaN": focal,
+    "an error": checked,
+    "flat": lambda z, y: (-z.gather(-1, y[..., None])[..., 0] - 0.1).relu(),
+    "flat for one class": lambda z, y: (z.softmax(-1) @ torch.tensor([-2.0, -1, 0, 1, 2]).to(z) - (y - 2)).square(),
+    "flat everywhere": lambda z, y: 1 + 0 * z.sum(-1) + (z.argmax(-1) != y),
+}
+SHAPES = [(name, 0) for name in UNPROBED] + [(name, slice(None)) for name in ("NaN", "an error", "flat")]
+
+
+@pytest.mark.parametrize(
+    ("name", "positions", "padding"),
+    [(*shape, padding) for shape in SHAPES for padding in (-1, 0) if (shape[0], padding) != ("flat everywhere", 0)],
+)
+def test_a_loss_that_fails_at_equal_outputs_has_all_metrics(name, positions, padding):
+    x, y = X[:, positions], Y[:, positions]
+    found = before_training(
+        x,
+        y,
+        model=lambda: nn.Sequential(table(), nn.LogSoftmax(-1)),
+        loss=lambda z, y: UNPROBED[name](z, y)[y != padding].mean(),
+    )
+    x, y = x[y != padding], y[y != padding]
+    expected = UNPROBED[name](torch.tensor(TABLE[x]).log_softmax(1), torch.tensor(y)).mean()
+    assert found["loss"] == pytest.approx(float(expected), rel=1e-5)
+    assert found["accuracy"] == pytest.approx(np.mean(TABLE[x].argmax(1) == y))

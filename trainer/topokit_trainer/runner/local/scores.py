@@ -1,15 +1,16 @@
 """Accuracy and perplexity, over exactly the targets that the loss counts.
 
 The loss's gradient shows which those are: it is zero for the logits of a target that is left out, whether by
-`ignore_index`, a weight or a mask. It is taken at almost equal logits, where it vanishes for no other reason.
+`ignore_index`, a weight or a mask. It is taken at almost equal logits first, where it rarely vanishes otherwise. A
+loss may be undefined or flat there, so a target is left out only if the model's real outputs confirm that.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property
-from math import nan
+from math import isnan, nan
 from typing import Any
 
 import torch
@@ -22,6 +23,7 @@ from topokit_trainer.runner.local.copies import ModelCopier
 from topokit_trainer.runner.local.losses import Loss, axes_of_classes, cross_entropy, logits_of
 
 IGNORED = -100  # by PyTorch's losses
+SCALES = (1e-3, -1e-3, 1.0)  # of the weights of a model that computes its own loss; tiny ones give almost equal logits
 
 # Flattens logits and targets into single predictions, of the shapes (predictions, classes) and (predictions,).
 Reading = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
@@ -37,6 +39,7 @@ class Scorer:
         self.autocast = autocast
         self.reading: Reading | None = None  # None if the targets are not classes
         self.has_tokens = False
+        self._is_differentiable = False
 
     def inspect(self, batch: Batch, logits: Any) -> None:
         """Detect how the loss pairs logits with targets."""
@@ -49,26 +52,43 @@ class Scorer:
             return
         elif classes.shape == logits.shape[:1] == batch[1].shape[:1]:
             self.reading = _last
-        elif (slopes := self._slopes(batch, logits)) is not None:
-            self.reading = _find_reading(slopes, classes.long())
+        else:
+            readings = (_find_reading(slopes, classes.long()) for slopes in self._slopes(batch, logits))
+            self.reading = next(filter(None, readings), None)
             self.has_tokens = self.reading is not None and batch[1].ndim == 2
 
-    def counted(self, batch: Batch, logits: Tensor) -> tuple[Tensor | None, int]:
-        """Return which predictions of a batch the loss counts for any model (None if unknown), and how many."""
+    def counted(self, batch: Batch, logits: Tensor, loss: float) -> tuple[Tensor | None, int]:
+        """Return which predictions of a batch the loss counts for any model (None if unknown), and how many.
+
+        `logits` and `loss` are those of one model.
+        """
         assert self.reading is not None
         targets = self.loss.prepared(batch[1])
         rows, classes = self.reading(logits, targets)
         if self.reading is _binary and not ((classes == 0) | (classes == 1)).all():
             return None, len(classes)
         is_class = _is_class(classes.long(), max(2, rows.shape[1]))
-        counted = None if self.loss.of_logits is cross_entropy else self._has_slope(batch, logits)
-        if counted is None or (counted.equal(is_class) and counted.any()):
-            return is_class, int(is_class.sum())
-        # A loss may also pick targets by their logits, such as the hardest ones. Then each model has other targets.
-        varied = self._has_slope(batch, logits, vary=True)
-        if varied is not None and counted.equal(varied) and is_class[counted].all():
-            return counted, int(counted.sum())
-        return None, int((classes.long() != IGNORED).sum())
+        is_labelled = classes.long() != IGNORED
+        everything = is_class, int(is_class.sum())
+        if self.loss.of_logits is cross_entropy:
+            return everything
+        found = []
+        counted = torch.zeros_like(is_class)
+        for slopes in self._slopes(batch, logits):
+            found.append(self.reading(slopes, targets)[0].ne(0).any(1) & is_labelled)
+            counted |= found[-1]
+            if counted.equal(is_class) and counted.any():
+                return everything
+        if not counted.any():
+            # The loss of no targets is 0, or NaN if it is their mean. Any other value must come from some target.
+            is_padding = (loss == 0 or isnan(loss)) and not rows.isnan().any()
+            if is_padding and self._is_differentiable:
+                return counted, 0
+            counted = is_labelled
+        elif not any(map(counted.equal, found)):
+            # The loss picks targets by their logits, such as the hardest ones, so each model has other targets.
+            return None, int(is_labelled.sum())
+        return (counted, int(counted.sum())) if is_class[counted].all() else (None, int(is_labelled.sum()))
 
     def scores(self, logits: Tensor, targets: Tensor, counted: Tensor) -> tuple[float, float]:
         """Return the accuracy, and for tokens the cross entropy, of the `counted` predictions."""
@@ -81,41 +101,56 @@ class Scorer:
         entropy = float(functional.cross_entropy(logits.to(wide), targets.long())) if self.has_tokens else nan
         return float((predicted == targets).double().mean()), entropy
 
-    def _has_slope(self, batch: Batch, like: Tensor, vary: bool = False) -> Tensor | None:
-        slopes = None
-        with suppress(RuntimeError, ValueError):  # a loss of embeddings may fail if they are all equal
-            slopes = self._slopes(batch, like, vary)
-        if slopes is None or self.reading is None:
-            return None
-        rows, classes = self.reading(slopes, self.loss.prepared(batch[1]))
-        return (rows.abs().amax(1) > 0) & (classes.long() != IGNORED)  # false for NaN, the mean over no targets
+    def _slopes(self, batch: Batch, real: Tensor) -> Iterator[Tensor]:
+        """Yield the loss's gradient at several logits, except for those where it is undefined."""
+        for point in SCALES if self.loss.of_logits is None else self._points(real):
+            slopes = None
+            with suppress(Exception):  # the user's loss may refuse outputs that its model never gives, with any error
+                slopes = self._slopes_at(batch, point)
+            if slopes is not None:
+                self._is_differentiable = True
+                if not slopes.isnan().any():
+                    yield slopes
 
-    def _slopes(self, batch: Batch, like: Tensor, vary: bool = False) -> Tensor | None:
-        """Return the loss's gradient at almost equal logits, or None if the loss is not computed from the logits."""
+    def _points(self, real: Tensor) -> Iterator[Tensor]:
+        """Yield almost equal logits, which are valid as probabilities too, and then outputs of the model's own kind."""
+        yield torch.full_like(real, 0.5)
+        noise = torch.rand(real.shape, generator=torch.Generator().manual_seed(0), device="cpu")
+        yield (0.49 + 0.02 * noise).to(real)
+        yield real
+        yield real.roll(1, 1 if self.reading is _second else -1)  # a right prediction may have no gradient
+
+    def _slopes_at(self, batch: Batch, point: Tensor | float) -> Tensor | None:
+        """Return the loss's gradient at some logits, or at one of `SCALES`. It is None if the logits are not used."""
         inputs, targets = cloned(batch)
         with torch.enable_grad(), seeded(0, self.device):
-            if self.loss.of_logits is None:
-                for parameter in self._undecided.parameters() if vary else ():
-                    if parameter.requires_grad:  # the others are shared with the nodes
-                        parameter.detach().neg_()
-                with autocasting(self.device, self.autocast):
-                    outputs = call(self._undecided, inputs)
-                logits = logits_of(outputs)
+            if isinstance(point, Tensor):
+                logits = point.detach().requires_grad_()
+                outputs = logits.clone()  # a loss may change them in place
             else:
-                # These are valid as probabilities too.
-                logits = torch.empty_like(like).uniform_(0.49, 0.51) if vary else torch.full_like(like, 0.5)
-                outputs = logits.requires_grad_().clone()  # a loss may change them in place
+                model = self._scaled(point)
+                with autocasting(self.device, self.autocast):
+                    outputs = call(model, inputs)
+                logits = logits_of(outputs)
             value = self.loss(outputs, targets)
         if not (logits.requires_grad and value.requires_grad):
             return None
         slopes: Tensor | None = torch.autograd.grad(value, logits, allow_unused=True)[0]
         return slopes
 
+    def _scaled(self, scale: float) -> nn.Module:
+        """Return a model with multiples of the initial weights. One that computes its loss cannot be given logits."""
+        for name, initial in self._trained.items():
+            torch.mul(initial, scale, out=self._probed.get_parameter(name).detach())
+        return self._probed
+
     @cached_property
-    def _undecided(self) -> nn.Module:
-        """A model with tiny weights. A model that computes its own loss cannot be given logits."""
-        trained = {name: x for name, x in self.copier.template.named_parameters() if x.requires_grad}
-        return self.copier.sharing({name: x.detach() / 1000 for name, x in trained.items()}).eval()
+    def _trained(self) -> dict[str, Tensor]:
+        return {name: x.detach() for name, x in self.copier.template.named_parameters() if x.requires_grad}
+
+    @cached_property
+    def _probed(self) -> nn.Module:
+        return self.copier.sharing({name: x.clone() for name, x in self._trained.items()}).eval()
 
 
 def _is_class(targets: Tensor, classes: int) -> Tensor:

@@ -259,7 +259,7 @@ class Evaluator:
         for row, model in enumerate(models):
             logits, loss = self._forward(model, batch, number)
             if row == 0:
-                counted, count = self._scorer.counted(batch, logits) if self._scorer.reading else (None, samples)
+                counted, count = self._scorer.counted(batch, logits, loss) if self._scorer.reading else (None, samples)
             if not count:
                 return
             scores = (math.nan, math.nan) if counted is None else self._scorer.scores(logits, batch[1], counted)
