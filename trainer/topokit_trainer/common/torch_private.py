@@ -180,8 +180,15 @@ def private_scheduler_settings(scheduler: Any) -> dict[str, Any]:
 
 
 def has_module_hooks(module: nn.Module) -> bool:
-    """Return whether a module has forward or backward hooks."""
+    """Return whether a module has forward or backward hooks of its own."""
     return any((module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks))
+
+
+def has_global_module_hooks() -> bool:
+    """Return whether there are forward or backward hooks for all modules."""
+    home = nn.modules.module
+    forward = home._global_forward_hooks or home._global_forward_pre_hooks
+    return bool(forward or home._global_backward_hooks or home._global_backward_pre_hooks)
 
 
 def parameter_setter(model: nn.Module, names: Sequence[str]) -> Callable[[Sequence[Tensor]], None]:

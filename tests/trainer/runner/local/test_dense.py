@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.nn.modules.module import register_module_forward_hook
 from torch.utils.data import TensorDataset
 
 from topokit.designer import design
@@ -44,3 +45,28 @@ def test_the_run_is_that_of_the_loop(model, targets):
         trainer = Trainer(design("ring", 4), config, data=(data, data), model=model)
         found.append([trainer.run().final["train_loss"], *final_parameters(trainer).ravel()])
     np.testing.assert_allclose(*found, atol=1e-12)
+
+
+@pytest.mark.parametrize("first_step", [0, 1])
+def test_a_global_hook_is_called_as_in_the_loop(first_step):
+    def weights(engine, has_hook=True):
+        def register(*_):
+            if has_hook and not hooks:
+                hooks.append(register_module_forward_hook(lambda module, x, y: y.clamp(-0.2, 0.2)))
+
+        hooks = []
+        data = TensorDataset(X, X[:, 0].argmax(1))
+        config = settings(steps=3, gradients=engine, average_only=True)
+        try:
+            if first_step == 0:
+                register()
+            trainer = Trainer(design("ring", 4), config, data=(data, data), model=nested, on_step=register)
+            trainer.run()
+        finally:
+            for hook in hooks:
+                hook.remove()
+        return final_parameters(trainer)
+
+    expected = weights("loop")
+    np.testing.assert_allclose(weights("vmap"), expected, atol=1e-12)
+    assert np.abs(weights("vmap", has_hook=False) - expected).max() > 1e-4

@@ -26,7 +26,7 @@ from topokit.errors import InputError
 from topokit_trainer.common.precision import full_precision, tf32
 from topokit_trainer.common.seeding import seeded
 from topokit_trainer.common.timing import seconds_when_done
-from topokit_trainer.common.torch_private import compile_error, parameter_setter
+from topokit_trainer.common.torch_private import compile_error, has_global_module_hooks, parameter_setter
 from topokit_trainer.runner.local.calls import Arguments, cloned, outputs_of, stacked
 from topokit_trainer.runner.local.dense import dense_forward, is_dense
 from topokit_trainer.runner.local.image_layers import faster_rule
@@ -131,7 +131,8 @@ class VmapGradients:
 
         of_nodes = getattr(loss, "of_nodes", None) or vmap(loss)
         trains_all = len(stacks.slots) == len(list(model.parameters()))
-        self._losses = dense_losses if trains_all and is_dense(model) else vmap(node_loss)
+        self._vmapped_losses = vmap(node_loss)
+        self._losses = dense_losses if trains_all and is_dense(model) else self._vmapped_losses
 
     def __call__(self, inputs: Any, targets: Tensor, step: int) -> Tensor:
         """Return the losses, and store the gradients in the stacks."""
@@ -176,7 +177,8 @@ class VmapGradients:
         return self._leaves, self._places
 
     def _forward(self, leaves: list[Tensor], inputs: Any, targets: Tensor) -> Tensor:
-        losses: Tensor = self._losses(inputs, targets, *leaves)
+        # `dense_forward` calls no hooks, and a script may register a global one at any step.
+        losses: Tensor = (self._vmapped_losses if has_global_module_hooks() else self._losses)(inputs, targets, *leaves)
         return losses
 
 
