@@ -1,7 +1,9 @@
 """A DataLoader's workers get the user's dataset as they do in a plain loop."""
 
 import multiprocessing
+import os
 import resource
+import sys
 
 import numpy as np
 import pytest
@@ -10,6 +12,7 @@ from torch.utils.data import DataLoader, RandomSampler, Subset, TensorDataset
 
 from topokit.errors import InputError
 from topokit_trainer import train
+from topokit_trainer.runner.launch.forked import start_program
 
 from support.cases.own_files import OnFile, open_in_worker
 from support.cases.own_models import CASES, PAIRS, RAGGED, SIZE, Net, X, Y
@@ -99,3 +102,30 @@ def test_workers_can_be_spawned(tmp_path):
     assert (
         run((loader, PAIRS), out=tmp_path / "run", partition="sorted")[0] == run((PAIRS, PAIRS), partition="sorted")[0]
     )
+
+
+@pytest.mark.parametrize(
+    ("chosen", "of_loader", "expected"), [("spawn", None, "spawn"), (None, None, "fork"), ("spawn", "fork", "fork")]
+)
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems have other defaults")
+def test_workers_follow_the_start_method_of_the_script(monkeypatch, chosen, of_loader, expected):
+    def start(process):
+        raise InterruptedError(type(process).__name__)
+
+    loader = DataLoader(Subset(RAGGED, range(SIZE)), 2, num_workers=1, multiprocessing_context=of_loader)
+    monkeypatch.setattr(multiprocessing.process.BaseProcess, "start", start)
+    before = multiprocessing.get_start_method(allow_none=True)
+    multiprocessing.set_start_method(chosen, force=True)
+    try:
+        with pytest.raises(InterruptedError, match=f"{expected.title()}Process"):
+            run((loader, loader))
+    finally:
+        multiprocessing.set_start_method(before, force=True)
+
+
+@pytest.mark.integration
+def test_a_launched_program_chooses_its_own_start_method(tmp_path):
+    (tmp_path / "program.py").write_text("import multiprocessing\nmultiprocessing.set_start_method('spawn')")
+    process = start_program([str(tmp_path / "program.py")], os.environ)
+    process.join(200)
+    assert process.exitcode == 0

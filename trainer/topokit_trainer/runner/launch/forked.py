@@ -70,6 +70,9 @@ def _run(words: Sequence[str], environment: dict[str, str], launcher: int) -> No
     os.setsid()  # so that Ctrl-C reaches only the launcher, which notifies the ranks
     os.environ.clear()
     os.environ.update(environment)
+    # As in a new interpreter, the program may choose a start method, which its loaders' workers then follow.
+    multiprocessing.set_start_method(None, force=True)
+    multiprocessing.current_process().name = "MainProcess"
     end_with(os.getppid() if LINUX else launcher)  # a spawned process starts slowly, so its parent may already be gone
     if LINUX:
         die_with_parent()

@@ -7,6 +7,7 @@ workers that inherited it would share one position in it. Others cannot be read 
 from __future__ import annotations
 
 import gc
+import multiprocessing
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -33,8 +34,7 @@ class Workers:
         self._options: dict[str, Any] = {
             "pin_memory": pin,
             "prefetch_factor": loader.prefetch_factor,
-            # Ranks inherit the launcher's start method, which would have to pickle the dataset and its lambdas.
-            "multiprocessing_context": loader.multiprocessing_context or ("fork" if sys.platform == "linux" else None),
+            "multiprocessing_context": loader.multiprocessing_context or _start_method(),
             "generator": torch.Generator().manual_seed(seed),  # otherwise the loader draws from the global one
         }
         self._loader: DataLoader[Any] | None = None
@@ -71,6 +71,14 @@ class Workers:
         self.stream.tasks = ()
         self._loader = None
         self._results = iter(())
+
+
+def _start_method() -> str | None:
+    """Return the method that the script has set. Otherwise prefer "fork", which need not pickle a dataset's lambdas."""
+    chosen = multiprocessing.get_start_method(allow_none=True)
+    if chosen == "forkserver" and multiprocessing.current_process().name != "MainProcess":
+        chosen = None  # a rank inherits it from a launcher that has a fork server
+    return chosen or ("fork" if sys.platform == "linux" else None)
 
 
 class _Stream:
