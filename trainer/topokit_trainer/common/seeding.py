@@ -32,13 +32,16 @@ def keyed_seed(seed: int, purpose: str, *key: int) -> int:
 
 @contextmanager
 def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
-    """Seed the global generators of `random`, NumPy and PyTorch (CPU and `device`), and restore them afterwards."""
+    """Seed the global generators of `random`, NumPy and PyTorch, and restore them afterwards.
+
+    If `device` is a GPU, this includes the generators of all GPUs.
+    """
     cuda = device.type == "cuda"
     python_state = random.getstate()
     numpy_generator = get_bit_generator()
     spare = _SPARE_GENERATORS.pop() if _SPARE_GENERATORS else np.random.MT19937()
     try:
-        with torch.random.fork_rng(devices=[device] if cuda else []):
+        with torch.random.fork_rng(devices=range(torch.cuda.device_count()) if cuda else []):
             # `torch.manual_seed` is slow: it formats a traceback for each kind of accelerator that is not initialized.
             (torch.manual_seed if cuda else torch.default_generator.manual_seed)(seed)
             # All three are Mersenne Twisters, which equal seeds could correlate.
@@ -53,7 +56,7 @@ def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
 
 
 def generator_states(device: torch.device = CPU) -> list[object]:
-    """Return the states of the generators that `seeded` seeds. They compare equal unless a number was drawn."""
+    """Return the states of the global generators and that of `device`. They are equal unless a number was drawn."""
     states = [torch.get_rng_state(), *([torch.cuda.get_rng_state(device)] if device.type == "cuda" else [])]
     numpy_state = pickle.dumps(np.random.get_state(legacy=False))  # noqa: NPY002
     return [random.getstate(), numpy_state, *(state.numpy().tobytes() for state in states)]
