@@ -3,7 +3,7 @@
 #   make demo                 design, analyze and train; results and plots go to demo/
 #   make test                 lint, types, and the fast tests of the core, the command line and the trainer
 #   make test-integrations    the other fast tests, such as callbacks, sites and the emulated GPU; installs their libraries
-#   make test-all             also a second rounding, the oldest dependencies, the oldest and the newest PyTorch, and the slow tests; network namespaces need root on Linux
+#   make test-all             also a second rounding, the hashes of code on each Python, the oldest dependencies, the oldest and the newest PyTorch, and the slow tests; network namespaces need root on Linux
 #   make lint                 ruff and the contracts on imports
 #   make docs                 the generated pages, and the site build/site/index.html
 #   make bench NAME=x         tests/benchmarks/bench_x.py; NAME=list shows the names
@@ -29,7 +29,7 @@ test-integrations: .venv/ready
 
 # Every part runs even if another fails. The last lines give each part's result and time.
 test-all: .venv/ready
-	@for part in test test-integrations rounding floors oldest oldest-torch newest slow timed; do \
+	@for part in test test-integrations rounding hashes floors oldest oldest-torch newest slow timed; do \
 		start=$$(date +%s); \
 		if $(MAKE) $$part; then result=passed; else result=FAILED; status=1; fi; \
 		summary="$$summary$$part: $$result in $$(($$(date +%s) - start)) s\n"; \
@@ -82,7 +82,7 @@ reproduce: .venv/ready
 
 # The parts of the test commands
 
-.PHONY: types all-types unit integrations rounding floors oldest oldest-torch newest slow timed
+.PHONY: types all-types unit integrations rounding hashes floors oldest oldest-torch newest slow timed
 
 # mypy has a low priority, so that it uses the time in which tests wait. The callbacks need their libraries' types.
 types: .venv/test
@@ -118,6 +118,16 @@ rounding: export MKL_CBWR = COMPATIBLE
 rounding: export ATEN_CPU_CAPABILITY = default
 rounding: .venv/ready
 	$(BIN)/pytest -m "not slow" tests/repository/test_released_files.py
+
+# Tests the hashes of users' code with each Python that is installed, because bytecode differs between versions.
+# It needs no packages. With PYENV_VERSION, pyenv also starts the versions that are not selected.
+PYTHONS ?= python3.11 python3.12 python3.13 python3.14
+hashes:
+	@for python in $(PYTHONS); do \
+		export PYENV_VERSION=$${python##*python}; \
+		if $$python -c '' 2> /dev/null; then $$python -I tests/support/commands/hashes_of_code.py || status=1; \
+		else echo "hashes: skipped $$python, which is not installed; PYTHONS takes the paths of interpreters"; fi; \
+	done; exit $${status:-0}
 
 # Runs the commands that need no PyTorch with the oldest dependencies that pyproject.toml allows.
 # Those versions have no wheels for Python 3.13; FLOOR_PYTHON=python3.11 selects an older interpreter.

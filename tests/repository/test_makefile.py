@@ -98,6 +98,7 @@ def test_all_parts_run_and_are_reported_even_if_one_fails(tmp_path):
         "test: passed",
         "test-integrations: passed",
         "rounding: passed",
+        "hashes: passed",
         "floors: FAILED",
         "oldest: passed",
         "oldest-torch: passed",
@@ -105,6 +106,13 @@ def test_all_parts_run_and_are_reported_even_if_one_fails(tmp_path):
         "slow: passed",
         "timed: passed",
     ]
+
+
+def test_the_hashes_of_code_are_tested_on_the_installed_pythons():
+    done = make("hashes", f"PYTHONS={sys.executable} absent-python")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert f"Python {sys.version.split()[0]}: passed" in done.stdout
+    assert "skipped absent-python" in done.stdout
 
 
 @pytest.mark.parametrize(("target", "folder"), [("bench", "benchmarks"), ("reproduce", "reproductions")])

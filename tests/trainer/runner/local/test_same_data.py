@@ -63,6 +63,29 @@ def test_seeding_can_be_nested_and_leaves_the_generators_alone():
         assert [first, draw()] == expected
 
 
+@pytest.mark.gpu
+def test_seeding_restores_all_gpus():
+    def states():
+        return [state.tolist() for state in torch.cuda.get_rng_state_all()]
+
+    torch.cuda.manual_seed_all(7)
+    before = states()
+    with seeded(3, torch.device("cuda", 0)):
+        assert states()[0] != before[0]
+    assert states() == before
+
+
+def test_samples_in_bfloat16_may_be_rounded_differently():
+    def of(values):
+        data = TensorDataset(values.bfloat16(), Y)
+        return fingerprint(Data(data, data))
+
+    values = torch.randn(SIZE, 50, generator=torch.Generator().manual_seed(0))
+    require_same_data(of(values), of(values * 1.002), "the other")
+    with pytest.raises(InputError, match="have other inputs"):
+        require_same_data(of(values), of(values * 1.2), "the other")
+
+
 @pytest.mark.parametrize("function", ["inside", "at_import"])
 def test_a_resumed_run_draws_the_same_split(function, tmp_path, monkeypatch):
     (tmp_path / "random_task.py").write_text(TASK)

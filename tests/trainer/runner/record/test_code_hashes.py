@@ -1,6 +1,7 @@
 """A run folder resumes with unchanged code, and with no other."""
 
 import json
+import shutil
 import subprocess
 import sys
 from types import ModuleType
@@ -10,7 +11,7 @@ import pytest
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig
 from topokit_trainer.runner.record.code_hashes import RunCode
-from topokit_trainer.runner.record.object_hashes import is_library
+from topokit_trainer.runner.record.object_hashes import ObjectHashes, is_library
 
 from support.processes.launched import environment
 
@@ -152,6 +153,79 @@ def test_a_cell_resumes_until_it_is_edited(cell, part):
     cell(RUNS[part].replace("11", "12"))
     with pytest.raises(InputError, match=f"the code of {part.split()[0]} .*changed since the run in run"):
         train_in(cell, 2)
+
+
+@pytest.mark.parametrize(
+    ("array", "rounding", "edit"),
+    [
+        ("x", 1e-13, 1e-7),
+        ("x.tolist()", 1e-13, 1e-7),
+        ("x.sum()", 1e-15, 1e-7),
+        ("float(x.sum())", 1e-15, 1e-7),
+        ("scipy.sparse.csr_array(x.reshape(2, -1))", 1e-13, 1e-7),
+        ("x.astype('float32').astype(float)", 2e-7, 1e-3),
+        ("torch.tensor(x).float()", 2e-7, 1e-3),
+        ("torch.tensor(x).bfloat16()", 1e-3, 0.1),
+        ("torch.nn.Parameter(torch.tensor(x).float())", 2e-7, 1e-3),
+        ("[1e9 * np.ones(9), x]", 1e-13, 1e-7),
+    ],
+)
+def test_floats_that_another_processor_rounds_differently_only_warn(cell, tmp_path, array, rounding, edit):
+    def code_of(error):
+        values = (
+            f"x = np.random.default_rng(0).random(70_000) * (1 + {error} * np.random.default_rng(1).random(70_000))"
+        )
+        return RunCode(TrainConfig(), {"loss": cell(f"{values}\na = {array}\nf = lambda: a").f}, tmp_path)
+
+    store(tmp_path, code_of(0).record)
+    with pytest.warns(RuntimeWarning, match="no more than rounding would"):
+        code_of(4 * rounding).require_same()
+    with pytest.raises(InputError, match="the code of loss"):
+        code_of(edit).require_same()
+
+
+def test_rounding_does_not_hide_another_change_of_the_same_variable(cell, tmp_path):
+    def code_of(value):
+        return RunCode(TrainConfig(), {"loss": cell(f"a = {value}\nf = lambda: a").f}, tmp_path)
+
+    store(tmp_path, code_of("[np.arange(9.0), np.ones(9), 'mean']").record)
+    for value in ("[np.arange(9.0), np.ones(9), 'sum']", "[np.ones(9), np.arange(9.0), 'mean']"):
+        with pytest.raises(InputError, match="the code of loss"):
+            code_of(value).require_same()
+
+
+def test_a_problem_in_float32_resumes_after_other_rounding(cell):
+    code = "a = np.linspace(1, 2, 5, dtype='float32') * np.float32({})\n"
+    code += "parts = dict(problem=topokit_trainer.Problem(lambda x, index: x - a, 5))"
+    cell(code.format(1))
+    train_in(cell)
+    cell(code.format(1 + 2e-7))
+    with pytest.warns(RuntimeWarning, match="no more than rounding would"):
+        assert "resuming" in train_in(cell, 2)
+
+
+def test_a_folder_with_the_hashes_of_0_8_resumes_until_it_is_edited(cell, tmp_path):
+    code = "f = lambda x: print(x, 11, sep='')"
+    released = {"--python": "{}.{}".format(*sys.version_info)}
+    released["loss: "] = ObjectHashes(cell(code).f, as_released=True).found[""].digest
+    store(tmp_path, released)
+    RunCode(TrainConfig(), {"loss": cell(code).f}, tmp_path).require_same()
+    with pytest.raises(InputError, match="the code of loss"):
+        RunCode(TrainConfig(), {"loss": cell(code.replace("11", "12")).f}, tmp_path).require_same()
+
+
+def test_a_start_time_is_named_and_the_advice_works(cell, tmp_path):
+    reading = MINE.replace("11", "0 * int({})") + "named = dict(algorithm=Mine)"
+    cell("t0 = 1790000000.25\n" + reading.format("t0"))
+    train_in(cell)
+    cell("t0 += 1")
+    with pytest.raises(InputError, match=r"algorithm reads t0, .* time.time\(\), set the value .* __init__"):
+        train_in(cell, 2)
+    shutil.rmtree(tmp_path / "run")
+    in_init = reading.format("self.t0").replace(":\n", ":\n def __init__(self): self.t0 = time.time()\n", 1)
+    cell(f"import time\n{in_init}")
+    train_in(cell)
+    assert "resuming" in train_in(cell, 2)
 
 
 def test_a_part_cannot_be_added_or_left_out(tmp_path):

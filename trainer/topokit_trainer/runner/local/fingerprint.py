@@ -41,14 +41,18 @@ def _of_dataset(samples: Samples) -> dict[str, Any]:
         readings = np.array([samples.read_singly(indices, _checksums) for _ in range(2)])
     else:  # plain tensors need no collation, and a second reading would equal the first
         readings = np.array([[_checksums(samples[index]) for index in indices]] * 2)
-    for name, (first, second) in zip(("inputs", "targets"), readings.transpose(2, 0, 1), strict=True):
+    *checksums, precisions = readings.transpose(2, 0, 1)
+    found["precision"] = float(precisions.max())
+    for name, (first, second) in zip(("inputs", "targets"), checksums, strict=True):
         if np.array_equal(first, second):  # otherwise the dataset augments them with a generator of its own
             found[name] = first.tolist()
     return found
 
 
 def _checksums(batch: Batch) -> list[float]:
-    return [_checksum(part) for part in batch]
+    """Return the checksums of the inputs and the targets, and the precision of their coarsest dtype."""
+    precisions = [torch.finfo(x.dtype).eps for part in batch for x in tensors_in(part) if x.is_floating_point()]
+    return [*map(_checksum, batch), max(precisions, default=0.0)]
 
 
 def _checksum(value: Any) -> float:
@@ -63,8 +67,7 @@ def require_same_data(own: Fingerprint, other: Fingerprint, whose: str, advice: 
     """Raise `InputError` if the data differ. `whose` names the owner of `other`, which is empty if it is unknown."""
     for part, theirs in other.items():
         if part == "problem":
-            mine, values = own[part]["values"], theirs["values"]
-            if len(mine) != len(values) or not np.allclose(mine, values, rtol=1e-9, atol=1e-12):
+            if not _is_same_problem(own[part], theirs):
                 raise InputError(f"the problem differs from that of {whose}; use the same files and seeds{advice}")
         elif difference := _difference(own[part], theirs):
             raise InputError(
@@ -79,12 +82,21 @@ def require_same_as_saved(own: Fingerprint, saved: Fingerprint, out: Path) -> No
     require_same_data(own, saved, f"the run in {out}", "; or pass another --out or --overwrite")
 
 
+def _is_same_problem(own: dict[str, Any], theirs: dict[str, Any]) -> bool:
+    """Compare three settings, and then sums whose terms may cancel, so that the largest one sets the tolerance."""
+    mine, values = own["values"], theirs["values"]
+    if len(mine) != len(values) or not np.allclose(mine[:3], values[:3], rtol=1e-9, atol=1e-12):
+        return False
+    return np.allclose(mine[3:], values[3:], rtol=0, atol=1e-12 + own["precision"] * np.abs(values[3:]).max())
+
+
 def _difference(own: dict[str, Any], theirs: dict[str, Any]) -> str | None:
     if own["size"] != theirs["size"]:
         return f"{own['size']} samples instead of {theirs['size']}"
     for name in ("inputs", "targets", "indices"):
         if name in own and name in theirs:
-            differs = ~np.isclose(own[name], theirs[name], rtol=1e-6, atol=1e-3 * np.std(own[name]))
+            rounding = 0.0 if name == "indices" else 2 * own["precision"]  # this matters in half precision
+            differs = ~np.isclose(own[name], theirs[name], rtol=1e-6, atol=max(1e-3, rounding) * np.std(own[name]))
             if differs.mean() > TOLERATED:
                 return f"{differs.sum()} of {len(differs)} checked samples have other {name}"
     return None

@@ -121,7 +121,8 @@ class ProblemGradients:
         values.append(0 if problem.optimum is None else float(problem.optimum @ point))
         if not self.is_random:
             values += np.nan_to_num(problem.gradients_at(point, len(self._nodes)) @ point).tolist()
-        return {"problem": {"values": values}}
+        # The user's function may compute in float32, which processors round differently.
+        return {"problem": {"values": values, "precision": 1e-9 if isinstance(problem, Linear) else 1e-5}}
 
     def __call__(self, inputs: Any, targets: Any, step: int) -> Tensor:
         """Store the gradients in the stacks."""

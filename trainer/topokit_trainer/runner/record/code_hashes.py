@@ -22,12 +22,14 @@ from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.given_partition import is_given
 from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.option_values import PARTITIONS
+from topokit_trainer.runner.record.float_sums import differ_by_rounding, float_sums
 from topokit_trainer.runner.record.object_hashes import WEIGHTS, ObjectHashes, is_library
 from topokit_trainer.runner.record.telemetry import CODE
 
 # The record has the hash of each module's file under its name, and those of objects under "part: name".
 PARTITION = "--partition"  # the name of that file's hash, which no module can have
 PYTHON = "--python"  # the version whose bytecode was hashed; topokit 0.7 and before hashed no objects
+FLOATS = "--floats"  # the `float_sums` of the variables that hold floats, by the names of their hashes
 SETTINGS = ("algorithm", "problem", "data", "model", "loss")  # in the order in which a new run imports them
 OBSERVERS = ("on_evaluation", "on_step", "report")  # they do not affect the results
 # By module: its spec, which a reload replaces, and its hash. A file may be edited while a sweep runs the old code.
@@ -47,20 +49,22 @@ class RunCode:
         self._out = out
         self._named = _named_objects(config)  # all ranks import them in the same order
         self._passed = {part: value for part, value in parts.items() if part not in OBSERVERS and _is_given(value)}
-        self.record = {PYTHON: f"{sys.version_info.major}.{sys.version_info.minor}"}
+        self.record: dict[str, Any] = {PYTHON: f"{sys.version_info.major}.{sys.version_info.minor}"}
         for value in self._named.values():
             _add(value, self.record)
         self._objects = self._hash_objects()
-        for part, hashes in self._objects.items():
+        for hashes in self._objects.values():
             self.record = _files_of(hashes.imported) | self.record
-            for name, (digest, identity) in hashes.found.items():
-                self.record[f"{part}: {name}"] = _BEFORE_RUNS.get((name, identity, digest), digest)
+        self.record |= _digests(self._objects)
+        floats = {f"{part}: {name}": x for part, each in self._objects.items() for name, x in each.floats.items()}
+        if floats:
+            self.record[FLOATS] = {name: float_sums(*each) for name, each in floats.items()}
         if out and config.partition not in PARTITIONS:
             self.record[PARTITION] = partition_hash(config)
 
-    def _hash_objects(self) -> dict[str, ObjectHashes]:
+    def _hash_objects(self, *, as_released: bool = False) -> dict[str, ObjectHashes]:
         parts = self._named | self._passed if self._out else {}
-        return {part: ObjectHashes(value, is_data=part == "data") for part, value in parts.items()}
+        return {part: ObjectHashes(x, is_data=part == "data", as_released=as_released) for part, x in parts.items()}
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -78,7 +82,11 @@ class RunCode:
                     _BEFORE_RUNS[name, identity, digest] = before
 
     def require_same(self) -> None:
-        """Raise `InputError` if the folder holds a run of other code, and warn about what cannot be compared."""
+        """Raise `InputError` if the folder holds a run of other code, and warn about what cannot be compared.
+
+        These changes only warn: floats that differ by rounding, an option in ``args`` that the code never names and, if
+        steps remain, the initial weights and the variables of ``evaluate``.
+        """
         out = self._out
         if out is None or self._config.overwrite or not (file := out / "config.json").exists():
             return
@@ -96,16 +104,32 @@ class RunCode:
         grown = [ObjectHashes(each).found[""].digest for each in (steps, self._config.steps)]
         changed = [x for x in changed if not x.startswith("scheduler: ") or [then.get(x), self.record.get(x)] != grown]
         tolerated = self._tolerated(goes_on=steps != self._config.steps or not (out / "summary.json").exists())
-        if refused := [name for name in changed if name not in tolerated]:
-            python = then.get(PYTHON, self.record[PYTHON])
-            cause = "" if python == self.record[PYTHON] else f", perhaps only because it used Python {python}"
-            raise InputError(
-                f"the code of {_shown(refused)} changed since the run in {out}{cause}; pass another --out or "
-                f'--overwrite, or remove "{CODE}" from {file} if the change does not affect the results'
-            )
+        old, new = then.get(FLOATS, {}), self.record.get(FLOATS, {})
+        rounded = {name for name in old.keys() & new.keys() if differ_by_rounding(old[name], new[name])}
+        if refused := [name for name in changed if name not in tolerated | rounded]:
+            raise InputError(self._refusal(refused, file, then.get(PYTHON, self.record[PYTHON])))
         if changed:
-            warn(f"{_shown(changed)} changed since the run in {out}; if that affects the results, pass --overwrite")
+            how = ", but no more than rounding would" if rounded.issuperset(changed) else ""
+            advice = "if that affects the results, pass --overwrite"
+            warn(f"{_shown(changed)} changed since the run in {out}{how}; {advice}")
         self._warn_of_unknown(out, then)
+
+    def _refusal(self, changed: list[str], file: Path, python: str) -> str:
+        """Return the message for code that differs from that in `file`, which was hashed with Python `python`."""
+        cause = "" if python == self.record[PYTHON] else f", perhaps only because it used Python {python}"
+        message = (
+            f"the code of {_shown(changed)} changed since the run in {file.parent}{cause}; pass another --out or "
+            f'--overwrite, or remove "{CODE}" from {file} if the change does not affect the results'
+        )
+        found = ((part, name, x) for part, each in self._objects.items() for name, x in each.found.items())
+        for part, name, hashed in found:
+            if name and hashed.identity and name != WEIGHTS and f"{part}: {name}" in changed:
+                return (
+                    f"{message}. The {part} reads {name[:80]}, which now has another value. If that happens at every "
+                    "start, as with time.time(), set the value inside the function, or in the class's __init__; if "
+                    "it is random, give it a seed"
+                )
+        return message
 
     def _tolerated(self, goes_on: bool) -> set[str]:
         """Return the names of the values that often differ between two starts of an unchanged script."""
@@ -124,7 +148,7 @@ class RunCode:
             warn(f"cannot check whether {listed(unknown, 6)} changed since the run in {out}; if so, pass --overwrite")
 
     def _changed(self, then: Mapping[str, str]) -> list[str]:
-        now = dict(self.record)
+        now = {name: digest for name, digest in self.record.items() if name != FLOATS}
         version = now.pop(PYTHON)
         if PYTHON in then:
             parts = {name for name in then.keys() ^ now.keys() if name.endswith(": ")}
@@ -137,6 +161,9 @@ class RunCode:
         changed = [name for name, digest in now.items() if digest and then.get(name) not in (digest, "", None)]
         if files := [name for name in changed if ": " not in name]:
             return files
+        if changed:  # the folder may be from topokit 0.8
+            released = _digests(self._hash_objects(as_released=True))
+            changed = [name for name in changed if then[name] != released.get(name)]
         # Bytecode differs between versions of Python, whereas files do not.
         return [name for name in changed if then[PYTHON] == version or not self._is_in_file(name.partition(":")[0])]
 
@@ -145,6 +172,15 @@ class RunCode:
         if part in self._passed or "#" in getattr(self._config, part):  # see `path_of`
             return False
         return getattr(self._named[part], "__module__", None) != "__main__"
+
+
+def _digests(objects: Mapping[str, ObjectHashes]) -> dict[str, str]:
+    """Return the record's hashes of objects."""
+    return {
+        f"{part}: {name}": _BEFORE_RUNS.get((name, identity, digest), digest)
+        for part, hashes in objects.items()
+        for name, (digest, identity) in hashes.found.items()
+    }
 
 
 def _shown(names: list[str]) -> str:

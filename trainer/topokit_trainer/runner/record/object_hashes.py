@@ -2,6 +2,8 @@
 
 Source text would not do: a notebook has none for classes, and a closure's values are not in it. Pickles would not
 either, because they hold file names and line numbers, which change whenever a cell runs again.
+
+Bytecode differs between versions of Python. `make hashes` tests this file on each of them, without its imports.
 """
 
 from __future__ import annotations
@@ -10,10 +12,12 @@ import copyreg
 import dis
 import hashlib
 import inspect
+import re
 import site
 import sys
 import sysconfig
 from argparse import Namespace
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -36,6 +40,14 @@ LONGEST_SEARCHED = 100  # a longer container holds samples, and is not searched 
 # Code with one of these names or operations can read options without naming them.
 READS_ALL = {"vars", "getattr", "__dict__", "asdict", "astuple", "dict", "items", "values", "DICT_MERGE", "DICT_UPDATE"}
 WEIGHTS = "initial weights"  # the name of the hash of all trainable parameters
+# Python adds these operations for the sake of line numbers, or of long jumps.
+FILLERS = {"NOP", "NOT_TAKEN", "EXTENDED_ARG"}
+PLAIN_JUMPS = {"JUMP", "JUMP_NO_INTERRUPT"}
+INVERSES = {"POP_JUMP_IF_TRUE": "POP_JUMP_IF_FALSE", "POP_JUMP_IF_NOT_NONE": "POP_JUMP_IF_NONE"}
+ENDS = {"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"}
+CONSUMERS = {"STORE_FAST", "POP_TOP"}
+RECORDS = {"__firstlineno__", "__static_attributes__"}  # what Python stores in the body of a class
+ANNOTATIONS = {"__annotate__", "__annotate_func__"}  # Python 3.14's functions, which read the class's whole namespace
 
 
 class Hashed(NamedTuple):
@@ -45,6 +57,22 @@ class Hashed(NamedTuple):
     identity: int
 
 
+class Step(NamedTuple):
+    """An operation of bytecode. The argument of a jump is the offset of its target."""
+
+    offset: int
+    operation: str
+    argument: Any
+    is_jump: bool = False
+
+
+class Inexact(NamedTuple):
+    """A float, or an array or list of floats, and the value that stands for its exact bits in a hash."""
+
+    values: Any
+    bits: object
+
+
 class ObjectHashes:
     """The hashes of an object, and of the user's functions, classes and variables that it reaches.
 
@@ -52,35 +80,45 @@ class ObjectHashes:
     ----------
     is_data : bool
         Whether only code and numbers count. Data may move to another folder, and has a fingerprint of its own.
+    as_released : bool
+        Whether to hash code as topokit 0.8 did, to compare it with the folders of that version.
 
     Attributes
     ----------
     found : dict
         The hashes by name. The name of the object itself is empty.
+    floats : dict
+        By the same names: the hash of a variable without the values of its floats, and those floats and their arrays.
     imported : set of str
         The modules that functions import when they are called.
     unreadable : set of str
         The classes of the objects that hide their content.
     """
 
-    def __init__(self, root: object, *, is_data: bool = False) -> None:
+    def __init__(self, root: object, *, is_data: bool = False, as_released: bool = False) -> None:
         self.found: dict[str, Hashed] = {}
+        self.floats: dict[str, tuple[str, list[Any]]] = {}
         self.imported: set[str] = set()
         self.unreadable: set[str] = set()
+        self._as_released = as_released
         self._named: dict[str, Any] = {}
         self._waiting: deque[str] = deque()
         self._words: set[str] = set()  # the operations, names and strings in the code
         self._options: list[dict[str, str]] = []  # for each group of options, the names of their hashes by their keys
-        self._weights: list[str] = []
+        self._weights: list[tuple[str, list[Any]]] = []  # the hash and the floats of each parameter
         self._add("", root)
         while self._waiting:
             name = self._waiting.popleft()
             value = self._named[name]
             is_code = _is_own_code(value)
             code_only = is_data and not is_code and not isinstance(value, int | float)
-            self.found[name] = Hashed(self._digest(value, name, code_only), 0 if is_code else id(value))
+            digest, outline, floats = self._walk(value, name, code_only)
+            self.found[name] = Hashed("" if code_only else digest, 0 if is_code else id(value))
+            if floats and not (is_code or code_only):  # a constant in code is exact
+                self.floats[name] = outline, floats
         if self._weights:
-            self.found[WEIGHTS] = Hashed(self._digest(sorted(self._weights)), id(root))
+            self.found[WEIGHTS] = Hashed(self._digest(sorted(digest for digest, _ in self._weights)), id(root))
+            self.floats[WEIGHTS] = "", [each for _, floats in self._weights for each in floats]
 
     def unnamed_options(self) -> set[str]:
         """Return the options that the code is given, as in ``Net(args)``, but never names, although it names others."""
@@ -98,15 +136,27 @@ class ObjectHashes:
             self._waiting.append(name)
         return name
 
-    def _digest(self, root: Any, name: str | None = None, code_only: bool = False) -> str:
-        """Hash an object. Members of sets have no `name`."""
+    def _digest(self, root: Any) -> str:
+        """Hash an object that has no name, such as a member of a set."""
+        return self._walk(root, None, code_only=False)[0]
+
+    def _walk(self, root: Any, name: str | None, code_only: bool) -> tuple[str, str, list[Any]]:
+        """Return an object's hash, its hash without the values of its floats, and the floats."""
         digest = hashlib.sha256()
+        outline = hashlib.sha256()
+        floats = []
         seen: dict[int, tuple[int, object]] = {}  # it keeps the objects, so that their ids are not reused
         stack = self._definition(root) if _is_own_code(root) else [root]
         while stack:
             value = stack.pop()
-            if type(value) in PLAIN:
-                digest.update(f"{value!a},".encode())
+            if type(value) in (float, Inexact):
+                values, bits = (value, value) if type(value) is float else value
+                digest.update(f"{bits!a},".encode())
+                floats.append(values)
+            elif type(value) in PLAIN:
+                text = f"{value!a},".encode()
+                digest.update(text)
+                outline.update(text)
             elif _is_own_code(value):
                 stack.append(self._add(value.__qualname__, value))
             elif id(value) in seen:
@@ -116,15 +166,15 @@ class ObjectHashes:
                     seen[id(value)] = len(seen), value
                 parts = _holders_of_code(value) if code_only else self._parts(value, name)
                 stack += [*parts, len(parts), type(value).__name__]
-        return "" if code_only else digest.hexdigest()[:16]
+        return digest.hexdigest()[:16], outline.hexdigest()[:16], floats
 
     def _definition(self, value: type | FunctionType) -> list[Any]:
         """Return what defines a class or function of the user."""
         if isinstance(value, type):
-            members = [self._add(f"{value.__qualname__}.{name}", member) for name, member in _members(value)]
-            return [*value.__bases__, *members]
+            members = [(name, x) for name, x in _members(value) if self._as_released or name not in ANNOTATIONS]
+            return [*value.__bases__, *(self._add(f"{value.__qualname__}.{name}", x) for name, x in members)]
         cells = _cells(value)
-        instructions = list(_instructions(value.__code__))
+        instructions = list((_released_instructions if self._as_released else _instructions)(value.__code__))
         if "__create_fn__" not in value.__code__.co_qualname:  # the generated methods of a dataclass name every field
             self._words.update(word for each in instructions for word in each if isinstance(word, str))
         read = []
@@ -153,10 +203,14 @@ class ObjectHashes:
         if name and value is self._named[name] and _is_dict_of_options(value):
             return self._of_options(value, lambda key: f"{name}[{key!r}]")
         if type(value) is torch.nn.Parameter and value.requires_grad:
-            self._weights.append(self._digest([0 if name is None else len(self._weights), value.detach()]))
+            digest, _, floats = self._walk([0 if name is None else len(self._weights), value.detach()], None, False)
+            self._weights.append((digest, floats))
             return [tuple(value.shape)]
         if type(value) in (list, tuple):
-            return [repr(value)] if set(map(type, value)) <= PLAIN else list(value)
+            kinds = set(map(type, value))
+            if kinds == {float}:
+                return [Inexact(value, repr(value))]
+            return [repr(value)] if kinds <= PLAIN else list(value)
         if type(value) in (dict, MappingProxyType):
             return [tuple(value), tuple(value.values())]
         if isinstance(value, set | frozenset):  # their order differs between processes
@@ -226,15 +280,82 @@ def _cells(function: FunctionType) -> dict[str, Any]:
 
 
 def _instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
-    """Yield the operations and arguments of code and of the code nested in it, without docstrings or line numbers."""
+    """Yield the operations and arguments of code and of the code nested in it, however its lines are wrapped.
+
+    Python lays out branches and jumps by their lines. The operations therefore come in the order of a walk through the
+    code, which first takes the path of true conditions, and then the branches and handlers that it has passed.
+    """
+    steps = _steps(code)
+    place_of = partial(bisect_left, [step.offset for step in steps])
+    handlers = vars(dis.Bytecode(code))["exception_entries"]
+    numbers: dict[int, int] = {}  # of the places that the walk has reached
+    branches = deque([(0, 0)])  # each with the number of the operation that leads to it
+    yield "header", (code.co_varnames, code.co_argcount)
+    while branches:
+        origin, place = branches.popleft()
+        yield "branch", origin
+        jumps = set()  # since the last operation; an empty loop has nothing else
+        while place < len(steps) and place not in numbers and place not in jumps:
+            offset, operation, argument, is_jump = steps[place]
+            if operation in PLAIN_JUMPS:
+                jumps.add(place)
+                place = place_of(argument)
+                continue
+            jumps.clear()
+            number = numbers[place] = len(numbers)
+            place = len(steps) if operation in ENDS else place + 1
+            if operation not in CONSUMERS:  # these raise no exceptions
+                branches += [(number, place_of(each.target)) for each in handlers if each.start <= offset < each.end]
+            if is_jump:
+                target = place_of(argument)
+                if operation in INVERSES:
+                    operation, place, target = INVERSES[operation], target, place
+                branches.append((number, target))
+            if isinstance(argument, CodeType):
+                yield from _instructions(argument)
+            else:
+                yield operation, None if is_jump else argument
+        yield "continue at", numbers.get(place)
+
+
+def _steps(code: CodeType) -> list[Step]:
+    """Return the operations of code, without the differences that Python's optimizations within a line make."""
+    steps = [step for each in dis.get_instructions(code) if each.opname not in FILLERS for step in _unfused(each, code)]
+    for place in reversed(range(len(steps))):
+        _, operation, argument, _ = steps[place]
+        if operation == "STORE_NAME" and argument in RECORDS:
+            steps[place - 1] = Step(steps[place - 1].offset, "LOAD_CONST", None)
+        elif operation == "SWAP":  # values that are only stored may be stored in another order instead
+            first, last = place + 1, place + argument
+            if all(step.operation in CONSUMERS for step in steps[first : last + 1]):
+                one, other = steps[first], steps[last]
+                steps[first], steps[last] = other._replace(offset=one.offset), one._replace(offset=other.offset)
+                del steps[place]
+    return steps
+
+
+def _unfused(instruction: dis.Instruction, code: CodeType) -> list[Step]:
+    """Return the operations of an instruction. From Python 3.13, two on the same line may share one."""
+    offset = instruction.offset
+    operation = re.sub("_BORROW|_FORWARD|_BACKWARD", "", instruction.opname)
+    if operation == "KW_NAMES":  # `dis` of Python 3.11 does not show these names
+        return [Step(offset, operation, code.co_consts[instruction.arg or 0])]
+    if instruction.argrepr == "[]":  # Python 3.14 has no operation of its own for it
+        return [Step(offset, "BINARY_SUBSCR", None)]
+    if fused := re.fullmatch("([A-Z]+_FAST)_([A-Z]+_FAST)", operation):
+        return [Step(offset, *each) for each in zip(fused.groups(), instruction.argval, strict=True)]
+    return [Step(offset, operation, instruction.argval, instruction.opcode in dis.hasjrel)]
+
+
+def _released_instructions(code: CodeType) -> Iterator[tuple[str, Any]]:
+    """Yield what topokit 0.8 hashed in place of `_instructions`. Run folders store it, so it must not change."""
     yield "header", (code.co_varnames, code.co_argcount, code.co_exceptiontable)
     for instruction, following in pairwise([*dis.get_instructions(code), None]):
         assert instruction is not None
         if isinstance(instruction.argval, CodeType):
-            yield from _instructions(instruction.argval)
+            yield from _released_instructions(instruction.argval)
         elif following is None or following.argrepr != "__firstlineno__":
-            is_subscript = instruction.argrepr == "[]"  # Python 3.14 has no operation of its own for it
-            yield "BINARY_SUBSCR" if is_subscript else instruction.opname, instruction.argval
+            yield "BINARY_SUBSCR" if instruction.argrepr == "[]" else instruction.opname, instruction.argval
 
 
 def _narrowed(name: str, value: Any, following: list[tuple[str, Any]]) -> tuple[str, Any]:
@@ -279,11 +400,14 @@ def _of_numbers(value: Any) -> list[Any]:
             sparse = value.detach().to_sparse_coo().coalesce()
             return [tuple(value.shape), sparse.indices(), sparse.values()]
         flat = torch.empty(value.shape, dtype=value.dtype, device="cpu").copy_(value.detach()).view(-1)
-        return [tuple(value.shape), str(value.dtype), hashlib.sha256(flat.view(torch.uint8).numpy().data).digest()]
+        bits = hashlib.sha256(flat.view(torch.uint8).numpy().data).digest()
+        is_inexact = value.is_floating_point() and type(value) in (torch.Tensor, torch.nn.Parameter)
+        return [tuple(value.shape), str(value.dtype), Inexact(value, bits) if is_inexact else bits]
     if isinstance(value, np.memmap) and value.filename:  # it may be larger than the memory
         return [value.shape, str(value.filename)]
     if type(value) is np.ndarray and not value.dtype.hasobject:
-        return [value.shape, str(value.dtype), hashlib.sha256(value.tobytes()).digest()]
+        bits = hashlib.sha256(value.tobytes()).digest()
+        return [value.shape, str(value.dtype), Inexact(value, bits) if value.dtype.kind == "f" else bits]
     if isinstance(value, Schedule):
         return [value.content_hash]
     if isinstance(value, TrainConfig):
@@ -301,6 +425,8 @@ def _as_pickled(value: Any) -> list[Any]:
     if isinstance(reduced, str):
         return [getattr(value, "__module__", None), reduced]
     make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
+    if type(value).__module__ == "numpy" and type(value).__name__.startswith("float"):
+        arguments = (arguments[0], Inexact(value, arguments[1]))  # a dtype and bytes
     if isinstance(state, dict):
         state = {name: each for name, each in state.items() if not _is_cached(value, name)} or None
     return [make, arguments, state, tuple(items or ()), tuple(pairs or ())]

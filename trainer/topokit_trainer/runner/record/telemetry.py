@@ -101,7 +101,7 @@ class RunFolder:
     def __init__(self, path: Path | None) -> None:
         self.path = path
         self.rows: list[Metrics] = []
-        self.code: dict[str, str] = {}  # see `RunCode`
+        self.code: dict[str, Any] = {}  # see `RunCode`
         self._columns: list[str] = []  # of metrics.csv
 
     def open(

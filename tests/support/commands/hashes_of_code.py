@@ -1,0 +1,104 @@
+"""Test the hashes of code on this interpreter, which needs no packages. `make hashes` runs it with each Python."""
+
+import ast
+import sys
+from importlib.util import module_from_spec, spec_from_file_location
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+
+SOURCE = Path(__file__).parents[3] / "trainer/topokit_trainer/runner/record/object_hashes.py"
+IMPORTS = "import abc, dataclasses, enum, functools, typing\n"
+# Each cell defines f. Its edit replaces the text before the bar by the text after it, between the $ signs.
+EDITS = [
+    "f = lambda: print(1, $sep|end$='')",
+    "f = lambda: print($sep=1, end=2|end=1, sep=2$)",
+    "f = lambda x: [print(y, $sep|end$='') for y in x]",
+    "f = lambda x: x * $11|12$",
+    "f = lambda x: x $<|<=$ 0.5",
+    "f = lambda x: x[$1|2$:]",
+    "f = lambda x: f'{x$!r|!s$}'",
+    "f = lambda a, b: $a - b|b - a$",
+    "f = lambda a, b: 1 if $a|not a$ else 2",
+    "f = lambda a: [b for b in a if b $is|is not$ None]",
+    "def f(a, b):\n a, b = $a, b|b, a$\n return a",
+    "f = lambda a, b: a $and|or$ b",
+    "def f(a):\n if a:\n  a += 1\n$ |  $a *= 2\n return a",
+    "def f(a):\n for b in a:\n  if b: $break|continue$\n  print(b)",
+    "def f(a):\n try:\n  a()\n except $KeyError|OSError$:\n  pass",
+    "def f(a):\n$ a(1)\n try:\n| try:\n  a(1)\n$  a(2)\n except KeyError:\n  pass",
+    "a = $11|12$\nf = lambda x: [a * y for y in x]",
+    "make = lambda a: lambda: a\nf = make($11|12$)",
+    "args = {'lr': $11|12$}\nf = lambda: args['lr']",
+    "@dataclasses.dataclass\nclass f:\n width: int = $11|12$",
+    "class f(typing.NamedTuple):\n width: int = $11|12$",
+    "class A(enum.Enum):\n b = $11|12$\nf = lambda: A.b.value",
+    "class f(abc.ABC):\n a: int\n def g(self, x: int) -> int: return super().g(x, $a|b$=1)",
+    "def f():\n class A:\n  b: int = $11|12$\n  def g(self): self.c = self.d = self.e = 1\n return A",
+    "@functools.cache\ndef f(x: int): return $11|12$",
+]
+# These have the same syntax tree as `ast.unparse` of them, which has no wrapped lines.
+WRAPPED = [
+    "def f(a, b):\n return print(\n  a,\n  b,\n  sep='',\n )",
+    "def f(a):\n (\n  b,\n  c,\n ) = a\n return [\n  b * x\n  for x in c\n  if x\n ]",
+    "def f(a, b):\n while (\n  a\n  and b\n ):\n  a = (\n   b\n   if a\n   else 0\n  )\n return a",
+    "def f(a, b):\n try:\n  with a(\n   b,\n   a,\n  ): pass\n finally: print(\n  a,\n  b)",
+    "def f(a):\n b = [\n  x + y\n  for x, y in a\n  if x is not None\n ]\n while True: pass",
+    "def f(a):\n for b in a:\n  if b: pass\n  else: continue",
+    "def f():\n\n\n class A:\n\n  b: int = 1\n return A",
+]
+# Run folders of topokit 0.8.0 store these hashes of `RELEASED_CELL`.
+RELEASED_CELL = "def f(a, b):\n try:\n  return print(a, b['c'], sep='') if a else 0.5\n except KeyError:\n  pass"
+RELEASED = {
+    (3, 11): "c7c8c2bfd680aa7f",
+    (3, 12): "f4e053499060d590",
+    (3, 13): "84db8c05e743040a",
+    (3, 14): "3bca92989e6886b9",
+}
+
+
+def load(source=SOURCE):
+    """Import the file alone. The cells have no arrays or settings, so empty classes can stand for those."""
+    absent = type("Absent", (), {})
+    sys.modules["numpy"] = SimpleNamespace(memmap=absent, ndarray=absent)
+    sys.modules["torch"] = SimpleNamespace(Tensor=absent, device=absent, nn=SimpleNamespace(Parameter=absent))
+    sys.modules["topokit.schedule"] = SimpleNamespace(Schedule=absent)
+    sys.modules["topokit_trainer.runner.config"] = SimpleNamespace(TrainConfig=absent)
+    spec = spec_from_file_location("object_hashes", source)
+    module = sys.modules[spec.name] = module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def hashes(module, code, **options):
+    """Run code as a notebook does, and return the hashes of its f."""
+    script = sys.modules["__main__"]
+    cell = sys.modules["__main__"] = ModuleType("__main__")
+    try:
+        exec(IMPORTS + code, vars(cell))
+        found = module.ObjectHashes(cell.f, **options)
+    finally:
+        sys.modules["__main__"] = script
+    assert not found.unreadable, code
+    return {name: each.digest for name, each in found.found.items()}
+
+
+def failures(module):
+    for code in EDITS:
+        start, choices, end = code.split("$")
+        before, after = (start + choice + end for choice in choices.split("|"))
+        if hashes(module, before) == hashes(module, after):
+            yield f"an edit goes unnoticed: {code!r}"
+        if hashes(module, before) != hashes(module, f"\n\n{before}  # moved"):
+            yield f"moved code counts as edited: {before!r}"
+    for code in WRAPPED:
+        if hashes(module, code) != hashes(module, ast.unparse(ast.parse(code))):
+            yield f"a wrapped line counts as an edit: {code!r}"
+    released = hashes(module, RELEASED_CELL, as_released=True)[""]
+    if released != RELEASED.get(sys.version_info[:2], released):
+        yield "the folders of topokit 0.8.0 would be refused"
+
+
+if __name__ == "__main__":
+    found = list(failures(load()))
+    print(*found, f"hashes on Python {sys.version.split()[0]}: {'FAILED' if found else 'passed'}", sep="\n")
+    sys.exit(bool(found))

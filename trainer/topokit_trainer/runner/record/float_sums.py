@@ -1,0 +1,67 @@
+"""A few numbers that show whether the floats of a variable have changed by more than rounding.
+
+Processors round ``A.T @ A`` differently, so an unchanged script may compute arrays with other hashes on another host.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import numpy as np
+import torch
+
+from topokit.matrix import FloatArray
+
+PIECE = 1 << 16  # values that are converted to float64 at a time
+# Relative errors that count as rounding. That of a single float is small, so that two times of day differ.
+OF_FLOAT32, OF_FLOAT64, OF_ONE_FLOAT64 = 1e-5, 1e-9, 1e-13
+
+
+def float_sums(outline: str, arrays: Sequence[Any]) -> list[Any]:
+    """Return `outline`, the number of arrays, and two sums that rounding changes by less than 1 for each array.
+
+    `outline` is the hash of everything else in the variable. Run folders store the result, so it must not change.
+
+    Examples
+    --------
+    >>> x = np.linspace(0, 1, 7)
+    >>> [differ_by_rounding(float_sums("", [x]), float_sums("", [y])) for y in (x + 0.3 - 0.3, x + 1e-6)]
+    [True, False]
+    """
+    factors = np.resize(_factors(), len(arrays))  # so that the order of the arrays counts
+    return [outline, len(arrays), *(factors @ np.array([_measured(each) for each in arrays])).tolist()]
+
+
+def differ_by_rounding(then: Sequence[Any], now: Sequence[Any]) -> bool:
+    """Compare two results of `float_sums`."""
+    return then[:2] == now[:2] and math.dist(then[2:], now[2:]) <= math.sqrt(now[1])
+
+
+def _measured(array: Any) -> tuple[float, float]:
+    """Return the direction and the size of an array, in units of its precision. A small array counts as a large one."""
+    is_tensor = isinstance(array, torch.Tensor)
+    flat = array.detach().reshape(-1) if is_tensor else np.ravel(array)
+    total, squares, fits_float32 = 0.0, 0.0, True
+    with np.errstate(all="ignore"):
+        for number, start in enumerate(range(0, len(flat), PIECE)):
+            piece = flat[start : start + PIECE]
+            values = piece.cpu().double().numpy(force=True) if is_tensor else piece.astype(np.float64)
+            values = np.nan_to_num(values, nan=0.25, posinf=0.5, neginf=-0.5)
+            total += _factors()[number % PIECE] * (values @ _factors()[: len(values)])
+            squares += values @ values
+            fits_float32 &= np.array_equal(values.astype(np.float32), values)  # it may have been computed in float32
+    if not 0 < squares < math.inf:
+        return 0.0, 0.0
+    precision = OF_FLOAT32 if fits_float32 else OF_FLOAT64 if len(flat) > 1 else OF_ONE_FLOAT64
+    precision = max(precision, 2 * float((torch.finfo if is_tensor else np.finfo)(flat.dtype).eps))
+    return total / math.sqrt(squares) / precision, math.log(squares) / 2 / precision
+
+
+@cache
+def _factors() -> FloatArray:
+    """Return irregular numbers with both signs and sizes from 0.5 to 1, which are equal on all processors."""
+    numbers = np.arange(1, PIECE + 1, dtype=np.int64) ** 3 * 7919 % 1_000_003
+    return np.where(numbers % 2, 1, -1) * (1 + numbers / 1_000_003) / 2
