@@ -75,7 +75,7 @@ class Workers:
 
 def _start_method() -> str | None:
     """Return the method that the script has set. Otherwise prefer "fork", which need not pickle a dataset's lambdas."""
-    chosen = multiprocessing.get_start_method(allow_none=True)
+    chosen: str | None = multiprocessing.get_start_method(allow_none=True)
     if chosen == "forkserver" and multiprocessing.current_process().name != "MainProcess":
         chosen = None  # a rank inherits it from a launcher that has a fork server
     return chosen or ("fork" if sys.platform == "linux" else None)

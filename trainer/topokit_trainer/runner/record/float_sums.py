@@ -43,7 +43,7 @@ def differ_by_rounding(then: Sequence[Any], now: Sequence[Any]) -> bool:
 def _measured(array: Any) -> tuple[float, float]:
     """Return the direction and the size of an array, in units of its precision. A small array counts as a large one."""
     is_tensor = isinstance(array, torch.Tensor)
-    flat = array.detach().reshape(-1) if is_tensor else np.ravel(array)
+    flat: Any = array.detach().reshape(-1) if is_tensor else np.ravel(array)
     total, squares, fits_float32 = 0.0, 0.0, True
     with np.errstate(all="ignore"):
         for number, start in enumerate(range(0, len(flat), PIECE)):
@@ -51,7 +51,7 @@ def _measured(array: Any) -> tuple[float, float]:
             values = piece.cpu().double().numpy(force=True) if is_tensor else piece.astype(np.float64)
             values = np.nan_to_num(values, nan=0.25, posinf=0.5, neginf=-0.5)
             total += _factors()[number % PIECE] * (values @ _factors()[: len(values)])
-            squares += values @ values
+            squares += float(values @ values)
             fits_float32 &= np.array_equal(values.astype(np.float32), values)  # it may have been computed in float32
     if not 0 < squares < math.inf:
         return 0.0, 0.0

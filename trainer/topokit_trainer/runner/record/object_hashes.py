@@ -426,7 +426,8 @@ def _as_pickled(value: Any) -> list[Any]:
         return [getattr(value, "__module__", None), reduced]
     make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
     if type(value).__module__ == "numpy" and type(value).__name__.startswith("float"):
-        arguments = (arguments[0], Inexact(value, arguments[1]))  # a dtype and bytes
+        dtype, bits = reduced[1]
+        arguments = (dtype, Inexact(value, bits))
     if isinstance(state, dict):
         state = {name: each for name, each in state.items() if not _is_cached(value, name)} or None
     return [make, arguments, state, tuple(items or ()), tuple(pairs or ())]
