@@ -84,7 +84,8 @@ def design(
         minimise the time to consensus on that network; see `topokit.weights.optimal.network_weights`.
     seed : int or numpy.random.Generator, optional
         Seed for random topologies; other topologies ignore it. Only an integer seed is recorded in the file, so that
-        the graph can be reproduced. Schedules with random rounds require an integer.
+        the graph can be reproduced. Schedules with random rounds require an integer. A seed in the name, as in
+        ``"erdos-renyi:seed=3"``, takes precedence.
     **parameters
         Parameters of the topology, or ``directed``, ``header`` and ``round_length`` as in `topokit.as_schedule`.
 

@@ -41,6 +41,7 @@ def as_schedule(
     directed: bool | None = None,
     header: str | None = None,
     round_length: RoundLength | None = None,
+    seed: int | None = None,
 ) -> Schedule:
     """Turn anything that describes a schedule into a `Schedule`. Every function that takes a schedule calls this.
 
@@ -70,6 +71,8 @@ def as_schedule(
         start at the first time, and have every link that exists at any moment in them. Intervals and events need
         it. A trace has at most 20 million rounds times nodes, its intervals may add 5 million links to the rounds, and
         it cannot have ``laplacian`` or ``sdp`` weights.
+    seed : int, optional
+        The seed of a random topology, unless its name has one, as in ``"erdos-renyi:seed=3"``.
 
     Examples
     --------
@@ -85,7 +88,7 @@ def as_schedule(
         if directed is not None:
             raise InputError(f"directed= applies only to edge lists; {name_of(what)} has its own direction")
         require_table([], header, round_length)
-        return name.schedule(nodes, weights=weights)
+        return name.schedule(nodes, seed, weights)
     found = read_input(what, directed=directed, header=header, round_length=round_length, weights=weights)
     require_table([found], header, round_length)
     if isinstance(found, Links):
@@ -136,6 +139,11 @@ class Name:
         """The registry entry of the topology."""
         return find_topology(self.function or self.topology)[0]
 
+    @property
+    def is_drawn(self) -> bool:
+        """Whether each seed draws its own schedule. A learned graph is a design, which all seeds share."""
+        return "seed" in self.entry.parameters and "seed" not in self.parameters and not self.learned
+
     def schedule(
         self,
         nodes: int,
@@ -143,14 +151,15 @@ class Name:
         weights: str | None = None,
         weight_options: Mapping[str, Any] | None = None,
     ) -> Schedule:
-        """Design the schedule; the arguments are those of `topokit.design`."""
+        """Design the schedule; the arguments are those of `topokit.design`. A seed in the name replaces `seed`."""
+        parameters = {"seed": seed, **self.parameters}
         how: dict[str, Any] = {"weights": weights, "weight_options": weight_options}
         if self.learned:
             from topokit.learned import graph_schedule
 
-            schedule = graph_schedule(self._search(nodes, seed or 0), **how)
+            schedule = graph_schedule(self._search(nodes, parameters["seed"] or 0), **how)
         else:
-            schedule = design(self.function or self.topology, nodes, seed=seed, **how, **self.parameters)
+            schedule = design(self.function or self.topology, nodes, **how, **parameters)
         if was_interrupted(schedule):  # a search that Ctrl-C interrupted must not be returned or cached under this name
             _learned_graph.cache_clear()
             raise KeyboardInterrupt

@@ -252,10 +252,10 @@ class Topology:
         return f"{self.name}-{parameters[self.numbered.parameter] + self.numbered.offset}"
 
     def arguments(self, parameters: Mapping[str, Any], seed: Any = None) -> dict[str, Any]:
-        """Return the parameters with the builder's defaults filled in, and with the seed if the builder accepts one."""
+        """Fill in the builder's defaults, and the seed if the builder accepts one and `parameters` has none."""
         arguments = {**self.parameters, **parameters}
         if seed is not None and "seed" in self.parameters:
-            arguments["seed"] = seed
+            arguments["seed"] = parameters.get("seed", seed)
         if missing := [name for name, value in arguments.items() if value is inspect.Parameter.empty]:
             raise InputError(f"{self.name} needs a value for {missing[0]!r}")
         return arguments
@@ -269,14 +269,17 @@ class Topology:
             key = key.replace("-", "_")
             if not equals or not key:
                 raise InputError(f"a parameter must have the form name=value, for instance degree=4; got {pair!r}")
-            if key == "seed":
-                raise InputError("pass the seed with --seed, or with seed= in Python")
+            if key == "seed" and key not in self.parameters:
+                raise InputError(f"{self.name} has no parameter 'seed', because it is not random; omit it")
             if key not in self.parameters:
                 known = [name for name in self.parameters if name != "seed"]
                 raise InputError(f"{self.name} has no parameter {key!r}; {choices(key, known, 'its parameters')}")
             if key in values:
                 raise InputError(f"the parameter {key!r} is given twice")
             annotation = signature[key].annotation
+            if key == "seed":  # its annotation may also allow a generator
+                values[key] = check_seed(_literal(text))
+                continue
             values[key] = _literal(text) if annotation is inspect.Parameter.empty else _read(key, text, str(annotation))
         return values
 

@@ -212,7 +212,7 @@ def test_names_with_numbers_and_parameters():
         ("grid:rows=two", "the parameter rows must be an integer, got 'two'"),
         ("grid:rows=2,rows=3", "given twice"),
         ("circulant:directed=yes", "must be true or false"),
-        ("erdos-renyi:seed=4", "--seed"),
+        ("ring:seed=4", "not random"),
     ):
         with pytest.raises(InputError, match=message):
             TOPOLOGIES.read(text)

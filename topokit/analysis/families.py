@@ -103,8 +103,7 @@ def family_of(
         named = replace(named, parameters={**on_network, **named.parameters})
     if len(seeds) > 1:
         named.require_repeatable(max(sizes))
-    drawn = "seed" in named.entry.parameters and not named.learned
-    points = product(sizes, rules if named.entry.leaves_weights else [None], seeds if drawn else seeds[:1])
+    points = product(sizes, rules if named.entry.leaves_weights else [None], seeds if named.is_drawn else seeds[:1])
     return Family(item.label, item.name, named.schedule, list(points))
 
 

@@ -199,7 +199,7 @@ class Request:
         """Design the named topology with its parameters."""
         assert self.topology is not None
         assert self.entry is not None
-        return design(self.topology, self.nodes, seed=self.seed, **self.given_parameters | arguments)
+        return design(self.topology, self.nodes, **{"seed": self.seed} | self.given_parameters | arguments)
 
     @property
     def given_parameters(self) -> dict[str, Any]:

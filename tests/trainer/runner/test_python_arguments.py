@@ -5,7 +5,7 @@ from torch.utils.data import DataLoader
 
 from topokit.errors import InputError
 from topokit_cli.main import main
-from topokit_trainer import TrainConfig, sweep, train
+from topokit_trainer import Problem, TrainConfig, sweep, train
 from topokit_trainer.runner import algorithms, nodes
 from topokit_trainer.runner.record.telemetry import read_metrics
 
@@ -62,9 +62,19 @@ def test_notes_on_what_is_not_used_are_shown_once(capsys, call, options, times):
     assert shown.count("not the DataLoader's 8") == shown.count("got the rows in order") == times
 
 
-def test_a_setting_is_no_argument_of_train():
-    with pytest.raises(InputError, match="out is a setting of TrainConfig"):
-        train("ring", nodes=3, out="own")
+def test_keywords_of_train_override_its_configuration():
+    parabola = Problem(lambda x, index: x - 1, 1, optimum=[1])  # the distance after t steps is (1 - lr)^t
+    result = train("ring", TrainConfig(lr=0.5, steps=9), nodes=3, problem=parabola, steps=3, target_distance=1e-3)
+    assert result.final["distance_to_optimum"] == pytest.approx(0.5**3)
+
+
+def test_train_takes_the_keywords_of_a_sweep():
+    options = {"nodes": 4, "weights": "laplacian", "link_failures": 0.3, "seed": 2, "steps": 3, "gradients": "loop"}
+    options |= {"optimizer": "adamw", "loss": "cross-entropy", "data": blobs(), "model": linear, "scheduler": None}
+    [record] = sweep("star", **options).records
+    assert train("star", **options).final["node_loss_mean"] == record.rows[-1]["node_loss_mean"]
+    with pytest.raises(InputError, match="no option 'step'; did you mean 'steps'"):
+        train("ring", nodes=3, step=2)
 
 
 def test_an_algorithm_can_import_the_type_of_its_nodes():

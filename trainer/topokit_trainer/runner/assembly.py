@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from typing import Any
@@ -11,13 +11,14 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from topokit.errors import InputError
+from topokit.errors import InputError, did_you_mean
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import import_seeded, keyed_seed, seeded
 from topokit_trainer.runner.algorithms import Algorithm
-from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.config import TYPES, TrainConfig
+from topokit_trainer.runner.config_file import SCHEDULE, own_parts
 from topokit_trainer.runner.failing_links import check_failures
 from topokit_trainer.runner.for_data import for_data
 from topokit_trainer.runner.local.copies import ModelCopier
@@ -54,6 +55,8 @@ from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
 from topokit_trainer.runner.record.telemetry import Observer
 
+Keywords = dict[str, Any]
+
 
 @dataclass(frozen=True)
 class Overrides:
@@ -73,12 +76,23 @@ class Overrides:
     problem: ProblemLike | None = None
 
 
-def check_parts(names: Iterable[str]) -> None:
-    """Raise `InputError` if a keyword argument of `train` belongs in its configuration."""
-    settings = {f.name for f in fields(TrainConfig)} - {f.name for f in fields(Overrides)}
-    for name in names:
-        if name in settings:
-            raise InputError(f"{name} is a setting of TrainConfig; call train(schedule, TrainConfig({name}=...))")
+PARTS = tuple(f.name for f in fields(Overrides))
+
+
+def read_keywords(config: TrainConfig | None, keywords: Mapping[str, Any]) -> tuple[TrainConfig, Keywords, Keywords]:
+    """Split the keyword arguments of `train` into its settings, the options of its schedule, and the script's parts."""
+    known = [*TYPES, *SCHEDULE, *PARTS, "report"]
+    for name in keywords:
+        if name not in known:
+            raise InputError(f"train() has no option {name!r}; {did_you_mean(name, known) or 'see TrainConfig'}")
+    parts = own_parts(keywords, [*PARTS, "report"])
+    others = {name: value for name, value in keywords.items() if name not in parts}
+    given = {name: value for name, value in others.items() if value is not None or name in TYPES.keys() - PARTS}
+    settings = {name: value for name, value in given.items() if name in TYPES}
+    if "problem" in parts:
+        settings["problem"] = OWN
+    options = {name: value for name, value in given.items() if name in SCHEDULE}
+    return replace(config or TrainConfig(), **settings), options, parts
 
 
 @dataclass(frozen=True)

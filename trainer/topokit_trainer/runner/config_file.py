@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import fields
 from difflib import get_close_matches
 from pathlib import Path
@@ -123,6 +123,11 @@ def overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str
     if later.keys() & intervals and {**earlier, **later}.get("algorithm") in DILOCO_KIND:
         kept = {name: value for name, value in kept.items() if name not in intervals}
     return {**kept, **later}
+
+
+def own_parts(options: Mapping[str, Any], parts: Collection[str]) -> dict[str, Any]:
+    """Return the options among `parts` for which a script has passed an object. A name, such as "mlp", is a setting."""
+    return {name: options[name] for name in parts if not isinstance(options.get(name), str | Path | None)}
 
 
 def require_schedule(path: str | Path, settings: dict[str, Any]) -> None:

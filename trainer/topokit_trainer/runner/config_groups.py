@@ -32,7 +32,7 @@ class RunSettings:
     """
 
     steps: int = option(200, "number of gradient steps per node", at_least=1, group="Run", everyday=True)
-    seed: int = option(0, "seed for the initial model, data split, batches and noise", at_least=0, everyday=True)
+    seed: int = option(0, "seed for the model, data split, batches, noise and schedule", at_least=0, everyday=True)
     out: Path | None = option(None, "folder for metrics, checkpoints and the model", changeable=True, everyday=True)
     overwrite: bool = option(False, "replace the run in --out instead of resuming it", changeable=True, everyday=True)
     tensorboard: bool = option(False, "also write the metrics to --out as TensorBoard events", changeable=True)

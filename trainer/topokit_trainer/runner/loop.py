@@ -14,7 +14,7 @@ from torch import nn
 
 from topokit.convergence.stability import towards_identity
 from topokit.errors import InputError, TopokitError, located
-from topokit.names import ScheduleLike, as_schedule
+from topokit.names import ScheduleLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.survivors import Survivors
@@ -27,7 +27,7 @@ from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.runner.advice import notes_on_divergence, notes_on_rounds, notes_on_traffic, notes_on_trees
 from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
 from topokit_trainer.runner.algorithms.algorithm import notes_on_baseline
-from topokit_trainer.runner.assembly import Overrides, assemble, check_parts, perturb, with_problem
+from topokit_trainer.runner.assembly import Overrides, assemble, perturb, read_keywords, with_problem
 from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
 from topokit_trainer.runner.catalog import DATASETS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
@@ -51,13 +51,14 @@ from topokit_trainer.runner.record.code_hashes import RunCode, partition_hash, r
 from topokit_trainer.runner.record.estimates import EXACT, is_checked
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, predicted_contraction
 from topokit_trainer.runner.record.telemetry import Metrics, Observer, Reporter, RunFolder, RunResult
+from topokit_trainer.runner.schedules import schedule_of_run
 
 Result = TypeVar("Result")
 
 
 @checks_positions
 def train(
-    schedule: ScheduleLike, config: TrainConfig | None = None, *, nodes: int | None = None, **parts: Any
+    schedule: ScheduleLike, config: TrainConfig | None = None, *, nodes: int | None = None, **options: Any
 ) -> RunResult:
     """Train with a schedule. Under a launcher, every rank calls this with the same arguments.
 
@@ -66,12 +67,12 @@ def train(
     Parameters
     ----------
     schedule : Schedule, str, Path, graph, matrix, or sequence of matrices
-        Anything that `topokit.as_schedule` accepts.
+        Anything that `topokit.as_schedule` accepts. The run's seed draws a random topology that is passed by name.
     config : TrainConfig, optional
     nodes : int, optional
         Number of nodes. Required if `schedule` is the name of a topology.
-    **parts
-        The keyword arguments of `Trainer`.
+    **options
+        Settings that override `config`, and keywords of `Trainer`, `topokit.as_schedule` or `topokit.with_failures`.
 
     Returns
     -------
@@ -80,15 +81,12 @@ def train(
 
     Examples
     --------
-    >>> result = train("ring", TrainConfig(steps=40, batch_size=16, checkpoint_every=0), nodes=4)
+    >>> result = train("ring", nodes=4, steps=40, batch_size=16)
     >>> result.final["accuracy"] > 0.5
     True
     """
-    check_parts(parts)
-    config = with_problem(config or TrainConfig(), parts.get("problem"))
-    schedule = as_schedule(schedule, nodes)
-    if nodes not in (None, schedule.nodes):
-        raise InputError(f"{schedule.name} has {schedule.nodes} nodes, but nodes={nodes} was passed")
+    config, of_schedule, parts = read_keywords(config, {"nodes": nodes, **options})
+    schedule = schedule_of_run(schedule, of_schedule, config)
     try:
         if on_real_clock(schedule, config, count_ranks()):
             report = parts.pop("report", None)
@@ -203,7 +201,7 @@ class Trainer:
             require_same_as_saved(assembly.fingerprint, saved.data, config.out)
             if not saved.data and (callable(given.data) or config.data.partition(":")[0] not in DATASETS):
                 assembly.notes.append(UNKNOWN_SPLIT)
-        self.progress.data = assembly.fingerprint
+        self.progress.data = self.folder.data = assembly.fingerprint
         if config.algorithm not in ASYNCHRONOUS:  # asynchronous algorithms apply the speeds to their clock
             self.nodes.pace = pace_of(config, schedule.nodes, world)
         self.engine_reason = f"{self.nodes.engine.name} ({'as before' if saved else assembly.reason})"

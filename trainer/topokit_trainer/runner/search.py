@@ -31,6 +31,7 @@ from topokit_trainer.runner.assembly import with_problem
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.loop import Trainer
 from topokit_trainer.runner.record.runs import read_record, rows_of_teams, team_sizes
+from topokit_trainer.runner.record.seed_draws import stored_form
 from topokit_trainer.runner.record.telemetry import Metrics, score, write_json
 
 __all__ = ["Candidate", "SearchPlan", "SearchResult", "plan_search", "search_active"]
@@ -109,10 +110,11 @@ class SearchResult:
     metrics: list[Metrics]
 
 
-def plan_search(schedule: Schedule, *, all_powers: bool = False) -> SearchPlan:
+def plan_search(schedule: Schedule, *, all_powers: bool = False, seed: int = 0) -> SearchPlan:
     """Plan the runs of a search, from a teleportation schedule or from a named topology for the active nodes.
 
-    With `all_powers`, the plan covers every power of two below n, which can take a third run.
+    With `all_powers`, the plan covers every power of two below n, which can take a third run. `seed` draws the active
+    nodes, unless the schedule has a seed of its own.
 
     Examples
     --------
@@ -129,7 +131,7 @@ def plan_search(schedule: Schedule, *, all_powers: bool = False) -> SearchPlan:
     if name and TOPOLOGIES.knows(name):
         family, fixed = TOPOLOGIES.resolve(name)  # a name such as base-2 fixes a parameter
         usual = {**family.parameters, **fixed}
-    seed = int(schedule.provenance.get("seed") or 0)
+    seed = int(schedule.provenance.get("seed", seed) or 0)
     if name == "teleportation":
         name, parameters = parameters.get("inner", usual["inner"]), {}
     if name is None:
@@ -201,7 +203,7 @@ def search_active(
     say = report if world.rank == 0 else lambda line: None
     with world.agreed():
         settings = settings_of_runs(with_problem(config, parts.get("problem")))
-        plan = plan_search(schedule, all_powers=all_powers)
+        plan = _plan_of_seed(schedule, config, all_powers)
         settings = _fitting_the_folder(settings, config)
     metrics: dict[str, list[Metrics]] = {}
     for name, part in plan.runs.items():
@@ -226,6 +228,15 @@ def search_active(
         content = {"nodes": plan.nodes, "inner": plan.inner, "best": best.active}
         write_json(config.out / "search.json", content | {"candidates": [asdict(one) for one in candidates]})
     return result
+
+
+def _plan_of_seed(schedule: Schedule, config: TrainConfig, all_powers: bool) -> SearchPlan:
+    """Plan with the run's seed. A search that has stored the active nodes of seed 0, as up to 0.8, keeps them."""
+    plan = plan_search(schedule, all_powers=all_powers, seed=config.seed)
+    if config.out is None or plan.seed != config.seed:
+        return plan
+    first = plan_search(replace(schedule, provenance={**schedule.provenance, "seed": 0}), all_powers=all_powers)
+    return plan if stored_form(first.together, config.out / "together", config.overwrite) is None else first
 
 
 def _fitting_the_folder(settings: TrainConfig, config: TrainConfig) -> TrainConfig:

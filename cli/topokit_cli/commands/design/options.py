@@ -179,7 +179,7 @@ class DesignOptions:
         from topokit.names import Name
 
         name = Name.read(text)
-        search = replace(self, topology=LEARNED, param=[], learn=True)
+        search = replace(self, topology=LEARNED, param=[], learn=True, seed=name.parameters.get("seed", self.seed))
         if not name.parameters and (self.max_degree or self.edges or self.period or self.graph):
             return replace(search, topology=None)
         if self.max_degree or self.edges:

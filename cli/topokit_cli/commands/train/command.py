@@ -232,7 +232,7 @@ def train(
     With --target-loss or a --problem, the steps to the target choose the rate, or else how close a run ends. With a
     network and a step time, the table also predicts seconds.
 
-    Random topologies and failures are the same for every --seed; `topokit design --seed` draws others.
+    Each --seed draws its own random topology and failures. A file fixes what it holds, and NAME:seed=K the topology.
 
     \b
     More examples:

@@ -10,8 +10,8 @@ from topokit_cli.options.shared import TableOptions, refuse
 from topokit_cli.options.sources import Source, check_reading
 from topokit_cli.printing.output import out
 from topokit_trainer.runner.config_file import READING
+from topokit_trainer.runner.schedules import Content, Schedules
 from topokit_trainer.runner.sweeps.planning import MethodSweep, Run, as_sweep, expand, merge_methods
-from topokit_trainer.runner.sweeps.schedules import Content, Schedules
 
 if TYPE_CHECKING:
     from topokit.schedule import Schedule
@@ -25,7 +25,7 @@ def methods_of(file: Mapping[str, Any], given: Mapping[str, Any]) -> list[Method
 def plan(methods: Sequence[MethodSweep], *, plotted: bool = False) -> list[Run]:
     """Return the runs of a command. A single run writes directly into ``--out``."""
     runs = expand(methods, CommandSchedules(out.note), out.note, plotted=plotted)
-    return runs if len(runs) == 1 else as_sweep(runs, out.note)
+    return [runs[0].drawn()] if len(runs) == 1 else as_sweep(runs, out.note)
 
 
 class CommandSchedules(Schedules):
@@ -34,10 +34,10 @@ class CommandSchedules(Schedules):
     def _read(self, options: Mapping[str, Any]) -> Content:
         return Source.read(options["schedule"], _table(options), options.get("weights")).content
 
-    def _design(self, options: Mapping[str, Any]) -> Schedule:
+    def _design(self, options: Mapping[str, Any], seed: int) -> Schedule:
         source = Source(options["schedule"], self.content(options))
         check_reading([source], _table(options))
-        return source.schedule(options.get("nodes"), options.get("weights"))
+        return source.schedule(options.get("nodes"), options.get("weights"), seed)
 
     def _refuse_weights(self, why: str) -> NoReturn:
         refuse("--weights", why)

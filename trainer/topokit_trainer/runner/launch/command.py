@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
 
-from topokit import with_failures
 from topokit.errors import InputError, TopokitError
 from topokit.names import as_schedule, is_name
 from topokit.schedule import Schedule
 from topokit_trainer.runner.config import TYPES, TrainConfig, add_arguments, config_from_arguments
-from topokit_trainer.runner.config_file import FAILURES, READING, SCHEDULE, is_settings_file, overridden, read_run
+from topokit_trainer.runner.config_file import SCHEDULE, is_settings_file, overridden, read_run
 from topokit_trainer.runner.launch.forked import end_with
 from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
+from topokit_trainer.runner.schedules import schedule_of_run
 
 FAILED, REFUSED, INTERRUPTED = 1, 2, 130  # exit statuses; REFUSED tells the launcher that a restart is useless
 LAUNCHED = "TOPOKIT_LAUNCHED"  # this environment variable tells a rank that the launcher will report its errors
@@ -98,7 +98,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 parsed = argparse.Namespace(**dict.fromkeys(SCHEDULE) | overridden(settings, typed))
             config = config_from_arguments(parsed)
             report = None if parsed.quiet else _report
-            source = _named(schedule, parsed)
+            source = _named(schedule, parsed, config)
             if report and isinstance(source, Schedule):
                 _say_how_read(schedule, source)
             run_schedule(source, config, report, brief=parsed.brief)
@@ -111,18 +111,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _named(source: str, parsed: argparse.Namespace) -> str | Schedule:
+def _named(source: str, parsed: argparse.Namespace, config: TrainConfig) -> str | Schedule:
     """Design the schedule that the options describe, identically on every rank."""
-    failures = {name: value for name in FAILURES if (value := getattr(parsed, name))}
-    reading = {name: getattr(parsed, name) for name in ("nodes", "weights", *READING)}
-    if all(value is None for value in reading.values()) and not failures:
-        with suppress(TopokitError):
-            return as_schedule(source)
-        return source  # `run_schedule` reads it again, so that all ranks raise the error together
+    given = {name: value for name in SCHEDULE if name != "schedule" and (value := getattr(parsed, name)) is not None}
     if parsed.nodes is not None and not is_name(source):
         raise InputError("--nodes only applies to a topology name, as in: ring --nodes 8")
-    schedule = as_schedule(source, **reading)
-    return with_failures(schedule, **failures)
+    try:
+        return schedule_of_run(source, given, config)
+    except TopokitError:
+        if given:
+            raise
+        return source  # `run_schedule` reads it again, so that all ranks raise the error together
 
 
 def _say_how_read(name: str, schedule: Schedule) -> None:

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import warnings
+from pathlib import Path
 from typing import Any
 
 from topokit.schedule import Schedule
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
 from topokit_trainer.runner.assembly import Overrides, assemble
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.launch.launcher import check_launch
+from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_as_saved
 from topokit_trainer.runner.local.pace import pace_of
 from topokit_trainer.runner.record.code_hashes import RunCode
-from topokit_trainer.runner.record.telemetry import observers
+from topokit_trainer.runner.record.telemetry import FINGERPRINT, observers, read_json
 
 
 def check_run(
@@ -27,4 +30,26 @@ def check_run(
         pace_of(config, schedule.nodes, World(size=processes))
     code = RunCode(config, parts, config.out)
     with code.running(), warnings.catch_warnings(action="ignore"):  # the run itself will warn
-        assemble(schedule, config, World(), Overrides(**parts), make_algorithm(config), engine="loop").close()
+        assembly = assemble(schedule, config, World(), Overrides(**parts), make_algorithm(config), engine="loop")
+        assembly.close()
+    if out := folder_to_resume(config):
+        saved = _saved_data(out)
+        require_same_as_saved(assembly.fingerprint, saved, out)
+        if not saved and config.data_path:
+            since = f"since the runs in {out.parent}"
+            warn(f"cannot check whether {config.data_path} changed {since}; if so, pass --overwrite")
+
+
+def folder_to_resume(config: TrainConfig) -> Path | None:
+    """Return the run's folder if it holds results or progress that the run would keep."""
+    out = config.out
+    if out is None or config.overwrite:
+        return None
+    return out if (out / "summary.json").exists() or any(out.glob("checkpoints/step-*")) else None
+
+
+def _saved_data(out: Path) -> Fingerprint:
+    """Return the fingerprint of the data that a run trained on. It is empty if the run did not store one."""
+    headers = [read_json(file).get("progress", {}) for file in sorted(out.glob("checkpoints/step-*/run.json"))[-1:]]
+    header = headers[0] if headers else read_json(out / "marks" / "run.json")  # a real clock has no checkpoints
+    return dict(read_json(out / "config.json").get(FINGERPRINT) or header.get("data", {}))

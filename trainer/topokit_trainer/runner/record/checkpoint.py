@@ -12,7 +12,6 @@ import re
 import shutil
 import uuid
 from collections.abc import Collection
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from importlib.util import find_spec
@@ -30,10 +29,10 @@ from topokit_trainer.common.averaging.arithmetic import CURRENT, arithmetic_of
 from topokit_trainer.common.averaging.engine import Counts
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.released_schedules import as_released, is_unsorted_form
 from topokit_trainer.runner.config import TrainConfig, stored_settings
 from topokit_trainer.runner.local.fingerprint import Fingerprint
 from topokit_trainer.runner.nodes import Losses, Nodes
+from topokit_trainer.runner.record.seed_draws import stored_form
 from topokit_trainer.runner.record.telemetry import make_folder, write_json
 
 VERSION = 3
@@ -194,15 +193,7 @@ def read_state(file: Path, advice: str) -> dict[str, Any]:
 
 def schedule_to_resume(schedule: Schedule, config: TrainConfig) -> Schedule:
     """Return `schedule`, or its released form if the run in ``--out`` was started with that."""
-    if config.out is None or config.overwrite or not (config.out / "schedule.json").exists():
-        return schedule
-    with suppress(InputError):  # a run can resume although this file is damaged
-        stored = Schedule.load(config.out / "schedule.json")
-        if stored.content_hash == schedule.content_hash:
-            return schedule
-        if is_unsorted_form(stored, schedule) or stored.content_hash == as_released(schedule).content_hash:
-            return stored
-    return schedule
+    return stored_form(schedule, config.out, config.overwrite) or schedule
 
 
 def require_same_settings(out: Path, then: dict[str, Any], now: dict[str, Any]) -> int:

@@ -23,7 +23,7 @@ from topokit.errors import InputError
 from topokit.kinds import Teleport
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
-from topokit.text.files import read_bytes, write_text
+from topokit.text.files import write_text
 from topokit.text.tables import (
     Mean,
     distinct,
@@ -48,12 +48,14 @@ from topokit_trainer.runner.record.criteria import (
     further_metrics,
     in_words,
 )
+from topokit_trainer.runner.record.seed_draws import first_draw, notes_on_shared_draws
 from topokit_trainer.runner.record.telemetry import (
     DESIGNED_FILE,
     METHOD_FILE,
     Metrics,
     is_of_problem,
     quality_of,
+    read_json,
     read_metrics,
 )
 
@@ -132,7 +134,8 @@ class Record:
     def apart_from(self, *settings: str) -> str:
         """Return a key that is equal for finished runs that differ only in the named settings."""
         others = self.config.trajectory() | {"active": self.active} | dict.fromkeys(settings)
-        return json.dumps([self.search or self.topology, others, self.given, self.finished or self.name])
+        schedule = self.name if self.schedule is None else first_draw(self.schedule)
+        return json.dumps([self.search or schedule, others, self.given, self.finished or self.name])
 
     def candidates(self) -> list[Record]:
         """Return one record for each number of active nodes that a search tried in this run, or else the run itself."""
@@ -181,8 +184,8 @@ def rows_of_teams(schedule: Schedule, rows: Sequence[Metrics]) -> dict[int, list
 def read_record(folder: Path, name: str | None = None) -> Record:
     """Read a run's folder. Only the metrics file is required."""
     rows = read_metrics(folder)
-    settings = _read_json(folder / "config.json")
-    row = _read_json(folder / METHOD_FILE)
+    settings = read_json(folder / "config.json")
+    row = read_json(folder / METHOD_FILE)
     along = folder / "schedule.json"
     return Record(
         name or str(folder),
@@ -207,15 +210,8 @@ def write_method(
     row = {"method": method, "label": label, "position": position} | ({"search": search} if search else {})
     if criterion:
         row["criterion"] = criterion._asdict()
-    if _read_json(folder / METHOD_FILE) != row:
+    if read_json(folder / METHOD_FILE) != row:
         write_text(folder / METHOD_FILE, json.dumps(row) + "\n")
-
-
-def _read_json(file: Path) -> Any:
-    try:
-        return json.loads(read_bytes(file)) if file.exists() else {}
-    except ValueError as error:
-        raise InputError(f"{file} is not JSON: {error}") from None
 
 
 class Runs:
@@ -230,7 +226,8 @@ class Runs:
     labels : dict of str to str
         The label of each row in legends, LaTeX, notebooks and on a terminal.
     notes : list of str
-        How the learning rates were chosen, which runs were skipped, and which row has which label.
+        How the learning rates were chosen, which runs were skipped, which seeds share a draw, and which row
+        has which label.
     """
 
     def __init__(self, records: Sequence[Record], labels: Sequence[str] = ()) -> None:
@@ -249,6 +246,7 @@ class Runs:
             names = distinct([renamed.get(name, name) for name in names], folders)
         self.labels = dict(zip(names, words, strict=True))
         self.methods = {name: runs for name, (_, runs) in zip(names, chosen, strict=True)}
+        self.notes += notes_on_shared_draws({name: [r.schedule for r in runs] for name, runs in self.methods.items()})
 
     def _best(self, choices: dict[Choice, list[Record]]) -> tuple[str, list[Record]]:
         """Return the name that a method's folders share, and its runs with the best choice."""

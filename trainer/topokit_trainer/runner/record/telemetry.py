@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 Metrics = dict[str, Any]
 CODE = "code"  # the entry of config.json with the hashes of the user's code
+FINGERPRINT = "fingerprint"  # its entry for the data of a run without checkpoints, which would hold it
 DESIGNED_FILE = "designed-schedule.json"  # the schedule that --for-data made from schedule.json
 METHOD_FILE = "method.json"  # in each run folder of a sweep: the name and the position of the run's row
 Observer = Callable[[Metrics], None]
@@ -66,6 +67,14 @@ def write_json(path: Path, content: Mapping[str, Any]) -> None:
     write_text(path, json.dumps(content, indent=1, sort_keys=True) + "\n")
 
 
+def read_json(file: Path) -> Any:
+    """Read a JSON file of a run. A missing file counts as empty."""
+    try:
+        return json.loads(read_bytes(file)) if file.exists() else {}
+    except ValueError as error:
+        raise InputError(f"{file} is not JSON: {error}") from None
+
+
 def append_line(path: Path, entry: Mapping[str, Any]) -> None:
     """Append to a file of JSON lines."""
     with path.open("a") as file:
@@ -102,6 +111,7 @@ class RunFolder:
         self.path = path
         self.rows: list[Metrics] = []
         self.code: dict[str, Any] = {}  # see `RunCode`
+        self.data: Mapping[str, Any] = {}  # see `fingerprint`
         self._columns: list[str] = []  # of metrics.csv
 
     def open(
@@ -114,6 +124,8 @@ class RunFolder:
         config = config.canonical()
         settings = config.to_dict() | {"engine": engine} | ({"given": dict(given)} if given else {})
         settings[CODE] = self.code
+        if not config.checkpoint_every:
+            settings[FINGERPRINT] = self.data
         write_json(self.path / "config.json", settings)
         schedule.save(self.path / "schedule.json")
         save_partition(config.partition, self.path)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import fields
 from html import escape
 from itertools import takewhile
 from pathlib import PurePath
@@ -20,7 +19,7 @@ from topokit.text.frames import is_frame
 from topokit.text.tables import distinct
 from topokit_trainer.common.messages import NoteLogger, warn
 from topokit_trainer.common.ranks.default_group import count_ranks
-from topokit_trainer.runner.assembly import Overrides
+from topokit_trainer.runner.assembly import PARTS
 from topokit_trainer.runner.config import TYPES, TrainConfig, changed_settings
 from topokit_trainer.runner.config_file import SCHEDULE, SINGLE
 from topokit_trainer.runner.given_partition import as_partition
@@ -30,11 +29,9 @@ from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.record.plots import plot_runs
 from topokit_trainer.runner.record.runs import Runs
 from topokit_trainer.runner.record.telemetry import Reporter
+from topokit_trainer.runner.schedules import Labelled, Schedules
 from topokit_trainer.runner.sweeps.execution import Evaluations, check_all, record_of, train_missing
 from topokit_trainer.runner.sweeps.planning import MAX_RUNS, Run, as_sweep, expand, merge_methods
-from topokit_trainer.runner.sweeps.schedules import Labelled, Schedules
-
-PARTS = tuple(f.name for f in fields(Overrides))
 
 
 class SweepResult(Runs):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from math import ceil
+from pathlib import Path
 from statistics import fmean
 from time import monotonic
 from typing import TYPE_CHECKING, Any
@@ -22,12 +23,19 @@ Evaluations = Sequence[dict[str, Any]]
 
 def check_all(runs: Sequence[Run], check: Callable[[Run], None]) -> None:
     """Raise an error if any run cannot start. The message lists each reason once."""
+    from topokit_trainer.runner.launch.dry_run import folder_to_resume
+
     faults: dict[str, str] = {}  # maps each error message to the first method that raised it
     checked: set[str] = set()
     for run in runs:
+        if run.method in faults.values():
+            continue  # its other runs would mostly repeat the reason, each with its own folder
         try:
-            _check_folder(run)
-            if run.method not in checked:  # learning rates and seeds do not decide whether a run can start
+            # Learning rates and seeds do not decide whether a new run can start. A stored run also needs its data.
+            folder = folder_to_resume(run.config)
+            if folder:
+                _check_folder(run, folder)
+            if folder or run.method not in checked:
                 checked.add(run.method)
                 check(run)
         except InputError as error:
@@ -61,18 +69,14 @@ def _trajectories(run: Run, stored: Record) -> tuple[dict[str, Any], dict[str, A
     return then, settled(run).trajectory() | {"schedule": schedule_to_resume(run.schedule, run.config).content_hash}
 
 
-def _check_folder(run: Run) -> None:
-    """Raise an error if the run's folder already holds a run with different settings."""
+def _check_folder(run: Run, folder: Path) -> None:
+    """Raise an error if the run's folder holds a run with different code or settings."""
     from topokit_trainer.runner.record.checkpoint import require_same_settings
     from topokit_trainer.runner.record.code_hashes import RunCode
     from topokit_trainer.runner.record.runs import read_record
 
-    folder = run.config.out
-    if folder is None or run.config.overwrite:
-        return
-    if (folder / "summary.json").exists() or any(folder.glob("checkpoints/step-*")):
-        RunCode(run.config, run.parts, folder).require_same()
-        require_same_settings(folder, *_trajectories(run, read_record(folder)))
+    RunCode(run.config, run.parts, folder).require_same()
+    require_same_settings(folder, *_trajectories(run, read_record(folder)))
 
 
 def train_missing(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import product
 from math import prod
 from pathlib import Path
@@ -13,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 from topokit.errors import InputError, listed
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, readers
-from topokit_trainer.runner.config_file import overridden
+from topokit_trainer.runner.config_file import overridden, own_parts
 from topokit_trainer.runner.problem_specs import OWN
 from topokit_trainer.runner.record.criteria import Criterion
+from topokit_trainer.runner.schedules import Schedules
 from topokit_trainer.runner.settings import flag
 from topokit_trainer.runner.sweeps.row_names import row_label, row_name
-from topokit_trainer.runner.sweeps.schedules import Schedules
 
 if TYPE_CHECKING:
     from topokit.schedule import Schedule
@@ -38,10 +39,18 @@ class Run:
     source: str  # the topology or file that was passed
     schedule: Schedule
     config: TrainConfig
+    draw: Callable[[int], Schedule]  # the schedule of each seed; until `drawn` is called, `schedule` is that of seed 0
     search: str = ""  # in a sweep, a key that the runs of a search for active nodes share
     label: str = ""  # the method in words, for tables and legends
     parts: Mapping[str, Any] = field(default_factory=dict)  # a script's own objects, as keyword arguments of `train`
     criterion: Criterion | None = None  # what chooses the learning rate, if a script has set it
+
+    def drawn(self) -> Run:
+        """Return the run with the schedule of its seed. Its folder must be settled, since it may hold a schedule."""
+        from topokit_trainer.runner.record.seed_draws import schedule_of_seed
+
+        config = self.config
+        return replace(self, schedule=schedule_of_seed(self.draw, config.seed, config.out, config.overwrite))
 
 
 @dataclass(frozen=True)
@@ -127,7 +136,7 @@ def expand(
     validate = _needs_validation(combinations, criterion)
     runs: dict[str, Run] = {}
     for method, options in combinations:
-        own = {name: options[name] for name in parts if not isinstance(options.get(name), str | Path | None)}
+        own = own_parts(options, parts)
         settings = {name: value for name, value in options.items() if name not in own}
         if "problem" in own:
             settings["problem"] = OWN
@@ -136,7 +145,9 @@ def expand(
         config = config_from_arguments(settings)
         if plotted and "eval_every" not in options:
             config = replace(config, eval_every=_interval_for_curves(config))
-        run = replace(_named(method, options, config, schedules.of(options)), parts=own, criterion=criterion)
+        run = replace(_named(method, options, config, schedules), parts=own, criterion=criterion)
+        if method.varies("seed") and config.seed == method.values["seed"][0]:
+            schedules.note_unseeded(options)
         # Combinations that differed only in an ignored option become one run.
         _require_same(runs.setdefault(run.name, run), run)
     return list(runs.values())
@@ -151,12 +162,13 @@ def _needs_validation(combinations: Sequence[Combination], criterion: Criterion 
     return any(method.varies("lr") and options.get("target_loss") is None for method, options in combinations)
 
 
-def _named(method: MethodSweep, options: Mapping[str, Any], config: TrainConfig, schedule: Schedule) -> Run:
+def _named(method: MethodSweep, options: Mapping[str, Any], config: TrainConfig, schedules: Schedules) -> Run:
     row = row_name(method.label, method.distinguishing(options))
     words = [row, f"lr{config.lr:g}"] if method.varies("lr") else [row]
     name = re.sub(r"[^\w.=+-]+", "-", "-".join([*words, f"seed{config.seed}"]))
     label = row_label(method.label, method.distinguishing(options))
-    return Run(name, row, str(options["schedule"]), schedule, config, label=label)
+    draw = partial(schedules.of, options)
+    return Run(name, row, str(options["schedule"]), draw(0), config, draw, label=label)
 
 
 def _require_same(earlier: Run, run: Run) -> None:
@@ -177,7 +189,18 @@ def _with_searches(runs: Sequence[Run], note: Note) -> list[Run]:
     """Replace each search for active nodes by its runs. The table chooses among their candidates."""
     if not any(run.config.search_active for run in runs):
         return list(runs)
-    from topokit_trainer.runner.search import plan_search, settings_of_runs
+    from topokit_trainer.runner.search import SearchPlan, plan_search, settings_of_runs
+
+    plans: dict[tuple[int, int], SearchPlan] = {}  # by identity, because equal rounds may name different topologies
+
+    def plan(run: Run, seed: int) -> SearchPlan:
+        key = id(run.draw(seed)), seed
+        if key not in plans:
+            plans[key] = plan_search(run.draw(seed), seed=seed)
+        return plans[key]
+
+    def draw(run: Run, part: str, seed: int) -> Schedule:
+        return plan(run, seed).runs[part]
 
     found = []
     notes: dict[str, None] = {}
@@ -186,11 +209,12 @@ def _with_searches(runs: Sequence[Run], note: Note) -> list[Run]:
             found.append(run)
             continue
         config = settings_of_runs(run.config)
-        search = plan_search(run.schedule)
+        search = plan(run, 0)
         notes |= dict.fromkeys(search.notes)
         for part, schedule in search.runs.items():
             name = re.sub(r"(-lr[\d.e+-]+)?-seed\d+$", rf"-{part}\g<0>", run.name)
-            found.append(replace(run, name=name, schedule=schedule, config=config, search=search.together.content_hash))
+            one = replace(run, name=name, schedule=schedule, config=config, search=search.together.content_hash)
+            found.append(replace(one, draw=partial(draw, run, part)))
     for text in notes:
         note(f"note: {text}")
     return found
@@ -274,8 +298,8 @@ def as_sweep(runs: Sequence[Run], note: Note) -> list[Run]:
     runs = _with_searches(runs, note)
     folder = runs[0].config.out
     if folder is None:
-        return list(runs)
+        return [run.drawn() for run in runs]
     refuse_search(folder)
     if (folder / "metrics.jsonl").exists():
         raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
-    return [replace(run, config=replace(run.config, out=folder / run.name)) for run in runs]
+    return [replace(run, config=replace(run.config, out=folder / run.name)).drawn() for run in runs]

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from topokit.errors import count
-from topokit_trainer.runner.sweeps.schedules import Labelled
+from topokit_trainer.runner.schedules import Labelled
 
 # The spellings of the papers. Other algorithms, optimizers, models, datasets and weightings keep their names.
 SPELLINGS = {

@@ -1,0 +1,90 @@
+"""Which draw of a random schedule a run trains with, and which runs share a draw.
+
+Seed 0's draw stands for all draws of a schedule: the others record its hash, so that their runs share a table row.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from topokit.errors import InputError, listed, located
+from topokit.kinds.failing import Failing
+from topokit.schedule import Schedule
+from topokit_trainer.common.released_schedules import as_released, is_unsorted_form
+
+Draw = Callable[[int], Schedule]  # returns the schedule of a seed
+# This entry of the provenance maps a schedule's hash to that of seed 0's draw. A schedule that is derived from it
+# inherits the entry, but has another hash.
+FIRST_DRAW = "draw_of_seed_0"
+
+
+def stored_form(schedule: Schedule, out: Path | None, overwrite: bool) -> Schedule | None:
+    """Return `schedule` or its released form, if the run in `out` was started with it, and otherwise None."""
+    if out is None or overwrite or not (out / "schedule.json").exists():
+        return None
+    with suppress(InputError):  # a run can resume although this file is damaged
+        stored = Schedule.load(out / "schedule.json")
+        if stored == schedule:
+            return schedule
+        if is_unsorted_form(stored, schedule) or stored == as_released(schedule):
+            return stored
+    return None
+
+
+def schedule_of_seed(draw: Draw, seed: int, out: Path | None, overwrite: bool) -> Schedule:
+    """Return the schedule that a run's seed draws.
+
+    Up to topokit 0.8, all seeds trained with seed 0's draw. A run in `out` that has stored that draw keeps it.
+    """
+    first = draw(0)
+    if seed == 0 or stored_form(first, out, overwrite) is not None:
+        return first
+    with located(f"seed {seed}"):
+        drawn = draw(seed)
+    if drawn is first:
+        return first
+    return replace(drawn, provenance={**drawn.provenance, FIRST_DRAW: {drawn.content_hash: first_draw(first)}})
+
+
+def first_draw(schedule: Schedule) -> str:
+    """Return a hash that is equal for the schedules that different seeds of runs have drawn."""
+    return str(schedule.provenance.get(FIRST_DRAW, {}).get(schedule.content_hash, schedule.content_hash))
+
+
+def notes_on_shared_draws(rows: Mapping[str, Sequence[Schedule | None]]) -> list[str]:
+    """Say in which rows of a table the seeds share a random part of their schedules.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> notes_on_shared_draws({"a": [design("epidemic", 4)] * 2, "b": [design("ring", 4)] * 2})
+    ['a: seeds share one draw of the rounds, so the spread leaves out how draws differ']
+    """
+    sharing: dict[str, list[str]] = {}
+    for name, schedules in rows.items():
+        seeds = [_seeds(schedule) for schedule in schedules if schedule is not None]
+        counts = Counter(draw for each in seeds for draw in each.items())
+        if parts := dict.fromkeys(part for (part, _), times in counts.items() if times > 1):
+            sharing.setdefault(listed(list(parts)), []).append(name)
+    return [
+        f"{listed(names)}: seeds share one draw of {parts}, so the spread leaves out how draws differ"
+        for parts, names in sharing.items()
+    ]
+
+
+def _seeds(schedule: Schedule) -> dict[str, int | None]:
+    """Return the seed of each random part of a schedule."""
+    rule = schedule.rule
+    seeds: dict[str, int | None] = {}
+    base = rule.base if isinstance(rule, Failing) else rule
+    if hasattr(base, "seed"):
+        seeds["the active nodes" if base.name == "teleport" else "the rounds"] = base.seed
+    elif "seed" in schedule.provenance:
+        seeds["the graph"] = schedule.provenance["seed"]
+    if isinstance(rule, Failing):
+        seeds["the failures"] = rule.seed
+    return seeds
