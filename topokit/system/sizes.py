@@ -46,6 +46,8 @@ TRAINING_RANKING = SizeLimit("a ranking for training", 5000, advice="use new ran
 RANKING_ON_LINKS = SizeLimit("a ranking on given links", 5000, advice="choose their weights, such as metropolis")
 PLANS = SizeLimit("a ranking of plans", 300_000, advice="count machines, not GPUs, as nodes")
 SEARCH = SizeLimit("a search", 20_000, advice="at this size, the topology random-regular is nearly optimal")
+# The search keeps about twenty dense matrices per round. With six rounds, this is 2,000 nodes.
+SEARCHED_ROUNDS = SizeLimit("the search for rounds", 24_000_000, "rounds times squared nodes", error=GraphError)
 PLACEMENT = SizeLimit("a placement", 20_000)
 PER_SAMPLE = "if each row is one sample, count them first, as with pandas.crosstab(nodes, labels)"
 COUNTED_NODES = SizeLimit("a table of label counts", 1024, advice=f"each row is one node; {PER_SAMPLE}")

@@ -1,0 +1,134 @@
+"""The search for rounds on given links, against enumeration, finite differences and closed forms."""
+
+from itertools import product
+
+import networkx as nx
+import numpy as np
+import pytest
+
+from topokit import GraphError, Schedule
+from topokit.kinds.link_losses import LinkLosses
+from topokit.learned.rounds import objective as objective_module
+from topokit.learned.rounds.matchings import heavy_matching
+from topokit.learned.rounds.objective import Response
+from topokit.learned.rounds.search import learn_rounds, objective_of
+from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
+from topokit.learned.rounds.weights import mixing_matrix
+from topokit.skew import as_label_counts, steady_distance
+
+HOUSE = np.array([[0, 1], [0, 2], [1, 3], [2, 3], [2, 4], [3, 4]])
+WEIGHTS = np.array([[0.6, 0, 0, 0.3, 0.4, 0], [0, 0.7, 0.5, 0, 0, 0.2], [0.3, 0.3, 0, 0, 0, 0.8]])
+COUNTS = as_label_counts([[9, 1, 0], [5, 5, 0], [0, 10, 0], [0, 2, 8], [3, 0, 7]])
+LOSSES = np.array([0.1, 0.3, 0, 0.2, 0.4, 0.25])
+
+
+def edges_of(graph):
+    return np.array(sorted(map(sorted, nx.convert_node_labels_to_integers(graph).edges)))
+
+
+def sensors(nodes=20):
+    return nx.random_geometric_graph(nodes, 0.4, seed=1)
+
+
+def logarithm_by_enumeration(objective, weights, memory=0.9):
+    """Follow the second moments of (deviations, 1) through every pattern of failures, until they have settled."""
+    n, bias = objective.nodes, objective.bias.astype(float)
+    noise, mean, square = np.zeros((n, n)), np.zeros_like(bias), np.zeros((n, n))
+    outcomes = [[] for _ in weights]
+    for (t, row), works in product(enumerate(weights), product((0, 1), repeat=len(HOUSE))):
+        chance = np.prod(np.where(works, objective.delivery, 1 - objective.delivery))
+        outcomes[t].append((chance, mixing_matrix(n, HOUSE, row * works).to_dense()))
+    for _ in range(40):
+        totals = np.zeros(2)
+        for outcome in outcomes:
+            chances, W = map(np.array, zip(*outcome, strict=True))
+            entering = memory**2 * square + memory * (mean @ bias.T + bias @ mean.T) + bias @ bias.T
+            noise = np.tensordot(chances, W @ (memory**2 * noise + np.eye(n) - 1 / n) @ W, 1)
+            square = np.tensordot(chances, W @ entering @ W, 1)
+            mean = np.tensordot(chances, W, 1) @ (memory * mean + bias)
+            totals += noise.trace(), square.trace()
+    return np.log(totals).mean()
+
+
+@pytest.mark.parametrize("counts", [None, COUNTS], ids=["no labels", "labels"])
+@pytest.mark.parametrize("losses", [0 * LOSSES, LOSSES], ids=["reliable", "failing"])
+@pytest.mark.parametrize("dense_nodes", [0, 100], ids=["sparse", "dense"])
+def test_the_objective_and_its_slopes_equal_those_of_enumeration(counts, losses, dense_nodes, monkeypatch):
+    monkeypatch.setattr(objective_module, "DENSE_NODES", dense_nodes)
+    objective = objective_of(5, HOUSE, counts, (LinkLosses(5, *HOUSE.T, losses), 0))
+    response = Response(objective, WEIGHTS)
+    assert response.value == pytest.approx(logarithm_by_enumeration(objective, WEIGHTS), abs=3e-3)
+    step = 0.001 * np.eye(6)[2] * np.eye(3)[1][:, None]
+    above, below = (logarithm_by_enumeration(objective, WEIGHTS + sign * step) for sign in (1, -1))
+    for links in ([2], [2, 0, 1, 3, 4, 5]):  # few and many links take different paths
+        assert response.slopes(1, np.array(links))[0] == pytest.approx((above - below) / 0.002, abs=3e-3)
+
+
+def test_with_labels_the_objective_is_the_logarithm_of_the_steady_distance():
+    def difference(weights):
+        schedule = Schedule.cyclic([mixing_matrix(5, HOUSE, row) for row in weights])
+        return Response(objective_of(5, HOUSE, COUNTS), weights).value - np.log(steady_distance(schedule, COUNTS))
+
+    assert difference(WEIGHTS) == pytest.approx(difference(WEIGHTS / 3), abs=3e-3)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_heavy_matching_is_nearly_as_heavy_as_the_best(seed):
+    edges = edges_of(nx.gnm_random_graph(25, 70, seed=seed))
+    gains = np.random.default_rng(seed).uniform(-0.2, 1, len(edges))
+    graph = nx.Graph((u, v, {"weight": gain}) for (u, v), gain in zip(edges.tolist(), gains, strict=True))
+    best = sum(graph.edges[pair]["weight"] for pair in nx.max_weight_matching(graph))
+    chosen = heavy_matching(25, edges, gains)
+    assert np.bincount(edges[chosen].ravel()).max() == 1
+    assert 0.85 * best <= gains[chosen].sum() <= best + 1e-9
+
+
+@pytest.mark.parametrize(
+    ("graph", "peers"),
+    [(sensors(), 1), (sensors(), 3), (nx.star_graph(9), 1), (nx.path_graph(2), 1), (nx.barbell_graph(4, 1), 2)],
+    ids=["sensors", "three peers", "star", "pair", "barbell"],
+)
+def test_the_rounds_keep_all_limits_and_connect_the_nodes(graph, peers):
+    schedule = learn_rounds(objective_of(len(graph), edges_of(graph), None), peers)
+    allowed = nx.to_numpy_array(graph) + np.eye(len(graph))
+    rounds = np.array([W.to_dense() for W in schedule.rounds])
+    assert rounds.min() >= 0
+    assert not (rounds * (allowed == 0)).any()
+    assert np.array_equal(rounds, rounds.transpose(0, 2, 1))
+    assert all(sum(W.fractions()) == len(graph) for W in schedule.rounds)
+    assert np.allclose(rounds.sum(axis=1), 1)
+    assert np.count_nonzero(rounds * (1 - np.eye(len(graph))), axis=2).max() <= peers
+    assert nx.is_connected(nx.from_numpy_array(rounds.sum(axis=0)))
+
+
+def test_the_search_beats_the_simple_rules_and_depends_only_on_its_seed():
+    edges = edges_of(sensors())
+    counts = as_label_counts(np.eye(4)[np.arange(20) % 4] * 50)
+    first, again, other = (learn_rounds(objective_of(20, edges, counts), 1, seed=seed) for seed in (0, 0, 1))
+    assert first.content_hash == again.content_hash != other.content_hash
+    simple = product((colour_classes(20, edges, 1), random_pairs(20, edges, 1, seed=0)), (0.5, 0.7))
+    best = min(steady_distance(with_common_weight("simple", 20, *rule), counts) for rule in simple)
+    assert steady_distance(first, counts) < 0.7 * best
+
+
+def test_the_weights_of_all_links_of_a_complete_graph_give_the_mean():
+    schedule = learn_rounds(objective_of(5, edges_of(nx.complete_graph(5)), None), peers=4)
+    assert np.allclose(schedule.round(0).to_dense(), 0.2, atol=2e-3)
+
+
+def test_the_search_avoids_a_link_that_rarely_works():
+    edges = edges_of(nx.complete_graph(4))
+    losses = LinkLosses(4, *edges.T, [0.95, 0, 0, 0, 0, 0])
+    schedule = learn_rounds(objective_of(4, edges, None, (losses, 0)), 1)
+    assert not any(W.to_dense()[0, 1] for W in schedule.rounds)
+
+
+def test_a_search_that_runs_out_of_time_says_so_and_returns_valid_rounds():
+    schedule = learn_rounds(objective_of(20, edges_of(sensors()), None), 1, time_limit=1e-6)
+    assert schedule.provenance["search"]["stopped"] == "time"
+    assert schedule.claims.nonnegative
+
+
+def test_a_hub_that_needs_too_long_a_period_is_refused():
+    with pytest.raises(GraphError, match="rounds times squared nodes"):
+        learn_rounds(objective_of(400, edges_of(nx.star_graph(399)), None), 1)

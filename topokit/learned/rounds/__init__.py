@@ -1,0 +1,1 @@
+"""The search for a period of rounds on given links."""

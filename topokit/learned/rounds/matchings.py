@@ -1,0 +1,53 @@
+"""Matchings with a large total gain."""
+
+from __future__ import annotations
+
+import numpy as np
+from scipy.optimize import linear_sum_assignment
+
+from topokit.matrix import FloatArray, IntArray
+
+
+def heavy_matching(nodes: int, edges: IntArray, gains: FloatArray) -> IntArray:
+    """Return the indices of edges that share no node, and have nearly the largest total gain.
+
+    SciPy finds the best assignment of nodes to nodes much faster than networkx finds the best matching. It consists of
+    pairs and cycles. Taking every other edge of a cycle loses nothing if it is even, and at most a third if it is odd.
+
+    Examples
+    --------
+    >>> heavy_matching(4, np.array([[0, 1], [1, 2], [2, 3]]), np.array([2.0, 3.0, 2.0])).tolist()
+    [0, 2]
+    """
+    useful = np.flatnonzero(gains > 0)
+    i, j = edges[useful].T
+    table, index = np.zeros((nodes, nodes)), np.full((nodes, nodes), -1)
+    table[i, j] = table[j, i] = gains[useful]
+    index[i, j] = index[j, i] = useful
+    following = linear_sum_assignment(table, maximize=True)[1].tolist()
+    seen: set[int] = set()
+    chosen: list[int] = []
+    for node in range(nodes):
+        cycle = []
+        while node not in seen:
+            seen.add(node)
+            cycle.append(node)
+            node = following[node]
+        if len(cycle) == 2:
+            chosen.append(index[cycle[0], cycle[1]])
+        elif len(cycle) > 2:
+            ends = cycle, [*cycle[1:], cycle[0]]
+            chosen.extend(index[ends][_best_in_cycle(table[ends].tolist())])
+    return np.array([link for link in chosen if link >= 0], dtype=np.int64)
+
+
+def _best_in_cycle(gains: list[float]) -> list[int]:
+    """Return the positions in a cycle of which no two are adjacent, and that have the largest total gain."""
+    found = []
+    for path in (range(len(gains) - 1), range(1, len(gains))):  # the first or the last position is not used
+        skipped: tuple[float, list[int]] = (0.0, [])
+        best = skipped
+        for k in path:
+            skipped, best = best, max(best, (skipped[0] + gains[k], [*skipped[1], k]))
+        found.append(best)
+    return max(found)[1]

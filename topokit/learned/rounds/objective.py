@@ -1,0 +1,244 @@
+"""The steady distance of a period of symmetric rounds, and its derivatives with respect to the weights of the links.
+
+A round is W = I - sum_e w_e d_e d_e', where d_e is the difference of the unit vectors of the two ends of link e. The
+nodes' deviations follow x <- W (memory x + g), as in `topokit.skew.steady`. Up to a constant, the objective
+is the logarithm of the steady distance (N B)^(1/2), where N and B are the squared responses to noise and to a bias.
+
+If a link works with probability p, the mean deviation sees the weight p w. The failures also add noise along d, with
+the variance p (1 - p) w^2 (d' x)^2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from math import log
+from typing import Any, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+from scipy import linalg, sparse
+
+from topokit.matrix import FloatArray, IntArray
+
+Matrix: TypeAlias = NDArray[np.floating[Any]]
+
+DTYPE: Any = np.float32  # twice as fast as float64, and precise enough to compare two periods
+DENSE_NODES = 120  # up to here, products with dense rounds are faster than with sparse ones
+FORGOTTEN = 1e-3  # the share of an old covariance that is neglected
+REPEATED_FAILURES = 3  # how often the noise that failures add is itself passed through failures
+FLOOR = 1e-6  # keeps the logarithms finite for exact averaging
+
+
+@dataclass(frozen=True, eq=False)
+class Objective:
+    """What the rounds are designed for.
+
+    Attributes
+    ----------
+    edges : array of shape (links, 2)
+        The links that may be used.
+    delivery : array of shape (links,)
+        The probability that each link works in a round.
+    bias : array of shape (nodes, directions)
+        The constant differences between the nodes' gradients. Each column sums to 0.
+    memory : float
+        The share of a deviation that a training step keeps.
+    """
+
+    edges: IntArray
+    delivery: FloatArray
+    bias: Matrix
+    memory: float
+
+    @property
+    def nodes(self) -> int:
+        """The number of nodes."""
+        return len(self.bias)
+
+    @cached_property
+    def centring(self) -> Matrix:
+        """The matrix I - J, which subtracts the mean."""
+        return np.asarray(np.eye(self.nodes) - 1 / self.nodes, dtype=DTYPE)
+
+    @cached_property
+    def has_failures(self) -> bool:
+        """Whether any link can fail."""
+        return bool((self.delivery < 1).any())
+
+
+def between(matrix: Matrix, first: IntArray, second: IntArray) -> FloatArray:
+    """Return d_e' M d_f for each pair of links e and f in the same row of `first` and `second`."""
+    (i, j), (u, v) = first.T, second.T
+    return np.asarray(matrix[i, u] - matrix[i, v] - matrix[j, u] + matrix[j, v], dtype=np.float64)
+
+
+class _Round:
+    """The links that one round uses, its mean matrix, and the variance of its failures."""
+
+    def __init__(self, objective: Objective, weights: FloatArray) -> None:
+        used = np.flatnonzero(weights)
+        delivery = objective.delivery[used]
+        self.nodes, self.edges = objective.nodes, objective.edges[used]
+        self.mean = self._laplacian(-delivery * weights[used], shift=1)
+        self.variance = delivery * (1 - delivery) * weights[used] ** 2
+
+    def mixed(self, covariance: Matrix) -> Matrix:
+        """Return W C W for the mean matrix W."""
+        return np.asarray(self.mean @ (self.mean @ covariance).T)
+
+    def added(self, covariance: Matrix) -> Any:
+        """Return what the failures add to a covariance."""
+        return self._laplacian(self.variance * between(covariance, self.edges, self.edges), shift=0)
+
+    def _laplacian(self, weights: FloatArray, shift: float) -> Any:
+        n, (i, j) = self.nodes, self.edges.T
+        diagonal = shift + np.bincount(i, weights, n) + np.bincount(j, weights, n)
+        if n > DENSE_NODES:
+            own = np.arange(n)
+            places = np.concatenate((i, j, own)), np.concatenate((j, i, own))
+            return sparse.csr_array((np.concatenate((-weights, -weights, diagonal)), places), (n, n), dtype=DTYPE)
+        matrix = np.diag(diagonal.astype(DTYPE))
+        matrix[i, j] = matrix[j, i] = -weights
+        return matrix
+
+
+class Response:
+    """The objective at given weights, which have one row per round and one column per link.
+
+    `value` is computed at once. The derivatives cost as much again, and are computed on first use.
+    """
+
+    def __init__(self, objective: Objective, weights: FloatArray) -> None:
+        self.objective = objective
+        self.weights = weights
+        self._rounds = [_Round(objective, row) for row in weights]
+        self._moments: dict[int, Matrix] = {}
+        product = objective.centring
+        for W in self._rounds:
+            product = objective.memory * (W.mean @ product)
+        self._powers = _repeated_squares(product)
+        self._factors = linalg.lu_factor(np.eye(objective.nodes, dtype=DTYPE) - product, check_finite=False)
+        self._noise = self._follow_noise()
+        self._bias = self._follow_bias()
+        self.value = log(self._noise * self._bias) / 2
+
+    def _follow_noise(self) -> float:
+        """Return N. Keep for each round the matrix A for which x' A x sums all squared deviations that follow x."""
+        period, P = len(self._rounds), self.objective.centring
+        before = self._covariances([P] * period, backwards=True)
+        self._after = [P + self.objective.memory**2 * before[(t + 1) % period] for t in range(period)]
+        return sum(float(A.trace()) for A in before) + FLOOR * period * len(P)
+
+    def _follow_bias(self) -> float:
+        """Return B. Keep the mean deviations after each round, and those that the round receives."""
+        period, bias = len(self._rounds), self.objective.bias
+        self._means = self._settled([bias] * period, backwards=False)
+        self._inputs = [self.objective.memory * self._means[t - 1] + bias for t in range(period)]
+        total = sum(_inner(x, x) for x in self._means) + FLOOR * period * _inner(bias, bias)
+        if self.objective.has_failures:
+            self._penalties = [W.added(A) @ y for W, A, y in zip(self._rounds, self._after, self._inputs, strict=True)]
+            total += sum(map(_inner, self._penalties, self._inputs))
+        return total
+
+    def slopes(self, t: int, links: IntArray) -> FloatArray:
+        """Return the derivatives of `value` with respect to the weights of some links in round t."""
+        edges, p = self.objective.edges[links], self.objective.delivery[links]
+        after, W = self._after[t], self._rounds[t].mean
+        through_mean = _along_product(after, (W @ self._before[t]).T, edges)
+        through_mean += self._bias_scale * _along_product(self._adjoints[t], self._inputs[t], edges)
+        slopes = -2 * p * through_mean
+        if self.objective.has_failures:
+            slopes += 2 * p * (1 - p) * self.weights[t, links] * self.coupling(t, edges, edges)
+        return slopes
+
+    def coupling(self, t: int, first: IntArray, second: IntArray) -> FloatArray:
+        """Return half the second derivatives with respect to the mean weights of pairs of links in round t.
+
+        They describe a change in one period only. A change in all periods has a larger effect.
+        """
+        if t not in self._moments:
+            self._moments[t] = self._before[t] + self._bias_scale * (self._inputs[t] @ self._inputs[t].T)
+        return between(self._after[t], first, second) * between(self._moments[t], first, second)
+
+    @property
+    def _bias_scale(self) -> float:
+        return 0.5 / self._bias
+
+    @cached_property
+    def _before(self) -> list[Matrix]:
+        """The covariances before each round. Noise and bias are scaled by their derivatives in `value`."""
+        noise = 0.5 / self._noise * self.objective.centring
+        added = None
+        if self.objective.has_failures:
+            added = [W.added(self._bias_scale * (y @ y.T)) for W, y in zip(self._rounds, self._inputs, strict=True)]
+        after = self._covariances([noise] * len(self._rounds), backwards=False, added=added)
+        return [self.objective.memory**2 * after[t - 1] + noise for t in range(len(after))]
+
+    @cached_property
+    def _adjoints(self) -> list[Matrix]:
+        """Half the derivatives of B with respect to the mean deviations after each round."""
+        period, m, direct = len(self._rounds), self.objective.memory, self._means
+        if self.objective.has_failures:
+            direct = [x + m * self._penalties[(t + 1) % period] for t, x in enumerate(direct)]
+        before = self._settled(direct, backwards=True)
+        return [x + m * before[(t + 1) % period] for t, x in enumerate(direct)]
+
+    def _order(self, backwards: bool) -> range:
+        rounds = range(len(self._rounds))
+        return rounds[::-1] if backwards else rounds
+
+    def _settled(self, sources: Sequence[Matrix], backwards: bool) -> list[Matrix]:
+        """Return the periodic solution of x <- W (memory x + source) after each round."""
+        states = list(sources)
+
+        def one_period(state: Any) -> Any:
+            for t in self._order(backwards):
+                state = states[t] = self._rounds[t].mean @ (self.objective.memory * state + sources[t])
+            return state
+
+        one_period(linalg.lu_solve(self._factors, one_period(0), trans=1 if backwards else 0, check_finite=False))
+        return states
+
+    def _covariances(self, sources: Sequence[Matrix], backwards: bool, added: list[Any] | None = None) -> list[Matrix]:
+        """Return the periodic solution of C <- E[W (memory^2 C + source) W] + added after each round."""
+        states, m, order = list(sources), self.objective.memory, self._order(backwards)
+        failures: list[Any] = added or [0] * len(sources)
+
+        def one_period(state: Any) -> Any:
+            for t in order:
+                state = states[t] = self._rounds[t].mixed(m**2 * state + sources[t]) + failures[t]
+            return state
+
+        for repeat in range(1 + REPEATED_FAILURES * self.objective.has_failures):
+            if repeat:
+                failures = list(added or [0] * len(sources))
+                for k, t in enumerate(order):
+                    failures[t] = failures[t] + self._rounds[t].added(m**2 * states[order[k - 1]] + sources[t])
+            total = one_period(0)
+            for power in self._powers:
+                total = total + (power.T @ total @ power if backwards else power @ total @ power.T)
+            one_period(total)
+        return states
+
+
+def _repeated_squares(product: Matrix) -> list[Matrix]:
+    """Return F, F^2, F^4 and so on, as long as they matter. With them, sum_k F^k C F'^k takes a few products."""
+    powers = []
+    while _inner(product, product) > FORGOTTEN:
+        powers.append(product)
+        product = product @ product
+    return powers
+
+
+def _inner(first: Matrix, second: Matrix) -> float:
+    return float(np.einsum("ij,ij->i", first, second).sum(dtype=np.float64))
+
+
+def _along_product(left: Matrix, right: Matrix, edges: IntArray) -> FloatArray:
+    """Return d_e' L R' d_e for each link."""
+    if len(edges) > len(left):
+        return between(left @ right.T, edges, edges)
+    i, j = edges.T
+    return np.asarray(np.einsum("ek,ek->e", left[i] - left[j], right[i] - right[j]), dtype=np.float64)

@@ -1,0 +1,49 @@
+"""Simple rules for rounds on given links: matchings in turn or at random, with one weight for all links."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from topokit import __version__
+from topokit.graphs.adjacency import graph_of_edges
+from topokit.graphs.edge_colouring import decompose
+from topokit.learned.rounds.weights import mixing_matrix
+from topokit.matrix import IntArray
+from topokit.schedule import Schedule
+
+RANDOM_ROUNDS = 60  # random pairs repeat after this many rounds, which is much longer than training remembers
+
+
+def colour_classes(nodes: int, edges: IntArray, peers: int) -> list[IntArray]:
+    """Return the links of rounds that use the matchings of an edge colouring in turn, `peers` of them at a time.
+
+    Examples
+    --------
+    >>> [links.tolist() for links in colour_classes(3, np.array([[0, 1], [1, 2]]), peers=1)]
+    [[[0, 1]], [[1, 2]]]
+    """
+    matchings = decompose(graph_of_edges(nodes, edges))
+    return [np.concatenate(matchings[first : first + peers]) for first in range(0, len(matchings), peers)]
+
+
+def random_pairs(nodes: int, edges: IntArray, peers: int, seed: int) -> list[IntArray]:
+    """Return the links of rounds that take links in random order, as long as both ends have fewer than `peers`."""
+    rng = np.random.default_rng(seed)
+    rounds = []
+    for _ in range(RANDOM_ROUNDS):
+        free, links = [peers] * nodes, []
+        for u, v in rng.permutation(edges).tolist():
+            if free[u] and free[v]:
+                free[u] -= 1
+                free[v] -= 1
+                links.append((u, v))
+        rounds.append(np.array(links))
+    return rounds
+
+
+def with_common_weight(name: str, nodes: int, rounds: Sequence[IntArray], weight: float) -> Schedule:
+    """Return the schedule in which every link of the rounds has the same weight."""
+    matrices = [mixing_matrix(nodes, links, np.full(len(links), weight)) for links in rounds]
+    return Schedule.cyclic(matrices, provenance={"topology": name, "topokit": __version__})
