@@ -21,7 +21,7 @@ import lazy_loader
 from topokit.compat.import_paths import MovedModules, former_submodules
 
 if TYPE_CHECKING:
-    from topokit.analysis.analyzer import analyze, spectral_gap
+    from topokit.analysis.analyzer import analyze, spectral_gap, steady_distance
     from topokit.analysis.comparison import compare
     from topokit.analysis.report import Report
     from topokit.analysis.shortcuts import (
@@ -94,6 +94,7 @@ __all__ = [
     "simulate_consensus",
     "slem",
     "spectral_gap",
+    "steady_distance",
     "with_failures",
     "worst_case_rounds",
 ]
@@ -101,7 +102,7 @@ __all__ = [
 _HOMES = {
     "analysis.comparison": ("compare",),
     "analysis.table": ("Comparison",),
-    "analysis.analyzer": ("analyze", "spectral_gap"),
+    "analysis.analyzer": ("analyze", "spectral_gap", "steady_distance"),
     "analysis.report": ("Report",),
     "analysis.shortcuts": (
         "beta",

@@ -1,4 +1,4 @@
-"""Compute the report of a schedule or a matrix, or only its spectral gap."""
+"""Compute the report of a schedule or a matrix, or only its spectral gap or its steady distance."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from topokit.graphs.edge_weights import warn
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import is_matrix
 from topokit.kinds.rounding import unrounded
-from topokit.names import ScheduleLike, as_schedule
+from topokit.names import ScheduleLike, as_schedule, is_name
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import P, checks_positions, is_rule
 from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
-from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
+from topokit.skew import LabelCounts, LabelCountsLike, as_label_counts, data_disagreement
+from topokit.skew.steady import MEMORY, distance_cell, estimate_distance
 from topokit.system.threads import few_threads
 from topokit.text.times import RoundLength
 from topokit.trees.proof import prove_trees
@@ -216,9 +217,7 @@ def spectral_gap(matrix: ScheduleLike, nodes: int | None = None, *, weights: str
     >>> round(spectral_gap("hypercube", nodes=16), 12), spectral_gap("one-peer-exponential", nodes=16)
     (0.4, 1.0)
     """
-    schedule = _schedule_of(matrix, nodes, weights)
-    if ONES_ARE_LINKS in schedule.notes and weights is None and schedule is not matrix:  # a number shows no notes
-        warn(f"{schedule.notes[0]}; {ONES_ARE_LINKS}")
+    schedule = _schedule_for_number(matrix, nodes, weights)
     measured = Report.of(schedule.rule)
     if measured.gap_per_round is None:
         why = measured.notes[-1] if measured.notes else f"its rounds are for {schedule.mixing} methods"
@@ -226,3 +225,68 @@ def spectral_gap(matrix: ScheduleLike, nodes: int | None = None, *, weights: str
     if LOWER_BOUND in measured.notes:
         warnings.warn(f"{schedule.name}: {LOWER_BOUND}", RuntimeWarning, stacklevel=3)
     return measured.gap_per_round
+
+
+@checks_positions
+def steady_distance(
+    what: ScheduleLike,
+    nodes: int | None = None,
+    *,
+    weights: str | None = None,
+    label_counts: LabelCountsLike | None = None,
+    memory: float = MEMORY,
+) -> float:
+    """Predict how far apart the nodes' models stay in training: 0 for the complete graph, 1 without communication.
+
+    A lower value predicts a lower loss of the nodes' own models. `topokit.skew.steady_distance` has the definition.
+
+    Parameters
+    ----------
+    what : Schedule, str, Path, graph, matrix, or sequence of matrices
+        Anything that `topokit.as_schedule` accepts.
+    nodes, weights, label_counts
+        As in `analyze`. With label counts, a name needs no number of nodes.
+    memory : float, default 0.9
+        The share of a deviation that survives a step, from 0 to 0.99.
+
+    Raises
+    ------
+    InputError
+        If `analyze` would raise it, or D-SGD cannot use the schedule.
+    ConvergenceError
+        If the period is longer than 500 rounds, or the rounds are too large.
+
+    Warns
+    -----
+    RuntimeWarning
+        If the result is an estimate that may be off by more than 5 %.
+
+    Examples
+    --------
+    >>> [round(steady_distance(name, 32), 2) for name in ("ring", "one-peer-exponential", "complete")]
+    [0.25, 0.11, 0.0]
+    """
+    counts = None if label_counts is None else as_label_counts(label_counts)
+    schedule = _schedule_for_number(what, _nodes_for(what, nodes, counts), weights)
+    with located(schedule.name):
+        found = estimate_distance(schedule, counts, memory=memory)
+    if found.is_rough:
+        warnings.warn(
+            f"{schedule.name}: the steady distance is only an estimate: {distance_cell(*found)}",
+            RuntimeWarning,
+            stacklevel=3,
+        )
+    return found.value
+
+
+def _nodes_for(what: ScheduleLike, nodes: int | None, counts: LabelCounts | None) -> int | None:
+    """Return the number of nodes that was passed or, for a topology, that the label counts have."""
+    return counts.nodes if nodes is None and counts is not None and is_name(what) else nodes
+
+
+def _schedule_for_number(what: ScheduleLike, nodes: int | None, weights: str | None) -> Schedule:
+    """Return the schedule, and warn if its matrix was read as links, because a number shows no notes."""
+    schedule = _schedule_of(what, nodes, weights)
+    if ONES_ARE_LINKS in schedule.notes and weights is None and schedule is not what:
+        warn(f"{schedule.notes[0]}; {ONES_ARE_LINKS}")
+    return schedule

@@ -54,6 +54,7 @@ def _cells(algorithm: str, degree: int, seconds: float, n: int, size: float, tra
         "exact_averaging": "proved",
         "effective_neighbours": float(n),
         "steady_distance": 0.0,
+        "steady_distance_error": 0.0,
         "worst_case_rounds": 1,
         "simulated_rounds": 1,
         "messages_per_node_and_round": share,

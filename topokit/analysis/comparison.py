@@ -20,7 +20,7 @@ from topokit.analysis.report import Report
 from topokit.analysis.table import FAILURES, NAME, VARIED, Compared, Comparison, columns_named, is_transient
 from topokit.convergence.failures import UnderFailures, under_failures
 from topokit.convergence.transient import transient_iterations
-from topokit.errors import InputError, located
+from topokit.errors import InputError, listed, located
 from topokit.failures import with_failures
 from topokit.kinds.failing import Failing
 from topokit.names import ScheduleLike
@@ -30,6 +30,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import require_table
 from topokit.system.search import Search, Tell
+from topokit.text.tables import Mean
 from topokit.text.times import RoundLength
 
 UNDER_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "drift")  # the default columns
@@ -134,7 +135,7 @@ def compare(
             rows.append(replace(_analysed(name, schedule, probabilities, chosen, seed, network, size), label=label))
             search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
-    left_out += _notes_on_gaps(rows, chosen)
+    left_out += _notes_on_gaps(rows, chosen) + _notes_on_estimates(rows, chosen)
     if network is not None and size is not None and not failures:  # an all-reduce needs every message
         rows += all_reduce_rows(schedules, network, size, sigma, zeta, left_out)
     notes = (*_notes_on_input(rows), *_notes_on_failures(rows), *left_out)
@@ -262,6 +263,15 @@ def _notes_on_failures(rows: Sequence[Compared]) -> list[str]:
     """Explain the empty cells of schedules that diverge or are too slow with failures."""
     found = [(row.schedule.name, row.report.failures) for row in rows if row.schedule and row.report]
     return list(dict.fromkeys(f"{name} {each.pace()}" for name, each in found if each and each.rounds is None))
+
+
+def _notes_on_estimates(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[str]:
+    """Name the schedules whose steady distance is rough, because CSV, plots and means over seeds do not mark it."""
+    if chosen and all(column.key != "steady_distance" for column in chosen):
+        return []
+    rough = list(dict.fromkeys(row.name for row in rows if row.report and isinstance(row.report._distance_cell, Mean)))
+    note = "may be off by more than 5 %; in JSON, steady_distance_error says by how much"
+    return [f"the steady distance of {listed(rough, most=3)} is an estimate, and {note}"] if rough else []
 
 
 def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[str]:

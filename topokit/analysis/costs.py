@@ -19,10 +19,12 @@ from topokit.graphs.adjacency import adjacency_of_edges
 from topokit.kinds import Cyclic, Kind
 from topokit.matrix.trace import blocks_of, union_of
 from topokit.network import Prediction
-from topokit.skew import DataDisagreement, LabelCounts, steady_distance
+from topokit.skew import DataDisagreement, LabelCounts
+from topokit.skew.steady import Estimate, distance_cell, estimate_distance
 from topokit.spectral import DENSE_LIMIT, fiedler_value, is_symmetric
 from topokit.spectral.periods import squared_symbols
 from topokit.system.sizes import TRAINING_RANKING
+from topokit.text.tables import Mean
 from topokit.trees.proof import TreeBounds, TreeProof
 
 # Limits for metrics that have no closed form or other shortcut. Beyond these limits, they would take minutes.
@@ -90,23 +92,45 @@ class Costs(Rates):
             return None  # negative weights leave no stationary variance, or the linear system is too large
 
     @cached_property
+    def _distance(self) -> Estimate | None:
+        if self.nodes > TRAINING_RANKING.most:
+            return None
+        try:
+            return estimate_distance(self._rule, self._label_counts)
+        except (InputError, ConvergenceError):
+            return None  # D-SGD cannot use the schedule, or its period is too large
+
+    @cached_property
+    def steady_distance(self) -> float | None:
+        """The value of `topokit.steady_distance`, with the label counts if there are any."""
+        return None if self._distance is None else self._distance.value
+
+    @cached_property
+    def steady_distance_error(self) -> float | None:
+        """How far `steady_distance` may be off, with a confidence of about 99 %. It is 0 if nothing was sampled."""
+        return None if self._distance is None else self._distance.error
+
+    @property
+    def _distance_cell(self) -> float | Mean | None:
+        """The steady distance, with its error if that is above 5 %."""
+        return distance_cell(self.steady_distance, self.steady_distance_error)
+
+    @property
     @figure(
         "steady distance",
-        Column("steady_distance", "steady distance", "steady distance", last=True),
-        say=lambda value: f"{value:.3g} in training (0 is best, 1 never mixes)",
+        Column("steady_distance", "steady distance", "steady distance", last=True, marked="_distance_cell"),
     )
-    def steady_distance(self) -> float | None:
+    def _distance_text(self) -> str | None:
         """How far apart the nodes' models stay in training, from 0 (complete graph) to 1 (no communication).
 
         It combines the effects of gradient noise and of different data: the worst differences, or those of the label
         counts. A lower value predicts a lower loss of the nodes' own models, but values within 10 % count as equal.
+        A value with ± is an estimate that may be off by more than 5 %. There is none for push-sum, asynchronous
+        pairs, over 5,000 nodes, and very long or dense periods.
         """
-        if self.nodes > TRAINING_RANKING.most:
+        if (cell := self._distance_cell) is None:
             return None
-        try:
-            return steady_distance(self._rule, self._label_counts)
-        except (InputError, ConvergenceError):
-            return None  # D-SGD cannot use the schedule, or its period is too large
+        return f"{cell if isinstance(cell, Mean) else f'{cell:.3g}'} in training (0 is best, 1 never mixes)"
 
     @cached_property
     @figure("effective mixing time", say=lambda found: found.sentence().removeprefix("effective mixing time "))

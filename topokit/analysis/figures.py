@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from math import isfinite
 from typing import Any, NamedTuple, TypeVar
 
-from topokit.text.tables import show
+from topokit.text.tables import Mean, show
 
 FACTOR = 1000  # the factor by which the consensus error must be reduced
 
@@ -38,6 +38,8 @@ class Column:
         Whether the column comes after the columns of all other metrics.
     title
         Label in an HTML report, which has room for more words. Default: the heading.
+    marked
+        The report attribute that tables for people show instead, which may have an error.
     """
 
     key: str
@@ -47,6 +49,7 @@ class Column:
     of_row: bool = False
     last: bool = False
     title: str = ""
+    marked: str = ""
 
     def read(self, report: Any) -> Cell:
         """Return this column's value in a report, or None if there is no finite value."""
@@ -55,6 +58,10 @@ class Column:
             value = None if value is None else getattr(value, name)
         cell: Cell = None if isinstance(value, float) and not isfinite(value) else value
         return cell
+
+    def shown(self, report: Any) -> Cell | Mean:
+        """Return this column's value in a report, with its error if it is a rough estimate."""
+        return getattr(report, self.marked) if self.marked else self.read(report)
 
 
 class Figure(NamedTuple):

@@ -123,6 +123,7 @@ class Report(Costs):
     trees: TreeProof | None = None
     effective_neighbours: EffectiveNeighbours | None = _computed()
     steady_distance: float | None = _computed()
+    steady_distance_error: float | None = _computed()
     mixing_time: MixingTime | None = _computed()
     worst_case_rounds: int | None = _computed()
     simulated_rounds: int | None = _computed()
@@ -291,7 +292,7 @@ def main_lines(report: Report) -> list[tuple[str, str]]:
 
 def key_figures(r: Report) -> dict[str, str]:
     """Return the metrics that a comparison would show, as a dict from label to text. Missing ones are omitted."""
-    cells = {column.title or column.heading: column.read(r) for column in columns() if not column.of_row}
+    cells = {column.title or column.heading: column.shown(r) for column in columns() if not column.of_row}
     return {heading: show(value) for heading, value in cells.items() if value is not None}
 
 

@@ -25,6 +25,7 @@ FAILURES = (
     Column("node_failures", "node failures", "node failures", of_row=True),
 )
 EIGENVALUES = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
+DISTANCE_ERROR = Column("steady_distance_error", "error", "error")
 # The columns of a LaTeX table if the user selects none. Together, they fit the width of a page.
 MAIN = ("name", "max_degree", "period", "gap_per_round", "exact_averaging", "worst_case_rounds", "seconds_to_shrink")
 PAGE_WIDTH = 90  # characters
@@ -85,8 +86,10 @@ class Comparison:
 
     @cached_property
     def rows(self) -> list[dict[str, Cell]]:
-        """One dict per schedule, which maps column keys to values."""
-        return [{column.key: row.cell(column) for column in self.columns} for row in self.compared]
+        """One dict per schedule, which maps column keys to values. The steady distance adds the key of its error."""
+        has_distance = any(column.key == "steady_distance" for column in self.columns)
+        columns = (*self.columns, DISTANCE_ERROR) if has_distance else self.columns
+        return [{column.key: row.cell(column) for column in columns} for row in self.compared]
 
     def to_csv(self) -> str:
         """Return the rows as CSV, with numbers at full precision."""
@@ -123,9 +126,11 @@ class Comparison:
     def _over_seeds(self, shown: Sequence[Column], *, latex: bool = False) -> tuple[list[str], list[list[Cell | Mean]]]:
         """Return the headings and rows of the table, with rows that differ only in their seed merged."""
         columns = [column for column in shown if column.key != "seed"]
-        groups: dict[Any, list[dict[str, Cell]]] = {}
+        groups: dict[Any, list[dict[str, Any]]] = {}
         for place, compared in enumerate(self.compared):
-            row = self.rows[place] | ({"name": compared.label or compared.name} if latex else {})
+            row: dict[str, Any] = self.rows[place] | ({"name": compared.label or compared.name} if latex else {})
+            if compared.report is not None:
+                row |= {column.key: column.shown(compared.report) for column in columns if column.marked}
             if not compared.shows_transient:
                 row = row | {column.key: None for column in columns if is_transient(column)}
             drawn = row.get("seed") is not None
@@ -150,13 +155,13 @@ def _sizes_as_columns(rows: Sequence[Sequence[Any]]) -> tuple[list[str], list[li
     return [NAME.latex, *(f"$n={size}$" for size in sizes)], table
 
 
-def _summary(cells: Sequence[Cell]) -> Cell | Mean:
+def _summary(cells: Sequence[Cell | Mean]) -> Cell | Mean:
     """Merge the cells of several seeds into one cell. Numbers are shown as their mean and range."""
     different = sorted({cell for cell in cells if cell is not None}, key=str)
     if len(different) < 2:
         return different[0] if different else None
-    if all(map(is_number, different)):
-        numbers = [float(cell) for cell in cells if cell is not None]
+    if all(is_number(cell) or isinstance(cell, Mean) for cell in different):
+        numbers = [cell.value if isinstance(cell, Mean) else float(cell) for cell in cells if cell is not None]
         return Mean(sum(numbers) / len(numbers), (min(numbers), max(numbers)))
     return " or ".join(map(show, different))
 

@@ -13,7 +13,8 @@ from topokit.designer import design
 from topokit.errors import count
 from topokit.kinds.failing import failure_words
 from topokit.schedule import Schedule
-from topokit.text.tables import to_html
+from topokit.skew.steady import distance_cell
+from topokit.text.tables import Mean, to_html
 from topokit.topologies.tree_packing import TREE_PACKING
 
 Fewest = Literal["rounds", "messages", "seconds"]
@@ -50,6 +51,8 @@ class Candidate:
     steady_distance, messages_per_round : float or None
         In a ranking for training, these replace the costs: `topokit.skew.steady_distance`, and the mean number of
         messages that a node sends in a round.
+    steady_distance_error : float or None
+        How far a sampled distance may be off; tables show it if it is above 5 %.
     """
 
     name: str
@@ -68,6 +71,7 @@ class Candidate:
     failures: UnderFailures | None = None
     steady_distance: float | None = None
     messages_per_round: float | None = None
+    steady_distance_error: float | None = None
 
     def _release_schedule(self) -> None:
         """Free the memory of the schedule; `__getattribute__` builds it again on demand."""
@@ -88,13 +92,18 @@ class Candidate:
         """The name with the parameters that were chosen, for instance ``random-regular degree=4 seed=0``."""
         return " ".join([self.name, *(f"{name}={value}" for name, value in self.parameters.items())])
 
+    @property
+    def distance_cell(self) -> float | Mean | None:
+        """The steady distance as a table shows it."""
+        return distance_cell(self.steady_distance, self.steady_distance_error)
+
     def to_dict(self) -> dict[str, Any]:
         """Return all attributes except the schedule as a JSON-serializable dict."""
         found = {part.name: getattr(self, part.name) for part in fields(self) if part.name != "schedule"}
         if (failures := found.pop("failures")) is not None:
             found["failures"] = failures.to_dict()
         if self.steady_distance is None:
-            del found["steady_distance"], found["messages_per_round"]
+            del found["steady_distance"], found["messages_per_round"], found["steady_distance_error"]
         return found | {"parameters": dict(self.parameters)}
 
 

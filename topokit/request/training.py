@@ -13,7 +13,7 @@ from topokit.kinds.link_losses import LinkLosses
 from topokit.request.judge import Judge
 from topokit.request.ranking import DRAWN, Candidate, Recommendation, described, misfit
 from topokit.schedule import Schedule
-from topokit.skew import steady_distance
+from topokit.skew.steady import estimate_distance
 from topokit.weights.optimal.period import period_norm
 
 EQUAL = 1.1  # distances within this factor do not predict which schedule trains better
@@ -69,7 +69,7 @@ class TrainingRecommendation(Recommendation):
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
         return ["", "topology", "peers", "messages", "steady distance", "why"], [
-            [place if c.ranked else "out", c.label, c.max_degree, c.messages_per_round, c.steady_distance, c.why]
+            [place if c.ranked else "out", c.label, c.max_degree, c.messages_per_round, c.distance_cell, c.why]
             for place, c in enumerate(self.candidates, start=1)
         ]
 
@@ -124,13 +124,15 @@ class Training(Judge):
             return replace(found, ranked=False, why="single rounds amplify the differences that each step adds")
         try:
             failing = Failing(rule, *request.failures, request.seed) if any(request.failures) else rule
-            distance = steady_distance(failing, request.label_counts)
+            distance, margin = estimate_distance(failing, request.label_counts)
         except (InputError, ConvergenceError) as error:
             return replace(found, ranked=False, why=str(error))
         rounds = rule.period or DRAWN
         messages = sum(map(rule.messages, range(rounds))) / rounds / request.nodes
         why = {None: "new peers in every round", 1: "one graph"}.get(rule.period, f"a period of {rounds} rounds")
-        return replace(found, why=why, steady_distance=distance, messages_per_round=messages)
+        return replace(
+            found, why=why, steady_distance=distance, steady_distance_error=margin, messages_per_round=messages
+        )
 
     def ranking(self) -> TrainingRecommendation:
         """Rank the candidates that were added."""

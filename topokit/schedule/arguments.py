@@ -93,6 +93,8 @@ def _advice(value: object, parameters: Collection[str], place: str = "", annotat
         return "; read it with topokit.network.Network.load"
     if annotation == "Schedule" and isinstance(value, SCHEDULES):
         return "; convert it with topokit.as_schedule"
+    if place == "nodes" and annotation == "int | None" and "label_counts" in parameters and isinstance(value, Iterable):
+        return "; for label counts, pass label_counts="
     if place in ("nodes", "name") and place != next(iter(parameters)) and isinstance(value, SCHEDULES | Iterable):
         return "; for several, use topokit.compare or a plot, and pass several schedules as a list, as in [a, b]"
     return ""

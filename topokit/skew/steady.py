@@ -8,13 +8,11 @@ training alone: noise overlooks unlucky placements of the data, and the worst co
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from functools import cache
+from collections.abc import Callable
 from math import ceil
 from typing import Any, NamedTuple
 
 import numpy as np
-from scipy.sparse.linalg import LinearOperator, eigsh
 
 from topokit.convergence.expectation import expected_contraction
 from topokit.errors import ConvergenceError, InputError
@@ -25,18 +23,44 @@ from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.skew.disagreement import OWN_BIAS
+from topokit.skew.responses import Loop, direction_count, directions
+from topokit.text.tables import Mean
 
 # These were chosen on three training settings; `make reproduce NAME=topologies` tests them on others.
 MEMORY = 0.9
 WORST_SHARE, KNOWN_SHARE = 0.25, 0.5  # the exponents of the worst bias, which may not occur, and of the labels' bias
 
-MOST_MEMORY = 0.99  # the work grows as 1 / (1 - memory)
-EXACT_NODES = 128  # up to here, all directions are followed; above, random ones
-SAMPLES = 2**14  # nodes times random directions, for an error of about a percent
+TOLERANCE = 0.05  # a distance with a larger relative error is marked as an estimate
+DEVIATIONS = 4  # standard errors in an error; with eight batches, that gives a confidence of about 99 %
+BATCHES = 8  # parts of a measurement, whose spread gives its standard error
+OWN_DIRECTIONS = 16  # the fewest random directions for the nodes' own biases
 FORGOTTEN = 1e-4  # the share of the start that may be left when the measurement begins
+EXACT = 1e-14  # a smaller response consists of rounding errors
+
+MOST_MEMORY = 0.99  # the work grows as 1 / (1 - memory)
 MOST_ROUNDS = 500  # limit on a period, and on the rounds that forget the start
 MOST_WEIGHTS = 1e7  # limit on the weights in all those rounds, which then take about a second
-FEWEST_DRAWS, MOST_DRAWS = 30, 150  # random rounds in a measurement; large ones vary less
+MOST_WORK = 1e9  # limit on the multiplications that reduce an error, which also take about a second
+FEWEST_DRAWS, MOST_DRAWS = 32, 400  # random rounds in a measurement
+DRAWN_NODES = 2**15  # nodes times random rounds, up to which more are drawn to reduce an error
+DENSE_GAIN = 8  # a dense matrix multiplies at least this many times faster per entry than a sparse one
+
+
+class Estimate(NamedTuple):
+    """A value and its error, which holds with a confidence of about 99 %, and is 0 if nothing was sampled."""
+
+    value: float
+    error: float = 0.0
+
+    @property
+    def is_rough(self) -> bool:
+        """Whether the value may be off by more than 5 %."""
+        return self.error > TOLERANCE * self.value
+
+    @property
+    def relative_error(self) -> float:
+        """The error as a share of the value."""
+        return self.error / self.value if self.error else 0.0
 
 
 def steady_distance(
@@ -69,14 +93,29 @@ def steady_distance(
 
     Notes
     -----
-    Above 128 nodes, and for random rounds without a closed form, the value is an estimate. Its error is usually a few
-    percent, and can reach 10 % or more for small or row-stochastic random rounds.
+    Above 128 nodes, and for random rounds without a closed form, the value is sampled until it is within 5 %. If that
+    would take too long, as for few nodes with failures, `topokit.analyze` and `topokit.compare` show its error.
 
     Examples
     --------
     >>> from topokit import design
     >>> [round(steady_distance(design(name, 32)), 2) for name in ("star", "ring", "one-peer-exponential", "complete")]
     [0.68, 0.25, 0.11, 0.0]
+    """
+    return estimate_distance(schedule, label_counts, memory=memory).value
+
+
+def estimate_distance(
+    schedule: Schedule | Kind, label_counts: LabelCountsLike | None = None, *, memory: float = MEMORY
+) -> Estimate:
+    """Return `steady_distance` with its error.
+
+    Examples
+    --------
+    >>> from topokit import design, with_failures
+    >>> ring = design("ring", 4)
+    >>> estimate_distance(ring).error, estimate_distance(with_failures(ring, node_failures=0.1)).is_rough
+    (0.0, True)
     """
     if not 0 <= memory <= MOST_MEMORY:
         raise InputError(f"memory must be a number from 0 to {MOST_MEMORY}, got {memory}")
@@ -87,10 +126,30 @@ def steady_distance(
         raise InputError("the steady distance needs synchronous rounds that mix one model per node")
     counts = None if label_counts is None else as_label_counts(label_counts).of_nodes(rule.nodes, names)
     if isinstance(rule, Trees) or rule.nodes == 1:
-        return 0.0
-    noise, bias = _in_closed_form(rule, memory) or _from_rounds(rule, counts, memory)
+        return Estimate(0.0)
     share = WORST_SHARE if counts is None else KNOWN_SHARE
-    return float(((1 - memory**2) * noise) ** (1 - share) * ((1 - memory) ** 2 * bias) ** share)
+    scale = (1 - memory**2) ** (1 - share) * (1 - memory) ** (2 * share)
+    if (known := _in_closed_form(rule, memory)) is not None:
+        return Estimate(float(scale * known[0] ** (1 - share) * known[1] ** share))
+    sampling = _Sampling(rule, memory)
+    noise = sampling.noise()
+    if noise.value < EXACT:
+        # Random rounds that never occurred in k draws may still have a probability of 3 / k.
+        return Estimate(0.0, 0.0 if rule.period else scale * 3 / sampling.draws)
+    bias = sampling.worst_bias() if counts is None else sampling.label_bias(counts)
+    value = float(scale * noise.value ** (1 - share) * bias.value**share)
+    return Estimate(value, value * ((1 - share) * noise.relative_error + share * bias.relative_error))
+
+
+def distance_cell(value: float | None, error: float | None) -> float | Mean | None:
+    """Return a steady distance as a table shows it: with its error if that is above 5 %.
+
+    Examples
+    --------
+    >>> print(distance_cell(0.2, 0.03), distance_cell(0.2, 0.003))
+    0.2 ± 0.03 0.2
+    """
+    return Mean(value, (error,)) if value is not None and error and Estimate(value, error).is_rough else value
 
 
 def _in_closed_form(rule: Kind, memory: float) -> tuple[float, float] | None:
@@ -104,117 +163,117 @@ def _in_closed_form(rule: Kind, memory: float) -> tuple[float, float] | None:
     return noise, noise * (1 + mean_factor) / (1 - mean_factor)
 
 
-def _from_rounds(rule: Kind, counts: LabelCounts | None, memory: float) -> tuple[float, float]:
-    """Return the mean squared responses to noise and to a bias, each of mean square 1."""
-    rng = np.random.default_rng(0)
-    stretch, other = _stretches(rule, memory, rng)
-    noise = stretch.noise(rng)
-    if noise < 1e-14:  # exact averaging gives 0, and not its rounding errors
-        return 0.0, 0.0
-    # On the same random rounds that it was found for, the worst bias would seem worse than it is.
-    bias = other.worst_bias(rng) if counts is None else _label_bias(counts, rng)
-    return noise, float(np.mean([np.vdot(e, e) for e in stretch.responses(bias)]) / np.vdot(bias, bias))
+class _Sampling:
+    """Measure the mean squared responses of a schedule to noise and to biases, each of mean square 1."""
+
+    def __init__(self, rule: Kind, memory: float) -> None:
+        self.rule, self.nodes, self.memory = rule, rule.nodes, memory
+        self.period = (rule.base if isinstance(rule, Failing) else rule).period or 1
+        if self.period > MOST_ROUNDS:
+            raise ConvergenceError(f"the steady distance is computed only for periods of up to {MOST_ROUNDS} rounds")
+        self.rng = np.random.default_rng(0)
+        self.patience = ceil((1 - MEMORY) / (1 - memory))  # a long memory raises the limits
+        self.operators: list[Any] = []
+        self.work = 0.0  # the multiplications that these operators need for one vector
+        self.settling = self._rounds_to_forget()
+        # Batches consist of whole periods, and are long enough to be nearly independent.
+        self.batch = self.period * ceil(max(self.settling / 6, FEWEST_DRAWS / BATCHES) / self.period)
+        self.draws = BATCHES * self.batch
+
+    def noise(self) -> Estimate:
+        """Return the response to independent noise."""
+
+        def measure(effort: int) -> Estimate:
+            loop, count = self._loop(effort), direction_count(self.nodes, effort)
+            if self.rule.period and count == self.nodes:
+                return Estimate(float(loop.noise(self.period, count, self.rng).mean()))
+            return _mean_of(loop.noise(max(self.draws, len(loop.rounds)), count, self.rng))
+
+        return _refined(measure, self._most_effort((self.settling + self.draws) * direction_count(self.nodes)))
+
+    def worst_bias(self) -> Estimate:
+        """Return the response to the worst constant bias."""
+        if self.rule.period:
+            return Estimate(float(self._loop().squares(self._loop().worst_bias(self.rng)).mean()))
+        # On the same random rounds that it was found for, the worst bias would seem worse than it is.
+        effort = max(1, self._most_effort(self.draws) // 2)
+        both, half = self._loop(2 * effort), effort * self.draws
+        searched, measured = both._replace(rounds=both.rounds[:half]), both._replace(rounds=both.rounds[half:])
+        found = _mean_of(measured.squares(searched.worst_bias(self.rng)))
+        # If failures are rare, that bias may suit only the nodes that happened to fail. The mean one is then worse.
+        every = directions(self.nodes, direction_count(self.nodes), self.rng)
+        return max(found, _mean_of(measured.squares(every).sum(axis=1) / (self.nodes - 1)))
+
+    def label_bias(self, counts: LabelCounts) -> Estimate:
+        """Return the response to the biases of `topokit.skew.disagreement.bias_products`."""
+        n, labels = self.nodes, counts.bias
+        if labels.shape[1] > n:
+            labels = np.linalg.qr(labels.T)[1].T  # the same products with fewer columns
+
+        def measure(effort: int) -> Estimate:
+            own = np.sqrt(OWN_BIAS) * directions(n, direction_count(n, effort, OWN_DIRECTIONS), self.rng)
+            bias = np.hstack((labels, own))
+            squares = self._loop(effort).squares(bias) / np.vdot(bias, bias)
+            of_own = squares[:, labels.shape[1] :].mean(axis=0)
+            by_directions = 0 if len(of_own) == n else _mean_of(of_own, len(of_own)).error * len(of_own)
+            by_rounds = 0 if self.rule.period else _mean_of(squares.sum(axis=1)).error
+            return Estimate(float(squares.sum(axis=1).mean()), float(np.hypot(by_directions, by_rounds)))
+
+        return _refined(
+            measure, self._most_effort((self.settling + self.period) * direction_count(n, 1, OWN_DIRECTIONS))
+        )
+
+    def _most_effort(self, products: int) -> int:
+        """Return how many times a measurement may grow, if it multiplies a round with a vector `products` times."""
+        most = MOST_WORK * self.patience / (products * self.work / len(self.operators))
+        if not self.rule.period:
+            most = min(most, min(MOST_DRAWS, DRAWN_NODES / self.nodes) / self.draws)
+        return max(1, int(most))
+
+    def _loop(self, effort: int = 1) -> Loop:
+        """Return the period, or `effort` times the fewest random rounds."""
+        rounds = [self._operator(t) for t in range(self.rule.period or effort * self.draws)]
+        return Loop(self.nodes, rounds, self.settling, self.memory)
+
+    def _operator(self, t: int) -> Any:
+        """Return round t in the form that multiplies fastest. The rounds before it must have been asked for."""
+        t = t % self.rule.period if self.rule.period else t
+        if t == len(self.operators):
+            W = self.rule.round(t)
+            if sum_fault(W, "row") is not None:
+                raise InputError("the steady distance needs rows that sum to 1, so it is not defined for push-sum")
+            dense_work = self.nodes**2 / DENSE_GAIN
+            self.operators.append(W.to_dense() if dense_work < W.nonzeros else W.operator)
+            self.work += min(dense_work, W.nonzeros)
+        return self.operators[t]
+
+    def _rounds_to_forget(self) -> int:
+        """Count the rounds after which initial deviations no longer matter."""
+        state = directions(self.nodes, direction_count(self.nodes), self.rng)
+        fewest = self.rule.period or 2 * max(self.period, FEWEST_DRAWS)
+        for t in range(MOST_ROUNDS * self.patience):
+            left = np.linalg.norm(state) / np.sqrt(self.nodes)
+            if left < FORGOTTEN:
+                return t
+            if left > 1e50:
+                break
+            state = self.memory * (self._operator(t) @ state)
+            if self.work / len(self.operators) * max(t, fewest) > MOST_WEIGHTS * self.patience:
+                raise ConvergenceError("the rounds are too large to compute the steady distance")
+        raise InputError("the rounds amplify the differences between the nodes, so there is no steady distance")
 
 
-class _Stretch(NamedTuple):
-    """Consecutive rounds. The first `settling` of them are not measured."""
-
-    nodes: int
-    rounds: list[Any]
-    settling: int
-    memory: float
-
-    def noise(self, rng: np.random.Generator) -> float:
-        """Return the mean squared response to independent noise."""
-        n, squares = self.nodes, []
-        state = np.zeros_like(_directions(n, rng))
-        for W in self.rounds:
-            if n <= EXACT_NODES:  # the state is the covariance
-                state = W @ (W @ (self.memory**2 * state + _directions(n, rng))).T
-                squares.append(state.trace())
-            else:
-                state = W @ (self.memory * state + _directions(n, rng))
-                squares.append(np.vdot(state, state))
-        return float(np.mean(squares[self.settling :]) / (n - 1))
-
-    def responses(self, bias: FloatArray) -> Iterator[FloatArray]:
-        """Yield the deviations that a constant bias causes, after each measured round."""
-        state = np.zeros_like(bias)
-        for t, W in enumerate(self.rounds):
-            state = W @ (self.memory * state + bias)
-            if t >= self.settling:
-                yield state
-
-    def worst_bias(self, rng: np.random.Generator) -> FloatArray:
-        """Return the bias with the largest response: the first eigenvector of the sum of A'A over the responses A."""
-        n = self.nodes
-        if n <= EXACT_NODES:
-            return np.asarray(np.linalg.eigh(sum(A.T @ A for A in self.responses(_directions(n, rng))))[1][:, -1])
-        backwards = [W.T for W in reversed(self.rounds)]
-
-        def form(bias: FloatArray) -> FloatArray:
-            responses = list(self.responses(bias - bias.mean()))
-            state, total = np.zeros((2, n))
-            for W in backwards:
-                state = W @ (self.memory * state + (responses.pop() if responses else 0))
-                total += state
-            return np.asarray(total - total.mean())
-
-        start = form(rng.standard_normal(n))
-        return np.asarray(eigsh(LinearOperator((n, n), form, dtype=float), 1, v0=start, ncv=8, tol=0.03)[1][:, 0])
+def _mean_of(samples: FloatArray, batches: int = BATCHES) -> Estimate:
+    """Return the mean of samples, with the error that the spread of consecutive batches of them indicates."""
+    means = samples.reshape(batches, -1).mean(axis=1)
+    return Estimate(float(means.mean()), float(DEVIATIONS * means.std(ddof=1) / np.sqrt(batches)))
 
 
-def _stretches(rule: Kind, memory: float, rng: np.random.Generator) -> tuple[_Stretch, _Stretch]:
-    """Return two stretches that measure different random rounds, or the same period."""
-    n = rule.nodes
-    period = (rule.base if isinstance(rule, Failing) else rule).period or 1
-    if period > MOST_ROUNDS:
-        raise ConvergenceError(f"the steady distance is computed only for periods of up to {MOST_ROUNDS} rounds")
-    measured = rule.period or period * ceil(np.clip(SAMPLES / 4 / n, FEWEST_DRAWS, MOST_DRAWS) / period)
-    shift = 0 if rule.period else measured
-
-    @cache
-    def operator(t: int) -> Any:
-        W = rule.round(t)
-        if W.nonzeros * max(t, measured + shift) > MOST_WEIGHTS * _patience(memory):
-            raise ConvergenceError("the rounds are too large to compute the steady distance")
-        if t < measured and sum_fault(W, "row") is not None:
-            raise InputError("the steady distance needs rows that sum to 1, so it is not defined for push-sum")
-        return W.operator
-
-    settling = _rounds_to_forget(operator, _directions(n, rng), memory)
-    rounds = [operator(t) for t in range(settling + measured + shift)]
-    return _Stretch(n, rounds[: settling + measured], settling, memory), _Stretch(n, rounds[shift:], settling, memory)
-
-
-def _patience(memory: float) -> int:
-    """Return the factor by which a long memory raises the limits on rounds."""
-    return ceil((1 - MEMORY) / (1 - memory))
-
-
-def _rounds_to_forget(operator: Callable[[int], Any], start: FloatArray, memory: float) -> int:
-    """Count the rounds after which initial deviations no longer matter."""
-    for t in range(MOST_ROUNDS * _patience(memory)):
-        left = np.linalg.norm(start) / np.sqrt(len(start))
-        if left < FORGOTTEN:
-            return t
-        if left > 1e50:
-            break
-        start = memory * (operator(t) @ start)
-    raise InputError("the rounds amplify the differences between the nodes, so there is no steady distance")
-
-
-def _directions(nodes: int, rng: np.random.Generator) -> FloatArray:
-    """Return a matrix D with D D' = I - J: exactly for few nodes, and otherwise in expectation."""
-    if nodes <= EXACT_NODES:
-        return np.eye(nodes) - 1 / nodes
-    drawn = rng.standard_normal((nodes, ceil(SAMPLES / nodes)))
-    return np.asarray((drawn - drawn.mean(axis=0)) / np.sqrt(drawn.shape[1]))
-
-
-def _label_bias(counts: LabelCounts, rng: np.random.Generator) -> FloatArray:
-    """Return a factor of `topokit.skew.disagreement.bias_products`, with one row per node."""
-    bias = counts.bias
-    if bias.shape[1] > counts.nodes:
-        bias = np.linalg.qr(bias.T)[1].T  # the same products with fewer columns
-    return np.hstack((bias, np.sqrt(OWN_BIAS) * _directions(counts.nodes, rng)))
+def _refined(measure: Callable[[int], Estimate], most_effort: int) -> Estimate:
+    """Repeat a measurement with more effort until its error is well within the tolerance, or the effort is used up."""
+    effort = 1
+    found = measure(effort)
+    while effort < most_effort and found.value >= EXACT and found.relative_error > 0.8 * TOLERANCE:
+        effort = min(most_effort, ceil(effort * (found.relative_error / (0.6 * TOLERANCE)) ** 2))
+        found = measure(effort)
+    return found

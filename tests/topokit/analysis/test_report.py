@@ -192,7 +192,8 @@ def test_the_json_form_is_stable_and_finite():
     )
     for schedule in (design("ring", 6), design("one-peer-exponential", 6)):
         values = analyze(schedule).to_dict()
-        assert set(values) == {*keys.split(), "weighting", "smallest_eigenvalue", "steady_distance"}
+        distance = ("steady_distance", "steady_distance_error")
+        assert set(values) == {*keys.split(), "weighting", "smallest_eigenvalue", *distance}
         assert set(values["exact_averaging"]) == {"status", "rounds", "sentence", "witness", "closed_form"}
         assert " ".join(values["rounds"][0]) == "slem spectral_gap beta messages max_in_degree max_out_degree"
         assert values["messages"].keys() == {"per_period", "per_round", "per_node_and_round", "to_shrink"}

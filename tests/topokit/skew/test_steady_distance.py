@@ -2,14 +2,17 @@
 
 from itertools import permutations, product
 
+import networkx as nx
 import numpy as np
 import pytest
 from scipy.linalg import solve_discrete_lyapunov
+from scipy.stats import binom
 
-from topokit import ConvergenceError, InputError, analyze, as_schedule, design, recommend, with_failures
+import topokit
+from topokit import ConvergenceError, InputError, analyze, as_schedule, compare, design, recommend, with_failures
 from topokit.convergence.neighbours import effective_neighbours
 from topokit.kinds import Cyclic
-from topokit.skew import as_label_counts, steady, steady_distance
+from topokit.skew import as_label_counts, responses, steady, steady_distance
 from topokit.skew.disagreement import bias_products
 
 
@@ -64,8 +67,82 @@ def test_failures_against_all_subsets_of_links(name):
 
     schedule = design(name, 4)
     expected = by_moments([list(outcomes(W.to_dense())) for W in schedule.rounds])
-    # Four nodes give the fewest samples, and so the largest error.
-    assert steady_distance(with_failures(schedule, link_failures=0.5)) == pytest.approx(expected, rel=0.15)
+    found = steady.estimate_distance(with_failures(schedule, link_failures=0.5))
+    assert abs(found.value - expected) < found.error < 0.4 * expected  # four nodes give the fewest samples
+
+
+def by_eigenvalues(W, products=None):
+    """Return the distance of one symmetric matrix, each of whose modes follows e <- l (0.9 e + g)."""
+    values, modes = np.linalg.eigh(W - 1 / len(W))
+    noise = 0.19 * np.sum(values**2 / (1 - 0.81 * values**2)) / (len(W) - 1)
+    gains = (0.1 * values / (1 - 0.9 * values)) ** 2
+    if products is None:
+        return noise**0.75 * gains.max() ** 0.25
+    return (noise * gains @ np.diag(modes.T @ products @ modes) / np.trace(products)) ** 0.5
+
+
+@pytest.mark.parametrize(
+    ("clusters", "size"),
+    [(2, 65), (5, 30), *(pytest.param(*each, marks=pytest.mark.integration) for each in [(2, 150), (40, 25)])],
+)
+def test_clusters_are_within_five_percent(clusters, size):
+    schedule, n = as_schedule(nx.ring_of_cliques(clusters, size)), clusters * size
+    W = schedule.round(0).to_dense()
+    # If the clusters have the same labels, most of the distance comes from the nodes' own biases.
+    for counts in (None, as_label_counts(1 + 9 * np.eye(5)[np.arange(n) % 5])):
+        found = steady.estimate_distance(schedule, counts)
+        assert found.value == pytest.approx(by_eigenvalues(W, counts and bias_products(counts)), rel=0.05)
+        assert not found.is_rough
+
+
+def test_rare_failures_are_within_the_error():
+    n, p = 40, 0.01  # all directions are alike, so the traces of W and of W'W determine the distance
+    lost = np.arange(n)
+    chances = binom.pmf(lost, n, p)
+    mean, square = (chances @ (lost + (n - lost - 1) * (lost / n) ** k) / (n - 1) for k in (1, 2))
+    noise = square / (1 - 0.81 * square)
+    expected = (0.19 * noise) ** 0.75 * (0.01 * noise * (1 + 0.9 * mean) / (1 - 0.9 * mean)) ** 0.25
+    for seed in range(3):
+        found = steady.estimate_distance(with_failures(design("complete", n), node_failures=p, seed=seed))
+        assert abs(found.value - expected) < found.error < 2 * expected
+    assert steady.estimate_distance(with_failures(design("complete", 4), node_failures=1e-6)).is_rough
+
+
+def test_tables_and_json_mark_a_rough_estimate():
+    failing = with_failures(design("ring", 4), node_failures=0.1)
+    value, error = steady.estimate_distance(failing)
+    marked = f"{value:.4g} ± {error:.2g}"
+    report = analyze(failing)
+    assert report.to_dict()["steady_distance_error"] == error > 0.05 * value
+    assert marked in str(report)
+    assert marked in report._repr_html_()
+    table = compare({"failing": failing, "whole": design("ring", 4)}, columns=["steady"])
+    assert marked in str(table)
+    assert str(table).count("±") == 1
+    assert r"$\pm$" in table.to_latex()
+    assert [row["steady_distance_error"] for row in table.rows] == [error, 0]
+    assert table.left_out[0].startswith("the steady distance of failing is an estimate")
+    with pytest.warns(RuntimeWarning, match=marked):
+        assert topokit.steady_distance(failing) == value
+
+
+def test_a_ranking_marks_rough_estimates():
+    ranking = topokit.recommend(4, goal="training", max_degree=1, node_failures=0.1)
+    best = ranking.best.to_dict()
+    assert f"{best['steady_distance']:.4g} ± {best['steady_distance_error']:.2g}" in map(str, ranking.table()[1][0])
+
+
+def test_the_package_takes_every_form_of_a_schedule(tmp_path):
+    W, counts = design("ring", 6).round(0).to_dense(), np.eye(6) + 1
+    nx.write_edgelist(nx.cycle_graph(6), tmp_path / "ring.txt", data=False)
+    for what in ("ring", lambda nodes: nx.cycle_graph(nodes), nx.cycle_graph(6), W, [W, W], tmp_path / "ring.txt"):
+        assert topokit.steady_distance(what, 6) == pytest.approx(by_eigenvalues(W), rel=1e-3)
+    expected = by_eigenvalues(W, bias_products(as_label_counts(counts)))
+    assert topokit.steady_distance("ring", label_counts=counts) == pytest.approx(expected, rel=1e-3)
+    star = design("star", 6, weights="laplacian")
+    assert topokit.steady_distance("star", 6, weights="laplacian", memory=0.5) == steady_distance(star, memory=0.5)
+    with pytest.raises(InputError, match="pass label_counts="):
+        topokit.steady_distance("ring", counts)
 
 
 @pytest.mark.integration
@@ -73,9 +150,10 @@ def test_failures_against_all_subsets_of_links(name):
 def test_estimates_are_close_to_exact_values(name, monkeypatch):
     schedule, counts = as_schedule(name, 60), 9 * np.eye(6, dtype=int).repeat(10, axis=0)
     exact = steady_distance(schedule), steady_distance(schedule, counts)
-    monkeypatch.setattr(steady, "EXACT_NODES", 10)
+    monkeypatch.setattr(responses, "SAMPLES", 600)
+    monkeypatch.setattr(responses, "EXACT_NODES", 10)
     monkeypatch.setattr(steady, "_in_closed_form", lambda *_: None)
-    assert (steady_distance(schedule), steady_distance(schedule, counts)) == pytest.approx(exact, rel=0.1)
+    assert (steady_distance(schedule), steady_distance(schedule, counts)) == pytest.approx(exact, rel=0.05)
 
 
 def test_a_large_ring_by_its_effective_neighbours_and_slowest_mode():

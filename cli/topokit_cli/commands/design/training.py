@@ -58,7 +58,7 @@ class TrainingResult(Result):
         if everything:
             out.table(*ranking.table(), keys=2)
         else:
-            rows = [[c.label, role, c.messages_per_round, c.steady_distance] for c, role in shown.values()]
+            rows = [[c.label, role, c.messages_per_round, c.distance_cell] for c, role in shown.values()]
             out.table(["topology", "best with", "messages per round", "distance"], rows)
         out.text(f"\n{DISTANCE}")
         self._print_advice()
