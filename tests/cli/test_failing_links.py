@@ -77,3 +77,47 @@ def test_four_processes_equal_the_simulated_nodes(run, tmp_path, name):
 def test_the_answer_names_the_size_that_it_judges(screen):
     said = screen("compare", "ring", "complete", "-n", "4,6", "--link-failures", 0.1).stdout
     assert said.startswith("With 6 nodes, if 10% of the links fail, complete-6 needs the fewest rounds")
+
+
+LOSSES = "source,target,loss\nb,a,0.2\nb,c,50%\n"
+
+
+@pytest.fixture
+def lossy(tmp_path):
+    """Write a path of three nodes and its loss rates, and return the schedule that they stand for."""
+    (tmp_path / "links.csv").write_text("source,target\na,b\nb,c\n")
+    (tmp_path / "losses.csv").write_text(LOSSES)
+    (tmp_path / "other.csv").write_text("rssi,per,tx,rx\n-60,0.2,a,b\n-80,0.5,c,b\n")
+    return topokit.with_failures(tmp_path / "links.csv", link_failures=[[0, 0.2, 1], [0.2, 0, 0.5], [1, 0.5, 0]])
+
+
+@pytest.mark.parametrize("words", [["losses.csv"], ["other.csv", "--header=-,loss,source,target"]])
+def test_analyze_and_design_read_each_links_rate(run, lossy, words):
+    assert (
+        json.loads(run("analyze", "links.csv", "--json", "--link-failures", *words).stdout)["hash"]
+        == lossy.content_hash
+    )
+    assert topokit.Schedule.loads(run("design", "links.csv", "-o", "-", "--link-failures", *words).stdout) == lossy
+
+
+def test_compare_has_a_column_for_a_file_of_rates(screen, lossy):
+    lines = screen("compare", "links.csv", "--link-failures", "losses.csv,0").stdout.splitlines()
+    rounds = topokit.analyze(lossy).failures.rounds
+    assert lines[0] == f"If links as in losses.csv fail, links-3 needs {rounds} rounds."
+    assert ["links-3", "2", str(rounds), "17"] in map(str.split, lines)  # (2/3)^17 / sqrt(2) is below 1/1000
+
+
+def test_a_header_for_loss_rates_needs_their_file(run):
+    outcome = run("analyze", "ring", "-n", 4, "--link-failures", 0.1, "--header", "source,target,loss")
+    assert (outcome.status, "--link-failures" in outcome.stderr) == (2, True)
+
+
+@pytest.mark.integration
+def test_a_run_keeps_its_rates_and_resumes_only_with_them(run, lossy, tmp_path):
+    words = ("train", "links.csv", "--link-failures", "other.csv", "--header=-,loss,source,target", "--steps", 2)
+    assert run(*words, "--out", "run").status == 0
+    assert topokit.Schedule.load(tmp_path / "run" / "schedule.json") == lossy
+    assert run(*words, "--out", "run").status == 0
+    (tmp_path / "other.csv").write_text("rssi,per,tx,rx\n-60,0.3,a,b\n-80,0.5,c,b\n")
+    changed = run(*words, "--out", "run")
+    assert (changed.status, "schedule" in changed.stderr) == (1, True)

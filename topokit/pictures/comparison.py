@@ -142,10 +142,13 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
 def _sweep_layout(comparison: Comparison) -> tuple[Column, list[Line]]:
     """Return the column of the horizontal axis, and the line to which each row belongs."""
     possible = [column for column in (VARIED[0], *FAILURES) if column in comparison.columns]
-    if not (set(VARIED) <= set(comparison.columns) or set(FAILURES) & set(possible)):
+    # The links' own rates have a name instead of a number.
+    axes = [column for column in possible if not any(isinstance(row[column.key], str) for row in comparison.rows)]
+    if not (set(VARIED) <= set(comparison.columns) or set(FAILURES) & set(axes)):
         raise InputError("there is no sweep to plot: compare several numbers of nodes or seeds")
     varying = [column for column in possible if len({row[column.key] for row in comparison.rows}) > 1]
-    across, *others = varying or possible[:1]
+    across = next((column for column in varying if column in axes), axes[0])
+    others = [column for column in varying if column != across]
     return across, [
         (row["name"], row.get("weights"), "".join(f", {column.heading} {row[column.key]}" for column in others))
         for row in comparison.rows

@@ -131,8 +131,10 @@ def _unit_as(role: str, heading: str) -> str:
 
 
 def kind_of_table(header: str) -> str:
-    """Return whether the roles in ``--header`` describe "edges", "links" or "label_counts"."""
-    roles = {column_of(word.strip(), (*LINKS, *EDGES, *COUNTS)).role for word in header.split(",")} - {IGNORED}
+    """Return whether the roles in ``--header`` describe "edges", "links", "label_counts" or "link_failures"."""
+    roles = {column_of(word.strip(), (*LINKS, *EDGES, *COUNTS, *LOSSES)).role for word in header.split(",")} - {IGNORED}
+    if "loss" in roles:
+        return "link_failures"
     if roles and roles <= set(COUNTS):
         return "label_counts"
     return "links" if roles <= set(LINKS) and roles & {"bandwidth", "rtt", "latency"} else "edges"

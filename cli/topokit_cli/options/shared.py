@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import inspect
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, fields, is_dataclass
+from functools import cached_property
 from typing import Any, NoReturn, get_type_hints
 
 import typer
 
 from topokit.errors import InputError
 from topokit.system.sizes import SCHEDULE, SWEEP
+from topokit_cli.printing.output import out
 
 
 def argument(text: str, metavar: str | None = None, default: Any = ..., **more: Any) -> Any:
@@ -92,13 +95,18 @@ HEADER = option(
     "--header",
     "Role of each column of a table, such as time,source,target,- (a '-' ignores one). Further roles: weight, "
     "connected, round, date, end, duration, state; for --links, bandwidth, latency, rtt; for --label-counts, node, "
-    "label, count.",
+    "label, count; for --link-failures, loss.",
     "ROLES",
 )
 ROUND_LENGTH = option(
     None, "--round-length", "Divide the times of an edge list into rounds of this length, such as 5min.", "TIME"
 )
-LINK_FAILURES = option(None, "--link-failures", "Probability that a link fails in a round, such as 0.1.", "P")
+LINK_FAILURES = option(
+    None,
+    "--link-failures",
+    "Probability that a link fails in a round, such as 0.1, or a file of source,target,loss.",
+    "P|FILE",
+)
 NODE_FAILURES = option(None, "--node-failures", "Probability that a node cannot communicate in a round.", "P")
 
 
@@ -121,7 +129,7 @@ class TableOptions:
 
 
 def header_for(table: str, header: str | None) -> str | None:
-    """Return the value of ``--header`` if its roles are those of the `table`: "edges", "links" or "label_counts"."""
+    """Return the value of ``--header`` if its roles are those of the `table`, as `kind_of_table` names it."""
     if header is None:
         return None
     from topokit.text.columns import kind_of_table
@@ -132,12 +140,18 @@ def header_for(table: str, header: str | None) -> str | None:
 def _check_header(values: Mapping[str, Any]) -> None:
     """Refuse a header for a kind of table that was not passed. The readers of edge lists check their own."""
     header = values.get("header")
-    for table in ("links", "label_counts"):
-        if header_for(table, header) and not values.get(table):
+    for table in ("links", "label_counts", "link_failures"):
+        if header_for(table, header) and not _names_file(values.get(table), table):
             flag = f"--{table.replace('_', '-')}"
             refuse("--header", f"these roles are for the file of {flag}; in an edge list, write - for such columns")
     if header_for("edges", header) and "round_length" not in values:
         refuse("--header", "expected the roles of a links file, such as source,target,bandwidth,latency")
+
+
+def _names_file(value: Any, table: str) -> bool:
+    if value and table == "link_failures":
+        return any(isinstance(each, str) for each in parse_probabilities(table, value))
+    return bool(value)
 
 
 @dataclass(frozen=True)
@@ -147,20 +161,37 @@ class LinkOptions(TableOptions):
     link_failures: str | None = LINK_FAILURES
     node_failures: str | None = NODE_FAILURES
 
-    @property
-    def failures(self) -> dict[str, list[float]]:
-        """The probabilities that were passed, by the name of their argument in `topokit.with_failures`."""
+    @cached_property
+    def failures(self) -> dict[str, list[Any]]:
+        """The probabilities and the tables of loss rates, by the name of their argument in `topokit.with_failures`."""
         texts = {"link_failures": self.link_failures, "node_failures": self.node_failures}
-        return {name: parse_probabilities(name, text) for name, text in texts.items() if text is not None}
+        given = {name: parse_probabilities(name, text) for name, text in texts.items() if text is not None}
+        return {name: list(map(self._read, values)) for name, values in given.items()}
+
+    def _read(self, value: float | str) -> Any:
+        if not isinstance(value, str):
+            return value
+        from topokit.network.losses import read_losses
+
+        table = read_losses(value, header_for("link_failures", self.header))
+        out.notes(value, table.notes)
+        return table
 
 
-def parse_probabilities(name: str, text: str) -> list[float]:
-    """Parse the comma-separated values of ``link_failures`` or ``node_failures``, and drop duplicates."""
-    with suppress(ValueError):
-        values = [float(word) for word in text.split(",")]
-        if all(0 <= value < 1 for value in values):
-            return list(dict.fromkeys(values))
-    refuse(f"--{name.replace('_', '-')}", f"expected probabilities from 0 to below 1, as in 0,0.1,0.3; got {text!r}")
+def parse_probabilities(name: str, text: str) -> list[float | str]:
+    """Parse the comma-separated values of ``node_failures``, or of ``link_failures``, which may also be files."""
+    takes_files = name == "link_failures"
+    values: list[float | str] = []
+    for word in [text] if os.path.isfile(text) else text.split(","):
+        with suppress(ValueError):
+            if 0 <= float(word) < 1:
+                values.append(float(word))
+                continue
+        if not (takes_files and os.path.exists(word)):
+            expected = "probabilities from 0 to below 1, as in 0,0.1,0.3" + (", or a file that exists" * takes_files)
+            refuse(f"--{name.replace('_', '-')}", f"expected {expected}; got {text!r}")
+        values.append(word)
+    return list(dict.fromkeys(values))
 
 
 def refuse(name: str, why: str) -> NoReturn:

@@ -207,7 +207,7 @@ class SourceOptions:
         return schedules, origins
 
 
-def _failing(schedule: topokit.Schedule, failures: Mapping[str, list[float]], seed: int) -> list[topokit.Schedule]:
+def _failing(schedule: topokit.Schedule, failures: Mapping[str, list[Any]], seed: int) -> list[topokit.Schedule]:
     """Return one schedule for each combination of failure probabilities."""
     if not failures:
         return [schedule]

@@ -98,8 +98,8 @@ def _is_sweep_in_text(name: str, value: Any) -> bool:
 def _check_type(name: str, value: Any, where: str) -> None:
     expected = KEYS[name] if KEYS[name] in WORDS else str
     accepted = {float, int} if expected is float else {expected}
-    if name in ("consensus_step", "round_length"):  # a number or a word
-        accepted |= {float, int}
+    if name in ("consensus_step", "round_length", "link_failures"):  # a number, or a word or a file
+        accepted |= {float, int, str}
     if type(value) not in accepted:
         raise InputError(f"{where} must be {WORDS[expected]}, got {value!r}")
 

@@ -1,12 +1,42 @@
-"""Which runs can simulate failing links and nodes."""
+"""The failing links and nodes of a run: how its options add them, and which runs can simulate them."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from topokit.convergence.failures import under_failures
 from topokit.errors import InputError
+from topokit.failures import with_failures
 from topokit.kinds.failing import Failing
+from topokit.network.losses import has_own_rates, read_losses
 from topokit.schedule import Schedule
+from topokit.text.columns import kind_of_table
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import TrainConfig
+
+
+def edge_header(options: Mapping[str, Any]) -> str | None:
+    """Return the option ``header``, unless it is for the file of loss rates."""
+    header = options.get("header")
+    return None if isinstance(header, str) and kind_of_table(header) == "link_failures" else header
+
+
+def add_failures(schedule: Schedule, options: Mapping[str, Any], seed: int, note: Callable[[str], None]) -> Schedule:
+    """Apply the options ``link_failures`` and ``node_failures``, and `note` how a file of loss rates was read."""
+    links: Any = options.get("link_failures")
+    if _names_file(links):
+        links = read_losses(links, None if edge_header(options) else options.get("header"))
+        for text in links.notes:
+            note(f"{links.origin}: {text}")
+    nodes = options.get("node_failures") or 0.0
+    return with_failures(schedule, link_failures=0.0 if links is None else links, node_failures=nodes, seed=seed)
+
+
+def _names_file(link_failures: Any) -> bool:
+    return isinstance(link_failures, str | Path) and has_own_rates(link_failures)
 
 
 def check_failures(schedule: Schedule, config: TrainConfig) -> list[str]:
@@ -27,6 +57,13 @@ def check_failures(schedule: Schedule, config: TrainConfig) -> list[str]:
     notes = []
     if config.outer_every:
         notes.append("links and nodes fail only in gossip rounds, and never in the all-reduce of --outer-every")
-    if schedule.claims.nonnegative is False:
+    if schedule.claims.nonnegative is False and _diverges(schedule):
+        notes.append("with these failures, the negative weights make gossip diverge; use --weights fmmc")
+    elif schedule.claims.nonnegative is False:
         notes.append("with failures, negative weights can make the nodes diverge; check this with `topokit analyze`")
     return notes
+
+
+@lru_cache(maxsize=8)  # the runs of a sweep share their schedules
+def _diverges(schedule: Schedule) -> bool:
+    return isinstance(schedule.rule, Failing) and under_failures(schedule.rule, rough=True).diverges

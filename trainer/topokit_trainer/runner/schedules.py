@@ -24,7 +24,7 @@ Content: TypeAlias = "Name | Links | Schedule"
 
 @dataclass(frozen=True, eq=False)
 class Labelled:
-    """Anything that `topokit.as_schedule` accepts, with the name of its rows in the table."""
+    """Anything that `topokit.as_schedule` accepts, or a matrix of loss rates, with its name in the table."""
 
     label: str
     what: Any
@@ -84,9 +84,13 @@ class Schedules:
                 self._note(f"note: the seeds share one draw of the graph: {error}")
 
     def _make(self, options: Mapping[str, Any], pairs: bool, seed: int) -> Schedule:
-        if failures := {name: options[name] for name in FAILURES if name in options}:
+        from topokit_trainer.runner.failing_links import add_failures
+
+        if options.keys() & FAILURES:
             reliable = self.of({name: value for name, value in options.items() if name not in FAILURES}, seed)
-            return topokit.with_failures(reliable, seed=seed, **failures)
+            return add_failures(
+                reliable, {name: _unlabelled(value) for name, value in options.items()}, seed, self._note
+            )
         if pairs and options.get("weights") is not None:
             self._refuse_weights(f"{options['algorithm']} averages in pairs, and has no mixing weights")
         source = str(options["schedule"])
@@ -132,7 +136,9 @@ def _unlabelled(source: Any) -> Any:
 
 
 def _reading(options: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: options.get(name) for name in ("weights", *READING)}
+    from topokit_trainer.runner.failing_links import edge_header
+
+    return {name: options.get(name) for name in ("weights", *READING)} | {"header": edge_header(options)}
 
 
 def _in_pairs(source: str, name: Name | None, schedule: Schedule, seed: int) -> Schedule:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import topokit
 from topokit.system.sizes import SWEEP
-from topokit.text.tables import distinct, is_terminal
+from topokit.text.tables import distinct, is_number, is_terminal
 from topokit_cli.commands.compare.result import ComparisonResult
 from topokit_cli.options.formats import TableFormat
 from topokit_cli.options.network import NetworkOptions
@@ -163,7 +163,8 @@ def compare(
     if form.is_brief and not table.selected and plot is None and "-" not in names:
         out.advise("Plot it", f"{out.command} --plot comparison.png")
     if plot is not None:
-        write_figure(_figure(table, swept or bool(links.failures), figure_width, seed, band, shorten=not labels), plot)
+        has_axis = swept or any(all(map(is_number, values)) for values in links.failures.values())
+        write_figure(_figure(table, has_axis, figure_width, seed, band, shorten=not labels), plot)
 
 
 def _show(table: Comparison, form: TableFormat, *, swept: bool, has_failures: bool, eigenvalues: bool) -> None:

@@ -78,7 +78,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--header", help="roles of an edge list's columns, such as time,source,target,-")
     parser.add_argument("--round-length", help="divide an edge list's times into rounds of this length, such as 5min")
-    parser.add_argument("--link-failures", type=float, help="probability that a link fails in a round")
+    parser.add_argument(
+        "--link-failures",
+        type=_number_or_file,
+        help="probability that a link fails in a round, or a file of each link's",
+    )
     parser.add_argument("--node-failures", type=float, help="probability that a node cannot communicate in a round")
     parser.add_argument("--quiet", action="store_true", help="report errors only")
     parser.add_argument("--brief", action="store_true", help=argparse.SUPPRESS)  # the launcher sets it in a sweep
@@ -122,6 +126,12 @@ def _named(source: str, parsed: argparse.Namespace, config: TrainConfig) -> str 
         if given:
             raise
         return source  # `run_schedule` reads it again, so that all ranks raise the error together
+
+
+def _number_or_file(text: str) -> float | str:
+    with suppress(ValueError):
+        return float(text)
+    return text
 
 
 def _say_how_read(name: str, schedule: Schedule) -> None:

@@ -14,6 +14,7 @@ import numpy as np
 from topokit.analysis.shortcuts import is_several
 from topokit.errors import InputError, TopokitError, did_you_mean, listed
 from topokit.names import is_name, name_of
+from topokit.network.losses import has_own_rates
 from topokit.readers.objects import needs_conversion
 from topokit.text.frames import is_frame
 from topokit.text.tables import distinct
@@ -165,11 +166,17 @@ def _values_of(name: str, given: Any) -> list[Any]:
         raise InputError(f"{name} has {len(values):,} values; pass between 1 and {MAX_RUNS:,}")
     if name == "partition":
         return list(map(as_partition, values))
+    if name == "link_failures":  # matrices and frames have no hash and no name
+        values = [Labelled(f"matrix{k}", v) if _is_matrix(v) else v for k, v in enumerate(values, 1)]
     return [value.item() if isinstance(value, np.generic) else value for value in values]
 
 
+def _is_matrix(link_failures: Any) -> bool:
+    return has_own_rates(link_failures) and not isinstance(link_failures, str | PurePath)
+
+
 def _is_several(name: str, given: Any) -> bool:
-    if not isinstance(given, list | tuple | range | np.ndarray):
+    if not isinstance(given, list | tuple | range | np.ndarray) or (name == "link_failures" and _is_matrix(given)):
         return False
     # A pair of datasets, or each node's indices, is a single value.
     are_whole = (isinstance(v, str | PurePath) or callable(v) or is_frame(v) for v in given)

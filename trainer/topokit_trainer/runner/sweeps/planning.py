@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError, listed
+from topokit.text.columns import kind_of_table
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, readers
 from topokit_trainer.runner.config_file import overridden, own_parts
@@ -262,7 +263,7 @@ def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
         "nodes": schedules.name(options) is not None,
         "weights": takes_weights and value("algorithm") not in ASYNCHRONOUS,
         "directed": schedules.name(options) is None,
-        "header": "columns" in read_as,
+        "header": "columns" in read_as or kind_of_table(str(options.get("header"))) == "link_failures",
         "round_length": "trace" in read_as,
         "alpha": isinstance(value("partition"), str) and value("partition") == "dirichlet",
         "data_path": value("data") != "digits" or value("problem") is not None,

@@ -112,7 +112,7 @@ def _schedule(source: Any) -> str:
 
 
 def _text(value: Any) -> str:
-    if not isinstance(value, str | Number | Path | None):  # a script's own class, function or object
+    if not isinstance(value, str | Number | Path | Labelled | None):  # a script's own class, function or object
         return getattr(value, "__name__", type(value).__name__)
     if isinstance(value, float):
         return f"{value:g}"
