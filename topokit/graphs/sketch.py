@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -11,10 +11,11 @@ import numpy as np
 
 from topokit.graphs.adjacency import GraphLike, pattern_of
 from topokit.graphs.links import relabel
-from topokit.matrix import FloatArray
+from topokit.matrix import FloatArray, IntArray
 
 MOST_NODES = 2000  # larger graphs are not drawn, so their files stay small
 MOST_LINKS = 20_000
+ENDS = ("source", "target")
 AXES = (("x", "y"), ("longitude", "latitude"), ("lon", "lat"))
 
 
@@ -37,6 +38,38 @@ def graph_provenance(graph: GraphLike | str | int | None, *, with_links: bool = 
     if with_links or "positions" in entries:
         entries |= _links(graph)
     return entries
+
+
+def positions_in(provenance: Mapping[str, Any], nodes: int) -> FloatArray | None:
+    """Return the stored positions, shape (n, 2), or None if there are no valid ones."""
+    with suppress(LookupError, TypeError, ValueError, OverflowError):  # a file's provenance may hold anything
+        points = np.array([provenance["positions"][axis] for axis in "xy"], dtype=np.float64).T
+        return points if points.shape == (nodes, 2) and np.isfinite(points).all() else None
+    return None
+
+
+def links_in(provenance: Mapping[str, Any], nodes: int) -> IntArray:
+    """Return the stored links, shape (m, 2). There are none if they are not valid."""
+    with suppress(LookupError, TypeError, ValueError, OverflowError):
+        links = np.array([provenance["graph_links"][end] for end in ENDS], dtype=np.int64).T
+        if links.ndim == 2 and np.isin(links, range(nodes)).all():
+            return links[links[:, 0] != links[:, 1]]
+    return np.zeros((0, 2), dtype=np.int64)
+
+
+def for_nodes(provenance: Mapping[str, Any], nodes: int, kept: Sequence[int]) -> dict[str, Any]:
+    """Return the provenance of a schedule whose node k was the node ``kept[k]`` of `nodes`."""
+    found = dict(provenance)
+    if isinstance(labels := found.get("labels"), list) and len(labels) == nodes:
+        found["labels"] = [labels[node] for node in kept]
+    if (points := positions_in(found, nodes)) is not None:
+        found["positions"] = dict(zip("xy", points[list(kept)].T.tolist(), strict=True))
+    if len(links := links_in(found, nodes)):
+        number = np.full(nodes, -1)
+        number[list(kept)] = range(len(kept))
+        links = number[links]
+        found["graph_links"] = dict(zip(ENDS, links[(links >= 0).all(axis=1)].T.tolist(), strict=True))
+    return found
 
 
 def _labels(graph: Any) -> dict[str, Any]:

@@ -211,6 +211,7 @@ def _rounds(report: Report) -> str:
 
 def _origin(schedule: Schedule, report: Report) -> str:
     claims, provenance = schedule.claims.to_dict(), summary(schedule.provenance)
+    provenance = {key: value for key, value in provenance.items() if key not in ("positions", "graph_links")}  # drawn
     parts = [mapping_table(claims, "Verified claims")] if claims else []
     if schedule.unchecked:
         parts.append(f"<p>Not checked, because it would take too long: {text(', '.join(schedule.unchecked))}.</p>")

@@ -12,6 +12,7 @@ from scipy.sparse.csgraph import shortest_path
 from scipy.spatial import KDTree
 
 from topokit.errors import InputError
+from topokit.graphs.sketch import links_in, positions_in
 from topokit.kinds import Matchings, Pairwise
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
@@ -23,6 +24,7 @@ STRESS_LIMIT = 400  # above this many nodes, the Kamada-Kawai layout takes many 
 GRID_SHARE = 0.75  # a graph is drawn as a grid only if it has more than this share of its edges
 PUSHES = 100  # the most iterations that separate nodes
 NEAR = 0.8  # minimum distance between nodes, in units of 1/sqrt(n); closer nodes would overlap
+HIDDEN = 0.45  # the same for the user's positions, which should hardly move
 
 
 class GraphLayout(NamedTuple):
@@ -32,13 +34,24 @@ class GraphLayout(NamedTuple):
     at: FloatArray  # shape (n, 2), from -1 to 1
     hosts: tuple[IntArray, ...] = ()  # the nodes of each host, if the layout groups nodes by host
 
+    @property
+    def height(self) -> float:
+        """The height of a panel, relative to its width. It is less than 1 only for a wide map of the user's."""
+        return min(max(float(self.at[:, 1].max()) + 0.1, 0.3), 1.0) if self.name == "given" else 1.0
+
 
 def lay_out(schedule: Schedule, layout: str = "auto") -> GraphLayout:
-    """Choose node positions. ``auto`` detects hosts, grids and stars, or else uses a spring layout or a circle."""
+    """Choose node positions.
+
+    ``auto`` uses the positions of the user's graph, and only parts nodes that would hide each other. Without them, it
+    detects hosts, grids and stars, or else uses a spring layout or a circle.
+    """
     if layout not in LAYOUTS:
         raise InputError(f"there is no layout {layout!r}; expected one of {', '.join(LAYOUTS)}")
     n, edges = schedule.nodes, union_edges(schedule)
     if layout == "auto":
+        if (given := positions_in(schedule.provenance, n)) is not None:
+            return GraphLayout("given", _separated(_normalised(dict(enumerate(given))), HIDDEN))
         if (hosts := _hosts(schedule)) is not None:
             return GraphLayout("hosts", grouped(n, hosts), hosts)
         if (cells := _grid_cells(n, edges)) is not None:
@@ -55,7 +68,7 @@ def lay_out(schedule: Schedule, layout: str = "auto") -> GraphLayout:
     if layout != "circle" and n > 2 and len(edges):
         if layout == "spectral":
             return GraphLayout(layout, _normalised(nx.spectral_layout(graph)))
-        return GraphLayout(layout, _separated(_normalised(_spring(graph))))
+        return GraphLayout(layout, _separated(_normalised(_spring(graph)), NEAR))
     return GraphLayout("circle", _circle(n))
 
 
@@ -68,6 +81,7 @@ def _suiting(schedule: Schedule, edges: IntArray) -> str:
         return "star"
     rule = schedule.rule.base if isinstance(schedule.rule, Failing) else schedule.rule
     one_graph = rule.period == 1 or isinstance(rule, (Matchings, Pairwise))
+    one_graph |= len(links_in(schedule.provenance, n)) > 0
     # A spring layout turns a dense graph into a ball, in which edges cannot avoid the nodes.
     if not one_graph or 2 * len(edges) > n * max(n / 4, 8):
         return "circle"
@@ -91,11 +105,12 @@ def _grid_cells(n: int, edges: IntArray) -> IntArray | None:
 
 
 def union_edges(schedule: Schedule) -> IntArray:
-    """Return the sorted undirected edges that any round can use, shape (m, 2).
+    """Return the sorted undirected edges of the user's graph and those that any round can use, shape (m, 2).
 
     The result is empty for random schedules without a fixed graph, such as random matchings.
     """
-    n, keys = schedule.nodes, [np.zeros(0, dtype=np.int64)]
+    n = schedule.nodes
+    keys = [np.sort(links_in(schedule.provenance, n)) @ (n, 1)]
     for W in schedule.rule.connections() or ():
         u, v = W.target[W.weight != 0] % n, W.source[W.weight != 0] % n
         keys.append((np.minimum(u, v) * n + np.maximum(u, v))[u != v])
@@ -164,10 +179,12 @@ def _spring(graph: nx.Graph[int]) -> dict[int, Any]:
     return dict(nx.kamada_kawai_layout(graph, dist=distances, pos=places))
 
 
-def _separated(at: FloatArray) -> FloatArray:
+def _separated(at: FloatArray, near: float) -> FloatArray:
     """Push apart the nodes that would overlap, such as the leaves of one hub."""
-    least = NEAR / len(at) ** 0.5
+    least = near / len(at) ** 0.5
     at = at.copy()
+    twins = KDTree(at).query_pairs(1e-9, output_type="ndarray")[:, 1]  # they have no direction in which to part
+    at[twins] += least / 10 * _circle(len(at))[twins]
     for _ in range(PUSHES):
         first, second = KDTree(at).query_pairs(least, output_type="ndarray").T
         if not len(first):

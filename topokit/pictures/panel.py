@@ -13,7 +13,7 @@ from matplotlib.patches import Circle
 from matplotlib.patheffects import withStroke
 from scipy.spatial import KDTree
 
-from topokit.matrix import IntArray
+from topokit.matrix import FloatArray, IntArray
 from topokit.pictures.edges import HEAD, Edges, curves_of, heads_of, paths_of
 from topokit.pictures.figures import fitted, inches_of
 from topokit.pictures.layouts import GraphLayout
@@ -23,15 +23,23 @@ EXTENT = 1.16  # half the side of a panel, where nodes are at -1 to 1
 HANDOVER = COLOURS[1]
 THINNEST = 0.25  # points; thinner lines would be invisible
 LONGEST_NAME = 1.0  # inches
+CROWDED = 0.8  # names are omitted if they would cover more than this area, a seventh of the panel
 READABLE = 5.5  # smallest readable font size, in points
+UNUSED: dict[str, Any] = {"color": "#D2D2D2", "linewidth": 0.45}
+FAILED: dict[str, Any] = {"color": COLOURS[1], "linewidth": 0.9, "linestyle": (0, (1, 1))}
+SIDES = np.array([(0, -1), (0, 1), (1, 0), (-1, 0), (0.8, -0.8), (-0.8, -0.8), (0.8, 0.8), (-0.8, 0.8)])  # for a name
 # Candidate intervals between the nodes that get a number, if not all numbers fit.
 STEPS = (1, 2, 4, 5, 8, 10, 16, 20, 25, 32, 40, 50, 64, 80, 100, 125, 128, 200, 250, 256)
 
 
 class Panel:
-    """A square plot area of `side` inches, in which one round is drawn. Each host is shown as a shaded disc."""
+    """A plot area that is `side` inches wide, in which one round is drawn. Each host is shown as a shaded disc.
 
-    def __init__(self, axes: Axes, layout: GraphLayout, side: float) -> None:
+    If the round is drawn `on_graph`, its lines are wider, to stand out from the other links of the user's graph.
+    """
+
+    def __init__(self, axes: Axes, layout: GraphLayout, side: float, *, on_graph: bool = False) -> None:
+        self.on_graph = on_graph
         self.axes, self.layout, at = axes, layout, layout.at
         self.point = 2 * EXTENT / (side * 72)  # a typographic point in the coordinates of the layout
         nearest = np.asarray(KDTree(at).query(at, k=2)[0])[:, 1].clip(max=4 * EXTENT) / self.point
@@ -39,27 +47,34 @@ class Panel:
         disc = min(0.6 * float(np.quantile(nearest, 0.1)), 17.0)
         if layout.name == "grid":
             disc = min(disc, 0.4 * float(nearest.min()), 0.2 / self.point)  # the arches of a torus need room
+        if layout.name == "given":  # real positions are uneven, so the closest nodes may touch
+            disc = min(1.15 * float(nearest.min()), 0.07 / self.point)
         self.number_size = disc * (0.56 if len(at) <= 100 else 0.44 if len(at) <= 1000 else 0.34)
+        self.fits_numbers = self.number_size >= READABLE
         # If the node numbers do not fit, draw smaller dots, which hide less of the edges.
-        self.disc = disc if self.number_size >= READABLE else max(0.75 * disc, 2.0)
+        self.disc = disc if self.fits_numbers else max(0.75 * disc, 2.0)
         self.head_length = float(np.clip(0.3 * self.disc + 2.4, 3.6, 7.5)) * self.point
         axes.set_aspect("equal", anchor="N")  # so that the layout knows how high the title is
-        axes.set(xlim=(-EXTENT, EXTENT), ylim=(-EXTENT, EXTENT), xticks=[], yticks=[], frame_on=False)
+        top = EXTENT * layout.height
+        axes.set(xlim=(-EXTENT, EXTENT), ylim=(-top, top), xticks=[], yticks=[], frame_on=False)
         for nodes in layout.hosts:
             centre = at[nodes].mean(axis=0)
             reach = float(np.linalg.norm(at[nodes] - centre, axis=1).max()) + (self.disc / 2 + 2.5) * self.point
             axes.add_artist(Circle(tuple(centre), reach, facecolor=FAINT, alpha=0.5, linewidth=0, zorder=0.5))
 
-    def draw_unused(self, pairs: IntArray) -> None:
-        """Draw edges that other rounds use, or that have failed, in grey."""
+    def draw_unused(self, pairs: IntArray, *, failed: bool = False) -> None:
+        """Draw the edges that this round does not use, or that have `failed`."""
         paths = paths_of(curves_of(pairs, self.layout, self.point, self.disc))
-        self.axes.add_collection(LineCollection(paths, colors=FAINT, linewidths=0.8, zorder=0.7))
+        look = (FAILED if failed else UNUSED) if self.on_graph else {"color": FAINT, "linewidth": 0.8}
+        self.axes.add_collection(LineCollection(paths, zorder=0.7, **look))
 
     def widest_line(self, edges: Edges, strongest: float) -> float:
         """Return the largest width, in points, that the weight `strongest` can have without crowding this panel."""
         if not len(edges.pairs):
             return np.inf
         room = np.clip(12 / len(edges.pairs) ** 0.5, 2 * THINNEST, 0.4 + 0.085 * self.disc)
+        if self.on_graph:
+            room = max(room, min(0.2 / self.point / len(edges.pairs) ** 0.5, 0.7 * self.disc, 3.2))
         return float(room * strongest / np.abs(edges.weight).max())
 
     def draw_edges(self, edges: Edges, strongest: float, widest: float) -> None:
@@ -114,15 +129,15 @@ class Panel:
         axes.add_collection(EllipseCollection(disc * point, disc * point, 0, **look))
         text: dict[str, Any] = {"ha": "center", "zorder": 4}
         if names is not None:
-            axes.xaxis.labelpad = 9  # the lowest name reaches below the panel
+            axes.xaxis.labelpad = 9 if names else 1  # the lowest name reaches below the panel
             size = min(4 + disc / 4, 8)
             text |= {"fontsize": size, "color": INK, "path_effects": [withStroke(linewidth=2, foreground="white")]}
-            for name, (x, y) in zip(names, at, strict=True):
+            for name, (x, y) in zip(names, at, strict=False):
                 shown = fitted(str(name), LONGEST_NAME, size)
                 # The name is centred, so keep its centre at least half its width inside the panel.
                 room = EXTENT - 36 * point * max(inches_of(line, size) for line in shown.split("\n"))
                 axes.text(np.clip(x, -room, room), y - (disc / 2 + 1) * point, shown, va="top", **text)
-        elif self.number_size >= READABLE:
+        elif self.fits_numbers:
             for node, (x, y) in enumerate(at):
                 colour = "white" if dark[node] else MUTED
                 axes.text(x, y, str(node), va="center_baseline", fontsize=self.number_size, color=colour, **text)
@@ -132,6 +147,39 @@ class Panel:
             for node in range(0, len(at) - step // 2, step):
                 x, y = at[node] * (1 + 9 * point)
                 axes.text(x, y, str(node), va="center", fontsize=7, color=MUTED, **text)
+
+    def draw_names_beside(self, names: Sequence[int | str], pairs: IntArray) -> None:
+        """Write each name beside its node, where it covers the least of the nodes, the edges and the other names."""
+        at, point = self.layout.at, self.point
+        size = float(np.clip(4 + self.disc / 4, READABLE, 8))
+        look: dict[str, Any] = {"fontsize": size, "color": INK, "ha": "center", "va": "center", "zorder": 4}
+        texts = [fitted(str(name), LONGEST_NAME, size, 1) for name in names]
+        boxes = np.array([(72 * inches_of(text, size), size) for text in texts]) * point
+        if boxes.prod(axis=1).sum() > CROWDED * self.layout.height:
+            return
+        radius = (self.disc / 2 + 0.5) * point
+        taken = [(centre, np.full(2, radius)) for centre in at]  # the centres and half sides of boxes
+        taken += [(on, np.full(2, point)) for u, v in pairs for on in np.linspace(at[u], at[v], 9)]
+        limits = EXTENT * np.array((1, self.layout.height))
+        for shown, half, node in zip(texts, boxes / 2, at, strict=True):
+            spots = np.clip(node + SIDES * (half + radius), half - limits, limits - half)
+            centres, halves = np.array(taken).swapaxes(0, 1)
+            covered = (half + halves - np.abs(spots[:, None] - centres)).clip(min=1e-9).prod(axis=2).sum(axis=1)
+            x, y = spot = spots[covered.round(7).argmin()]
+            taken.append((spot, half))
+            self.axes.text(x, y, shown, path_effects=[withStroke(linewidth=1.5, foreground="white")], **look)
+
+
+def weight_marks(weights: FloatArray, widest: float, *, unused: bool, failed: bool) -> dict[str, Line2D]:
+    """Return the legend handles for rounds on the user's graph: three weights, and the other links."""
+    sizes = np.abs(weights)
+    sizes = sizes.clip(min=sizes.max(initial=0) * min(THINNEST / widest, 1))  # smaller weights look the same
+    marks = {
+        f"weight {size:.2g}": Line2D([], [], color=COLOURS[0], linewidth=widest * size / sizes.max())
+        for size in (np.linspace(sizes.max(), sizes.min(), 3) if sizes.size else ())
+    }
+    others = (("unused link", UNUSED, unused), ("failed link", FAILED, failed))
+    return marks | {label: Line2D([], [], **look) for label, look, occurs in others if occurs}
 
 
 def teleportation_marks() -> dict[str, Line2D]:

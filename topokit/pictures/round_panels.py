@@ -68,22 +68,27 @@ def rounds_to_draw(schedule: Schedule, rounds: Sequence[int] | None, together: i
 
 @contextmanager
 def round_panels(
-    named: Mapping[str, Schedule], shown: Mapping[str, Sequence[int]], width: float | None, ax: Any
+    named: Mapping[str, Schedule], shown: Mapping[str, Sequence[int]], width: float | None, ax: Any, height: float = 1.0
 ) -> Iterator[list[RoundPanel]]:
-    """Yield a labelled panel for each round that is `shown`. A schedule with several rounds begins a new row."""
+    """Yield a labelled panel for each round that is `shown`. A schedule with several rounds begins a new row.
+
+    The `height` of a panel is relative to its width.
+    """
     longest = max(map(len, shown.values()))
     flat = longest == 1  # single-round schedules can share a row
     nodes = max(schedule.nodes for schedule in named.values())
     columns, side = _grid(len(shown) if flat else longest, 4 if flat else 5, nodes, width)
     row_length = 1 if flat or ax is not None else columns
     cells = _cells(shown, row_length)
-    with canvas(ax, columns * side, ceil(len(cells) / columns) * (side + 0.5), len(cells), columns) as all_axes:
+    with canvas(
+        ax, columns * side, ceil(len(cells) / columns) * (height * side + 0.5), len(cells), columns
+    ) as all_axes:
         panels = []
         for axes, cell in zip(all_axes, cells, strict=True):
             if cell is None:
                 axes.remove()
                 continue
-            panel = RoundPanel(axes, *cell, side if ax is None else min(axes.bbox.size) / axes.figure.dpi)
+            panel = RoundPanel(axes, *cell, side if ax is None else min(axes.bbox.size / (1, height)) / axes.figure.dpi)
             _label(panel, shown[panel.label], named[panel.label].period, row_length)
             panels.append(panel)
         yield panels

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from topokit.errors import InputError, count
+from topokit.graphs.sketch import links_in
 from topokit.kinds import Matchings, Pairwise, Teleport, Trees
 from topokit.kinds.failing import Failing
-from topokit.matrix import IntArray
+from topokit.matrix import FloatArray, IntArray
 from topokit.pictures.activity import plot_activity
 from topokit.pictures.edges import Edges, edges_of
 from topokit.pictures.figures import (
@@ -49,6 +50,20 @@ class Drawing:
     active: tuple[IntArray, ...] = ()  # for TELEPORTATION: the nodes that hold a model in each round
     handovers: tuple[IntArray, ...] = ()  # for TELEPORTATION: (old, new) holder of each moved model, shape (k, 2)
     trees: tuple[TreePanel, ...] = ()  # for a schedule of trees: the panels to show instead of rounds
+    on_graph: bool = False  # whether the `possible` edges are those of the user's graph
+
+    def unused(self, position: int) -> IntArray:
+        """Return the edges of the user's graph that a round does not try to use."""
+        return _without(self.possible, self.planned[position] if self.planned else self.edges[position].pairs)
+
+    def failed(self, position: int) -> IntArray:
+        """Return the edges that fail in a round."""
+        return _without(self.planned[position], self.edges[position].pairs) if self.planned else self.possible[:0]
+
+
+def _without(pairs: IntArray, others: IntArray) -> IntArray:
+    keys = (np.sort(each) @ (1 << 32, 1) for each in (pairs, others))
+    return np.asarray(pairs[~np.isin(*keys)])
 
 
 @checks_positions
@@ -73,7 +88,8 @@ def plot_graph(
         or four rounds of a random schedule. Of a longer period, the empty rounds are skipped. Longer traces of contacts
         show their activity over time instead, unless `rounds`, `layout` or `ax` is passed.
     layout : {"auto", "circle", "spring", "spectral"}
-        How to position the nodes. ``auto`` shows the structure of the topology (`topokit.pictures.layouts.lay_out`).
+        How to position the nodes. ``auto`` uses the positions in the user's graph: the node attribute ``pos``,
+        ``x`` and ``y``, or ``longitude`` and ``latitude``. Otherwise, it shows the structure of the topology.
     width : float, optional
         Width of the figure in inches. Default: as wide as the panels need.
 
@@ -83,7 +99,7 @@ def plot_graph(
         Lines are two-way exchanges, and arrows go from sender to receiver; wider lines have more weight. For
         TELEPORTATION, idle nodes are pale, and orange arrows hand the models over to the active nodes of the round. For
         trees, the first panel shows all trees and the next panels show the seven largest; wider lines carry a larger
-        share.
+        share. If the schedule has kept the user's graph, its unused links are grey, and only one round has names.
     """
     named = labelled(schedules, nodes, weights)
     require_few(len(named), "schedules")
@@ -91,34 +107,63 @@ def plot_graph(
         return plot_activity(named, width or 7.2)
     drawings = {label: _prepare(label, each, rounds, layout, len(named)) for label, each in named.items()}
     shown = {label: drawing.rounds for label, drawing in drawings.items()}
-    with round_panels(named, shown, width, ax) as cells:
-        from topokit.pictures.panel import Panel, teleportation_marks  # imports matplotlib, which exists by now
+    height = max(drawing.layout.height for drawing in drawings.values())
+    with round_panels(named, shown, width, ax, height) as cells:
+        from topokit.pictures.panel import Panel, teleportation_marks, weight_marks  # matplotlib exists by now
 
-        panels = {cell: Panel(cell.axes, drawings[cell.label].layout, cell.side) for cell in cells}
-        for cell, panel in panels.items():
-            _draw_all_but_mixing(panel, named[cell.label], drawings[cell.label], cell.position)
+        panels = {}
+        for cell in cells:
+            drawing = drawings[cell.label]
+            panels[cell] = Panel(cell.axes, drawing.layout, cell.side, on_graph=drawing.on_graph)
+            _draw_all_but_mixing(panels[cell], named[cell.label], drawing, cell.position)
             if len(shown[cell.label]) > MAX_UNFRAMED:
                 cell.axes.set_frame_on(True)
                 cell.axes.spines[:].set(visible=True, color="0.8", linewidth=0.6)
                 cell.axes.spines[["top", "bottom"]].set_visible(False)  # they would cross the names of nodes
         mixing = [cell for cell in cells if drawings[cell.label].edges]
-        _draw_mixing({panels[cell]: drawings[cell.label].edges[cell.position] for cell in mixing})
+        widest = _draw_mixing({panels[cell]: drawings[cell.label].edges[cell.position] for cell in mixing})
         if ax is None and any(drawing.active for drawing in drawings.values()):
             add_legend(cells[0].axes, teleportation_marks(), own=True)
+        elif ax is None and any(drawing.on_graph for drawing in drawings.values()):
+            marks = weight_marks(_weights(drawings.values()), widest, **_other_links(drawings.values()))
+            add_legend(cells[0].axes, marks, own=True)
     CAPTIONS[cells[0].axes] = _caption(list(drawings.values()))
     return cells[0].axes.figure if ax is None else ax
 
 
-def _draw_mixing(rounds: Mapping[Panel, Edges]) -> None:
-    """Draw the edges of all panels on one scale, so that equal weights are equally wide in the whole figure."""
+def _draw_mixing(rounds: Mapping[Panel, Edges]) -> float:
+    """Draw the edges of all panels on one scale for the whole figure, and return the width of the largest weight."""
     strongest = max((float(np.abs(edges.weight).max(initial=0)) for edges in rounds.values()), default=0)
     widest = min((panel.widest_line(edges, strongest) for panel, edges in rounds.items()), default=0)
     for panel, edges in rounds.items():
         panel.draw_edges(edges, strongest, widest)
+    return widest
+
+
+def _weights(drawings: Collection[Drawing]) -> FloatArray:
+    return np.concatenate([edges.weight for drawing in drawings for edges in drawing.edges])
+
+
+def _other_links(drawings: Collection[Drawing]) -> dict[str, bool]:
+    """Return whether any round on a user's graph has unused links, and failed ones."""
+    rounds = [(drawing, k) for drawing in drawings if drawing.on_graph for k in range(len(drawing.rounds))]
+    return {
+        "unused": any(len(drawing.unused(k)) for drawing, k in rounds),
+        "failed": any(len(drawing.failed(k)) for drawing, k in rounds),
+    }
 
 
 def _draw_all_but_mixing(panel: Panel, schedule: Schedule, drawing: Drawing, position: int) -> None:
-    panel.draw_unused(drawing.planned[position] if drawing.planned else drawing.possible)
+    names = schedule.labels if schedule.nodes <= MAX_NAMED else None
+    if drawing.on_graph:
+        panel.draw_unused(drawing.unused(position))
+        panel.draw_unused(drawing.failed(position), failed=True)
+        if names or (schedule.nodes <= MAX_NAMED and not panel.fits_numbers):
+            if position == 0:  # in every round, they would hide too many links
+                panel.draw_names_beside(names or range(schedule.nodes), drawing.edges[0].pairs)
+            names = ()
+    else:
+        panel.draw_unused(drawing.planned[position] if drawing.planned else drawing.possible)
     active = None
     if drawing.trees:
         draw_trees(panel, drawing.trees[position], float(drawing.trees[0].shares.max(initial=0)))
@@ -126,7 +171,7 @@ def _draw_all_but_mixing(panel: Panel, schedule: Schedule, drawing: Drawing, pos
     if drawing.active:
         active = drawing.active[position]
         panel.draw_handovers(drawing.handovers[position])
-    panel.draw_nodes(schedule.labels if schedule.nodes <= MAX_NAMED else None, active)
+    panel.draw_nodes(names, active)
 
 
 def _prepare(label: str, schedule: Schedule, rounds: Sequence[int] | None, layout: str, together: int) -> Drawing:
@@ -142,9 +187,13 @@ def _prepare(label: str, schedule: Schedule, rounds: Sequence[int] | None, layou
     if weights.size > MAX_EDGES:
         drawn = f"{weights.size} edges in {count(len(rounds), 'round')}"
         raise InputError(f"{label} has {drawn}; at most {MAX_EDGES} edges can be drawn")
-    on_graph = isinstance(schedule.rule, (Matchings, Pairwise))
-    possible = union_edges(schedule) if on_graph else np.zeros((0, 2), dtype=np.int64)
-    drawing = Drawing(lay_out(schedule, layout), rounds, edges, possible)
+    on_graph = len(links_in(schedule.provenance, schedule.nodes)) > 0
+    possible = (
+        union_edges(schedule)
+        if on_graph or isinstance(schedule.rule, (Matchings, Pairwise))
+        else np.zeros((0, 2), dtype=np.int64)
+    )
+    drawing = Drawing(lay_out(schedule, layout), rounds, edges, possible, on_graph=on_graph)
     rule = schedule.rule
     if isinstance(rule, Failing):
         return replace(drawing, planned=tuple(edges_of(rule.base.round(t)).pairs for t in rounds))
@@ -160,15 +209,17 @@ def _caption(drawings: Sequence[Drawing]) -> str:
     others = [drawing for drawing in drawings if not drawing.trees]
     if len(others) < len(drawings):
         return f"{CAPTION} Other schedules: {_caption(others).lower()}" if others else CAPTION
-    weights = np.concatenate([edges.weight for drawing in drawings for edges in drawing.edges])
+    weights, links = _weights(drawings), _other_links(drawings)
     mutual = np.concatenate([edges.mutual for drawing in drawings for edges in drawing.edges])
     occurs = {
         "arrows go from sender to receiver": not mutual.all(),
         "lines are exchanges both ways": mutual.any(),
         "wider lines have more weight": weights.size and np.ptp(np.abs(weights)) > 1e-9,
         "dashed lines have negative weight": (weights < 0).any(),
-        "grey edges are used in other rounds": any(len(drawing.possible) for drawing in drawings),
-        "grey edges have failed": any(drawing.planned for drawing in drawings),
+        "grey edges are used in other rounds": any(len(each.possible) and not each.on_graph for each in drawings),
+        "grey edges have failed": any(each.planned and not each.on_graph for each in drawings),
+        "grey links are not used in the round": links["unused"],
+        "dotted links have failed": links["failed"],
         "dark nodes are active": any(drawing.active for drawing in drawings),
         "orange arrows hand a model over before the mixing": any(
             len(pairs) for drawing in drawings for pairs in drawing.handovers

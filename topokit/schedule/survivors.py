@@ -22,6 +22,7 @@ from scipy import sparse
 from scipy.sparse.csgraph import connected_components
 
 from topokit.errors import InputError, ScheduleError, count, listed
+from topokit.graphs.sketch import for_nodes
 from topokit.kinds import Cyclic, Matchings, Pairwise, Sampled
 from topokit.kinds.faults import mixing_fault
 from topokit.kinds.kind import matrix_of_entries, pair_averages
@@ -184,10 +185,9 @@ def survivors(schedule: Schedule, lost: Iterable[int]) -> Schedule:
     In a pairwise schedule, the edges of lost nodes are dropped. Other rounds become their stochastic complements.
     """
     left = Survivors(schedule, lost)
-    rule, provenance = schedule.rule, dict(schedule.provenance) | {"without": list(left.lost)}
+    rule = schedule.rule
+    provenance = for_nodes(schedule.provenance, schedule.nodes, left.living) | {"without": list(left.lost)}
     provenance.pop("optimality", None)  # the certificate applies only to the original weights
-    if schedule.labels is not None:
-        provenance["labels"] = [schedule.labels[node] for node in left.living]
     kept: Cyclic | Sampled | Pairwise
     if not left.lost:
         return schedule

@@ -1,22 +1,28 @@
 """`topokit.pictures.rounds`: every message is drawn, the right way round, at places that show the structure."""
 
+from itertools import cycle
+
 import networkx as nx
 import numpy as np
 import pytest
 from matplotlib.collections import EllipseCollection, LineCollection, PolyCollection
 from matplotlib.colors import to_hex
-from scipy.spatial.distance import pdist
+from scipy.spatial.distance import cdist, pdist
 
-from topokit import pictures
+from topokit import pictures, with_failures
 from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import InputError
+from topokit.graphs.sketch import graph_provenance
+from topokit.learned.placement.renumbering import renumbered
 from topokit.pictures import caption, plot_graph, plot_weights
 from topokit.pictures.edges import edges_of
 from topokit.pictures.layouts import LAYOUTS, lay_out
-from topokit.pictures.style import FAINT, INK
+from topokit.pictures.panel import FAILED, UNUSED
+from topokit.pictures.style import COLOURS, FAINT, INK
 from topokit.readers.files import relabel
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Place, Schedule
+from topokit.schedule.survivors import survivors
 
 
 def drawn(axes):
@@ -303,3 +309,73 @@ def test_the_colour_of_no_activity_is_white():
     trace = Schedule.cyclic([np.full((2, 2), 0.5), np.eye(2)])
     [cells] = plot_activity({"trace": trace}, 4).axes[1].collections
     assert cells.to_rgba(0.0) == (1, 1, 1, 1) != cells.to_rgba(1.0)
+
+
+MAP = {"a": (10, 5), "b": (14, 5), "c": (14, 7), "d": (10, 7), "e": (12, 6.5)}
+
+
+def on_a_map(points=MAP):
+    """Return two weighted matchings on a wheel of five nodes, which has the hub e."""
+    graph = nx.Graph()
+    graph.add_nodes_from((name, {"pos": point}) for name, point in points.items())
+    graph.add_edges_from(["ab", "bc", "cd", "da", "ea", "eb", "ec", "ed"])
+    rounds = []
+    for matching in ({(0, 1): 0.25, (2, 3): 0.75}, {(1, 2): 0.5, (0, 4): 0.5}):
+        rounds.append(W := np.eye(5))
+        for pair, weight in matching.items():
+            W[np.ix_(pair, pair)] = [[1 - weight, weight], [weight, 1 - weight]]
+    return Schedule.cyclic(rounds, provenance=graph_provenance(graph))
+
+
+def links_drawn(axes, colour):
+    """Map the names of the ends of each line of a colour to its width."""
+    at = drawn(axes)[2].get_offsets()
+    found = {}
+    for lines in axes.collections:
+        if isinstance(lines, LineCollection) and to_hex(lines.get_color()[0]) == to_hex(colour):
+            for path, width in zip(lines.get_paths(), cycle(lines.get_linewidths())):
+                ends = sorted(cdist(path.vertices[[0, -1]], at).argmin(axis=1))
+                found["".join("abcde"[end] for end in ends)] = width
+    return found
+
+
+def test_rounds_are_drawn_on_the_users_graph():
+    figure = plot_graph(Schedule.loads(on_a_map().dumps()))
+    first, second = figure.axes
+    assert drawn(first)[2].get_offsets().tolist() == [[-1, -0.5], [1, -0.5], [1, 0.5], [-1, 0.5], [0, 0.25]]
+    widths = links_drawn(first, COLOURS[0]) | links_drawn(second, COLOURS[0])
+    assert {link: width / widths["ab"] for link, width in widths.items()} == pytest.approx(
+        {"ab": 1, "cd": 3, "bc": 2, "ae": 2}
+    )
+    assert set(links_drawn(first, UNUSED["color"])) == {"ad", "ae", "bc", "be", "ce", "de"}
+    assert [[text.get_text() for text in axes.texts] for axes in figure.axes] == [list("abcde"), []]
+    (legend,) = figure.legends
+    marks = {text.get_text(): line.get_linewidth() for text, line in zip(legend.texts, legend.get_lines(), strict=True)}
+    assert (marks["weight 0.25"], marks["weight 0.75"]) == pytest.approx((widths["ab"], widths["cd"]))
+    assert "grey links are not used in the round" in caption(figure)
+
+
+def test_failed_links_differ_from_unused_ones():
+    losses = np.zeros((5, 5))
+    losses[0, 1] = losses[1, 0] = 1 - 1e-9
+    (axes,) = plot_graph(with_failures(on_a_map(), link_failures=losses), rounds=[0]).axes
+    assert (set(links_drawn(axes, FAILED["color"])), set(links_drawn(axes, COLOURS[0]))) == ({"ab"}, {"cd"})
+    assert len(links_drawn(axes, UNUSED["color"])) == 6
+
+
+def test_nodes_at_one_place_are_parted():
+    assert pdist(lay_out(on_a_map(MAP | {"e": MAP["a"], "d": MAP["a"]})).at).min() > 0.1
+
+
+def test_positions_follow_their_nodes():
+    for schedule in (renumbered(on_a_map(), [2, 0, 4, 1, 3]), survivors(on_a_map(), [3])):
+        told, names = schedule.provenance, schedule.labels
+        assert list(zip(*told["positions"].values(), strict=True)) == [MAP[name] for name in names]
+        links = {"".join(sorted(names[u] + names[v])) for u, v in zip(*told["graph_links"].values(), strict=True)}
+        assert links == {link for link in ("ab", "bc", "cd", "ad", "ae", "be", "ce", "de") if set(link) <= set(names)}
+
+
+@pytest.mark.parametrize("stored", ["left", {"x": [1], "y": [2]}, {"source": [0, 9], "target": [1, 2]}, {"x": None}])
+def test_invalid_positions_and_links_in_a_file_are_ignored(stored):
+    ring = Schedule.of(design("ring", 5).rule, provenance={"positions": stored, "graph_links": stored})
+    assert lay_out(ring).name == "circle"

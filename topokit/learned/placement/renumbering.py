@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from topokit.errors import InputError
+from topokit.graphs.sketch import for_nodes
 from topokit.kinds import Cyclic, Kind, Matchings, Pairwise, Sampled, Tree, Trees
 from topokit.matrix import IntArray
 from topokit.schedule import Place, Schedule
@@ -38,9 +39,8 @@ def renumbered(schedule: Schedule, permutation: ArrayLike, *, placement: Iterabl
     order = np.argsort(new)
     moved = (new != np.arange(new.size)).any()
     rule = _rule(schedule.rule, new) if moved else schedule.rule
-    provenance = dict(schedule.provenance) | {"order": order.tolist(), "of": schedule.content_hash}
-    if schedule.labels is not None:
-        provenance["labels"] = [schedule.labels[k] for k in order.tolist()]
+    provenance = for_nodes(schedule.provenance, schedule.nodes, order.tolist())
+    provenance |= {"order": order.tolist(), "of": schedule.content_hash}
     if moved:
         provenance.pop("packing", None)  # this entry describes the trees' network with the old node numbers
     stored = provenance.get(KEY)
