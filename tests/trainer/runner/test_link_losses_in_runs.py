@@ -1,0 +1,36 @@
+"""Training with each link's own loss rate."""
+
+import numpy as np
+import pytest
+
+import topokit
+from topokit_trainer import TrainConfig, sweep, train
+from topokit_trainer.runner.failing_links import check_failures
+from topokit_trainer.runner.launch.command import main
+
+LOSS = np.array([[0, 0, 0.45], [0, 0, 0.45], [0.45, 0.45, 0]])
+TABLE = "0,1,0\n2,0,0.45\n1,2,0.45\n"
+
+
+def test_a_sweep_takes_matrices_and_files(tmp_path):
+    (tmp_path / "losses.csv").write_text(TABLE)
+    settings = {"problem": "quadratic", "steps": 6}
+    alone = train(topokit.with_failures("ring", 3, link_failures=LOSS), TrainConfig(**settings)).final
+    for given, same in ((LOSS, [True]), ([LOSS, tmp_path / "losses.csv", 0.3], [True, True, False])):
+        records = sweep("ring", nodes=3, link_failures=given, **settings).records
+        assert [record.rows[-1]["consensus_distance"] == alone["consensus_distance"] for record in records] == same
+
+
+def test_a_run_says_that_its_weights_diverge():
+    W = np.array([[0.7, -0.15, 0.45], [-0.15, 0.7, 0.45], [0.45, 0.45, 0.1]])
+    own, mean = (check_failures(topokit.with_failures(W, link_failures=p), TrainConfig()) for p in (LOSS, 0.3))
+    assert ("make gossip diverge" in own[0], "make gossip diverge" in mean[0]) == (True, False)
+
+
+@pytest.mark.integration
+def test_a_settings_file_names_the_file_of_rates(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "losses.csv").write_text(TABLE)
+    (tmp_path / "run.toml").write_text('schedule = "ring"\nnodes = 3\nlink-failures = "losses.csv"\nsteps = 2\n')
+    assert main(["run.toml", "--out", "run", "--quiet"]) == 0
+    assert topokit.Schedule.load("run/schedule.json") == topokit.with_failures("ring", 3, link_failures=LOSS)
