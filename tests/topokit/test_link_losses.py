@@ -123,6 +123,13 @@ def test_tables_are_matched_by_the_names_of_the_nodes(text, header, tmp_path):
     assert found == {frozenset(link): loss for link, loss in RATES.items()}
 
 
+def test_one_file_can_hold_the_graph_and_its_rates(tmp_path):
+    (file := tmp_path / "losses.csv").write_text(CLEAN)
+    failing = with_failures(file, link_failures=file)
+    assert rates_by_name(failing) == {frozenset(link): loss for link, loss in RATES.items()}
+    assert "--link-failures" in " ".join(failing.notes)
+
+
 def test_frames_and_matrices_give_the_same_schedule():
     rows = pd.DataFrame([(*link, loss) for link, loss in RATES.items()], columns=["source", "target", "loss"])
     square = rows.pivot(index="source", columns="target", values="loss").reindex(index=[*"dcba"], columns=[*"abcd"])

@@ -53,7 +53,7 @@ def links_in(provenance: Mapping[str, Any], nodes: int) -> IntArray:
     with suppress(LookupError, TypeError, ValueError, OverflowError):
         links = np.array([provenance["graph_links"][end] for end in ENDS], dtype=np.int64).T
         if links.ndim == 2 and np.isin(links, range(nodes)).all():
-            return links[links[:, 0] != links[:, 1]]
+            return np.asarray(links[links[:, 0] != links[:, 1]])
     return np.zeros((0, 2), dtype=np.int64)
 
 

@@ -88,7 +88,9 @@ def round_panels(
             if cell is None:
                 axes.remove()
                 continue
-            panel = RoundPanel(axes, *cell, side if ax is None else min(axes.bbox.size / (1, height)) / axes.figure.dpi)
+            panel = RoundPanel(
+                axes, *cell, side if ax is None else min(axes.bbox.width, axes.bbox.height / height) / axes.figure.dpi
+            )
             _label(panel, shown[panel.label], named[panel.label].period, row_length)
             panels.append(panel)
         yield panels

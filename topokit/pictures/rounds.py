@@ -62,8 +62,8 @@ class Drawing:
 
 
 def _without(pairs: IntArray, others: IntArray) -> IntArray:
-    keys = (np.sort(each) @ (1 << 32, 1) for each in (pairs, others))
-    return np.asarray(pairs[~np.isin(*keys)])
+    keys, known = (np.sort(each) @ (1 << 32, 1) for each in (pairs, others))
+    return np.asarray(pairs[~np.isin(keys, known)])
 
 
 @checks_positions

@@ -202,7 +202,9 @@ class _Draft:
             self.notes.append(f"{unweighted[0]} has no weight, unlike other edges")
         if what := " and ".join(sorted(self.unread & MEASURED)):
             self.notes.append(f"the {what} of its edges was ignored; pass latencies and bandwidths with --links")
-        if what := listed(map(repr, sorted(self.unread - MEASURED - IDENTIFIERS)), most=4):
+        if "loss" in self.unread:
+            self.notes.append("the loss of its edges counts only in a table that is passed to --link-failures")
+        if what := listed(map(repr, sorted(self.unread - MEASURED - IDENTIFIERS - {"loss"})), most=4):
             self.notes.append(
                 f"the numbers in {what} were ignored; edge weights must have the name 'weight', and rounds 'round'"
             )

@@ -122,7 +122,8 @@ def _of_ignored(table: EdgeTable, column: Column, keys: Sequence[object]) -> Ite
 
 
 def _says_absent(values: set[str], column: Column) -> bool:
-    has_zeros = 0 in map(read_number, values) and not counts_up(column.cells)
+    is_loss = column_of(column.heading, ["loss"]).role != IGNORED  # a link with the loss 0 is the best
+    has_zeros = 0 in map(read_number, values) and not counts_up(column.cells) and not is_loss
     return has_zeros or not {"down", "false", "failed"}.isdisjoint(map(str.lower, values))
 
 
