@@ -97,9 +97,7 @@ def test_analyze_and_design_read_each_links_rate(run, lossy, words):
         json.loads(run("analyze", "links.csv", "--json", "--link-failures", *words).stdout)["hash"]
         == lossy.content_hash
     )
-    assert (
-        topokit.Schedule.loads(run("design", "links.csv", "-o", "-", "--link-failures", "losses.csv").stdout) == lossy
-    )
+    assert topokit.Schedule.loads(run("design", "links.csv", "-o", "-", "--link-failures", *words).stdout) == lossy
 
 
 def test_compare_has_a_column_for_a_file_of_rates(screen, lossy):

@@ -130,7 +130,7 @@ class TableOptions:
 
 def header_for(table: str, header: str | None) -> str | None:
     """Return the value of ``--header`` if its roles are those of the `table`, as `kind_of_table` names it."""
-    if not isinstance(header, str):
+    if header is None:
         return None
     from topokit.text.columns import kind_of_table
 

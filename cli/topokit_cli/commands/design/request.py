@@ -116,7 +116,8 @@ def _network(options: DesignOptions, nodes: int | None) -> dict[str, Any]:
 
 
 def _failures(options: DesignOptions) -> dict[str, Any]:
-    given = LinkOptions(link_failures=options.link_failures, node_failures=options.node_failures).failures
+    links = LinkOptions(header=options.header, link_failures=options.link_failures, node_failures=options.node_failures)
+    given = links.failures
     for name, values in given.items():
         if len(values) > 1:
             refuse(flag(name), "a design is for one probability; `topokit compare` accepts several")
