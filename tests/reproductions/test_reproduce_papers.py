@@ -5,7 +5,7 @@ from functools import cache
 import numpy as np
 import pytest
 import reproduce_papers
-from paper_runs import PaperResults, changed, methods, settings_of
+from paper_runs import PaperResults, changed, methods, planned, settings_of
 from reproduce_papers import ACCURACY, PAGE, PAPERS, RESULTS, figure, final, regimes, table
 from results_page import documented
 
@@ -56,6 +56,11 @@ def test_all_seeds_use_the_active_nodes_and_the_rate_with_the_lowest_validation_
     assert [(run["settings"]["schedule"], run["settings"]["lr"]) for run in runs] == 3 * [
         (f"teleportation:active={active},inner=ring", lr)
     ]
+
+
+def test_the_seeds_share_one_draw_as_in_the_stored_runs():
+    single = changed(methods("acid", **DIGITS, warmup=0)[0], lr=0.1, seed=2)
+    assert planned(single).schedule == as_schedule("pairwise:graph=ring,rate=1", 4)
 
 
 @pytest.mark.parametrize("paper", PAPERS)

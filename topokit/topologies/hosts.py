@@ -74,7 +74,7 @@ def two_level(
         Number of hosts, and of GPUs per host, G: at least 2 each. If only one is given, the other is derived from
         `nodes`. Default: the factors of `nodes` closest to each other, with no more hosts than GPUs per host.
     outer : str, default "exponential"
-        Name of a static topology or a sequence among the hosts. It uses its default weights.
+        Name of a static topology or a sequence among the hosts. It uses its default weights, and the seed 0.
 
     Examples
     --------

@@ -89,6 +89,11 @@ def test_a_name_a_file_and_an_object_fix_the_draw_and_the_table_says_so(tmp_path
     assert note.startswith("name, file and object: seeds share one draw of the rounds")
 
 
+def test_the_table_says_that_seeds_share_a_random_graph_between_hosts():
+    [note] = shared(sweep({"random": "two-level:hosts=4,outer=erdos-renyi", "fixed": "two-level"}, seed=[0, 1], **TASK))
+    assert note.startswith("random: seeds share one draw of the graph")
+
+
 def test_the_seed_of_a_name_takes_precedence_everywhere(tmp_path):
     name, expected = "random-regular:degree=3,seed=7", design("random-regular", NODES, degree=3, seed=7)
     assert main(["design", name, "-n", str(NODES), "--seed", "1", "-o", str(tmp_path / "schedule.json")]) == 0

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from topokit.errors import InputError, listed, located
 from topokit.kinds.failing import Failing
+from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 from topokit_trainer.common.released_schedules import as_released, is_unsorted_form
 
@@ -85,6 +86,9 @@ def _seeds(schedule: Schedule) -> dict[str, int | None]:
         seeds["the active nodes" if base.name == "teleport" else "the rounds"] = base.seed
     elif "seed" in schedule.provenance:
         seeds["the graph"] = schedule.provenance["seed"]
+    elif schedule.provenance.get("topology") == "two-level":  # it takes no seed, but its outer graph may be random
+        outer, _ = TOPOLOGIES.resolve(schedule.provenance.get("parameters", {}).get("outer", "exponential"))
+        seeds |= {"the graph": 0} if "seed" in outer.parameters else {}
     if isinstance(rule, Failing):
         seeds["the failures"] = rule.seed
     return seeds
