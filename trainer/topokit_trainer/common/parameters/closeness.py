@@ -18,7 +18,7 @@ from topokit_trainer.common.parameters.rows import real_values
 FINEST = 4e-6  # the relative precision that is assumed of float32 and float64, which allows for a few operations
 DETOUR = 0.1  # a small weight gets the rounding error of a temporary step of this length
 BLOCK = 1024  # values per sum; in a longer block, a change of one row of an embedding would look like rounding
-PIECE = 4096 * BLOCK  # values that are converted to float32 at a time
+PIECE = 1024 * BLOCK  # values that are copied to the CPU at a time
 
 
 def are_close(before: Tensor | Sequence[float], now: Tensor | Sequence[float]) -> bool:
@@ -53,19 +53,20 @@ class BlockSums(NamedTuple):
 
     @classmethod
     def of(cls, tensor: Tensor) -> BlockSums:
-        """Summarize a tensor, or this rank's shard of it, on its device."""
+        """Summarize a tensor, or this rank's shard of it, on the CPU."""
         values = real_values(tensor).reshape(-1)
-        factors = torch.arange(BLOCK, dtype=torch.float32, device=values.device).cos()  # so that the order counts
+        factors = torch.arange(BLOCK, dtype=torch.float32, device="cpu").cos()  # so that the order counts
         sums, norms = [], []
         for piece in values.split(PIECE):
-            blocks = functional.pad(piece.float().nan_to_num(0, 0, 0), (0, -len(piece) % BLOCK)).view(-1, BLOCK)
+            finite = piece.cpu().float().nan_to_num(0, 0, 0)
+            blocks = functional.pad(finite, (0, -len(piece) % BLOCK)).view(-1, BLOCK)
             sums.append((blocks * factors).sum(1))
             norms.append(torch.linalg.vector_norm(blocks, dim=1))
         return cls(torch.cat(sums), torch.cat(norms))
 
     def match(self, tensor: Tensor) -> bool:
         """Return whether `tensor` differs from the summarized one only by the rounding of its dtype."""
-        sums = self.of(tensor).sums.to(self.sums.device)
+        sums = self.of(tensor).sums
         precision = max(torch.finfo(tensor.dtype).eps, FINEST)
         return sums.shape == self.sums.shape and _is_rounding(sums - self.sums, self.norms, precision)
 
