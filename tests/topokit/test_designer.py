@@ -31,7 +31,9 @@ def test_claims_are_what_the_dense_product_says(name):
     wanted = np.hstack([np.full((SIZE, SIZE), 1 / SIZE), np.zeros((SIZE, SIZE * (schedule.copies - 1)))])
     distance = np.linalg.norm(product[:SIZE] - wanted, 2)
     assert schedule.claims.period_contraction == pytest.approx(distance, abs=1e-12)
-    assert schedule.claims.exact_averaging is bool(distance < 1e-12)
+    is_exact = bool(distance < 1e-12)
+    unproved = is_exact and name == "chebyshev"  # its floats average exactly only up to rounding
+    assert schedule.claims.exact_averaging is (None if unproved else is_exact)
 
 
 @pytest.mark.parametrize("name", EXISTING)

@@ -29,6 +29,7 @@ SIZES = (2, 8, 15)
 # Parameters that a family is also built with; those without a default have to be here.
 VARIANTS = {
     "base": [{"peers": k} for k in (1, 4)],
+    "chebyshev": [{}, {"graph": "path", "rounds": 3}],
     "circulant": [{"offsets": (1,)}, {"offsets": (2, -3, 5)}, {"offsets": (1, 3), "directed": True}],
     "d-equistatic": [{}, {"shifts": 2, "seed": 5}],
     "de-bruijn": [{}, {"base": 3}],

@@ -22,7 +22,9 @@ import numpy as np
 from scipy import sparse
 
 from topokit.graphs.adjacency import as_csr, largest_row_sum
-from topokit.kinds import Kind
+from topokit.kinds import Cyclic, Kind, Sampled
+from topokit.kinds.failing import Failing
+from topokit.kinds.faults import first_fault
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.spectral import DENSE_LIMIT, Interval, is_symmetric
 from topokit.spectral.groups import group_shape, group_symbol
@@ -42,6 +44,12 @@ FEWEST_STEPS = 300  # of a simulation
 MOST_STEPS = 3000
 EXPLODED = 200.0  # with noise of size 1 in each step, stable values stay below about 30
 SHRINK = 0.9  # the ratio of two scales that are tried
+
+POWER_STEPS = 30  # of the iteration that looks for an error that a round amplifies
+AMPLIFIES = (
+    "single rounds of this schedule amplify the differences between the nodes, which each training step adds, so "
+    "training can diverge; use it only to agree on values, and choose a schedule with `topokit design --for training`"
+)
 
 
 @dataclass(frozen=True)
@@ -166,6 +174,36 @@ def cause_of_divergence(rule: Kind, name: str) -> str:
         f"a likely cause is that {name} {fault}, which limits the learning rate; lower the rate, or use a schedule "
         "with larger self weights"
     )
+
+
+def amplifies(rule: Kind) -> bool:
+    """Return whether a single doubly stochastic round can increase the consensus error. That needs a negative weight.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> amplifies(design("chebyshev", 12, graph="ring").rule), amplifies(design("star", 12, weights="laplacian").rule)
+    (True, False)
+    """
+    base = rule.base if isinstance(rule, Failing) else rule
+    if not isinstance(base, Cyclic | Sampled) or base.copies > 1 or base.mixing != "doubly-stochastic":
+        return False
+    return first_fault(base.rounds, "nonnegative") is not None and any(map(_amplifies_an_error, base.rounds))
+
+
+def _amplifies_an_error(W: MixingMatrix) -> bool:
+    """Look for an error that W increases, by the power iteration on W'W."""
+    error = np.random.RandomState(0).standard_normal(W.nodes)
+    forward, backward = W.operator, W.operator.T
+    for _ in range(POWER_STEPS):
+        error -= error.mean()
+        if (size := np.linalg.norm(error)) < 1e-9:  # only rounding errors are left
+            return False
+        mixed = forward @ (error / size)
+        if np.linalg.norm(mixed) > 1 + 1e-6:
+            return True
+        error = backward @ mixed
+    return False
 
 
 def _is_stable(rule: Kind, scale: float, eigenvalue: float, momentum: float) -> bool:

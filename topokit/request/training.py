@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from math import ceil, log2
 from typing import Any
 
+from topokit.convergence.stability import amplifies
 from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds.failing import Failing, failure_words
 from topokit.kinds.link_losses import LinkLosses
@@ -14,7 +15,6 @@ from topokit.request.judge import Judge
 from topokit.request.ranking import DRAWN, Candidate, Recommendation, described, misfit
 from topokit.schedule import Schedule
 from topokit.skew.steady import estimate_distance
-from topokit.weights.optimal.period import period_norm
 
 EQUAL = 1.1  # distances within this factor do not predict which schedule trains better
 WORTH_A_PEER = 0.05  # each further peer should remove this share of the distance that the fewest peers leave
@@ -87,13 +87,6 @@ def place(c: Candidate) -> tuple[object, ...]:
     return not c.ranked, _distance(c), _peers(c), not c.symmetric, len(c.parameters), c.name != "complete"
 
 
-def _amplifies(schedule: Schedule) -> bool:
-    """Return whether a round can increase the error, as those of Chebyshev acceleration do."""
-    if schedule.period is None or schedule.claims.nonnegative:
-        return False
-    return any(period_norm([W]) > 1 + 1e-9 for W in schedule.rounds)
-
-
 class Training(Judge):
     """Ranks by the steady distance. Without a limit on the peers, it recommends those after which more hardly help."""
 
@@ -120,7 +113,7 @@ class Training(Judge):
         request, found, rule = self.request, described(name, parameters, schedule), schedule.rule
         if (why := misfit(found, self.most_peers, request.undirected)) is not None:
             return replace(found, ranked=False, why=why)
-        if not request.is_free and _amplifies(schedule):
+        if not request.is_free and amplifies(rule):
             return replace(found, ranked=False, why="single rounds amplify the differences that each step adds")
         try:
             failing = Failing(rule, *request.failures, request.seed) if any(request.failures) else rule

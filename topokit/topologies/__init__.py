@@ -7,6 +7,7 @@ nearest supported ones. For an invalid parameter, it raises `InputError`. A `see
 """
 
 from topokit.topologies.base_k import base_graph, simple_base_graph
+from topokit.topologies.chebyshev import chebyshev_topology
 from topokit.topologies.classic import (
     circulant_graph,
     complete_graph,
@@ -89,6 +90,7 @@ __all__ = [
     "karate_club_graph",
     "lollipop_graph",
     "matcha_topology",
+    "chebyshev_topology",
     "null_cascade",
     "od_equidyn",
     "one_peer_exponential",

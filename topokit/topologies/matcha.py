@@ -182,6 +182,9 @@ def matcha_topology(nodes: int, graph: str | Graph = "erdos-renyi", budget: floa
     Activating all matchings is not always best. The mixing weight has to suit every combination of matchings that can
     be active together, so omitting matchings that add little connectivity allows a larger weight.
 
+    On graphs with up to 1,000 edges, topokit searches for matchings that mix faster without lengthening a round.
+    Elastic sites always use the matchings of an edge colouring.
+
     Parameters
     ----------
     graph : str or networkx.Graph, default "erdos-renyi"

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import Literal, cast
 
+from topokit.convergence.stability import AMPLIFIES, amplifies
 from topokit.errors import GraphError, InputError
 from topokit.kinds import Teleport
 from topokit.kinds.failing import Failing
@@ -280,7 +281,7 @@ def _require_weighted_mean(settings: Settings, way: Way, advice: str = "") -> No
 
 
 def require_schedule(schedule: Schedule, way: Way) -> None:
-    """Raise `InputError` unless a mixer can average on `schedule` in this way."""
+    """Raise `InputError` unless a mixer can average on `schedule` in this way. Warn if it is likely to diverge."""
     if schedule.kind == "teleport":
         raise InputError(
             "TELEPORTATION moves the optimizer's state with the model, so it needs GossipMixer(model, schedule, "
@@ -303,6 +304,8 @@ def require_schedule(schedule: Schedule, way: Way) -> None:
             f"{schedule.name} ({schedule.kind}, {schedule.mixing}) needs an algorithm of its own, which only `topokit "
             "train` provides; a mixer needs rounds that preserve the mean, such as those of 'one-peer-exponential'"
         )
+    if way in ("round", "compressed round") and amplifies(rule):
+        warn(AMPLIFIES)
     if way == "compressed round":
         require_channels(schedule, "compressed gossip")
     if way == "period":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from topokit.convergence.stability import cause_of_divergence
+from topokit.convergence.stability import AMPLIFIES, amplifies, cause_of_divergence
 from topokit.schedule import Schedule
 from topokit_trainer.runner.algorithms.algorithm import Algorithm
 from topokit_trainer.runner.catalog import ALGORITHMS
@@ -37,6 +37,12 @@ def notes_on_trees(schedule: Schedule, config: TrainConfig, algorithm: Algorithm
     if schedule.trees is None or algorithm.uses_trees:
         return []
     return [f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"]
+
+
+def notes_on_weights(schedule: Schedule, config: TrainConfig) -> list[str]:
+    """Return a note if steps are taken between rounds that amplify errors. A user's algorithm may do that too."""
+    steps_between_rounds = _gossips(config) or config.algorithm not in ALGORITHMS
+    return [AMPLIFIES] if steps_between_rounds and amplifies(schedule.rule) else []
 
 
 def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> list[str]:

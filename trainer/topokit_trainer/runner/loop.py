@@ -24,7 +24,13 @@ from topokit_trainer.common.parameters.state_dicts import full_state_dict, write
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import seconds_when_done
-from topokit_trainer.runner.advice import notes_on_divergence, notes_on_rounds, notes_on_traffic, notes_on_trees
+from topokit_trainer.runner.advice import (
+    notes_on_divergence,
+    notes_on_rounds,
+    notes_on_traffic,
+    notes_on_trees,
+    notes_on_weights,
+)
 from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
 from topokit_trainer.runner.algorithms.algorithm import notes_on_baseline
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb, read_keywords, with_problem
@@ -215,6 +221,7 @@ class Trainer:
         self.nodes.arithmetic = self.progress.arithmetic
         self._draws = OwnDraws(self.algorithm, self.nodes, config, self.given)
         self._draws.prepare(self.progress.step)
+        notes += notes_on_weights(schedule, config)
         notes += notes_on_rounds(schedule, config, self.algorithm)
         notes += notes_on_trees(schedule, config, self.algorithm)
         notes += notes_on_baseline(schedule, config)

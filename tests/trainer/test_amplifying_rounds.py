@@ -1,0 +1,26 @@
+"""Training warns of rounds that amplify errors, whatever the schedule is called."""
+
+import warnings
+
+import pytest
+
+from topokit import Schedule, design
+from topokit_cli.main import main
+from topokit_trainer.mixer.combinations import require_schedule
+
+NAMELESS = Schedule.cyclic([W.to_dense() for W in design("chebyshev", 6, graph="path").rounds])
+
+
+@pytest.mark.parametrize(("algorithm", "warns"), [("dsgd", True), ("allreduce", False)])
+def test_train_notes_it_if_the_algorithm_gossips(tmp_path, capsys, algorithm, warns):
+    NAMELESS.save(tmp_path / "own.json")
+    options = ["--algorithm", algorithm, "--problem", "quadratic", "--steps", "2", "--out", str(tmp_path / "run")]
+    assert main(["train", str(tmp_path / "own.json"), *options]) == 0
+    assert ("amplify the differences" in "".join(capsys.readouterr())) == warns
+
+
+def test_a_mixer_warns_only_of_such_rounds():
+    with pytest.warns(RuntimeWarning, match="single rounds of this schedule amplify"):
+        require_schedule(NAMELESS, "round")
+    with warnings.catch_warnings(action="error"):
+        require_schedule(design("star", 6, weights="laplacian"), "round")
