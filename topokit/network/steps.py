@@ -106,11 +106,6 @@ def slow_start_trips(size: ArrayLike, transfer: ArrayLike, latency: ArrayLike) -
     return np.where((latency >= LONG_LINK) & (transfer > 0), np.minimum(until_arrived, until_full), 0.0)
 
 
-def halvings(pause: ArrayLike, round_trip: ArrayLike) -> FloatArray:
-    """Return how often Linux halves a connection's window in a pause. A round trip undoes each of them."""
-    return np.asarray(np.floor(np.divide(pause, np.add(round_trip, LEAST_TIMEOUT))))
-
-
 class _Phase(NamedTuple):
     """Messages that their senders post together. Times are in seconds."""
 
@@ -183,7 +178,9 @@ class Clocks:
             trip = phase.latency + phase.back
             # gloo announces a message when it is posted, which divides the pause in two.
             pauses = np.maximum([posted - last_sent[phase.connection], begin - posted], 0)
-            begin = begin + trip * np.minimum(halvings(pauses, trip).sum(axis=0), phase.trips)
+            # Linux halves an idle connection's window after each timeout, and a round trip doubles it again.
+            halvings = np.floor(pauses / (LEAST_TIMEOUT + trip)).sum(axis=0)
+            begin = begin + trip * np.minimum(halvings, phase.trips)
             last_sent[phase.connection] = begin + phase.transfer
             np.maximum.at(after, phase.source, begin + phase.blocked)
         np.maximum.at(after, phase.target, begin + phase.transfer + phase.latency)

@@ -23,7 +23,6 @@ from topokit.kinds.trees import MOST_NODES as MOST_EVEN_TREES
 from topokit.matrix import FloatArray
 from topokit.network import Network, parse_seconds, parse_size
 from topokit.network.names import of_nodes
-from topokit.network.steps import Clocks
 from topokit.planner.devices import Device, device_named
 from topokit.planner.exchanges import INT8, SIGNS, Exchanges
 from topokit.planner.machines import Machines
@@ -304,23 +303,16 @@ class Cluster:
                     yield self._exact_plan(method, self._any_schedule, seconds)
 
     def _by_gossip(self, schedule: Schedule) -> Iterator[Plan]:
-        rounds = cache(partial(self.exchanges.rounds, schedule))
+        round_seconds = cache(partial(self.exchanges.round, schedule))
         apart = disagreement(schedule.rule, self.replicas)
         peers = most_messages(schedule.rule) if schedule.period else int(schedule.rule.sent(0).max())
         for method in self._methods("round", "hidden"):
             late = method.exchange == "hidden"
-            seconds = self._round_seconds(rounds(INT8 if "message_dtype" in method.options else 1.0), method)
+            seconds = round_seconds(INT8 if "message_dtype" in method.options else 1.0)
             yield self._plan(method, schedule, seconds, apart.at_gradients(method.local_steps, late=late), peers)
         if schedule.period == 1 and schedule.claims.symmetric:
             for method in self._methods("signs"):
-                seconds = self._round_seconds(rounds(SIGNS), method)
-                yield self._plan(method, schedule, seconds, apart.at_gradients(UNPACKED), peers)
-
-    def _round_seconds(self, rounds: Clocks, method: PlanMethod) -> float:
-        """Return the seconds of a round's messages. They depend on the pause in which the connections are idle."""
-        pause = method.local_steps * self.compute
-        seconds = rounds.seconds(pause) - pause
-        return min(seconds, rounds.seconds(pause, overlap=True)) if method.exchange == "hidden" else seconds
+                yield self._plan(method, schedule, round_seconds(SIGNS), apart.at_gradients(UNPACKED), peers)
 
     def _with_tokens(self) -> Iterator[Plan]:
         """Yield the plan in which a quarter of the nodes is active at a time."""
@@ -330,8 +322,7 @@ class Cluster:
         if self.limits.allow(quarter):
             peers = int(quarter.rule.sent(0).max())
             for method in self._methods("tokens"):
-                seconds = self._round_seconds(self.exchanges.rounds(quarter), method)
-                yield self._plan(method, quarter, seconds, (0.0, 0.0), peers)
+                yield self._plan(method, quarter, self.exchanges.round(quarter), (0.0, 0.0), peers)
 
     def _in_pairs(self) -> Iterator[Plan]:
         """Yield the plan of asynchronous gossip."""
@@ -340,9 +331,8 @@ class Cluster:
         pairs = _designed("pairwise", self.replicas, seed=self.limits.seed)
         # The pairs are the edges of a ring.
         apart = disagreement(_designed("ring", self.replicas).rule, self.replicas).at_gradients(late=True)
-        pause = min(2, self.replicas - 1) * self.compute  # a node's neighbours take turns
         for method in self._methods("pairs"):
-            yield self._plan(method, pairs, self.exchanges.pairs(pairs, pause), apart)
+            yield self._plan(method, pairs, self.exchanges.pairs(pairs), apart)
 
     def schedules(self, families: Sequence[str]) -> Iterator[Schedule]:
         """Yield the gossip schedules that exist for the replicas and respect the limits."""

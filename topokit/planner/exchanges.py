@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
-from math import ceil, inf
+from math import ceil
 
 import networkx as nx
 import numpy as np
@@ -19,7 +19,7 @@ from topokit.network import Network, message_seconds, round_seconds
 from topokit.network.capacities import Capacities
 from topokit.network.cost import RoundCost, network_of
 from topokit.network.names import of_nodes
-from topokit.network.steps import Clocks, halvings, slow_start_trips, tree_handshake
+from topokit.network.steps import Clocks, slow_start_trips, tree_handshake
 from topokit.network.tree_cost import cost_of_trees, handling_seconds
 from topokit.planner.machines import sampled_pairs
 from topokit.planner.methods import FP16_HOOK, POWER_SGD, REAL_SIZE, PlanMethod
@@ -31,6 +31,9 @@ INT4 = 36 / 256  # 64 numbers in 4 bits each, and their scale
 INT8 = 264 / 1024  # 256 numbers in 8 bits each, with their scale and offset
 SIGNS = 0.02  # a tenth of the numbers, as positions and signs
 SAMPLED_PEERS = 63  # that stand for all peers of a node in a large all-to-all
+# Seconds before a gossip message, after which TCP starts slowly. Busy connections can be faster, but plans that rely on
+# that have not been timed.
+PAUSE = 16.0
 
 _designed = lru_cache(maxsize=32)(design)  # DDP and FSDP inside sites share their trees
 
@@ -81,8 +84,8 @@ class Exchanges:
         hop = message_seconds(self.network, self.mesh.ravel(), following.ravel(), size / length)
         return 2 * (length - 1) * _with_handshake(hop)
 
-    def rounds(self, schedule: Schedule, fraction: float = 1.0) -> Clocks:
-        """Return the gossip rounds of a schedule whose messages are compressed to `fraction` of the model's size."""
+    def round(self, schedule: Schedule, fraction: float = 1.0) -> float:
+        """Return the seconds of a gossip round whose messages are compressed to `fraction` of the model's size."""
 
         def of_machines(sent: MessageList) -> MessageList:
             source, target = self.mesh[sent.source].ravel(), self.mesh[sent.target].ravel()
@@ -90,7 +93,7 @@ class Exchanges:
 
         network = network_of(schedule, self.network) if self.team == 1 else self.network
         rounds = [map(of_machines, schedule.rule.phases(t)) for t in rounds_looked_at(schedule.rule)]
-        return Clocks(network, rounds, fraction * self.size / self.team)
+        return Clocks(network, rounds, fraction * self.size / self.team).seconds(PAUSE) - PAUSE
 
     @cached_property
     def column(self) -> Network:
@@ -159,17 +162,13 @@ class Exchanges:
         handshake = float(self.capacities.latency[self.capacities.linked].max())
         return gather_seconds(schedule.trees, self.column, size) + handshake
 
-    def pairs(self, schedule: Schedule, pause: float = inf) -> float:
-        """Return the seconds in which asynchronous gossip averages once per node, which takes n/2 exchanges.
-
-        A connection is idle for `pause` seconds between its turns.
-        """
+    def pairs(self, schedule: Schedule) -> float:
+        """Return the seconds in which asynchronous gossip averages once per node, which takes n/2 exchanges."""
         one = round_seconds(schedule, self.network, self.size)
         count = self.replicas / 2
         cost = replace(one, seconds=count * one.seconds, transfer=count * one.transfer, latency=count * one.latency)
         trips = float(slow_start_trips(self.size, cost.transfer, cost.latency))
-        trip = 2 * cost.latency
-        return _with_handshake(cost) + trip * min(trips, float(halvings(pause, trip)))
+        return _with_handshake(cost) + 2 * cost.latency * trips
 
     @cached_property
     def final_average(self) -> float:
