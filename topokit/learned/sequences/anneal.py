@@ -48,10 +48,17 @@ class UndirectedPeriods:
     """
 
     def __init__(
-        self, allowed: BoolArray, degree: int, period: int, rng: np.random.Generator, free: bool, nonnegative: bool
+        self,
+        allowed: BoolArray,
+        degree: int,
+        period: int,
+        rng: np.random.Generator,
+        free: bool,
+        nonnegative: bool,
+        deadline: float = np.inf,
     ) -> None:
         self.allowed, self.degree, self.period, self.rng = allowed, degree, period, rng
-        self.free, self.nonnegative = free, nonnegative
+        self.free, self.nonnegative, self.deadline = free, nonnegative, deadline
         self.asked: set[bytes] = set()  # stub arrays for which the search has already tried to solve for exact weights
         self.pairs = np.argwhere(np.triu(allowed, 1))
         stubs = np.repeat(np.arange(len(allowed)), degree)
@@ -87,7 +94,8 @@ class UndirectedPeriods:
         edges, used = self.joined(stubs)
         D = incidence(edges, used, len(self.allowed))
         if self.free:
-            weights, _ = fit_weights(D, weights, np.ones(weights.shape, dtype=np.bool_), self.nonnegative, iterations)
+            every = np.ones(weights.shape, dtype=np.bool_)
+            weights, _ = fit_weights(D, weights, every, self.nonnegative, iterations, self.deadline)
         return {"stubs": stubs, "weights": weights, "cost": np.log(error_norms(products(D, weights)[0][-1]) + SMALLEST)}
 
     def rounds(self, chain: Chains) -> tuple[MixingMatrix, ...]:

@@ -28,6 +28,7 @@ from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
 Exchange = tuple[int, int, Fraction | float]  # two nodes, and the weight of their edge
 
 LARGEST = 100.0  # maximum absolute weight, if negative weights are allowed
+LARGE = 500  # periods with more weights are fitted one at a time, because one step for a whole batch takes seconds
 LARGEST_DENOMINATOR = 5_000
 ROUNDING = 1e-10  # tolerance for recognising a fraction; a random number passes in about 1 of 300 cases
 SIMPLE = 6  # largest denominator of the fractions that free weights are set to
@@ -72,13 +73,19 @@ def error_norms(product: FloatArray) -> FloatArray:
 
 
 def fit_weights(
-    D: FloatArray, w: FloatArray, free: BoolArray, nonnegative: bool, iterations: int
+    D: FloatArray, w: FloatArray, free: BoolArray, nonnegative: bool, iterations: int, deadline: float = np.inf
 ) -> tuple[FloatArray, FloatArray]:
     """Minimise ||product - J||_F^2 for each period in a batch, by Levenberg-Marquardt steps.
 
     Only the weights in the mask `free` are optimised. Return the weights and the final squared error of each period,
-    which is never larger than the initial one.
+    which is never larger than the initial one. No step begins after the `deadline`.
     """
+    if len(D) > 1 and w[0].size > LARGE:
+        each = (slice(k, k + 1) for k in range(len(D)))
+        weights, squares = zip(
+            *(fit_weights(D[k], w[k], free[k], nonnegative, iterations, deadline) for k in each), strict=True
+        )
+        return np.concatenate(weights), np.concatenate(squares)
     touches, damping = (D != 0).astype(np.float64), np.full((len(D), 1, 1), 1e-2)
 
     def within(w: FloatArray) -> FloatArray:
@@ -89,11 +96,15 @@ def fit_weights(
         crowded = touches @ w[..., None]
         return np.where(free, w / (touches * crowded).max(axis=2, initial=1.0), w)
 
+    w = within(w)
+    if time.monotonic() > deadline:
+        return w, ((products(D, w)[0][-1] - 1 / D.shape[2]) ** 2).sum((1, 2))
     moves = free.reshape(len(D), -1)
     both, identity = moves[:, :, None] & moves[:, None, :], np.eye(moves.shape[1])
-    w = within(w)
     normal, slope, squares = _linearised(D, w)
     for _ in range(iterations):
+        if time.monotonic() > deadline:
+            break
         step = np.linalg.solve(normal * both + damping * identity, (slope * moves)[..., None])
         trial = within(w + step.reshape(w.shape))
         there = _linearised(D, trial)
@@ -129,7 +140,7 @@ def exact_weights(
     free = np.abs(D[0]).sum(axis=1) > 0
 
     def solved(start: FloatArray, iterations: int) -> tuple[FloatArray, bool]:
-        found, squares = fit_weights(D, start[None], free[None], nonnegative, iterations)
+        found, squares = fit_weights(D, start[None], free[None], nonnegative, iterations, deadline)
         return found[0], bool(squares[0] < 1e-22)  # ||product - J||_F^2 of a solution
 
     w, good = solved(weights * free, 60)

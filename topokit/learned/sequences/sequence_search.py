@@ -155,7 +155,9 @@ class SequenceSearch:
 
     def _exchanges(self, period: int) -> UndirectedPeriods:
         rng = np.random.default_rng([self.seed, self.nodes, self.degree, period])
-        return UndirectedPeriods(self.allowed, self.degree, period, rng, self.free, self.nonnegative)
+        return UndirectedPeriods(
+            self.allowed, self.degree, period, rng, self.free, self.nonnegative, self.found.deadline
+        )
 
     def _offer(self, rounds: tuple[MixingMatrix, ...], method: str = "search") -> None:
         self.found.keep(LearnedSequence.of(rounds, self.bound, method))
