@@ -60,6 +60,7 @@ def learn_for_data(
     limits : Limits
         If the only limit is a common `max_degree`, the graph is directed: each node sends to that many nodes and
         receives from that many, with uniform weights. Otherwise it is undirected, with Metropolis-Hastings weights.
+        ``Limits.of_network(network, max_degree=2)`` allows only the links of a network, but ignores their speeds.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path
         Anything that `topokit.skew.as_label_counts` accepts. Node i holds row i, unless the rows have the
         names in `limits`.

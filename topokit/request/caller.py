@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import warnings
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -39,6 +40,10 @@ class Caller:
     def note(self, text: str) -> None:
         """Tell the caller something that the result does not show."""
         self.notes.append(text)
+
+    def warn(self, text: str) -> None:
+        """Tell the caller that an option has no effect."""
+        warnings.warn(text, stacklevel=5)  # the line that called `recommend`
 
     def advise(self, purpose: str, command: str) -> None:
         """Suggest a command to run next."""

@@ -80,4 +80,8 @@ class Judge(ABC):
     @cached_property
     def _known(self) -> dict[str, Any]:
         """What every schedule's provenance says about the user's links."""
-        return graph_provenance(self.request.graph, with_links=True)
+        request, counts = self.request, self.request.label_counts
+        names = None if request.graph is None or counts is None else counts.names
+        # The rows of named label counts give the nodes of an unnamed graph their names.
+        is_named = names is not None and list(names) != list(map(str, range(request.nodes)))
+        return ({"labels": list(names or ())} if is_named else {}) | graph_provenance(request.graph, with_links=True)

@@ -16,7 +16,7 @@ from topokit.graphs.links import Links
 from topokit.kinds.failing import check_probability
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import Graph
-from topokit.names import LEARNED, ScheduleLike, is_name
+from topokit.names import LEARNED, ScheduleLike, as_schedule, is_name
 from topokit.network import Network
 from topokit.network.losses import LinkFailuresLike, as_link_failures
 from topokit.network.names import are_unnamed, graph_by_name, node_names
@@ -125,6 +125,8 @@ class Request:
             options["topology"] = what
         elif what is not None:
             options["links"] = as_links(what, nodes, undirected=options.get("undirected", False))
+        if options.get("keep") is not None:
+            options["keep"] = as_schedule(options["keep"])
         counts = None if label_counts is None else as_label_counts(label_counts)
         sized = (each.nodes for each in (options.get("links"), options.get("network"), counts) if each is not None)
         if nodes is None and (nodes := next(sized, None)) is None:

@@ -197,6 +197,9 @@ def check(request: Request, other_options: Set[str] = frozenset()) -> None:
         is_searching = request.ranks and any(source.searches for source in sources_for(request))
         refuse_misfits(facts | {"searching"} if is_searching else facts, request.caller)
     pinned_nodes(request)
+    if request.label_counts is not None and not (request.for_training or request.learn or request.place):
+        why = "agreement does not depend on {label_counts}; to use them, pass {goal=training}"
+        request.caller.warn(request.caller.spelled(why))
 
 
 def rank(request: Request) -> Recommendation:
@@ -222,8 +225,6 @@ def _require_loss_rates(request: Request) -> None:
 
 def _designed(request: Request) -> Answer:
     caller = request.caller
-    if request.label_counts is not None and not (request.for_training or request.learn or request.place):
-        caller.note(caller.spelled("agreement does not depend on {label_counts}; to use them, pass {goal=training}"))
     if request.learn:
         schedule, search = learned(request)
         return Answer(schedule, search=search)

@@ -9,6 +9,7 @@ import pytest
 
 from topokit.convergence.averaging import prove_exact_averaging
 from topokit.errors import InputError
+from topokit.learned.sequences import period_fit
 from topokit.learned.sequences.anneal import best_shifts, directed_rounds
 from topokit.learned.sequences.learned_sequence import least_rounds
 from topokit.learned.sequences.period_fit import error_norms, exact_weights, incidence, products, rounds_of
@@ -206,3 +207,22 @@ def test_on_a_grid_there_is_always_a_sequence_that_mixes(rows, degree, period, o
         assert ((dense > 0).sum(axis=1) <= degree + 1).all()
         assert dense.min() >= 0
         np.testing.assert_allclose(dense.sum(axis=0), 1)
+
+
+def test_no_weights_are_fitted_after_the_deadline(monkeypatch):
+    monkeypatch.setattr(period_fit, "_linearised", lambda *_: pytest.fail("a fit began after the deadline"))
+    allowed = ~np.eye(12, dtype=bool)
+    allowed[0, 1] = allowed[1, 0] = False  # so that no exact sequence is known
+    found = learn_sequence(12, degree=4, period=4, allowed=allowed, deadline=0)
+    assert (found.stopped, found.period) == ("time", 4)
+    assert found.contraction < 1
+
+
+def test_large_periods_get_the_same_weights_one_at_a_time(monkeypatch):
+    edges = np.random.default_rng(0).permuted(np.tile(np.arange(6), (3, 2, 1)), axis=2).reshape(3, 2, 3, 2)
+    every = np.ones((3, 2, 3), dtype=bool)
+    arguments = period_fit.incidence(edges, every, 6), 0.3 * every, every, True, 3
+    together = period_fit.fit_weights(*arguments)
+    monkeypatch.setattr(period_fit, "LARGE", 0)
+    for apart, expected in zip(period_fit.fit_weights(*arguments), together, strict=True):
+        assert apart == pytest.approx(expected)

@@ -45,6 +45,10 @@ class CommandLine(Caller):
         """Print a note."""
         out.note(text)
 
+    def warn(self, text: str) -> None:
+        """Print a warning."""
+        out.note(f"warning: {text}")
+
     def advise(self, purpose: str, command: str) -> None:
         """Print a command to run next."""
         out.advise(purpose, command)

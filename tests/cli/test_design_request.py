@@ -1,0 +1,164 @@
+"""The parts of a request for a design combine, and the command gives the same schedule as Python."""
+
+import warnings
+from itertools import product
+from pathlib import Path
+
+import networkx as nx
+import numpy as np
+import pytest
+
+from topokit import InputError, Schedule, design, recommend
+from topokit.network import Network
+from topokit.request import Request, answer, sources
+from topokit.request.refusals import REFUSALS
+from topokit.skew import steady_distance
+
+NAMES = list("abcdefghijkl")
+SENSORS = nx.relabel_nodes(nx.frucht_graph(), dict(enumerate(NAMES)))
+SENSORS.add_edge("a", "e")
+COUNTS = {name: [9, 1] if name < "g" else [1, 9] for name in reversed(NAMES)}
+GRID = nx.convert_node_labels_to_integers(nx.grid_2d_graph(3, 4))
+
+# Each part of a request: its words in the command, and its arguments in Python.
+WHERE = {"nodes": ("-n 12", (12,)), "file": ("links.csv", ("links.csv",)), "named": ("grid -n 12", ("grid", 12))}
+LIMITS = {
+    "unlimited": ("", {}),
+    "one peer": ("--max-degree 1", {"max_degree": 1}),
+    "undirected": ("--max-degree 2 --undirected", {"max_degree": 2, "undirected": True}),
+}
+KNOWN = {
+    "nothing": ("", {}),
+    "labels": ("--label-counts counts.csv", {"label_counts": COUNTS}),
+    "failures": ("--link-failures 0.1", {"link_failures": 0.1}),
+    "both": ("--label-counts counts.csv --link-failures 0.1", {"label_counts": COUNTS, "link_failures": 0.1}),
+    "network": (
+        "--bandwidth 1Gbit/s --model-size 1MB",
+        {"network": Network.uniform(12, "1Gbit/s"), "message_bytes": "1MB"},
+    ),
+}
+LEFT_OUT = {("training", "network"), ("agreement", "both")}  # the first is refused, and the second adds nothing
+CROSSED = [case for case in product(WHERE, ("agreement", "training"), LIMITS, KNOWN) if case[1::2] not in LEFT_OUT]
+QUICK = [
+    ("nodes", "training", "one peer", "failures"),
+    ("file", "agreement", "unlimited", "network"),
+    ("file", "training", "one peer", "both"),
+    ("named", "agreement", "one peer", "labels"),
+    ("named", "training", "undirected", "nothing"),
+]
+
+
+@pytest.fixture(autouse=True)
+def files(run):
+    Path("links.csv").write_text("source,target\n" + "".join(f"{u},{v}\n" for u, v in SENSORS.edges))
+    Path("counts.csv").write_text("node,cats,dogs\n" + "".join(f"{name},{a},{b}\n" for name, (a, b) in COUNTS.items()))
+
+
+def saved(run, words):
+    outcome = run("design", *words.split(), "-o", "saved.json")
+    assert outcome.status == 0, outcome.stderr
+    return Schedule.load("saved.json")
+
+
+def require_fit(schedule, graph, max_degree=11, undirected=False):
+    """Check the links, the limits and the convergence on nothing but the dense matrices."""
+    names = schedule.labels if graph is SENSORS else range(12)
+    allowed = nx.to_numpy_array(graph, nodelist=names) > 0
+    rounds = [schedule.round(t).to_dense() for t in range(schedule.period or 30)]
+    for W in rounds:
+        used = (W != 0) & ~np.eye(12, dtype=bool)
+        assert not (used & ~allowed).any()
+        assert max(used.sum(axis=0).max(), used.sum(axis=1).max()) <= max_degree
+        assert np.allclose([W.sum(axis=0), W.sum(axis=1)], 1)
+        assert np.allclose(W, W.T) or not undirected
+    period = np.linalg.multi_dot([np.eye(12), *reversed(rounds)])
+    assert np.abs(np.linalg.eigvals(period - 1 / 12)).max() < 0.999
+
+
+@pytest.mark.parametrize(
+    ("where", "goal", "limits", "known"),
+    [pytest.param(*case, marks=[] if case in QUICK else [pytest.mark.integration]) for case in CROSSED],
+)
+def test_the_parts_combine(run, where, goal, limits, known):
+    schedule = saved(run, f"{WHERE[where][0]} --for {goal} {LIMITS[limits][0]} {KNOWN[known][0]}")
+    graph = {"nodes": nx.complete_graph(12), "file": SENSORS, "named": GRID}[where]
+    require_fit(schedule, graph, **LIMITS[limits][1])
+    with warnings.catch_warnings(record=True) as warned:
+        warnings.simplefilter("always")
+        ranking = recommend(*WHERE[where][1], goal=goal, **LIMITS[limits][1], **KNOWN[known][1])
+    assert len(warned) == (goal == "agreement" and "label_counts" in KNOWN[known][1])
+    assert all(each.filename == __file__ for each in warned)
+    assert ranking.best.schedule.dumps() == schedule.dumps()
+
+
+def test_links_keep_their_default_weights_until_they_break_a_limit(run):
+    plain = design("links.csv").dumps()
+    assert saved(run, "links.csv").dumps() == saved(run, "links.csv --max-degree 4").dumps() == plain
+    require_fit(saved(run, "links.csv --max-degree 3"), SENSORS, max_degree=3)
+
+
+@pytest.mark.parametrize(
+    "graph",
+    [SENSORS, nx.to_dict_of_lists(SENSORS), list(SENSORS.edges), nx.to_pandas_adjacency(SENSORS), design(SENSORS)],
+)
+def test_label_counts_follow_the_names_of_any_graph(graph):
+    best = recommend(graph, label_counts=COUNTS, max_degree=1).best
+    require_fit(best.schedule, SENSORS, max_degree=1)
+    rows = [COUNTS[name] for name in best.schedule.labels]
+    assert best.steady_distance == pytest.approx(steady_distance(best.schedule.rule, rows))
+
+
+def test_the_links_need_their_own_loss_rates_and_no_others():
+    losses = np.where(nx.to_numpy_array(GRID) > 0, np.add.outer(range(12), range(12)) / 100, np.nan)
+    assert "loss rates of 1 to 21%" in recommend(nx.to_scipy_sparse_array(GRID), link_failures=losses).sentence()
+    with pytest.raises(InputError, match="any two nodes may be linked: the link 0 - 2 has no loss rate"):
+        recommend(12, goal="training", link_failures=losses)
+
+
+def test_training_leaves_out_rounds_that_amplify_errors(run):
+    laplacian = nx.laplacian_matrix(nx.cycle_graph(4)).toarray()
+    rounds = [(np.eye(4) - laplacian / value).tolist() for value in (1, 2, 4)]
+    Path("steep.py").write_text(f"import numpy\ndef exact(nodes): return list(numpy.array({rounds}))")
+    assert run("design", "steep:exact", "-n", 4, "--fewest", "rounds").status == 0
+    assert "single rounds amplify" in run("design", "steep:exact", "-n", 4, "--for", "training").stderr
+
+
+def test_one_way_links_get_a_reason():
+    chords = nx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 0), (0, 2)])
+    assert recommend(chords).best.schedule.provenance["weights"] == "balanced"
+    assert "links that go both ways" in recommend(chords, max_degree=1).sentence()
+
+
+def test_a_source_is_one_function_and_one_row(monkeypatch):
+    def mean(judge):
+        yield judge.tried("mean", {}, lambda: design("complete", 12))
+
+    monkeypatch.setattr(sources, "SOURCES", (*sources.SOURCES, sources.Source(mean, lambda asked: asked.for_training)))
+    best = min(recommend(SENSORS, goal="training", max_degree=1).candidates, key=lambda each: each.name != "mean")
+    assert (best.name, best.ranked, best.schedule.labels) == ("mean", False, tuple(NAMES))
+
+
+@pytest.mark.parametrize(
+    ("words", "arguments"),
+    [
+        ("--learn -n 6 --period auto", {"nodes": 6, "learn": True, "period": "auto"}),
+        ("ring --place --label-counts counts.csv", {"what": "ring", "place": True, "label_counts": COUNTS}),
+        ("ring -n 12 --keep ring.json", {"what": "ring", "nodes": 12, "keep": "ring.json"}),
+        (
+            "links.csv --weights fmmc --link-failures 0.2",
+            {"what": "links.csv", "weights": "fmmc", "link_failures": 0.2},
+        ),
+    ],
+)
+def test_python_makes_the_other_requests_too(run, words, arguments):
+    design("ring", 10).save("ring.json")
+    assert answer(Request.of(**arguments)).schedule.content_hash == saved(run, words).content_hash
+
+
+def test_refusals_name_flags_in_the_command_and_arguments_in_python(run):
+    assert len(REFUSALS) <= 25
+    assert (
+        "'--fewest': --for training already" in run("design", "-n", 8, "--for", "training", "--fewest", "rounds").stderr
+    )
+    with pytest.raises(InputError, match=r"^fewest: goal='training' already"):
+        recommend(8, goal="training", fewest="rounds")
