@@ -3,6 +3,7 @@
 import json
 from itertools import combinations
 
+import numpy as np
 import pytest
 
 import topokit
@@ -121,3 +122,18 @@ def test_a_run_keeps_its_rates_and_resumes_only_with_them(run, lossy, tmp_path):
     (tmp_path / "other.csv").write_text("rssi,per,tx,rx\n-60,0.3,a,b\n-80,0.5,c,b\n")
     changed = run(*words, "--out", "run")
     assert (changed.status, "schedule" in changed.stderr) == (1, True)
+
+
+@pytest.mark.integration
+def test_a_design_says_that_sdp_weights_diverge_at_the_links_own_rates(run, tmp_path):
+    points = np.random.default_rng(0).random((30, 2))
+    distance = np.linalg.norm(points[:, None] - points[None], axis=2)
+    near = (distance > 0) & (distance <= 0.3)
+    loss = 1 - 0.3 ** ((distance / 0.3) ** 2)
+    rows = [f"{u},{v},{loss[u, v]}" for u, v in np.argwhere(np.triu(near))]
+    (tmp_path / "radio.csv").write_text("\n".join(["source,target,loss", *rows]))
+    words = ("design", "radio.csv", "--weights", "sdp", "-o", "radio.json", "--link-failures")
+    assert "diverge" not in run(*words, loss[near].mean()).stderr
+    assert "make gossip diverge" in run(*words, "radio.csv").stderr
+    mean = topokit.Schedule.load("radio.json").rule.base.round(0).to_dense() * (1 - loss) * near
+    assert np.linalg.eigvalsh(mean + np.diag(1 - mean.sum(axis=1)))[-1] > 1.05

@@ -21,12 +21,14 @@ from topokit.convergence.failing_products import FACTOR, GOAL, Products, Trend
 from topokit.convergence.failing_round import FailingRound, work_of
 from topokit.errors import ConvergenceError
 from topokit.errors import count as counted
+from topokit.kinds import Kind
 from topokit.kinds.failing import Failing, failure_words
 from topokit.kinds.faults import first_fault
 from topokit.kinds.link_losses import LinkLosses, content_of
 from topokit.matrix import FloatArray, MixingMatrix
 
 DIVERGED = 1e30
+DIVERGES = "with these failures, the negative weights make gossip diverge; the weights fmmc are never negative"
 MAX_WORK = 3e9  # operations that each method may use, which take a few seconds
 LEAST_ROUNDS = 100  # the exact method is skipped if it cannot afford these rounds, and a simulation always may
 GROUPS = 8  # independent groups of simulated runs; their spread gives the error
@@ -139,6 +141,14 @@ def under_failures(rule: Failing, *, rough: bool = False) -> UnderFailures:
             return found
     size = _runs_per_group(rule)
     return _simulated(rule, simulated, min(size, ROUGH_RUNS) if rough else size)
+
+
+@lru_cache(maxsize=8)  # the runs of a sweep share their schedules
+def diverges(rule: Kind) -> bool:
+    """Return whether failures are known to make the expected error grow. Only negative weights can do that."""
+    if not isinstance(rule, Failing) or first_fault(rule.connections() or (), "nonnegative") is None:
+        return False
+    return under_failures(rule, rough=True).diverges
 
 
 def with_worst_case(rule: Failing, found: UnderFailures) -> UnderFailures:

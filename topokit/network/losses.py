@@ -44,7 +44,7 @@ class LossTable:
             for place, *names, _ in self.rows:
                 for name in map(_plain, names):
                     if name not in numbers:
-                        advice = did_you_mean(name, numbers) if name[:1].isalpha() else ""
+                        advice = did_you_mean(name, numbers) if labels and name[:1].isalpha() else ""
                         known = advice or f"its nodes are {listed(numbers, most=4)}"
                         raise InputError(f"{place}: the schedule has no node {name[:40]!r}; {known}")
                     ends.append(numbers[name])

@@ -116,7 +116,7 @@ def plot_graph(
             drawing = drawings[cell.label]
             panels[cell] = Panel(cell.axes, drawing.layout, cell.side, on_graph=drawing.on_graph)
             _draw_all_but_mixing(panels[cell], named[cell.label], drawing, cell.position)
-            if len(shown[cell.label]) > MAX_UNFRAMED:
+            if len(shown[cell.label]) > MAX_UNFRAMED and drawing.layout.name != "given":
                 cell.axes.set_frame_on(True)
                 cell.axes.spines[:].set(visible=True, color="0.8", linewidth=0.6)
                 cell.axes.spines[["top", "bottom"]].set_visible(False)  # they would cross the names of nodes

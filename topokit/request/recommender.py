@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from topokit.convergence.failures import DIVERGES, diverges
 from topokit.designer import design, was_interrupted
 from topokit.errors import InputError, located
 from topokit.failures import with_failures
@@ -185,6 +186,8 @@ def answer(request: Request, other_options: Set[str] = frozenset()) -> Answer:
         request.caller.note("the search assumed reliable links; the failures were added afterwards")
     links, nodes = request.failures
     failing = with_failures(found.schedule, link_failures=links, node_failures=nodes, seed=request.seed)
+    if diverges(failing.rule):
+        request.caller.note(DIVERGES)
     return replace(found, schedule=failing, search=None)
 
 

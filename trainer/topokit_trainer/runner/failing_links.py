@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from topokit.convergence.failures import under_failures
+from topokit.convergence.failures import DIVERGES, diverges
 from topokit.errors import InputError
 from topokit.failures import with_failures
 from topokit.kinds.failing import Failing
@@ -57,13 +56,8 @@ def check_failures(schedule: Schedule, config: TrainConfig) -> list[str]:
     notes = []
     if config.outer_every:
         notes.append("links and nodes fail only in gossip rounds, and never in the all-reduce of --outer-every")
-    if schedule.claims.nonnegative is False and _diverges(schedule):
-        notes.append("with these failures, the negative weights make gossip diverge; use --weights fmmc")
+    if diverges(schedule.rule):
+        notes.append(DIVERGES)
     elif schedule.claims.nonnegative is False:
         notes.append("with failures, negative weights can make the nodes diverge; check this with `topokit analyze`")
     return notes
-
-
-@lru_cache(maxsize=8)  # the runs of a sweep share their schedules
-def _diverges(schedule: Schedule) -> bool:
-    return isinstance(schedule.rule, Failing) and under_failures(schedule.rule, rough=True).diverges
