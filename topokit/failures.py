@@ -31,6 +31,9 @@ def with_failures(
     `topokit.analyze` follows periodic schedules of up to about 1,500 nodes exactly for some seconds. It extrapolates
     the rest if the error falls at a steady rate, and otherwise reports "over N" rounds. Random topologies, push-sum and
     larger schedules are simulated, without a gap. Their 95 % margin is too narrow if rare runs dominate the error.
+    The gap holds for the worst initial values. Tables, rankings and costs start from random values, which need fewer
+    rounds.
+
     Predicted costs include lost messages; the bytes of ``topokit train`` do not. Training refuses failures with
     compressed gossip, and with algorithms that need the exact mean or one fixed matrix. On directed rounds, use dsgd.
 
