@@ -53,11 +53,11 @@ REPEATS = 5
 MESSAGE_SECONDS = 0.25  # that one message takes on the slowest link
 
 # Six hosts on a line, at these seconds from the first. Some pairs are near, and others far.
-PLACES = np.array([0.0, 0.02, 0.12, 0.15, 0.19, 0.21])
+PLACES = np.array([0.0, 0.015, 0.085, 0.105, 0.135, 0.15])
 DELAYS = np.abs(PLACES[:, None] - PLACES)
 FAR_RATE = 100.0  # Mbit/s
 PAYLOAD = 0.95  # of a link's rate
-COMPUTE = 0.15  # seconds for which a step sleeps
+COMPUTE = 0.1  # seconds for which a step sleeps
 WARM_STEPS, TIMED_STEPS = 6, 12
 
 

@@ -135,7 +135,9 @@ class Agreement(Judge):
         )
 
     def all_to_all(self, candidate: Candidate) -> bool:
-        """Return whether every node sends to all others in a single round."""
+        """Return whether every node sends to all others in a single round, which is ranked last."""
+        if self.fewest == "seconds":
+            return False  # on long links, one round can be faster than any all-reduce
         if candidate.name == TREE_PACKING:
             return False  # tree packing sends only shares of the vector, as an all-reduce does
         one_round = candidate.rounds == 1 or (candidate.period == 1 and bool(candidate.exact))  # failures add rounds

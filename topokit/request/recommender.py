@@ -101,8 +101,9 @@ def recommend(
         The candidates, best first. Ties are broken by fewer rounds, then fewer messages, exact averaging, symmetric
         matrices, and the shorter period. Up to 10 nodes, the result of a short search for sequences is included. The
         complete graph of more than three nodes comes last, because an all-reduce computes the same mean with 2(n-1)/n
-        messages per node instead of n-1. Above 1,000 nodes, a topology that is slow to measure is not ranked if a lower
-        bound shows that it cannot win; its ``why`` says so.
+        messages per node instead of n-1. That does not apply to a ranking by seconds.
+        Above 1,000 nodes, a topology that is slow to measure is not ranked if a lower bound
+        shows that it cannot win; its ``why`` says so.
 
     Examples
     --------

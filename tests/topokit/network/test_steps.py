@@ -8,7 +8,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit import as_schedule, design
+from topokit import as_schedule, design, recommend
 from topokit.errors import InputError, LinkError
 from topokit.learned import Limits, learn_on_network
 from topokit.network import Link, Network, round_seconds, seconds_per_step
@@ -88,3 +88,8 @@ def test_a_learned_graph_crosses_far_links_and_is_no_slower_than_the_complete_on
     sparse = learn_on_network(network, 1e5, Limits(6, max_degree=3))
     assert sparse.graph.degree.max() <= 3
     assert sparse.seconds < math.inf
+
+
+def test_a_ranking_by_seconds_is_no_slower_than_the_complete_graph():
+    network = Network.uniform(6, 1e8, 0.1)
+    assert recommend(6, network=network, message_bytes=1e5).best.seconds == pytest.approx(0.1 + 5 * 1e5 / 1e8)
