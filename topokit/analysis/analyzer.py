@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import wraps
 from typing import Any
 
+from topokit.analysis.goals import Goal, check_goal
 from topokit.analysis.rates import LOWER_BOUND
 from topokit.analysis.report import Report, rounds_of_answer
 from topokit.analysis.shortcuts import are_matrices
@@ -24,7 +25,7 @@ from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import P, checks_positions, is_rule
 from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
-from topokit.skew import LabelCounts, LabelCountsLike, as_label_counts, data_disagreement
+from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
 from topokit.skew.steady import MEMORY, distance_cell, estimate_distance
 from topokit.system.threads import few_threads
 from topokit.text.times import RoundLength
@@ -66,6 +67,7 @@ def analyze(
     header: str | None = None,
     round_length: RoundLength | None = None,
     label_counts: LabelCountsLike | None = None,
+    goal: Goal | None = None,
 ) -> Report:
     """Analyse a mixing schedule, or one mixing matrix that is used in every round.
 
@@ -86,7 +88,10 @@ def analyze(
     header, round_length : optional
         How to read an edge list; see `topokit.as_schedule`.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
-        Each node's samples per class; see `topokit.skew.as_label_counts`. The report then has the `disagreement`.
+        Each node's samples per class; see `topokit.skew.as_label_counts`. The steady distance then uses them, and the
+        report has the `disagreement`.
+    goal : {"agreement", "training"}, optional
+        Begin the printed report with this goal's measure: the rounds to agree, or the steady distance.
 
     Raises
     ------
@@ -105,6 +110,9 @@ def analyze(
     Up to 1,000 nodes, the analysis takes about a second. For larger schedules that are neither circulant nor symmetric,
     metrics are computed iteratively without forming a matrix product, or are omitted with a note.
 
+    If late rounds cancel nearly all that earlier ones have left, the gap needs exact arithmetic. If that would take
+    more than seconds, a note says that the gap is a lower bound. A contraction below 1e-300 is given as that bound.
+
     Examples
     --------
     >>> from topokit.designer import design
@@ -116,11 +124,13 @@ def analyze(
         if nodes is not None:
             raise InputError(f"the number of nodes was given twice, as {name} and as nodes={nodes}")
         name, nodes = None, name
+    check_goal(goal)
+    nodes = _nodes_for(what, nodes, label_counts)
     one_matrix = are_matrices(what) and is_matrix(what)
     what = _schedule_of(what, nodes, weights=weights, header=header, round_length=round_length)
     with threads_for(what):
         lazy = lazy_report(what, name or ("matrix" if one_matrix else what.name), seed, label_counts)
-        figures: dict[str, Any] = lazy.figures() | {"hash": None if one_matrix else what.content_hash}
+        figures: dict[str, Any] = lazy.figures() | {"hash": None if one_matrix else what.content_hash, "goal": goal}
     return Report(**figures)  # a new report, because the lazy one keeps all mixing matrices in memory
 
 
@@ -279,9 +289,9 @@ def steady_distance(
     return found.value
 
 
-def _nodes_for(what: ScheduleLike, nodes: int | None, counts: LabelCounts | None) -> int | None:
+def _nodes_for(what: ScheduleLike, nodes: int | None, counts: LabelCountsLike | None) -> int | None:
     """Return the number of nodes that was passed or, for a topology, that the label counts have."""
-    return counts.nodes if nodes is None and counts is not None and is_name(what) else nodes
+    return as_label_counts(counts).nodes if nodes is None and counts is not None and is_name(what) else nodes
 
 
 def _schedule_for_number(what: ScheduleLike, nodes: int | None, weights: str | None) -> Schedule:

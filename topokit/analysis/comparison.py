@@ -15,9 +15,20 @@ from topokit.analysis.costs import SIMULATED_DIM
 from topokit.analysis.families import design_all, family_of, read_items, row_labels, row_names, sizes_for
 from topokit.analysis.figures import FACTOR, Column
 from topokit.analysis.figures import columns as all_columns
+from topokit.analysis.goals import Goal, check_goal
 from topokit.analysis.rates import LOWER_BOUND, RATE
 from topokit.analysis.report import Report
-from topokit.analysis.table import FAILURES, NAME, VARIED, Compared, Comparison, columns_named, is_transient
+from topokit.analysis.table import (
+    FAILURES,
+    NAME,
+    ROUNDS_TO_AGREE,
+    VARIED,
+    Compared,
+    Comparison,
+    columns_named,
+    is_transient,
+)
+from topokit.analysis.winners import first_sentence
 from topokit.convergence.failures import UnderFailures, under_failures
 from topokit.convergence.transient import transient_iterations
 from topokit.errors import InputError, listed, located
@@ -29,6 +40,7 @@ from topokit.network.losses import LinkFailuresLike, has_own_rates, name_of_loss
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import require_table
+from topokit.skew import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.system.search import Search, Tell
 from topokit.text.tables import Mean
 from topokit.text.times import RoundLength
@@ -48,6 +60,8 @@ def compare(
     round_length: RoundLength | None = None,
     link_failures: LinkFailuresLike | Iterable[LinkFailuresLike] | None = None,
     node_failures: float | Iterable[float] | None = None,
+    goal: Goal | None = None,
+    label_counts: LabelCountsLike | None = None,
     seeds: int = 1,
     seed: int = 0,
     columns: Sequence[str] | None = None,
@@ -77,11 +91,16 @@ def compare(
     link_failures, node_failures : float or iterable of float, optional
         Probabilities as in `topokit.with_failures`, which also describes each link's own rate. Each combination gets a
         row, by default with the expected rounds, their messages and the drift.
+    goal : {"agreement", "training"}, optional
+        Name the best schedule by the rounds that reduce the error 1000-fold (on a network, by their seconds), or by the
+        steady distance. The table always has that column. Default: "training" with `label_counts`, and otherwise none.
+    label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
+        Each node's samples per class, for the steady distance; see `topokit.skew.as_label_counts`.
     seeds, seed : int, default 1 and 0
         Number of samples of each random topology, and the seed of the first sample.
     columns : sequence of str, optional
-        Metrics to compute, named by their keys in ``rows``. Default: all metrics, or only the gap per round if there
-        are several numbers of nodes or seeds.
+        Metrics to compute, named by their keys in ``rows``. Default: all metrics, or only the goal's measure (or the
+        gap per round) if there are several numbers of nodes or seeds.
     network, message_bytes : optional
         The network on which to predict seconds, and the size of a message, for instance ``"100MB"``.
     sigma, zeta : float, default 1.0
@@ -109,18 +128,21 @@ def compare(
     >>> len(table.rows), table.left_out[0][:37]
     (17, 'hypercube: 1 of 3 schedules left out:')
     """
+    check_goal(goal)
+    counts = None if label_counts is None else as_label_counts(label_counts)
+    goal = goal or (None if counts is None else "training")
     sizes = _listed(nodes, Integral)
     rules: list[str | None] = [None] if weights is None else _listed(weights, str)
     swept = len(sizes) > 1 or seeds > 1
     failures = _failure_grid(link_failures, node_failures)
-    chosen = _chosen_columns(columns, swept, has_failures=bool(failures), has_network=network is not None)
+    chosen = _chosen_columns(columns, swept, goal, has_failures=bool(failures), has_network=network is not None)
     _check_constants(chosen, sigma, zeta)
     size = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
     on_network: dict[str, Any] = {} if network is None or size is None else {"network": network, "message_bytes": size}
     draws = range(seed, seed + seeds)
     items = read_items(what, rules[0], directed=directed, header=header, round_length=round_length)
     require_table((item.content for item in items), header, round_length)
-    sizes = sizes_for(items, sizes)
+    sizes = sizes_for(items, sizes) or ([] if counts is None else [counts.nodes])
     families = [family_of(item, sizes, rules, draws, on_network) for item in items]
     search: Search[None] = Search(tell=progress)
     total = sum(len(family.points) for family in families)
@@ -132,25 +154,34 @@ def compare(
     labels = row_labels(made, swept, len(rules) > 1)
     for name, label, schedule in zip(names, labels, schedules, strict=True):
         for probabilities in failures or [{}]:
-            rows.append(replace(_analysed(name, schedule, probabilities, chosen, seed, network, size), label=label))
+            row = _analysed(name, schedule, probabilities, chosen, seed, network, size, counts)
+            rows.append(replace(row, label=label))
             search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
     left_out += _notes_on_gaps(rows, chosen) + _notes_on_estimates(rows, chosen)
     if network is not None and size is not None and not failures:  # an all-reduce needs every message
         rows += all_reduce_rows(schedules, network, size, sigma, zeta, left_out)
-    notes = (*_notes_on_input(rows), *_notes_on_failures(rows), *left_out)
-    return Comparison(tuple(rows), _shown_columns(rows, schedules, chosen, swept), notes, bool(chosen))
+    if counts is not None and counts is not label_counts:  # the caller has not seen how they were read
+        left_out += [f"label counts: {note}" for note in counts.notes]
+    notes = (*_notes_on_input(rows), *(() if goal == "training" else _notes_on_failures(rows)), *left_out)
+    table = Comparison(tuple(rows), _shown_columns(rows, schedules, chosen, swept, goal), notes, bool(chosen), goal)
+    return replace(table, answer=first_sentence(table))
 
 
 def _chosen_columns(
-    names: Sequence[str] | None, swept: bool, *, has_failures: bool, has_network: bool
+    names: Sequence[str] | None, swept: bool, goal: Goal | None, *, has_failures: bool, has_network: bool
 ) -> Sequence[Column]:
     """Return the columns to compute, or nothing for all of them."""
-    if names:
-        return columns_named(names)
-    if has_failures:
-        return columns_named([*UNDER_FAILURES, *(["seconds_to_shrink"] if has_network else [])])
-    return columns_named(["gap_per_round"]) if swept else ()
+    seconds = ["seconds_to_shrink"] if has_network else []
+    if not (names or swept or has_failures):
+        return ()
+    if goal == "training":
+        return columns_named([*(names or ()), "steady_distance"])
+    if has_failures and not names:
+        return columns_named([*UNDER_FAILURES, *seconds])
+    if goal == "agreement":
+        return (*columns_named(names or ()), ROUNDS_TO_AGREE, *columns_named(seconds))
+    return columns_named(names or ["gap_per_round"])
 
 
 def _listed(given: Any, kind: type) -> list[Any]:
@@ -183,10 +214,16 @@ def _analysed(
     seed: int,
     network: Network | None,
     size: float | None,
+    counts: LabelCounts | None,
 ) -> Compared:
     """Return the row of a schedule, with the chosen columns computed, or all if none are chosen."""
     schedule = with_failures(schedule, seed=seed, **failures)
-    report = Report.of(schedule.rule, name=name, seed=seed) if chosen else analyze(schedule, name, seed=seed)
+    with located(name):
+        ordered = None if counts is None else counts.of_nodes(schedule.nodes, schedule.labels)
+    if chosen:
+        report = Report.of(schedule.rule, name=name, seed=seed).having(_label_counts=ordered)
+    else:
+        report = analyze(schedule, name, seed=seed, label_counts=counts)
     cells = {key: name_of_losses(value) if has_own_rates(value) else value for key, value in failures.items()}
     # Measure the row without failures in the same way as the others.
     if failures and not (isinstance(schedule.rule, Failing) and any(cells.values())):
@@ -306,11 +343,12 @@ def _is_underrated(one: Report, other: Report) -> bool:
 
 
 def _shown_columns(
-    rows: Sequence[Compared], schedules: Sequence[Schedule], chosen: Sequence[Column], swept: bool
+    rows: Sequence[Compared], schedules: Sequence[Schedule], chosen: Sequence[Column], swept: bool, goal: Goal | None
 ) -> tuple[Column, ...]:
     """Return the columns that identify a row, plus the `chosen` columns (by default, all that have a value)."""
     if not chosen:
         chosen = [column for column in all_columns() if any(row.cell(column) is not None for row in rows)]
+        chosen += [ROUNDS_TO_AGREE] if goal == "agreement" else []
     failures = [column for column in FAILURES if any(column.key in row.cells for row in rows)]
     shown = [NAME, *(VARIED if swept else ()), *failures, *chosen]
     weightings = {schedule.provenance.get("weights") for schedule in schedules} - {None}

@@ -13,6 +13,7 @@ from topokit.convergence.averaging import simulated_rounds
 from topokit.convergence.consensus import MAX_SIMULATED
 from topokit.convergence.messages import busiest_messages, expected_rounds
 from topokit.convergence.neighbours import EffectiveNeighbours, effective_neighbours
+from topokit.convergence.stability import amplifies
 from topokit.convergence.transient import MixingTime, Transient, effective_mixing_time, transient_iterations
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.adjacency import adjacency_of_edges
@@ -92,6 +93,11 @@ class Costs(Rates):
             return None  # negative weights leave no stationary variance, or the linear system is too large
 
     @cached_property
+    def amplifies(self) -> bool:
+        """Whether a single round can increase the consensus error, which makes a schedule unfit for training."""
+        return amplifies(self._rule)
+
+    @cached_property
     def _distance(self) -> Estimate | None:
         if self.nodes > TRAINING_RANKING.most:
             return None
@@ -168,6 +174,15 @@ class Costs(Rates):
             return None
         rule = self._plain_rule if self._plain else self._rule
         return simulated_rounds(rule, FACTOR, dim=SIMULATED_DIM, seed=self.seed)
+
+    @property
+    def rounds_to_agree(self) -> int | None:
+        """Rounds that reduce the consensus error 1000-fold: in the worst case, or in expectation if they are random."""
+        if self.failures is not None:
+            return self.failures.rounds
+        if self.period is not None:
+            return self.worst_case_rounds
+        return self.simulated_rounds if self.expectation is None else expected_rounds(self.expectation.value, FACTOR)
 
     def _too_long_to_simulate(self) -> bool:
         """Return whether simulating consensus round by round would exceed the work limit."""

@@ -12,6 +12,7 @@ from typing import Any, Self
 
 from topokit.analysis.costs import Costs
 from topokit.analysis.figures import FACTOR, FIGURES, Figure, columns
+from topokit.analysis.goals import AMPLIFY, Goal
 from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
@@ -34,6 +35,10 @@ from topokit.weights.optimal.recheck import Optimality
 
 __all__ = ["Degree", "Report", "RoundReport", "answer", "main_lines"]
 
+NO_DISTANCE = (
+    "it is computed for synchronous rounds whose rows sum to 1, with one model per node, up to 5,000 nodes, and "
+    "periods that are not very long or dense"
+)
 # These lines come before the spectral gap.
 FIRST_LINES = ("lost nodes", "added links", "remaining links", "trace", "expected rounds", "drift")
 MAIN_LINES = (
@@ -41,6 +46,13 @@ MAIN_LINES = (
     *("exact averaging", "push-pull", "trees", "peers per node", "messages", "weights", "optimal weights"),
     *("seconds", "disagreement", "note"),
 )
+# These measures explain a schedule, but no goal ranks by them.
+THEORY = (
+    *("spectral gap", "beta", "smallest eigenvalue", "beta of each round", "bounds", "contraction"),
+    *("expected contraction", "effective neighbours", "effective mixing time", "disagreement", "transient iterations"),
+    *("Fiedler value", "resistance", "A2CiD2"),
+)
+THEORY_COLUMNS = {column.key: column for each in FIGURES if each.label in THEORY for column in each.columns}
 
 MAIN_FIGURES = [each for each in FIGURES if each.label in ("spectral gap", *FIRST_LINES, *MAIN_LINES)]
 
@@ -72,6 +84,8 @@ class Report(Costs):
         What the certificate of optimal weights proves.
     seed : int
         Seed of the simulated consensus.
+    goal : {"agreement", "training"} or None
+        The goal that was passed. The printed report then begins with a sentence that states its measure.
     prediction : Prediction or None
         Predicted seconds, if a network was passed to the command line or to `compare`.
     trees : TreeProof or None
@@ -98,6 +112,7 @@ class Report(Costs):
     weighting: str | None = None
     optimality: Optimality | None = None
     seed: int = 0
+    goal: Goal | None = None
     notes: tuple[str, ...] = ()
     faults: Mapping[str, str] = field(default_factory=dict)
     in_degree: Degree = _computed()
@@ -124,6 +139,7 @@ class Report(Costs):
     effective_neighbours: EffectiveNeighbours | None = _computed()
     steady_distance: float | None = _computed()
     steady_distance_error: float | None = _computed()
+    amplifies: bool = _computed()
     mixing_time: MixingTime | None = _computed()
     worst_case_rounds: int | None = _computed()
     simulated_rounds: int | None = _computed()
@@ -197,7 +213,7 @@ class Report(Costs):
         if (prediction := values.pop("prediction")) is not None:
             values["prediction"] = prediction.to_dict()
         values["failures"] = values["failures"] and values["failures"].to_dict()
-        for key in ("disagreement", "without", "failures", "trace"):
+        for key in ("disagreement", "without", "failures", "trace", "goal"):
             if values[key] is None:
                 del values[key]
         for key in ("faults", "notes", "rounds", "eigenvalues"):  # put the long lists last, for readability
@@ -205,7 +221,9 @@ class Report(Costs):
         return {name: _plain(value) for name, value in values.items()}
 
     def __str__(self) -> str:
-        return "\n".join([self.name, *(f"  {label:<24}{text}" for label, text in self.lines())])
+        return "\n".join(
+            [answer(self) if self.goal else self.name, *(f"  {label:<24}{text}" for label, text in self.lines())]
+        )
 
     __repr__ = __str__
 
@@ -229,8 +247,14 @@ def _lines(report: Report, figures: Iterable[Figure]) -> list[tuple[str, str]]:
     return [(label, text) for label, text in said if text] + [("note", note) for note in report.notes]
 
 
+def grouped_lines(report: Report) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
+    """Return the lines of a report that are not theory, and those that are."""
+    lines = report.lines()
+    return [line for line in lines if line[0] not in THEORY], [line for line in lines if line[0] in THEORY]
+
+
 def answer(report: Report) -> str:
-    """Say how fast a schedule mixes and, before that, what the loss of nodes has done to it.
+    """State the measure of the report's goal, by default how fast a schedule mixes. Lost nodes are named first.
 
     Examples
     --------
@@ -238,8 +262,9 @@ def answer(report: Report) -> str:
     >>> answer(analyze(design("ring", 12)))
     'ring-12 needs 74 rounds to reduce the consensus error 1000-fold.'
     """
-    sentence = _speed_sentence(report)
-    if report.trace is not None and (verdict := report.trace.verdict()):
+    for_training = report.goal == "training"
+    sentence = _training_sentence(report) if for_training else _speed_sentence(report)
+    if not for_training and report.trace is not None and (verdict := report.trace.verdict()):
         sentence += f" That is {verdict}."
     return sentence if report.without is None else f"{report.without.headline()} {sentence}"
 
@@ -249,6 +274,14 @@ def rounds_of_answer(report: Report) -> int | None:
     if report.failures is not None:
         return report.failures.worst_case or report.failures.rounds
     return report.exact_after or (report.period if report.exact_averaging else report.worst_case_rounds)
+
+
+def _training_sentence(report: Report) -> str:
+    if report.amplifies:
+        return f"{report.name} does not suit training: {AMPLIFY}."
+    if report._distance_text is None:
+        return f"{report.name} has no steady distance in training: {NO_DISTANCE}."
+    return f"{report.name} has a steady distance of {report._distance_text}."
 
 
 def _speed_sentence(report: Report) -> str:
@@ -264,6 +297,8 @@ def _speed_sentence(report: Report) -> str:
         return f"{report.name} {pace(proof.period, exact=True)} ({how})."
     if report.worst_case_rounds is not None:
         return f"{report.name} {pace(report.worst_case_rounds, exact=False)}."
+    if report.goal == "agreement" and report.kind != "teleport" and report.rounds_to_agree is not None:
+        return f"{report.name} {pace(report.rounds_to_agree, exact=False, random=True)}."
     if report.gap_per_round is not None:
         return f"{gap_sentence(report.name, report.gap_per_round, report.period)}."
     return f"{report.name}: {_without_gap(report)}."

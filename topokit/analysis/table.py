@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from html import escape
 from typing import Any
 
 from topokit.analysis.figures import Cell, Column
 from topokit.analysis.figures import columns as all_columns
+from topokit.analysis.goals import Goal
 from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
@@ -25,6 +27,8 @@ FAILURES = (
     Column("node_failures", "node failures", "node failures", of_row=True),
 )
 EIGENVALUES = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
+# Only the goal of agreement adds this column, which is also filled for random rounds.
+ROUNDS_TO_AGREE = Column("rounds_to_agree", "rounds to agree", "rounds")
 DISTANCE_ERROR = Column("steady_distance_error", "error", "error")
 # The columns of a LaTeX table if the user selects none. Together, they fit the width of a page.
 MAIN = ("name", "max_degree", "period", "gap_per_round", "exact_averaging", "worst_case_rounds", "seconds_to_shrink")
@@ -59,7 +63,8 @@ def columns_named(keys: Sequence[str]) -> tuple[Column, ...]:
     """Find columns by key or heading. An exact match is tried first, then a prefix, then a substring."""
     known = {column.key: column for column in (NAME, *all_columns(), *VARIED, *FAILURES, EIGENVALUES)}
     headings = {key: column.heading for key, column in known.items()}
-    return tuple(known[find_column(key, headings)] for key in keys)
+    by_key_only = {column.key: column for column in (ROUNDS_TO_AGREE, DISTANCE_ERROR)}  # so that prefixes stay unique
+    return tuple(by_key_only.get(key) or known[find_column(key, headings)] for key in keys)
 
 
 @dataclass(frozen=True)
@@ -77,12 +82,18 @@ class Comparison:
         the rounds rank differently.
     selected : bool
         Whether the columns were selected. If not, `to_latex` shows only the main columns.
+    goal : {"agreement", "training"} or None
+        The goal of the comparison. With one, the printed table begins with the `answer`.
+    answer : str
+        A sentence that names the best schedule, by the goal's measure or else by the spectral gap.
     """
 
     compared: tuple[Compared, ...]
     columns: tuple[Column, ...]
     left_out: tuple[str, ...] = ()
     selected: bool = True
+    goal: Goal | None = None
+    answer: str = ""
 
     @cached_property
     def rows(self) -> list[dict[str, Cell]]:
@@ -97,7 +108,8 @@ class Comparison:
 
     def to_latex(self) -> str:
         """Return the table in LaTeX, for the package booktabs. One metric gets a column per size, if they fit."""
-        columns = [column for column in self.columns if self.selected or column.key in MAIN]
+        main = (*MAIN, "steady_distance") if self.goal == "training" else MAIN
+        columns = [column for column in self.columns if self.selected or column.key in main]
         headings, rows = self._over_seeds(columns, latex=True)
         if columns[:-1] == [NAME, *VARIED] and (by_size := _sizes_as_columns(rows)) is not None:
             return to_latex(*by_size, title=headings[-1])
@@ -116,12 +128,12 @@ class Comparison:
         return self._over_seeds(self.columns)
 
     def __str__(self) -> str:
-        return "\n".join(format_table(*self.table()))
+        return "\n".join([*([self.answer] if self.goal else []), *format_table(*self.table())])
 
     __repr__ = __str__
 
     def _repr_html_(self) -> str:
-        return to_html(*self.table())
+        return (f"<p>{escape(self.answer)}</p>" if self.goal else "") + to_html(*self.table())
 
     def _over_seeds(self, shown: Sequence[Column], *, latex: bool = False) -> tuple[list[str], list[list[Cell | Mean]]]:
         """Return the headings and rows of the table, with rows that differ only in their seed merged."""

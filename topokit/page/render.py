@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any
 from topokit import __version__
 from topokit.analysis.comparison import incomparable
 from topokit.analysis.figures import FIGURES
-from topokit.analysis.report import Report, answer, key_figures, main_lines
+from topokit.analysis.goals import best_for
+from topokit.analysis.report import THEORY_COLUMNS, Report, answer, grouped_lines, key_figures, main_lines
 from topokit.errors import InputError, count
 from topokit.page.command import design_command
 from topokit.pictures import caption, plot_consensus, plot_graph, plot_spectra, plot_weights
@@ -108,13 +109,14 @@ def _lead(sentence: str) -> str:
 
 
 def _best(names: Sequence[str], entries: Sequence[PageEntry]) -> str:
-    """Name the schedule with the largest gap. That of TELEPORTATION concerns only its active nodes."""
+    """Name the best schedule for the goal, or by the gap. TELEPORTATION's measures concern only its active nodes."""
     reports = {name: entry.report for name, entry in zip(names, entries, strict=True)}
     if any(report.without is not None and report.without.added_links for report in reports.values()):
         return "Without the lost nodes, some of these results need added links. Each schedule's section lists them."
-    gaps = {
-        name: r.gap_per_round for name, r in reports.items() if r.gap_per_round is not None and r.kind != "teleport"
-    }
+    comparable = {name: report for name, report in reports.items() if report.kind != "teleport"}
+    if (goal := entries[0].report.goal) is not None:
+        return best_for(goal, {name: [report] for name, report in comparable.items()})
+    gaps = {name: report.gap_per_round for name, report in comparable.items() if report.gap_per_round is not None}
     return f"{winner(gaps, 'spectral gap', 'largest')}." if gaps else ""
 
 
@@ -133,12 +135,16 @@ def _overview(entries: Mapping[str, PageEntry]) -> str:
 
 
 def _metrics(figures: Mapping[str, Mapping[str, str]]) -> str:
-    """Return a table with a column for each schedule, because there are more metrics than schedules."""
+    """Return tables with a column for each schedule, because there are more metrics than schedules."""
     metrics = dict.fromkeys(metric for each in figures.values() for metric in each)
-    gap_first = sorted(metrics, key=lambda metric: "spectral gap" not in metric)
-    links = [f'<a href="#schedule-{k}">{text(name)}</a>' for k, name in enumerate(figures)]
-    rows = [[text(metric), *(text(each.get(metric, "–")) for each in figures.values())] for metric in gap_first]
-    return table(["metric", *links], rows, "Key metrics of all schedules")
+    theory = {column.title or column.heading for column in THEORY_COLUMNS.values()}
+    heads = ["metric", *(f'<a href="#schedule-{k}">{text(name)}</a>' for k, name in enumerate(figures))]
+    rows = {metric: [text(metric), *(text(each.get(metric, "–")) for each in figures.values())] for metric in metrics}
+    groups = {
+        "Key metrics of all schedules": [row for metric, row in rows.items() if metric not in theory],
+        "Theory": [row for metric, row in rows.items() if metric in theory],
+    }
+    return "\n".join(table(heads, group, title) for title, group in groups.items() if group)
 
 
 def _section(name: str, entry: PageEntry, anchor: str, *, headed: bool) -> str:
@@ -160,7 +166,7 @@ def _section(name: str, entry: PageEntry, anchor: str, *, headed: bool) -> str:
         + _picture(consensus, f"Consensus distance of {name} by round")
         + _picture(partial(plot_spectra, named, width=WIDTH), f"Eigenvalues of a period of {name}")
         + "</div></div>",
-        f"<{level}>All metrics</{level}>{_lines(report)}",
+        f"<{level}>All metrics</{level}>{_lines(report, level)}",
         _rounds(report),
         f"<{level}>The schedule</{level}>{_origin(schedule, report)}",
     ]
@@ -189,10 +195,12 @@ def _linked(lines: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
     return [(links.get(label, text(label)), text(words)) for label, words in lines]
 
 
-def _lines(report: Report) -> str:
-    facts = _linked(line for line in report.lines() if line[0] != "note")
+def _lines(report: Report, level: str) -> str:
+    practice, theory = grouped_lines(report)
+    facts = _linked(line for line in practice if line[0] != "note")
     faults = [(f"not {text(what.replace('_', ' '))}", text(where)) for what, where in report.faults.items()]
-    return fact_table([*facts, *faults], f"Analysis of {report.name}")
+    more = f"<{level}>Theory</{level}>{fact_table(_linked(theory), f'Theory of {report.name}')}" if theory else ""
+    return fact_table([*facts, *faults], f"Analysis of {report.name}") + more
 
 
 def _rounds(report: Report) -> str:

@@ -14,9 +14,8 @@ from topokit.kinds.link_losses import LinkLosses
 from topokit.request.judge import Judge
 from topokit.request.ranking import DRAWN, Candidate, Recommendation, described, misfit
 from topokit.schedule import Schedule
-from topokit.skew.steady import estimate_distance
+from topokit.skew.steady import EQUAL, estimate_distance
 
-EQUAL = 1.1  # distances within this factor do not predict which schedule trains better
 WORTH_A_PEER = 0.05  # each further peer should remove this share of the distance that the fewest peers leave
 MOST_PEERS = 32
 

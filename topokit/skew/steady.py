@@ -30,6 +30,7 @@ from topokit.text.tables import Mean
 MEMORY = 0.9
 WORST_SHARE, KNOWN_SHARE = 0.25, 0.5  # the exponents of the worst bias, which may not occur, and of the labels' bias
 
+EQUAL = 1.1  # distances within this factor do not predict which schedule trains better
 TOLERANCE = 0.05  # a distance with a larger relative error is marked as an estimate
 DEVIATIONS = 4  # standard errors in an error; with eight batches, that gives a confidence of about 99 %
 BATCHES = 8  # parts of a measurement, whose spread gives its standard error

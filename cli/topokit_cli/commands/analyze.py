@@ -5,13 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cache, partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import topokit
 from topokit.errors import CheckError
 from topokit_cli.options.formats import Format
 from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import (
+    GOAL,
     LABEL_COUNTS,
     PLOT,
     LinkOptions,
@@ -68,6 +69,7 @@ def analyze(
         "From a trace or a disconnected graph, they are simply removed; 'strays' means all outside the largest part.",
         "NODES",
     ),
+    goal: Literal["agreement", "training"] | None = GOAL,
     label_counts: str | None = LABEL_COUNTS,
     plot: str | None = PLOT,
     html: str | None = option(None, "--html", "Also save a self-contained HTML report.", "FILE"),
@@ -83,7 +85,8 @@ def analyze(
       topokit analyze schedule.json --require exact --require symmetric
 
     The analysis proves or refutes exact averaging, bounds the spectrum, and predicts how fast the consensus error
-    shrinks and how that affects training. With a network (--bandwidth or --links), it also predicts seconds.
+    shrinks and how that affects training. With a network (--bandwidth or --links), it also predicts seconds. The
+    first sentence states the rounds to agree, or with --for training, the steady distance.
 
     The spectral gap is the fraction of the consensus error that a round removes in the worst case (1 - SLEM for one
     symmetric matrix). For other schedules it is an average over many rounds, and a single round or period may remove
@@ -108,7 +111,7 @@ def analyze(
     networks = _networks(outcomes, network, linked)
     reports = []
     for (label, schedule), (_, loss), (placed, hosts) in zip(named.items(), outcomes, networks, strict=True):
-        report = _report(schedule, label, given.seed, counts, is_short=form.is_brief and not html)
+        report = _report(schedule, label, given.seed, counts, is_short=form.is_brief and not html).having(goal=goal)
         if form.json or html:
             out.status(f"hashing {label}")
             report = report.having(hash=schedule.content_hash)
@@ -220,13 +223,17 @@ class ReportsResult(Result):
 
     def print_answer(self, everything: bool) -> None:
         """Print how fast each schedule mixes, and its main metrics."""
-        from topokit.analysis.report import answer, main_lines
+        from topokit.analysis.report import answer, grouped_lines, main_lines
 
         for report, schedule in zip(self.reports, self.schedules, strict=True):
             if report is not self.reports[0]:
                 out.text()
             out.answer(f"{answer(report)}\n")
-            out.facts(report.lines() if everything else main_lines(report))
+            lines, theory = grouped_lines(report) if everything else (main_lines(report), [])
+            out.facts(lines)
+            if theory:
+                out.text("\nTheory:")
+                out.facts(theory)
             if everything:
                 show_matrix(schedule)
         if not everything:

@@ -34,8 +34,8 @@ COMMON = {  # the parameters that the help shows first, for commands with many o
         *("nodes", "model_size", "bandwidth", "latency", "links"),
         *("step_time", "optimizer", "heterogeneity", "iterations", "out", "everything"),
     ),
-    "analyze": ("nodes", "weights", "html", "plot", "json", "everything"),
-    "compare": ("nodes", "weights", "columns", "seeds", "plot", "csv", "latex", "everything"),
+    "analyze": ("nodes", "weights", "goal", "html", "plot", "json", "everything"),
+    "compare": ("nodes", "weights", "goal", "columns", "seeds", "plot", "csv", "latex", "everything"),
     "train": ("nodes", "steps", "out", "model", "lr", "algorithm", "processes"),
 }
 EXAMPLES = re.compile(r"Examples:\n(?:  .*\n?)+")

@@ -70,11 +70,12 @@ WIDTH = option(
     "Tolerance of optimal weights: the solver stops when (SLEM - lower bound)/(1 - SLEM) is below X; default: 1e-6.",
     "X",
 )
+GOAL = option(None, "--for", "Judge for 'agreement' or for 'training'.", "GOAL")
 LABEL_COUNTS = option(
     None,
     "--label-counts",
-    "Samples per class on each node (.csv, .json or .npy), with one row per node. They determine the predicted "
-    "disagreement of the nodes' models in training.",
+    "Samples per class on each node (.csv, .json or .npy), with one row per node. They determine how far apart "
+    "the nodes' models stay in training.",
     "FILE",
 )
 TIME_LIMIT = option(

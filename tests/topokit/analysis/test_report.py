@@ -192,7 +192,7 @@ def test_the_json_form_is_stable_and_finite():
     )
     for schedule in (design("ring", 6), design("one-peer-exponential", 6)):
         values = analyze(schedule).to_dict()
-        distance = ("steady_distance", "steady_distance_error")
+        distance = ("steady_distance", "steady_distance_error", "amplifies")
         assert set(values) == {*keys.split(), "weighting", "smallest_eigenvalue", *distance}
         assert set(values["exact_averaging"]) == {"status", "rounds", "sentence", "witness", "closed_form"}
         assert " ".join(values["rounds"][0]) == "slem spectral_gap beta messages max_in_degree max_out_degree"

@@ -121,7 +121,7 @@ def test_the_page_opens_with_the_answer_of_the_terminal(pages, monkeypatch, caps
 
 def test_the_overview_has_a_row_for_each_metric_with_its_full_name(pages):
     rows = re.findall('<th scope="row">(.*?)</th>', pages["two"][1])
-    assert rows[0] == "spectral gap per round"
+    assert rows.index("steady distance") < rows.index("spectral gap per round")  # which is theory
     assert "transient iterations, non-i.i.d. data" in rows
 
 

@@ -15,7 +15,9 @@ from topokit_cli.options.formats import TableFormat
 from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import (
     FIGURE_WIDTH,
+    GOAL,
     GRAPH,
+    LABEL_COUNTS,
     LABELS,
     PLOT,
     SEED,
@@ -33,6 +35,7 @@ from topokit_cli.options.sources import (
     check_figure,
     check_labels,
     name_or_file,
+    read_label_counts,
     read_links,
     weight_options,
     weight_rules,
@@ -57,6 +60,8 @@ def compare(
     graph: str | None = GRAPH,
     weights: list[str] = SEVERAL_WEIGHTS,
     links: LinkOptions = ...,  # type: ignore[assignment]
+    goal: Literal["agreement", "training"] | None = GOAL,
+    label_counts: str | None = LABEL_COUNTS,
     width: float | None = WIDTH,
     time_limit: float | None = TIME_LIMIT,
     seed: int = SEED,
@@ -89,12 +94,16 @@ def compare(
       topokit compare ring random-regular:degree=4 -n 8:64 --seeds 10 --plot a.pdf
       topokit compare ring euclid base-2 -n 25 --link-failures 0,0.1,0.3
 
+    The first sentence names the fewest rounds with --for agreement, the lowest steady distance with --for training or
+    --label-counts, and otherwise the largest spectral gap.
+
     With a network (--bandwidth or --links), the table shows predicted seconds, and adds all-reduce algorithms as
-    baselines. --plot draws the consensus error and the spectra, or with --columns steady, the steady distance against
+    baselines. --plot draws the consensus error and the spectra, or for training, the steady distance against
     the messages.
 
-    With several node counts (--nodes 8:1024) or seeds, only the gap is computed, unless you pass --columns. The table,
-    --latex and the plot show the mean, minimum and maximum over the seeds. --csv and --json have one row per seed.
+    With several node counts (--nodes 8:1024) or seeds, only the gap or the goal's measure is computed, unless you pass
+    --columns. The table, --latex and the plot show the mean, minimum and maximum over the seeds. --csv and --json have
+    one row per seed.
 
     With --link-failures or --node-failures, the table and the plot show the rounds that reduce the expected error
     1000-fold at each probability, and how far the mean drifts.
@@ -134,6 +143,8 @@ def compare(
     check_figure(plot)
     sizes = parse_sizes(nodes)
     SWEEP.check(max(len(sizes), 1) * seeds)
+    counts = read_label_counts(label_counts, links.header)
+    sizes = sizes or ([] if counts is None else [counts.nodes])
     items = _items(names, graph, sizes, links)
     names = names if graph is None else [*names, graph]
     check_direction(names, links.directed)
@@ -150,6 +161,8 @@ def compare(
         **links.reading,
         link_failures=links.failures.get("link_failures"),
         node_failures=links.failures.get("node_failures"),
+        goal=goal,
+        label_counts=counts,
         seeds=seeds,
         seed=seed,
         columns=None if columns is None else columns.split(","),
@@ -179,7 +192,8 @@ def _show(table: Comparison, form: TableFormat, *, swept: bool, has_failures: bo
         if not table.selected:  # scripts may read by position, so the newer column comes last
             columns.sort(key=lambda column: column.key == "steady_distance")
         shown = replace(table, columns=tuple(columns))
-    form.show(FailuresResult(shown, swept=True) if has_failures else ComparisonResult(shown, swept))
+    shows_rounds = has_failures and table.goal != "training"
+    form.show(FailuresResult(shown, swept=True) if shows_rounds else ComparisonResult(shown, swept or has_failures))
     brief = form.is_brief and not table.selected
     for note in table.left_out:
         if not (brief and note == transient_note(table.compared, asked=False)):  # the short table has no such column
@@ -235,7 +249,7 @@ def _figure(table: Comparison, swept: bool, width: float | None, seed: int, band
     width = width or 7.2
     if swept:
         return plot_sweep(table, width=width, band=band)
-    if table.selected and any(column.key == "steady_distance" for column in table.columns):
+    if table.goal == "training" or (table.selected and any(each.key == "steady_distance" for each in table.columns)):
         return plot_steady_distance(table, width=width)
     schedules = {row.name: row.schedule for row in table.compared if row.schedule is not None}
     title = ""

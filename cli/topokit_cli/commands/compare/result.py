@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from topokit.text.answers import finite_means, winner
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import TableResult
 from topokit_cli.printing.schedules import COSTS, DISTANCE, note_negative_weights
@@ -20,6 +19,7 @@ MAIN_COLUMNS = {
     "steady_distance": "distance",
     "max_degree": "peers",
     "worst_case_rounds": "rounds",
+    "rounds_to_agree": "rounds",
     "expected_rounds": "expected rounds",
     "drift": "drift",
     "messages_to_shrink": "messages",
@@ -53,16 +53,20 @@ class ComparisonResult(TableResult):
             out.note(f"{len(table.columns)} columns do not fit on a page: select fewer, such as --columns gap,exact")
 
     def print_report(self) -> None:
-        """Print all columns."""
+        """Print all columns, after the best schedule if there is a goal."""
+        if self.table.goal:
+            out.text(self.table.answer)
         out.table(*self.table.table())
         self._note_rows()
 
     def print_answer(self, everything: bool) -> None:
-        """Print which schedule mixes fastest, and the main columns. Columns that the user selected are all shown."""
-        if sentence := _comparison_sentence(self.table):
-            out.answer(f"{sentence}\n")
-        if everything or self.table.selected:
+        """Print which schedule is best, and the main columns. Columns that the user selected are all shown."""
+        if self.table.answer:
+            out.answer(f"{self.table.answer}\n")
+        if self.table.selected:
             out.table(*self.table.table(), keys=3 if self.swept else 1)
+        elif everything:
+            _show_all_columns(self.table)
         else:
             _show_main_columns(self.table)
         note_negative_weights((row.name, row.schedule) for row in self.table.compared)
@@ -75,38 +79,24 @@ class ComparisonResult(TableResult):
                     out.note(f"{row.name}: {note}")
 
 
+def _show_all_columns(table: Comparison) -> None:
+    from topokit.analysis.report import THEORY_COLUMNS
+
+    theory = tuple(column for column in table.columns if column.key in THEORY_COLUMNS)
+    out.table(*replace(table, columns=tuple(column for column in table.columns if column not in theory)).table())
+    if theory:
+        out.text("\nTheory:")
+        out.table(*replace(table, columns=(table.columns[0], *theory)).table())
+
+
 def _show_main_columns(table: Comparison) -> None:
-    main = [replace(c, heading=heading) for key, heading in MAIN_COLUMNS.items() for c in table.columns if c.key == key]
-    if any(column.key == "seconds_to_shrink" for column in main):  # 80 characters have no room for both
-        main = [column for column in main if column.key != "steady_distance"]
+    hidden = {"worst_case_rounds"} if table.goal == "agreement" else set()
+    if any(column.key == "seconds_to_shrink" for column in table.columns):  # 80 characters have no room for all
+        hidden.add("gap_per_round" if table.goal == "training" else "steady_distance")
+    headings = {key: heading for key, heading in MAIN_COLUMNS.items() if key not in hidden}
+    main = [replace(c, heading=heading) for key, heading in headings.items() for c in table.columns if c.key == key]
     out.table(*replace(table, columns=tuple(main)).table())
     out.text(f"\n{COSTS}")
     if any(column.key == "steady_distance" for column in main):
         out.text(DISTANCE)
     out.text(f"See {len(table.columns) - len(main)} more columns with --all.")
-
-
-def _comparison_sentence(table: Comparison) -> str | None:
-    """Name the best schedule: by seconds on a network, otherwise by its gap. A sweep is judged at its largest size."""
-    sizes = {row.schedule.nodes for row in table.compared if row.schedule is not None}
-    rows: list[dict[str, Any]] = [row for row in table.rows if row.get("nodes") in (None, max(sizes))]
-    where = f"With {max(sizes)} nodes, " if len(rows) < len(table.rows) else ""
-    # The time of TELEPORTATION is not comparable, because only its active nodes reach consensus.
-    partial = {row.name for row in table.compared if row.schedule is not None and row.schedule.kind == "teleport"}
-    rows = [row for row in rows if row["name"] not in partial]
-    if seconds := _means_by_name(rows, "seconds_to_shrink"):
-        aside = " (TELEPORTATION averages only its active nodes)" if partial else ""
-        return where + winner(seconds, "time to a 1000-fold smaller error", "lowest") + f" s{aside}."
-    if gaps := _means_by_name(rows, "gap_per_round"):
-        return where + winner(gaps, "spectral gap", "largest") + "."
-    return None
-
-
-def _means_by_name(rows: list[dict[str, Any]], key: str) -> dict[str, float]:
-    """Average a column over the seeds of each schedule."""
-    values: dict[str, list[Any]] = {}
-    weighted = {(row["name"], row.get("weights")) for row in rows}
-    for row in rows:
-        is_ambiguous = sum(name == row["name"] for name, _ in weighted) > 1
-        values.setdefault(row["name"] + (f" ({row['weights']})" if is_ambiguous else ""), []).append(row.get(key))
-    return finite_means(values)
