@@ -36,10 +36,10 @@ def settings_of(single: MethodSweep) -> dict:
 def planned(single: MethodSweep) -> Run:
     """Return the run that `topokit train` plans for a method with one value per setting.
 
-    As the page says, all seeds use seed 0's draw of the active nodes and of the asynchronous pairs.
+    As the page says, all seeds use seed 0's draw of the asynchronous pairs.
     """
     [run] = plan([changed(single, validate=True, search_active=False)])
-    return replace(run, schedule=run.draw(0))
+    return replace(run, schedule=run.draw(0)) if run.schedule.kind == "pairwise" else run
 
 
 def searches(method: MethodSweep) -> bool:

@@ -58,7 +58,7 @@ def test_all_seeds_use_the_active_nodes_and_the_rate_with_the_lowest_validation_
     ]
 
 
-def test_the_seeds_share_one_draw_as_in_the_stored_runs():
+def test_the_seeds_share_one_draw_of_the_pairs_as_in_the_stored_runs():
     single = changed(methods("acid", **DIGITS, warmup=0)[0], lr=0.1, seed=2)
     assert planned(single).schedule == as_schedule("pairwise:graph=ring,rate=1", 4)
 
@@ -85,8 +85,8 @@ def test_each_figure_ends_at_the_accuracies_of_its_table(paper):
 @pytest.mark.parametrize(
     ("paper", "regime", "higher", "lower", "points"),
     [
-        ("teleportation", "Dirichlet", "TELEPORTATION, ring", "D-SGD, ring", 3.4),
-        ("teleportation", "Dirichlet", "TELEPORTATION, Base-2", "D-SGD, Base-2", 1.2),
+        ("teleportation", "Dirichlet", "TELEPORTATION, ring", "D-SGD, ring", 3.3),
+        ("teleportation", "Dirichlet", "TELEPORTATION, Base-2", "D-SGD, Base-2", 1.3),
         ("acid", "i.i.d.", "gossip, 2 averagings", "A²CiD², 1 averaging", 0.9),
         ("exponential", "i.i.d., batches of 4", "static exponential", "one-peer exponential", 0.6),
         ("learned", "sorted", "learned, Metropolis-Hastings", "ring lattice", 10.1),
