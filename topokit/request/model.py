@@ -201,7 +201,8 @@ class Request:
         """Design the named topology with its parameters."""
         assert self.topology is not None
         assert self.entry is not None
-        return design(self.topology, self.nodes, **{"seed": self.seed} | self.given_parameters | arguments)
+        given: dict[str, Any] = {"seed": self.seed, **self.given_parameters, **arguments}  # a name may have a seed
+        return design(self.topology, self.nodes, **given)
 
     @property
     def given_parameters(self) -> dict[str, Any]:
