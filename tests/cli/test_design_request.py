@@ -162,3 +162,12 @@ def test_refusals_name_flags_in_the_command_and_arguments_in_python(run):
     )
     with pytest.raises(InputError, match=r"^fewest: goal='training' already"):
         recommend(8, goal="training", fewest="rounds")
+
+
+@pytest.mark.integration
+def test_a_large_ring_gets_rounds_although_they_are_too_many_to_follow():
+    # Alternating pairs on a ring multiply the slowest error by cos(2 pi / n) in each round.
+    rounds = np.log(1000) / -np.log(np.cos(2 * np.pi / 1200))
+    best = recommend("ring", nodes=1200, max_degree=1).best
+    assert rounds <= best.rounds <= 2.01 * rounds
+    assert "upper bound" in best.why

@@ -12,6 +12,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from math import ceil, log
 from typing import Any
 
 from topokit.convergence.averaging import worst_case_rounds
@@ -27,7 +28,17 @@ from topokit.registry import TOPOLOGIES
 from topokit.request.judge import Judge
 from topokit.request.model import Request
 from topokit.request.placing import placed_seconds
-from topokit.request.ranking import FACTOR, Candidate, Fewest, Recommendation, cost_of, described, is_plain, misfit
+from topokit.request.ranking import (
+    FACTOR,
+    ONLY_A_BOUND,
+    Candidate,
+    Fewest,
+    Recommendation,
+    cost_of,
+    described,
+    is_plain,
+    misfit,
+)
 from topokit.schedule import Schedule
 from topokit.spectral import DENSE_LIMIT, centred, iterative_norm
 from topokit.spectral.periods import squared_symbols
@@ -86,7 +97,11 @@ class Agreement(Judge):
                 schedule, self.leader
             ):
                 return replace(found, ranked=False, why=against)
-        return self.judged(_measured(name, parameters, schedule))
+        found = _measured(name, parameters, schedule)
+        if found.rounds is not None or self.request.is_free:
+            return self.judged(found)
+        found = self.judged(_at_most(found, schedule))
+        return replace(found, why=f"{found.why}; {ONLY_A_BOUND}") if found.ranked else found
 
     def best_of(self, variants: Iterable[Candidate]) -> Candidate:
         """Return the best of some candidates, after adding their seconds and the failures, if there are any."""
@@ -230,6 +245,14 @@ def _needs_one_period(schedule: Schedule) -> bool:
         return False
     rounds, limit = schedule.rounds, 1 / FACTOR
     return stays_above(rounds, len(rounds) - 1, limit) and iterative_norm(*centred(rounds), schedule.nodes)[0] <= limit
+
+
+def _at_most(found: Candidate, schedule: Schedule) -> Candidate:
+    """Bound the rounds by whole periods if they are too many to follow. Given links may allow nothing faster."""
+    if not (found.period and found.contraction and found.contraction < 1 - 1e-12):
+        return found
+    rounds = found.period * ceil(log(FACTOR) / -log(found.contraction))
+    return replace(found, rounds=rounds, score=busiest_messages(schedule.rule, rounds))
 
 
 def _measured(name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:

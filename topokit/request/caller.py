@@ -43,7 +43,7 @@ class Caller:
 
     def warn(self, text: str) -> None:
         """Tell the caller that an option has no effect."""
-        warnings.warn(text, stacklevel=5)  # the line that called `recommend`
+        warnings.warn(text, stacklevel=6)  # the line that called `recommend`
 
     def advise(self, purpose: str, command: str) -> None:
         """Suggest a command to run next."""

@@ -22,6 +22,7 @@ ALL_LINKS = "all-links"
 COLOURING = "edge-colouring"
 RULES = ("metropolis-hastings", "max-degree-plus-one", "fmmc")
 SIGNED_RULES = ("laplacian", "fdla")  # these may have negative weights, which training does not tolerate as well
+MATCHA_NODES = 500  # its solver has no time limit, and takes 20 s for 1,000 nodes
 SOLVER_SHARE = 0.4  # of the time that is left, for each optimal weighting
 
 
@@ -42,6 +43,9 @@ def topologies(judge: Judge) -> Iterator[Candidate]:
     request = judge.request
     for entry in TOPOLOGIES.values():
         if not entry.takes_graph or "rate" in entry.parameters:  # asynchronous pairs have a rate, and no common rounds
+            continue
+        if entry.name == "matcha" and request.nodes > MATCHA_NODES:
+            yield Candidate(entry.name, {}, False, f"not tried above {MATCHA_NODES} nodes, where its solver is slow")
             continue
         build = partial(design, entry.name, request.nodes, graph=_graph(judge), seed=request.seed)
         found = _over_the_limit(judge, entry.name) or judge.tried(entry.name, {}, build)

@@ -21,6 +21,7 @@ Fewest = Literal["rounds", "messages", "seconds"]
 
 LEARNED = "learned-sequence"
 FACTOR = 1000
+ONLY_A_BOUND = "the rounds are too many to follow, so their number is an upper bound"
 DRAWN = 20  # number of rounds that are sampled to measure a random schedule
 SHOWN = 8  # number of candidates that a notebook displays
 

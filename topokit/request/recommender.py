@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Set
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from functools import wraps
+from typing import ParamSpec
 
 import numpy as np
 
@@ -36,11 +38,26 @@ from topokit.system.threads import few_threads
 
 __all__ = ["Answer", "Candidate", "Fewest", "NothingFitsError", "Recommendation", "answer", "recommend"]
 
+P = ParamSpec("P")
 
+
+def _size_as_nodes(function: Callable[P, Recommendation]) -> Callable[P, Recommendation]:
+    """Accept ``recommend("grid", nodes=36)`` as other functions do, although the first parameter is called `nodes`."""
+
+    @wraps(function)
+    def call(*values: P.args, **named: P.kwargs) -> Recommendation:
+        if len(values) == 1 and "nodes" in named:
+            named["size"] = named.pop("nodes")
+        return function(*values, **named)
+
+    return call
+
+
+@_size_as_nodes
 @checks_positions
 def recommend(
-    what: int | ScheduleLike | None = None,
-    nodes: int | None = None,
+    nodes: int | ScheduleLike | None = None,
+    size: int | None = None,
     *,
     max_degree: int | None = None,
     undirected: bool = False,
@@ -61,11 +78,11 @@ def recommend(
 
     Parameters
     ----------
-    what : int, str, Path, graph, matrix or edges
+    nodes : int, str, Path, graph, matrix or edges
         The number of nodes, at least 2, if any node can talk to any other. Otherwise the links that exist, as any graph
         that `topokit.as_schedule` reads. The candidates then use only these links, and carry the nodes' names.
-    nodes : int, optional
-        Number of nodes. Required for the name of a graph, such as ``"grid"``.
+    size : int, optional
+        The number of nodes of a named graph, as in ``recommend("grid", 36)``.
     max_degree : int, optional
         Maximum number of messages that a node may send, and receive, per round.
     undirected : bool, default False
@@ -119,8 +136,8 @@ def recommend(
     1
     """
     request = Request.of(
-        what,
         nodes,
+        size,
         goal=goal,
         fewest=fewest,
         max_degree=max_degree,

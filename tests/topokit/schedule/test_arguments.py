@@ -34,7 +34,7 @@ def test_no_function_ignores_a_rule_in_the_second_place(name):
         (topokit.slem, (np.eye(2), "fdla"), "weights='fdla' to topokit.as_schedule"),
         (topokit.design_graph, ("ring", 8), "graph must be a graph"),
         (topokit.with_failures, (RING, 0.1), "link_failures=0.1"),
-        (topokit.recommend, (8, GRAPH), "the number of nodes must be an integer, got Graph"),
+        (topokit.recommend, (8, GRAPH), "size must be an integer, got Graph"),
         (predict, (NETWORK, RING, "1MB"), r"predict\(schedule, network"),
         (place, (GRAPH, NETWORK, "1MB"), "convert it with topokit.as_schedule"),
         (pack_trees, ("1MB", NETWORK), "network must be a Network"),

@@ -82,10 +82,8 @@ def fit_weights(
     """
     if len(D) > 1 and w[0].size > LARGE:
         each = (slice(k, k + 1) for k in range(len(D)))
-        weights, squares = zip(
-            *(fit_weights(D[k], w[k], free[k], nonnegative, iterations, deadline) for k in each), strict=True
-        )
-        return np.concatenate(weights), np.concatenate(squares)
+        fits = [fit_weights(D[k], w[k], free[k], nonnegative, iterations, deadline) for k in each]
+        return np.concatenate([fit[0] for fit in fits]), np.concatenate([fit[1] for fit in fits])
     touches, damping = (D != 0).astype(np.float64), np.full((len(D), 1, 1), 1e-2)
 
     def within(w: FloatArray) -> FloatArray:

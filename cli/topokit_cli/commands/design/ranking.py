@@ -102,6 +102,10 @@ def _show_all(ranking: Recommendation) -> None:
 
 
 def _pace(best: Candidate) -> str:
+    from topokit.request.ranking import ONLY_A_BOUND
+
+    if best.why.endswith(ONLY_A_BOUND):
+        return f"needs at most {best.rounds} rounds to reduce the consensus error 1000-fold"
     time = "" if best.seconds is None else f" ({best.seconds:.4g} s)"
     if best.failures is not None:
         return f"{best.failures.pace()}{time}"
