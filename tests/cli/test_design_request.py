@@ -105,7 +105,7 @@ def test_label_counts_follow_the_names_of_any_graph(graph):
     best = recommend(graph, label_counts=COUNTS, max_degree=1).best
     require_fit(best.schedule, SENSORS, max_degree=1)
     rows = [COUNTS[name] for name in best.schedule.labels]
-    assert best.steady_distance == pytest.approx(steady_distance(best.schedule.rule, rows))
+    assert best.steady_distance == pytest.approx(steady_distance(best.schedule.rule, rows, memory=0.98))
 
 
 def test_the_links_need_their_own_loss_rates_and_no_others():

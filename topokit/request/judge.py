@@ -6,7 +6,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from topokit.designer import finished
@@ -17,7 +17,8 @@ from topokit.request.ranking import Candidate, Recommendation
 from topokit.schedule import Schedule
 from topokit.system.search import ENDINGS, Search, deadline_of
 
-SEARCH_SECONDS = 30.0  # default time limit of all searches of a ranking together
+SEARCH_SECONDS = 60.0  # default time limit of all searches of a ranking together
+FEWEST_SECONDS = 1e-3
 
 
 class Judge(ABC):
@@ -44,6 +45,10 @@ class Judge(ABC):
         """Return the candidate of a schedule. It is not ranked if it breaks a limit or cannot be measured."""
 
     @abstractmethod
+    def place(self, candidate: Candidate) -> tuple[object, ...]:
+        """Return the sort key of a candidate; smaller is better."""
+
+    @abstractmethod
     def ranking(self) -> Recommendation:
         """Rank the candidates that were added."""
 
@@ -67,9 +72,18 @@ class Judge(ABC):
         stops = (schedule.provenance.get(part, {}).get("stopped") for part in ("optimality", "search"))
         return replace(found, why=found.why + ENDINGS["time"]) if "time" in stops else found
 
+    def searched(
+        self, name: str, parameters: Mapping[str, Any], search: Callable[[float], Schedule], share: float
+    ) -> Candidate:
+        """Like `tried`, for a search that takes a time limit. It does not start if no time is left."""
+        seconds = self.seconds(share)
+        if seconds == FEWEST_SECONDS:
+            return Candidate(name, parameters, False, "not searched" + ENDINGS["time"])
+        return self.tried(name, parameters, partial(search, seconds))
+
     def seconds(self, share: float) -> float:
         """Return a time limit for one search: this share of the time that is left for all searches."""
-        return max(share * (self._deadline - time.monotonic()), 1e-3)
+        return max(share * (self._deadline - time.monotonic()), FEWEST_SECONDS)
 
     @cached_property
     def _deadline(self) -> float:

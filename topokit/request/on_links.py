@@ -1,4 +1,4 @@
-"""The candidates on the links that exist: weights for all links, topologies on a graph, and edge colourings."""
+"""The candidates on the links that exist: the search for rounds, simple rules, weights for all links, and MATCHA."""
 
 from __future__ import annotations
 
@@ -7,30 +7,84 @@ from dataclasses import replace
 from functools import partial
 
 import networkx as nx
+import numpy as np
 
-from topokit import __version__
 from topokit.designer import design, design_graph
 from topokit.errors import GraphError
-from topokit.learned.sequences.sequence_search import colour_rounds
-from topokit.matrix import Graph
+from topokit.graphs.adjacency import sorted_edges
+from topokit.learned.rounds.search import LEARNED_ROUNDS, learn_rounds, objective_of
+from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
+from topokit.matrix import Graph, IntArray
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.request.judge import Judge
+from topokit.request.model import Request
 from topokit.request.ranking import Candidate, misfit
 from topokit.schedule import Schedule
 
-ALL_LINKS = "all-links"
-COLOURING = "edge-colouring"
+ALL_LINKS, MATCHA = "all-links", "matcha"
+COLOURING, RANDOM_PAIRS = "edge-colouring", "random-pairs"
 RULES = ("metropolis-hastings", "max-degree-plus-one", "fmmc")
 SIGNED_RULES = ("laplacian", "fdla")  # these may have negative weights, which training does not tolerate as well
+AGREEING_NODES = 300
 MATCHA_NODES = 500  # its solver has no time limit, and takes 20 s for 1,000 nodes
 SOLVER_SHARE = 0.4  # of the time that is left, for each optimal weighting
+SEARCH_SHARE = 0.75  # of the time that is left, for each search for rounds
+PASSED_ON = (0, 0.3, 0.6, 0.8)  # the share of its own weight in the plain mean that a node gives to its peers instead
+
+
+def measures_quickly(request: Request) -> bool:
+    """Return whether many irregular periods can be measured. Their rounds to agree take minutes on large graphs."""
+    return request.for_training or request.nodes <= AGREEING_NODES
+
+
+def searched_rounds(judge: Judge) -> Iterator[Candidate]:
+    """Yield the result of the search for each number of peers. With a limit on the peers, that limit comes first."""
+    request = judge.request
+    counts = _fewer_than_all(judge)
+    for peers in counts if request.max_degree is None else counts[-1:] + counts[:-1]:
+        yield judge.searched(LEARNED_ROUNDS, {"peers": peers}, partial(_learned, request, peers), SEARCH_SHARE)
+
+
+def simple_rules(judge: Judge) -> Iterator[Candidate]:
+    """Yield for each number of peers an edge colouring and random pairs, each with its best common weight."""
+    nodes, seed = judge.request.nodes, judge.request.seed
+    try:
+        edges = two_way_edges(judge.request)
+    except GraphError as error:
+        yield Candidate(COLOURING, {}, False, str(error))
+        return
+    for peers in _fewer_than_all(judge):
+        yield _with_best_weight(judge, COLOURING, peers, colour_classes(nodes, edges, peers))
+        if measures_quickly(judge.request):
+            yield _with_best_weight(judge, RANDOM_PAIRS, peers, random_pairs(nodes, edges, peers, seed))
+
+
+def _with_best_weight(judge: Judge, name: str, peers: int, rounds: list[IntArray]) -> Candidate:
+    """Raise the weight from that of the plain mean, as long as that helps."""
+    tried: list[Candidate] = []
+    for share in PASSED_ON if measures_quickly(judge.request) else PASSED_ON[:1]:
+        weight = int(1e4 * (peers + share) / (peers * (peers + 1))) / 1e4
+        build = partial(with_common_weight, name, judge.request.nodes, rounds, weight)
+        tried.append(judge.tried(name, {"peers": peers, "weight": weight}, build))
+        if min(tried, key=judge.place) is not tried[-1]:
+            break
+    return min(tried, key=judge.place)
 
 
 def weightings(judge: Judge) -> Iterator[Candidate]:
-    """Yield one round on all links, with each rule for its weights."""
+    """Yield one round on all links, with each rule for its weights.
+
+    If that has too many peers, a ranking for training still measures the learned weights, as a baseline.
+    """
     request, graph = judge.request, _graph(judge)
-    if (too_many := _over_the_limit(judge, ALL_LINKS)) is not None:
+    too_many = _over_the_limit(judge, ALL_LINKS)
+    if request.for_training and not graph.is_directed():
+        yield judge.searched(
+            ALL_LINKS, {"weights": "learned"}, partial(_learned, request, request.busiest), SOLVER_SHARE
+        )
+    elif too_many is not None:
         yield too_many
+    if too_many is not None:
         return
     rules = RULES if request.for_training else (*RULES, *SIGNED_RULES)
     for rule in ("balanced",) if graph.is_directed() else rules:
@@ -39,39 +93,48 @@ def weightings(judge: Judge) -> Iterator[Candidate]:
 
 
 def topologies(judge: Judge) -> Iterator[Candidate]:
-    """Yield the topologies that are designed on a graph, such as MATCHA. Any of their rounds may use all links."""
+    """Yield the topologies that are designed on a graph, such as MATCHA. Any of their rounds may use all links.
+
+    In a ranking for training, MATCHA is a baseline. It then has about as many matchings per round as peers are allowed.
+    """
     request = judge.request
     for entry in TOPOLOGIES.values():
         if not entry.takes_graph or "rate" in entry.parameters:  # asynchronous pairs have a rate, and no common rounds
             continue
-        if entry.name == "matcha" and request.nodes > MATCHA_NODES:
+        if entry.name == MATCHA and request.nodes > MATCHA_NODES:
             yield Candidate(entry.name, {}, False, f"not tried above {MATCHA_NODES} nodes, where its solver is slow")
             continue
         build = partial(design, entry.name, request.nodes, graph=_graph(judge), seed=request.seed)
-        found = _over_the_limit(judge, entry.name) or judge.tried(entry.name, {}, build)
-        yield replace(found, max_degree=request.busiest)
+        too_many = _over_the_limit(judge, entry.name)
+        if too_many is None:
+            yield replace(judge.tried(entry.name, {}, build), max_degree=request.busiest)
+        elif request.for_training and entry.name == MATCHA:
+            budget = float(f"{judge.peer_counts[-1] / request.busiest:.2g}")
+            baseline = judge.tried(MATCHA, {"budget": budget}, partial(build, budget=budget))
+            yield replace(baseline, max_degree=request.busiest, ranked=False, why=too_many.why)
+        else:
+            yield too_many
 
 
-def edge_colourings(judge: Judge) -> Iterator[Candidate]:
-    """Yield for each number of peers the rounds that use all matchings of the graph in turn."""
-    for peers in judge.peer_counts:
-        if peers < judge.request.busiest:
-            yield judge.tried(COLOURING, {"peers": peers}, partial(_coloured, _graph(judge), peers))
+def _learned(request: Request, peers: int, time_limit: float) -> Schedule:
+    counts = request.label_counts if request.for_training else None
+    objective = objective_of(request.nodes, two_way_edges(request), counts, request.failures)
+    return learn_rounds(objective, peers, seed=request.seed, time_limit=time_limit, progress=request.caller.status)
 
 
-def _coloured(graph: Graph, peers: int) -> Schedule:
-    allowed = nx.to_numpy_array(two_way(graph)) > 0
-    rounds = colour_rounds(allowed, peers, None)
-    assert rounds is not None
-    return Schedule.cyclic(rounds, provenance={"topology": COLOURING, "topokit": __version__})
-
-
-def two_way(graph: Graph) -> Graph:
-    """Return the links that go both ways. Raise `GraphError` if they do not connect the nodes."""
+def two_way_edges(request: Request) -> IntArray:
+    """Return the sorted links that go both ways. Raise `GraphError` if they do not connect the nodes."""
+    graph = request.graph
+    if graph is None:
+        return np.column_stack(np.triu_indices(request.nodes, 1))
     both: Graph = graph.to_undirected(reciprocal=True) if isinstance(graph, nx.DiGraph) else graph
     if not nx.is_connected(both):
         raise GraphError("pairs need links that go both ways, and those do not connect all nodes")
-    return both
+    return sorted_edges(request.nodes, *np.array(both.edges).T)
+
+
+def _fewer_than_all(judge: Judge) -> list[int]:
+    return [peers for peers in judge.peer_counts if peers < judge.request.busiest]
 
 
 def _graph(judge: Judge) -> Graph:

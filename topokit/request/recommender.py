@@ -109,7 +109,7 @@ def recommend(
     label_counts : array_like, DataFrame, mapping, str or Path, optional
         Each node's samples per class (see `topokit.skew.as_label_counts`), matched to a graph's nodes by name. Without
         a graph, placed and learned graphs then compete too. They do not affect agreement.
-    time_limit : float, default 30
+    time_limit : float, default 60
         The seconds that the searches for label counts or on a graph share.
 
     Returns

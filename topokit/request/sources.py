@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
+from topokit.kinds.link_losses import LinkLosses
 from topokit.request import families, for_data, on_links
 from topokit.request.chosen import chosen_candidate
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate
+
+MOST_FREE_NODES = 200  # if any node can talk to any other, the search for rounds is tried up to this size
 
 
 class Source(NamedTuple):
@@ -53,6 +56,13 @@ def _given_links(request: Request) -> bool:
     return request.graph is not None
 
 
+def _rounds_may_win(request: Request) -> bool:
+    # If all nodes and links are alike, new random peers in every round have a smaller distance than a short period.
+    knows_differences = request.label_counts is not None or isinstance(request.link_failures, LinkLosses)
+    is_worth_it = _any_links_to_train(request) and knows_differences and request.nodes <= MOST_FREE_NODES
+    return is_worth_it or (_given_links(request) and on_links.measures_quickly(request))
+
+
 def _own_choice(request: Request) -> bool:
     return not request.is_free and request.graph is None
 
@@ -62,10 +72,11 @@ SOURCES = (
     Source(families.exact_sequence, _any_links_to_agree),
     Source(families.packed_trees, _trees_may_win),
     Source(families.closest_of_each, _any_links_to_train),
+    Source(on_links.searched_rounds, _rounds_may_win, searches=True),
     Source(for_data.placed_and_learned, _any_links_and_data, searches=True),
     Source(on_links.weightings, _given_links, searches=True),
     Source(on_links.topologies, _given_links),
-    Source(on_links.edge_colourings, _given_links),
+    Source(on_links.simple_rules, _given_links),
     Source(chosen_candidate, _own_choice),
 )
 

@@ -12,12 +12,15 @@ from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds.failing import Failing, failure_words
 from topokit.kinds.link_losses import LinkLosses
 from topokit.request.judge import Judge
+from topokit.request.on_links import ALL_LINKS, MATCHA
 from topokit.request.ranking import DRAWN, Candidate, Recommendation, described, misfit
 from topokit.schedule import Schedule
-from topokit.skew.steady import EQUAL, estimate_distance
+from topokit.skew.steady import EQUAL, MEMORY, estimate_distance
 
 WORTH_A_PEER = 0.05  # each further peer should remove this share of the distance that the fewest peers leave
 MOST_PEERS = 32
+# Given links mix slowly. With the default memory, the distance then overrates one round on all links.
+LINKS_MEMORY = 0.98
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,10 +33,13 @@ class TrainingRecommendation(Recommendation):
         The numbers of peers at which the families were tried, in ascending order.
     failures : tuple of float
         The probabilities with which links and nodes fail.
+    memory : float
+        The memory of the steady distance: 0.98 on given links, and otherwise 0.9.
     """
 
     peers_tried: tuple[int, ...]
     failures: tuple[float | LinkLosses, float] = (0.0, 0.0)
+    memory: float = MEMORY
 
     @property
     def condition(self) -> str:
@@ -52,6 +58,14 @@ class TrainingRecommendation(Recommendation):
         """The candidate of `by_peers` after which more peers hardly help."""
         price = WORTH_A_PEER * _distance(self.by_peers[0])
         return min(self.by_peers, key=lambda candidate: _distance(candidate) + price * _peers(candidate))
+
+    @property
+    def baselines(self) -> list[Candidate]:
+        """The best candidates of the usual choices, such as MATCHA on given links. They may have too many peers."""
+        measured = sorted((c for c in self.candidates if c.steady_distance is not None), key=_distance)
+        names = (MATCHA, ALL_LINKS) if self.on_links else ("one-peer-exponential", "ring")
+        found = (next((c for c in measured if c.name == name), None) for name in names)
+        return [candidate for candidate in found if candidate is not None]
 
     def equals(self, candidate: Candidate) -> list[Candidate]:
         """Return the other candidates that have no more peers, and at most 10 % more distance."""
@@ -107,24 +121,33 @@ class Training(Judge):
         most = self.most_peers
         return tuple(k for k in range(1, most + 1) if k <= self._usual_peers or k.bit_count() == 1 or k == most)
 
+    @property
+    def memory(self) -> float:
+        """The memory of the steady distance."""
+        return MEMORY if self.request.graph is None else LINKS_MEMORY
+
+    def place(self, candidate: Candidate) -> tuple[object, ...]:
+        """Return the sort key of a candidate; smaller is better."""
+        return place(candidate)
+
     def measured(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule, with its steady distance for the label counts and the failures."""
         request, found, rule = self.request, described(name, parameters, schedule), schedule.rule
-        if (why := misfit(found, self.most_peers, request.undirected)) is not None:
-            return replace(found, ranked=False, why=why)
+        against = misfit(found, self.most_peers, request.undirected)
+        if against is not None and request.graph is None:  # on given links, the baselines may break the limits
+            return replace(found, ranked=False, why=against)
         if not request.is_free and amplifies(rule):
             return replace(found, ranked=False, why="single rounds amplify the differences that each step adds")
         try:
             failing = Failing(rule, *request.failures, request.seed) if any(request.failures) else rule
-            distance, margin = estimate_distance(failing, request.label_counts)
+            distance, margin = estimate_distance(failing, request.label_counts, memory=self.memory)
         except (InputError, ConvergenceError) as error:
             return replace(found, ranked=False, why=str(error))
         rounds = rule.period or DRAWN
         messages = sum(map(rule.messages, range(rounds))) / rounds / request.nodes
         why = {None: "new peers in every round", 1: "one graph"}.get(rule.period, f"a period of {rounds} rounds")
-        return replace(
-            found, why=why, steady_distance=distance, steady_distance_error=margin, messages_per_round=messages
-        )
+        found = replace(found, steady_distance=distance, steady_distance_error=margin, messages_per_round=messages)
+        return replace(found, ranked=against is None, why=against or why)
 
     def ranking(self) -> TrainingRecommendation:
         """Rank the candidates that were added."""
@@ -135,6 +158,7 @@ class Training(Judge):
             on_links=not request.is_free,
             peers_tried=self.peer_counts,
             failures=request.failures,
+            memory=self.memory,
         )
         if request.max_degree is None and ranking.best is not None:
             enough = _peers(ranking.enough)

@@ -59,8 +59,8 @@ def design(options: DesignOptions) -> None:
     (--for), label counts, a network or a lower --max-degree: then weights and rounds on these links are ranked.
 
     With --for training, it ranks by the steady distance between the nodes' models, which predicts the order of their
-    losses. Without --max-degree, it tries up to log2 N peers, and stops where more hardly help. With --label-counts,
-    placed and learned graphs compete too; their searches share --time-limit (default: 30 s).
+    losses. Without --max-degree, it tries up to log2 N peers, and stops where more hardly help. On given links, or with
+    --label-counts, it also searches for rounds. All searches share --time-limit (default: 60 s).
 
     With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
     weights sdp, fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. After Ctrl-C or

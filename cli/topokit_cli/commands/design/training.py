@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from topokit.errors import count, listed
 from topokit.system.search import ENDINGS
-from topokit_cli.commands.design.ranking import BASELINES, heading
+from topokit_cli.commands.design.ranking import heading
 from topokit_cli.commands.design.result import described
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
@@ -37,6 +37,7 @@ class TrainingResult(Result):
             "why": ranking.sentence(),
             "enough_peers": ranking.enough.max_degree,
             "by_peers": by_peers,
+            "memory": ranking.memory,
             "ranking": [keys | candidate.to_dict() for candidate in ranking.candidates],
         }
         out.json(described(self.schedule, self.file) | found, indent=2)
@@ -52,9 +53,8 @@ class TrainingResult(Result):
         ranking = self.ranking
         out.answer(f"{heading(ranking, 'for training on')}: {ranking.candidates[0].label}.\n")
         shown = {c.label: (c, count(c.max_degree or 0, "peer")) for c in ranking.by_peers}
-        for candidate in ranking.candidates:
-            if candidate.ranked and candidate.name in BASELINES:
-                shown.setdefault(candidate.label, (candidate, "(baseline)"))
+        for candidate in ranking.baselines:
+            shown.setdefault(candidate.label, (candidate, "(baseline)"))
         if everything:
             out.table(*ranking.table(), keys=2)
         else:
@@ -68,10 +68,14 @@ class TrainingResult(Result):
             out.text(f"See {hidden} more with --all.")
 
     def _print_advice(self) -> None:
+        from topokit.skew.steady import MEMORY  # slow to import
+
         ranking = self.ranking
         best = ranking.candidates[0]
         if len(ranking.candidates) == 1:
             return
+        if ranking.memory != MEMORY:
+            out.text(f"On given links, the distance has the memory {ranking.memory} instead of {MEMORY}.")
         if equals := ranking.equals(best):
             out.text(f"About as good: {listed((other.label for other in equals), most=3)}.")
         if best.period == 1 and not best.symmetric and not ranking.on_links:
