@@ -26,7 +26,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import P, checks_positions, is_rule
 from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
 from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
-from topokit.skew.steady import MEMORY, distance_cell, estimate_distance
+from topokit.skew.steady import MEMORY, check_memory, distance_cell, estimate_distance
 from topokit.system.threads import few_threads
 from topokit.text.times import RoundLength
 from topokit.trees.proof import prove_trees
@@ -68,6 +68,7 @@ def analyze(
     round_length: RoundLength | None = None,
     label_counts: LabelCountsLike | None = None,
     goal: Goal | None = None,
+    memory: float = MEMORY,
 ) -> Report:
     """Analyse a mixing schedule, or one mixing matrix that is used in every round.
 
@@ -92,6 +93,8 @@ def analyze(
         report has the `disagreement`.
     goal : {"agreement", "training"}, optional
         Begin the printed report with this goal's measure: the rounds to agree, or the steady distance.
+    memory : float, default 0.9
+        The memory of the steady distance. Pass 0.98 for schedules on sparse links, as `topokit.recommend` does.
 
     Raises
     ------
@@ -129,7 +132,7 @@ def analyze(
     one_matrix = are_matrices(what) and is_matrix(what)
     what = _schedule_of(what, nodes, weights=weights, header=header, round_length=round_length)
     with threads_for(what):
-        lazy = lazy_report(what, name or ("matrix" if one_matrix else what.name), seed, label_counts)
+        lazy = lazy_report(what, name or ("matrix" if one_matrix else what.name), seed, label_counts, memory)
         figures: dict[str, Any] = lazy.figures() | {"hash": None if one_matrix else what.content_hash, "goal": goal}
     return Report(**figures)  # a new report, because the lazy one keeps all mixing matrices in memory
 
@@ -139,13 +142,17 @@ def threads_for(schedule: Schedule) -> AbstractContextManager[object]:
     return few_threads(schedule.nodes) if (schedule.period or 0) > MANY_ROUNDS else nullcontext()
 
 
-def lazy_report(schedule: Schedule, name: str, seed: int, label_counts: LabelCountsLike | None) -> Report:
+def lazy_report(
+    schedule: Schedule, name: str, seed: int, label_counts: LabelCountsLike | None, memory: float
+) -> Report:
     """Return the report of `analyze` without its hash. It computes most metrics only when they are read."""
+    check_memory(memory)
     with located(name, ScheduleError):
         optimality = check_optimality(schedule)
         trees = prove_trees(schedule)
     counts = None if label_counts is None else as_label_counts(label_counts)
     report = Report.of(schedule.rule, name=name, seed=seed, optimality=optimality, trees=trees, notes=schedule.notes)
+    report = report.having(_memory=memory)
     if counts is not None:
         ordered = counts.of_nodes(schedule.nodes, schedule.labels)
         report = report.having(disagreement=data_disagreement(schedule, counts), _label_counts=ordered)

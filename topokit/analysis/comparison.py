@@ -41,6 +41,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import require_table
 from topokit.skew import LabelCounts, LabelCountsLike, as_label_counts
+from topokit.skew.steady import MEMORY, check_memory
 from topokit.system.search import Search, Tell
 from topokit.text.tables import Mean
 from topokit.text.times import RoundLength
@@ -62,6 +63,7 @@ def compare(
     node_failures: float | Iterable[float] | None = None,
     goal: Goal | None = None,
     label_counts: LabelCountsLike | None = None,
+    memory: float = MEMORY,
     seeds: int = 1,
     seed: int = 0,
     columns: Sequence[str] | None = None,
@@ -96,6 +98,8 @@ def compare(
         steady distance. The table always has that column. Default: "training" with `label_counts`, and otherwise none.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
         Each node's samples per class, for the steady distance; see `topokit.skew.as_label_counts`.
+    memory : float, default 0.9
+        The memory of the steady distance. Pass 0.98 for schedules on sparse links, as `topokit.recommend` does.
     seeds, seed : int, default 1 and 0
         Number of samples of each random topology, and the seed of the first sample.
     columns : sequence of str, optional
@@ -129,6 +133,7 @@ def compare(
     (17, 'hypercube: 1 of 3 schedules left out:')
     """
     check_goal(goal)
+    check_memory(memory)
     counts = None if label_counts is None else as_label_counts(label_counts)
     goal = goal or (None if counts is None else "training")
     sizes = _listed(nodes, Integral)
@@ -154,7 +159,7 @@ def compare(
     labels = row_labels(made, swept, len(rules) > 1)
     for name, label, schedule in zip(names, labels, schedules, strict=True):
         for probabilities in failures or [{}]:
-            row = _analysed(name, schedule, probabilities, chosen, seed, network, size, counts)
+            row = _analysed(name, schedule, probabilities, chosen, seed, network, size, counts, memory)
             rows.append(replace(row, label=label))
             search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
@@ -215,15 +220,16 @@ def _analysed(
     network: Network | None,
     size: float | None,
     counts: LabelCounts | None,
+    memory: float,
 ) -> Compared:
     """Return the row of a schedule, with the chosen columns computed, or all if none are chosen."""
     schedule = with_failures(schedule, seed=seed, **failures)
     with located(name):
         ordered = None if counts is None else counts.of_nodes(schedule.nodes, schedule.labels)
     if chosen:
-        report = Report.of(schedule.rule, name=name, seed=seed).having(_label_counts=ordered)
+        report = Report.of(schedule.rule, name=name, seed=seed).having(_label_counts=ordered, _memory=memory)
     else:
-        report = analyze(schedule, name, seed=seed, label_counts=counts)
+        report = analyze(schedule, name, seed=seed, label_counts=counts, memory=memory)
     cells = {key: name_of_losses(value) if has_own_rates(value) else value for key, value in failures.items()}
     # Measure the row without failures in the same way as the others.
     if failures and not (isinstance(schedule.rule, Failing) and any(cells.values())):

@@ -21,7 +21,7 @@ from topokit.kinds import Cyclic, Kind
 from topokit.matrix.trace import blocks_of, union_of
 from topokit.network import Prediction
 from topokit.skew import DataDisagreement, LabelCounts
-from topokit.skew.steady import Estimate, distance_cell, estimate_distance
+from topokit.skew.steady import MEMORY, Estimate, distance_cell, estimate_distance
 from topokit.spectral import DENSE_LIMIT, fiedler_value, is_symmetric
 from topokit.spectral.periods import squared_symbols
 from topokit.system.sizes import TRAINING_RANKING
@@ -40,6 +40,7 @@ class Costs(Rates):
     trees: TreeProof | None
     disagreement: DataDisagreement | None
     _label_counts: LabelCounts | None = None  # in the order of the nodes
+    _memory: float = MEMORY  # of the steady distance
 
     @property
     @figure("trees")
@@ -102,7 +103,7 @@ class Costs(Rates):
         if self.nodes > TRAINING_RANKING.most:
             return None
         try:
-            return estimate_distance(self._rule, self._label_counts)
+            return estimate_distance(self._rule, self._label_counts, memory=self._memory)
         except (InputError, ConvergenceError):
             return None  # D-SGD cannot use the schedule, or its period is too large
 

@@ -118,8 +118,7 @@ def estimate_distance(
     >>> estimate_distance(ring).error, estimate_distance(with_failures(ring, node_failures=0.1)).is_rough
     (0.0, True)
     """
-    if not 0 <= memory <= MOST_MEMORY:
-        raise InputError(f"memory must be a number from 0 to {MOST_MEMORY}, got {memory}")
+    check_memory(memory)
     rule, names = (schedule.rule, schedule.labels) if isinstance(schedule, Schedule) else (schedule, None)
     if not isinstance(rule, Kind):
         raise InputError(f"expected a Schedule, got a {type(rule).__name__}; convert it with topokit.as_schedule")
@@ -140,6 +139,12 @@ def estimate_distance(
     bias = sampling.worst_bias() if counts is None else sampling.label_bias(counts)
     value = float(scale * noise.value ** (1 - share) * bias.value**share)
     return Estimate(value, value * ((1 - share) * noise.relative_error + share * bias.relative_error))
+
+
+def check_memory(memory: float) -> None:
+    """Raise `InputError` if the steady distance is not defined for this memory, or would take too long."""
+    if not 0 <= memory <= MOST_MEMORY:
+        raise InputError(f"memory must be a number from 0 to {MOST_MEMORY}, got {memory}")
 
 
 def distance_cell(value: float | None, error: float | None) -> float | Mean | None:

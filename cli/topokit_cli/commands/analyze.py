@@ -14,6 +14,7 @@ from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import (
     GOAL,
     LABEL_COUNTS,
+    MEMORY,
     PLOT,
     LinkOptions,
     option,
@@ -71,6 +72,7 @@ def analyze(
     ),
     goal: Literal["agreement", "training"] | None = GOAL,
     label_counts: str | None = LABEL_COUNTS,
+    memory: float = MEMORY,
     plot: str | None = PLOT,
     html: str | None = option(None, "--html", "Also save a self-contained HTML report.", "FILE"),
     form: Format = ...,  # type: ignore[assignment]
@@ -111,7 +113,8 @@ def analyze(
     networks = _networks(outcomes, network, linked)
     reports = []
     for (label, schedule), (_, loss), (placed, hosts) in zip(named.items(), outcomes, networks, strict=True):
-        report = _report(schedule, label, given.seed, counts, is_short=form.is_brief and not html).having(goal=goal)
+        is_short = form.is_brief and not html
+        report = _report(schedule, label, given.seed, counts, memory, is_short=is_short).having(goal=goal)
         if form.json or html:
             out.status(f"hashing {label}")
             report = report.having(hash=schedule.content_hash)
@@ -126,7 +129,7 @@ def analyze(
 
 
 def _report(
-    schedule: topokit.Schedule, label: str, seed: int, counts: LabelCounts | None, *, is_short: bool
+    schedule: topokit.Schedule, label: str, seed: int, counts: LabelCounts | None, memory: float, *, is_short: bool
 ) -> topokit.Report:
     """Compute the metrics that will be printed, and show the progress."""
     from topokit.analysis.analyzer import lazy_report, threads_for
@@ -138,7 +141,7 @@ def _report(
     figures = MAIN_FIGURES if is_short else FIGURES
     with threads_for(schedule):
         out.status(f"analysing {label}")
-        report = lazy_report(schedule, label, seed, counts)
+        report = lazy_report(schedule, label, seed, counts, memory)
         for k, figure in enumerate(figures, 1):
             out.status(f"analysing {label}: {figure.label} ({k} of {len(figures)})")
             figure.text(report)

@@ -71,6 +71,15 @@ WIDTH = option(
     "X",
 )
 GOAL = option(None, "--for", "Judge for 'agreement' or for 'training'.", "GOAL")
+MEMORY = option(
+    0.9,
+    "--memory",
+    "Share of a deviation that survives a step, in the steady distance. On sparse links, 0.98 predicts training "
+    "better, and `topokit design` uses it.",
+    "M",
+    min=0,
+    max=0.99,
+)
 LABEL_COUNTS = option(
     None,
     "--label-counts",

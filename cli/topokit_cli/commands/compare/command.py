@@ -19,6 +19,7 @@ from topokit_cli.options.shared import (
     GRAPH,
     LABEL_COUNTS,
     LABELS,
+    MEMORY,
     PLOT,
     SEED,
     SEVERAL_WEIGHTS,
@@ -62,6 +63,7 @@ def compare(
     links: LinkOptions = ...,  # type: ignore[assignment]
     goal: Literal["agreement", "training"] | None = GOAL,
     label_counts: str | None = LABEL_COUNTS,
+    memory: float = MEMORY,
     width: float | None = WIDTH,
     time_limit: float | None = TIME_LIMIT,
     seed: int = SEED,
@@ -163,6 +165,7 @@ def compare(
         node_failures=links.failures.get("node_failures"),
         goal=goal,
         label_counts=counts,
+        memory=memory,
         seeds=seeds,
         seed=seed,
         columns=None if columns is None else columns.split(","),

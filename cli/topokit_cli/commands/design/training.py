@@ -75,7 +75,7 @@ class TrainingResult(Result):
         if len(ranking.candidates) == 1:
             return
         if ranking.memory != MEMORY:
-            out.text(f"On given links, the distance has the memory {ranking.memory} instead of {MEMORY}.")
+            out.text(f"For the same distances in compare and analyze, pass --memory {ranking.memory}.")
         if equals := ranking.equals(best):
             out.text(f"About as good: {listed((other.label for other in equals), most=3)}.")
         if best.period == 1 and not best.symmetric and not ranking.on_links:
