@@ -37,7 +37,7 @@ KNOWN = {
         {"network": Network.uniform(12, "1Gbit/s"), "message_bytes": "1MB"},
     ),
 }
-LEFT_OUT = {("training", "network"), ("agreement", "both")}  # the first is refused, and the second adds nothing
+LEFT_OUT = {("training", "network"), ("agreement", "both")}  # see test_design_on_network.py; the second adds nothing
 CROSSED = [case for case in product(WHERE, ("agreement", "training"), LIMITS, KNOWN) if case[1::2] not in LEFT_OUT]
 QUICK = [
     ("nodes", "training", "one peer", "failures"),

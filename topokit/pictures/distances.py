@@ -19,7 +19,8 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
     Parameters
     ----------
     result : Recommendation or Comparison
-        The result of ``recommend(..., goal="training")``, or of `topokit.compare` for one number of nodes.
+        The result of ``recommend(..., goal="training")``, or of `topokit.compare` for one number of nodes. On a
+        network, the seconds per step replace the messages.
     width, ax
         As in `plot_consensus`.
 
@@ -32,6 +33,7 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
     named, others = (_of_comparison(result), {}) if isinstance(result, Comparison) else _of_ranking(result)
     if not named:
         raise InputError("there is nothing to plot: no schedule has a steady distance")
+    is_timed = hasattr(result, "distance_cost")
     with canvas(ax, width, min(3.6, 0.7 * width)) as (axes,):
         marks = {}
         for (label, point), style in zip(named.items(), line_styles(len(named)), strict=True):
@@ -43,7 +45,9 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
             scale_to(axes.xaxis, messages)
         if min(distances) > 0:
             scale_to(axes.yaxis, distances)
-        axes.set(xlabel="messages per node and round", ylabel="steady distance")
+        axes.set(
+            xlabel="predicted seconds per step" if is_timed else "messages per node and round", ylabel="steady distance"
+        )
         add_legend(axes, marks, ax is None)
         CAPTIONS[axes] = "A lower steady distance predicts a lower loss of the nodes' own models."
     return axes.figure if ax is None else ax
@@ -61,10 +65,15 @@ def _of_comparison(table: Comparison) -> Points:
 
 
 def _of_ranking(ranking: Recommendation) -> tuple[Points, Points]:
-    """Return the best candidate for each number of peers, and the others."""
+    """Return the candidates that get a label, and the others."""
+    from topokit.request.on_network import NetworkRecommendation
     from topokit.request.training import TrainingRecommendation  # slow to import
 
     if not isinstance(ranking, TrainingRecommendation):
         raise InputError("expected the result of topokit.compare, or of topokit.recommend with goal='training'")
+    if isinstance(ranking, NetworkRecommendation):
+        points = {c.label: (c.seconds, c.steady_distance or 0) for c in ranking.candidates if c.seconds is not None}
+        shown = {c.label: " (recommended)" * (c is ranking.best) for c in ranking.front + ranking.baselines}
+        return {label + remark: points.pop(label) for label, remark in shown.items()}, points
     points = {c.label: (c.messages_per_round or 0, c.steady_distance or 0) for c in ranking.candidates if c.ranked}
     return {c.label: points.pop(c.label) for c in ranking.by_peers}, points

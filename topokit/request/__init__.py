@@ -2,8 +2,8 @@
 
 `model` has the `Request`, and `refusals` the combinations that it cannot have. `recommender` answers it: with the
 schedule that the user chose (`chosen`, `searches`), or with the best of a `ranking`. `sources` lists where candidates
-come from (`families`, `on_links`, `for_data`), and the `judge` of the goal measures them (`agreement`, `training`).
-Finally, `placing` assigns the nodes to machines.
+come from (`families`, `on_links`, `for_data`, `below_delays`), and the `judge` of the goal measures them (`agreement`,
+`training`, `on_network`). Finally, `placing` assigns the nodes to machines.
 """
 
 from typing import TYPE_CHECKING

@@ -17,9 +17,10 @@ from topokit.kinds.failing import check_probability
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import Graph
 from topokit.names import LEARNED, ScheduleLike, as_schedule, is_name
-from topokit.network import Network
+from topokit.network import Network, parse_seconds
 from topokit.network.losses import LinkFailuresLike, as_link_failures
 from topokit.network.names import are_unnamed, graph_by_name, node_names
+from topokit.network.steps import Waiting
 from topokit.registry import WEIGHTS, Topology
 from topokit.request.caller import Caller
 from topokit.request.links import as_links, graph_of, without_values
@@ -77,6 +78,8 @@ class Request:
     node_failures: float = 0.0
     network: Network | None = None
     message_bytes: str | float | None = None
+    step_seconds: str | float | None = None
+    waiting: Waiting = "mixer"
     round_time: Callable[[Schedule], float] | None = None
     # The user's own choice of weights, or of TELEPORTATION's active nodes.
     weights: str | None = None
@@ -149,6 +152,9 @@ class Request:
             raise InputError("the argument 'goal' must be 'agreement' or 'training'")
         if self.fewest not in (None, *get_args(Fewest)):
             raise InputError(f"the argument 'fewest' is {self.fewest!r}; expected one of {', '.join(get_args(Fewest))}")
+        if self.waiting not in get_args(Waiting):
+            raise InputError(f"waiting is {self.waiting!r}; expected one of {', '.join(get_args(Waiting))}")
+        parse_seconds(self.step_seconds or 0, "the time of a step")
         check_probability(self.node_failures, "node")
         self._size_limit.check(self.nodes)
 
@@ -174,7 +180,7 @@ class Request:
         if self.place:
             return sizes.PLACEMENT
         if self.for_training:
-            return sizes.TRAINING_RANKING
+            return sizes.TRAINING_RANKING if self.network is None else sizes.TRAINING_ON_NETWORK
         return sizes.RANKING if self.is_free else sizes.SCHEDULE
 
     @property

@@ -19,11 +19,13 @@ from topokit.learned import LearnedGraph
 from topokit.names import ScheduleLike
 from topokit.network import Network
 from topokit.network.losses import LinkFailuresLike
+from topokit.network.steps import Waiting
 from topokit.request.agreement import Agreement
 from topokit.request.caller import Caller
 from topokit.request.chosen import chosen, require_limits
 from topokit.request.links import reading_notes
 from topokit.request.model import Goal, Request
+from topokit.request.on_network import TrainingOnNetwork
 from topokit.request.placing import on_machines, pinned_nodes, placed, placed_for_data
 from topokit.request.ranking import Candidate, Fewest, Recommendation
 from topokit.request.refusals import refuse_misfits
@@ -73,6 +75,8 @@ def recommend(
     goal: Goal | None = None,
     label_counts: LabelCountsLike | None = None,
     time_limit: float | None = None,
+    step_seconds: str | float | None = None,
+    waiting: Waiting = "mixer",
 ) -> Recommendation:
     """Rank the schedules that fit the limits, for a number of nodes or on the links that exist.
 
@@ -111,6 +115,9 @@ def recommend(
         a graph, placed and learned graphs then compete too. They do not affect agreement.
     time_limit : float, default 60
         The seconds that the searches for label counts or on a graph share.
+    step_seconds, waiting : optional
+        For training on a network, as in `topokit.network.seconds_per_step`. The result is a `NetworkRecommendation`,
+        which ranks by the predicted time to a target loss. Its candidates use the links below several delays.
 
     Returns
     -------
@@ -149,6 +156,8 @@ def recommend(
         network=network,
         message_bytes=message_bytes,
         round_time=round_time,
+        step_seconds=step_seconds,
+        waiting=waiting,
         seed=seed,
         time_limit=time_limit,
         caller=Caller(status=progress),
@@ -226,7 +235,8 @@ def check(request: Request, other_options: Set[str] = frozenset()) -> None:
 def rank(request: Request) -> Recommendation:
     """Rank the candidates of all sources that serve a request, by the measure of its goal."""
     _require_loss_rates(request)
-    judge = Training(request) if request.for_training else Agreement(request)
+    training = Training if request.network is None else TrainingOnNetwork
+    judge = training(request) if request.for_training else Agreement(request)
     with few_threads(request.nodes) if request.for_training else nullcontext():
         for source in sources_for(request):
             for candidate in source.candidates(judge):

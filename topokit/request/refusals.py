@@ -37,7 +37,7 @@ NO_NETWORK = "predicting seconds requires a network: pass {message_bytes}, and {
 ONE_WAY_TO_NUMBER = (
     "keep place, keep graph, keep label_counts, keep topology=tree-packing, keep learn network, "
     "place topology=tree-packing, place learn for-data, "
-    "keep link_failures own-rates, place link_failures own-rates"
+    "keep step_seconds, keep link_failures own-rates, place link_failures own-rates"
 )
 NOT_IN_THIS_SEARCH = (
     "max_weight learn, no_self_loops learn, width sequence, method sequence, width for-seconds, method for-seconds, "
@@ -78,13 +78,17 @@ REFUSALS = (
     Refusal("plot", "goal=training", "it only applies with {goal=training}; to draw a schedule, run `topokit plot`"),
     # Two options ask for different things.
     Refusal(
-        "label_counts network goal=training, label_counts network learn, label_counts network place, goal=training "
-        "network, goal=training message_bytes",
+        "label_counts network learn, label_counts network place, round_time goal=training",
         "",
-        "a design is either for the data or for a network: omit {other}, or train on your network as "
-        "`topokit plan` (topokit.plan) suggests",
+        "this search is either for the data or for a network: omit {other}; for both, pass {goal=training} and "
+        "{step_seconds}",
     ),
     Refusal("fewest=seconds, objective=seconds, message_bytes, network, round_time", NETWORK, NO_NETWORK),
+    Refusal(
+        "step_seconds, waiting=warm, waiting=published, network goal=training",
+        "goal=training network step_seconds",
+        "to predict the time to a target loss, pass {goal=training}, {network} and {step_seconds} together",
+    ),
     Refusal("place", "network, label_counts", NO_NETWORK + "; to place the nodes for their data, pass {label_counts}"),
     Refusal(
         "fewest goal=training, place goal=training, learn goal=training, fewest learn",
@@ -119,7 +123,8 @@ REFUSALS = (
         "{place}",
     ),
     Refusal("period network", "period=auto", "on a network the search chooses the period: pass auto"),
-    # With --step-time, the command is `topokit plan`. It names the first option of only one of them `design` or `task`.
+    # With --step-time, but not for training, the command is `topokit plan`.
+    # It names the first option of only one of them `design` or `task`.
     Refusal(
         "step_time design",
         "",

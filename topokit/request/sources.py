@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from topokit.kinds.link_losses import LinkLosses
-from topokit.request import families, for_data, on_links
+from topokit.request import below_delays, families, for_data, on_links
 from topokit.request.chosen import chosen_candidate
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate
@@ -67,6 +67,10 @@ def _own_choice(request: Request) -> bool:
     return not request.is_free and request.graph is None
 
 
+def _left_open(request: Request) -> bool:
+    return not _own_choice(request)
+
+
 SOURCES = (
     Source(families.fastest_of_each, _any_links_to_agree),
     Source(families.exact_sequence, _any_links_to_agree),
@@ -79,8 +83,15 @@ SOURCES = (
     Source(on_links.simple_rules, _given_links),
     Source(chosen_candidate, _own_choice),
 )
+# Seconds on a network decide between other candidates than the steady distance alone.
+ON_NETWORK = (
+    Source(below_delays.baselines, _left_open),
+    Source(below_delays.searched_below_delays, _left_open, searches=True),
+    Source(chosen_candidate, _own_choice),
+)
 
 
 def sources_for(request: Request) -> list[Source]:
     """Return the sources that serve a request."""
-    return [source for source in SOURCES if source.serves(request)]
+    table = ON_NETWORK if request.for_training and request.network is not None else SOURCES
+    return [source for source in table if source.serves(request)]

@@ -43,6 +43,7 @@ RANKING = SizeLimit("a ranking of topologies", 300_000, advice="name one topolog
 # A ranking marks larger topologies as out, and ranks the others.
 RANKED_PERIOD = SizeLimit("a period in a ranking", 30_000_000, "nonzero weights", error=GraphError)
 TRAINING_RANKING = SizeLimit("a ranking for training", 5000, advice="use new random peers, as in epidemic:peers=4")
+TRAINING_ON_NETWORK = SizeLimit("a ranking for training on a network", 500, advice="run `topokit plan`")
 RANKING_ON_LINKS = SizeLimit("a ranking on given links", 5000, advice="choose their weights, such as metropolis")
 PLANS = SizeLimit("a ranking of plans", 300_000, advice="count machines, not GPUs, as nodes")
 SEARCH = SizeLimit("a search", 20_000, advice="at this size, the topology random-regular is nearly optimal")

@@ -5,9 +5,11 @@ from __future__ import annotations
 import shlex
 from dataclasses import fields
 from itertools import pairwise
+from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from topokit.request.refusals import RefusedError
+from topokit_cli.commands.design.on_network import NetworkResult, save_race
 from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.commands.design.ranking import RankingResult
 from topokit_cli.commands.design.request import check_plan_or_design, read_request
@@ -28,6 +30,7 @@ from topokit_cli.printing.schedules import has_small_matrix, numbered
 
 if TYPE_CHECKING:
     from topokit.request import Answer, Request
+    from topokit.request.on_network import NetworkRecommendation
     from topokit.request.ranking import Candidate, Recommendation
     from topokit.request.training import TrainingRecommendation
     from topokit.schedule import Schedule
@@ -38,7 +41,7 @@ TRAINABLE = 32  # up to this many nodes, the default dataset of `topokit train` 
 class DesignCommand(Command):
     """The design command, which accepts the options of `topokit plan` without listing them."""
 
-    unlisted = tuple(field.name for field in fields(TaskOptions))
+    unlisted = tuple(field.name for field in fields(TaskOptions) if field.name != "step_time")
 
 
 def design(options: DesignOptions) -> None:
@@ -62,6 +65,9 @@ def design(options: DesignOptions) -> None:
     losses. Without --max-degree, it tries up to log2 N peers, and stops where more hardly help. On given links, or with
     --label-counts, it also searches for rounds. All searches share --time-limit (default: 60 s).
 
+    With --for training, a network and --step-time, it ranks by the predicted time to a target loss. With -o, it also
+    saves the winner's rivals in a folder beside that file, and prints the command that races them.
+
     With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
     weights sdp, fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. After Ctrl-C or
     --time-limit, the best result so far is kept. With --label-counts, --learn and --place design for the nodes' data.
@@ -76,10 +82,10 @@ def design(options: DesignOptions) -> None:
     options = options.spelled_out()
     try:
         check_plan_or_design(options)
-        if options.task.step_time is None:
-            _design(options)
-        else:
+        if options.plans:
             plan(options.as_plan())
+        else:
+            _design(options)
     except RefusedError as error:
         refuse(error.option, error.why)
 
@@ -108,10 +114,13 @@ def _design(options: DesignOptions) -> None:
 
 def _save_and_show(found: Answer, request: Request, options: DesignOptions) -> None:
     schedule, ranking, form = found.schedule, found.ranking, options.form
+    timed = None if request.step_seconds is None else cast("NetworkRecommendation", ranking)
     if form.on_terminal and form.out is not None:
         schedule.save(form.out)  # first, so that Ctrl-C during the analysis for the answer does not lose it
     if ranking is None:
         form.show(ScheduleResult(schedule, form.out, found.search))
+    elif timed is not None:
+        form.show(NetworkResult(schedule, timed, form.out, request))
     elif request.for_training:
         form.show(TrainingResult(schedule, cast("TrainingRecommendation", ranking), form.out, request.busiest))
     else:
@@ -128,6 +137,8 @@ def _save_and_show(found: Answer, request: Request, options: DesignOptions) -> N
         out.note("no file was written: add -o FILE to save the schedule")
         if ranking is not None and not ranking.on_links:
             out.advise("to create the best schedule directly, run", _command(ranking.candidates[0], options))
+    if timed is not None and form.out not in (None, "-"):
+        save_race(timed, request, Path(str(form.out)))
     if ranking is not None and options.plot is not None:
         from topokit.pictures import plot_steady_distance
 
@@ -139,6 +150,8 @@ def _advise_next(schedule: Schedule, file: str | None, options: DesignOptions) -
         out.advise("Save it", f"{out.command} -o schedule.json")
         return
     out.note(f"wrote {file}")
+    if options.task.step_time is not None:
+        return  # `save_race` prints the next command
     counts = options.label_counts
     is_readable = counts != "-" and not header_for("label_counts", options.header)  # by --partition
     if schedule.nodes <= TRAINABLE and schedule.mixing == "doubly-stochastic" and is_readable:

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from topokit_cli.commands.plan.options import MAX_DEGREE, SYMMETRIC, PlanOptions, TaskOptions
 from topokit_cli.options.formats import ScheduleFormat
-from topokit_cli.options.network import NetworkOptions
+from topokit_cli.options.network import NetworkOptions, TimingOptions
 from topokit_cli.options.shared import (
     GRAPH,
     HEADER,
@@ -128,6 +128,7 @@ class DesignOptions:
     )
 
     network: NetworkOptions
+    waiting: Literal["mixer", "warm", "published"] = TimingOptions.waiting
     place: bool = option(
         False,
         "--place",
@@ -147,7 +148,7 @@ class DesignOptions:
         "HOST",
     )
 
-    task: TaskOptions  # hidden: with --step-time, the command is `topokit plan`
+    task: TaskOptions  # hidden, except --step-time; see `plans`
 
     form: ScheduleFormat
     plot: str | None = option(
@@ -187,6 +188,12 @@ class DesignOptions:
         if "edges" in name.parameters:
             return replace(search, edges=name.parameters["edges"])
         return replace(search, max_degree=name.entry.arguments(name.parameters)["degree"])
+
+    @property
+    def plans(self) -> bool:
+        """Whether the command is `topokit plan`, because it has a step time, but not the goal of training."""
+        has_data = self.label_counts is not None and self.goal is None
+        return self.task.step_time is not None and not (self.goal == "training" or has_data)
 
     def as_plan(self) -> PlanOptions:
         """Return the options that `topokit plan` has too."""

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 # These options are text for the command, and objects in a request.
 READ = ("nodes", "label_counts", "link_failures", "node_failures", "network", "keep")
-FLAGS = {"goal": "--for", "parameters": "--param", "message_bytes": "--model-size"}
+FLAGS = {"goal": "--for", "parameters": "--param", "message_bytes": "--model-size", "step_seconds": "--step-time"}
 
 
 class CommandLine(Caller):
@@ -61,8 +61,9 @@ def check_plan_or_design(options: DesignOptions) -> None:
     shared |= {"header"} if header_for("links", options.header) else set()
     shared |= {"goal"} if options.goal == "agreement" else set()
     own = [name for name in _passed(options) if name not in shared]
-    caller, facts = CommandLine(options), set() if options.task.step_time is None else {"step_time"}
-    for group, names in (("design", own), ("task", _passed(options.task))):
+    caller, facts = CommandLine(options), {"step_time"} if options.plans else set()
+    task = [name for name in _passed(options.task) if name != "step_time"]
+    for group, names in (("design", own), ("task", task)):
         if names:
             caller.flags[group] = caller.name(names[0])
             facts.add(group)
@@ -85,6 +86,7 @@ def read_request(options: DesignOptions) -> Request:
         refuse("--weights", "a schedule has one weighting; the commands compare, analyze and plot accept several")
     same = [field.name for field in fields(Request) if hasattr(options, field.name) and field.name not in READ]
     given: dict[str, Any] = {name: getattr(options, name) for name in same} | {"parameters": options.param}
+    given["step_seconds"] = options.task.step_time
     if options.nodes is not None and options.graph is None:
         Request(options.nodes, **given)  # refuses too many nodes, before a network of that size is built
     links = _links(options)

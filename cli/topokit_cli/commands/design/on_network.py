@@ -1,0 +1,122 @@
+"""How ``topokit design --for training`` prints its ranking on a network, and the command that races the finalists."""
+
+from __future__ import annotations
+
+import csv
+import re
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from topokit.system.search import ENDINGS
+from topokit_cli.commands.design.result import described
+from topokit_cli.printing.output import out
+from topokit_cli.printing.result import Result
+from topokit_cli.printing.schedules import DISTANCE, show_matrix
+
+if TYPE_CHECKING:
+    from topokit import Schedule
+    from topokit.request import Request
+    from topokit.request.on_network import NetworkRecommendation
+    from topokit.skew import LabelCounts
+
+FINALISTS = 3
+MUCH_FASTER = 2
+TIME = "Time: the predicted time to a target loss, relative to the first row."
+TIGHTER = "A tighter target favours denser schedules, which have a smaller distance."
+TRAINING = "--batch-size 8 --lr 0.3,0.6 --steps 600 --target-loss 0.5"  # suits the default model and dataset
+
+
+@dataclass(frozen=True)
+class NetworkResult(Result):
+    """A ranking for training on a network, and the recommended schedule."""
+
+    schedule: Schedule
+    ranking: NetworkRecommendation
+    file: str | None
+    request: Request
+
+    def print_json(self) -> None:
+        """Print the descriptions of the schedule and of all candidates."""
+        ranking = self.ranking
+        keys = dict.fromkeys(ranking.candidates[0].to_dict())  # so that unranked candidates have a null distance
+        found = {
+            "best": ranking.candidates[0].name,
+            "why": ranking.sentence(),
+            "front": [candidate.label for candidate in ranking.front],
+            "memory": ranking.memory,
+            "distance_cost": ranking.distance_cost,
+            "ranking": [keys | candidate.to_dict() for candidate in ranking.candidates],
+        }
+        out.json(described(self.schedule, self.file) | found, indent=2)
+
+    def print_report(self) -> None:
+        """Print the whole ranking."""
+        out.table(*self.ranking.table(), keys=2)
+        out.text(self.ranking.sentence())
+        self._print_advice()
+
+    def print_answer(self, everything: bool) -> None:
+        """Print the candidates that no other beats in both seconds per step and distance, and the baselines."""
+        ranking = self.ranking
+        out.answer(f"{ranking.sentence()}.\n")
+        shown = {c.label: c for c in ranking.front} | {c.label: c for c in ranking.baselines}
+        if everything:
+            out.table(*ranking.table(), keys=2)
+        else:
+            rows = [
+                [c.label, c.max_degree, c.seconds, c.distance_cell, ranking.relative_time(c)] for c in shown.values()
+            ]
+            out.table(["topology", "peers", "step [s]", "distance", "time"], rows)
+        out.text(f"\n{DISTANCE}\n{TIME}")
+        self._print_advice()
+        if everything:
+            show_matrix(self.schedule)
+        elif hidden := len(ranking.candidates) - len(shown):
+            out.text(f"See {hidden} more with --all.")
+
+    def _print_advice(self) -> None:
+        from topokit.request.on_network import outer_speedup
+
+        best = self.ranking.candidates[0]
+        if self.request.label_counts is None:
+            out.text("This assumes that the nodes' data differ somewhat; pass --label-counts.")
+        if best is not min(self.ranking.front, key=lambda candidate: candidate.steady_distance or 0):
+            out.text(TIGHTER)
+        if any(candidate.why.endswith(ENDINGS["time"]) for candidate in self.ranking.candidates):
+            out.text("Some searches were cut short; raise --time-limit for better schedules.")
+        out.status("comparing with outer steps")
+        if (speedup := outer_speedup(self.request, best) or 0) >= MUCH_FASTER:
+            out.text(f"Outer steps are predicted to be {speedup:.0f} times as fast: see `topokit plan`.")
+
+
+def save_race(ranking: NetworkRecommendation, request: Request, file: Path) -> None:
+    """Save the winner's rivals, the network and the labels beside `file`, and print the command that races them."""
+    assert request.network is not None
+    folder = file.with_name(f"{file.stem}-race")
+    folder.mkdir(exist_ok=True)
+    words: list[object] = ["topokit", "train", file]
+    for rival in {c.label: c for c in (*ranking.front[:FINALISTS], *ranking.baselines)}.values():
+        if rival is not ranking.best and rival.schedule is not None:
+            words.append(path := folder / f"{re.sub(r' [a-z]+=', '-', rival.label)}.json")
+            rival.schedule.save(path)
+    if request.label_counts is not None:
+        words += ["--partition", _saved_shares(request.label_counts, request.names, folder / "shares.csv")]
+    request.network.save(folder / "links.csv")  # `train` lacks options such as --avoid and --sites
+    words += ["--links", folder / "links.csv", "--model-size", request.message_bytes]
+    words += ["--step-time", request.step_seconds, *(["--waiting", request.waiting] * (request.waiting != "mixer"))]
+    words += ["--plot", folder / "race.pdf", *TRAINING.split()]
+    out.note(f"wrote the inputs of a race to {folder}")
+    out.advise("Race the finalists; then add your own --model and --data", shlex.join(map(str, words)))
+
+
+def _saved_shares(counts: LabelCounts, names: Sequence[int | str] | None, path: Path) -> Path:
+    """Save the counts as proportions, which `topokit train` scales to a dataset of any size."""
+    shares = counts.counts / counts.counts.sum(axis=1, keepdims=True) / counts.nodes
+    with path.open("w", newline="", encoding="utf-8") as file:
+        writer = csv.writer(file)
+        writer.writerow(["node", *(counts.classes or range(shares.shape[1]))])
+        writer.writerows([name, *row] for name, row in zip(names or range(counts.nodes), shares.tolist(), strict=True))
+    return path
