@@ -105,6 +105,12 @@ def test_outer_steps_on_trees_take_the_seconds_of_the_planner():
     assert timed.last()["predicted_seconds"] == pytest.approx(6 * 0.02 + 2 * exchange, rel=0.01)
 
 
+def test_nodes_without_links_need_only_the_seconds_of_their_steps(capsys):
+    command = "train no-communication -n 4 --problem quadratic --steps 3 --bandwidth 1MB/s --step-time 2s --json"
+    assert not main(command.split())
+    assert json.loads(capsys.readouterr().out)["predicted_seconds"] == 6
+
+
 def test_one_command_races_schedules_on_a_network(tmp_path, capsys):
     race = [
         "train",

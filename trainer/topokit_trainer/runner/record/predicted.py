@@ -135,7 +135,10 @@ def _exchange_seconds(
         size = sent * n / (2 * (n - 1))
         ring = allreduce_seconds(network, size) if waiting == "published" else Exchanges(network, size).ring()
         return all_reduce_step(pause, ring, size) - pause if rounds_key(config) == "step" else ring
+    messages = bytes_per_node(schedule, 1).mean
+    if not messages:
+        return 0.0
     rounds = (schedule.period or 1) if averaging == "period" else 1
-    size = sent / rounds / bytes_per_node(schedule, 1).mean
+    size = sent / rounds / messages
     each = seconds_per_step(schedule, network, size, pause / rounds, overlap=config.order == "awc", waiting=waiting)
     return rounds * each - pause
