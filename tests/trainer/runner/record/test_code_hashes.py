@@ -194,6 +194,16 @@ def test_rounding_does_not_hide_another_change_of_the_same_variable(cell, tmp_pa
             code_of(value).require_same()
 
 
+@pytest.mark.parametrize(("old", "new"), [("inf", "0.5"), ("-inf", "-0.5"), ("nan", "0.25"), ("inf", "-inf")])
+def test_a_finite_value_is_no_rounded_infinity(cell, tmp_path, old, new):
+    def code_of(value):
+        return RunCode(TrainConfig(), {"loss": cell(f"limit = float({value!r})\nf = lambda: limit").f}, tmp_path)
+
+    store(tmp_path, code_of(old).record)
+    with pytest.raises(InputError, match="the code of loss"):
+        code_of(new).require_same()
+
+
 def test_a_problem_in_float32_resumes_after_other_rounding(cell):
     code = "a = np.linspace(1, 2, 5, dtype='float32') * np.float32({})\n"
     code += "parts = dict(problem=topokit_trainer.Problem(lambda x, index: x - a, 5))"

@@ -18,6 +18,7 @@ from topokit.matrix import FloatArray
 PIECE = 1 << 16  # values that are converted to float64 at a time
 # Relative errors that count as rounding. That of a single float is small, so that two times of day differ.
 OF_FLOAT32, OF_FLOAT64, OF_ONE_FLOAT64 = 1e-5, 1e-9, 1e-13
+NAN, INFINITY = 1_303 / 4_096, 2_749 / 4_096  # their stand-ins fit into float32, and are unlikely as settings
 
 
 def float_sums(outline: str, arrays: Sequence[Any]) -> list[Any]:
@@ -49,7 +50,7 @@ def _measured(array: Any) -> tuple[float, float]:
         for number, start in enumerate(range(0, len(flat), PIECE)):
             piece = flat[start : start + PIECE]
             values = piece.cpu().double().numpy(force=True) if is_tensor else piece.astype(np.float64)
-            values = np.nan_to_num(values, nan=0.25, posinf=0.5, neginf=-0.5)
+            values = np.nan_to_num(values, nan=NAN, posinf=INFINITY, neginf=-INFINITY)
             total += _factors()[number % PIECE] * (values @ _factors()[: len(values)])
             squares += float(values @ values)
             fits_float32 &= np.array_equal(values.astype(np.float32), values)  # it may have been computed in float32
