@@ -76,6 +76,9 @@ def test_stored_runs_and_sweeps_resume_with_their_rate(first, rate, tmp_path):
         runs = sweep("ring", replace(config, **settings), nodes=4, seed=[0, 1], out=tmp_path / "sweep")
     assert [record.config.lr for record in runs.records] == [rate, rate]
     assert runs.records[0].rows[-1]["distance_to_optimum"] == whole
+    for _ in range(2):  # a further seed joins their row
+        [seeds] = sweep("ring", config, nodes=4, seed=[0, 1, 2], out=tmp_path / "sweep").methods.values()
+        assert [record.rows[-1]["lr"] for record in seeds] == [rate] * 3
     assert run(replace(config, out=tmp_path / "run", overwrite=True))[0][-1]["lr"] == 0.02
 
 

@@ -44,7 +44,7 @@ def with_default_rate(
     if DEFAULT_LR * curvature <= SAFE:
         return config, []
     rate = _rounded_down(SAFE / curvature)
-    if _has_stored_default(config):
+    if stored_rate(config) == DEFAULT_LR:
         return config, [f"the run keeps its stored --lr {DEFAULT_LR}; a new run would use {rate:g}"]
     note = f"the default --lr is {rate:g}, because the problem's curvature reaches {curvature:.3g}"
     if config.data_path is not None and curvature > UNSCALED:
@@ -70,9 +70,9 @@ def _rounded_down(rate: float) -> float:
     return max(rounded for digit in (1, 2, 5) if (rounded := float(f"{digit}e{exponent}")) <= rate)
 
 
-def _has_stored_default(config: TrainConfig) -> bool:
-    """Return whether the run continues one with the rate 0.1, which topokit 0.8 used for all problems."""
+def stored_rate(config: TrainConfig) -> float | None:
+    """Return the rate of the run that this one continues. Up to topokit 0.8, the default was 0.1 for all problems."""
     if config.out is not None and not config.overwrite:
-        with suppress(InputError, ValueError):  # the folder is new, or the file is damaged
-            return bool(json.loads(read_bytes(config.out / "config.json")).get("lr") == DEFAULT_LR)
-    return False
+        with suppress(InputError, ValueError, KeyError):  # the folder is new, or the file is damaged
+            return float(json.loads(read_bytes(config.out / "config.json"))["lr"])
+    return None

@@ -19,7 +19,7 @@ from topokit_trainer.runner.config_file import overridden, own_parts
 from topokit_trainer.runner.problem_specs import OWN
 from topokit_trainer.runner.record.criteria import Criterion
 from topokit_trainer.runner.schedules import Schedules
-from topokit_trainer.runner.settings import flag
+from topokit_trainer.runner.settings import DEFAULT_LR, flag
 from topokit_trainer.runner.sweeps.row_names import row_label, row_name
 
 if TYPE_CHECKING:
@@ -303,4 +303,15 @@ def as_sweep(runs: Sequence[Run], note: Note) -> list[Run]:
     refuse_search(folder)
     if (folder / "metrics.jsonl").exists():
         raise InputError(f"{folder} already holds a single run; pass a different --out for a sweep")
-    return [replace(run, config=replace(run.config, out=folder / run.name)).drawn() for run in runs]
+    placed = [replace(run, config=replace(run.config, out=folder / run.name)).drawn() for run in runs]
+    return _with_stored_rates(placed)
+
+
+def _with_stored_rates(runs: list[Run]) -> list[Run]:
+    """Give new seeds of a problem the default rate that their stored seeds keep, so that all share one table row."""
+    from topokit_trainer.runner.problems.default_rate import stored_rate
+
+    stored = {run: stored_rate(run.config) for run in runs if run.config.problem and run.config.lr is DEFAULT_LR}
+    kept = {run.method: rate for run, rate in stored.items() if rate == DEFAULT_LR}
+    new = {run for run, rate in stored.items() if rate is None and run.method in kept}
+    return [replace(run, config=replace(run.config, lr=kept[run.method])) if run in new else run for run in runs]
