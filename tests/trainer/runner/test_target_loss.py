@@ -3,10 +3,13 @@
 from dataclasses import replace
 
 import pytest
+import torch
+from torch.utils.data import TensorDataset
 
 from topokit import design
 from topokit.errors import InputError
 from topokit_trainer import TrainConfig, sweep, train
+from topokit_trainer.runner.record.estimates import MIN_TARGETS_OF_NODE, sample_of
 
 from support.processes.ranks import run_ranks
 
@@ -34,6 +37,27 @@ def test_a_run_stops_soon_after_its_nodes_reach_the_loss():
         assert first <= final["steps_to_target"] == final["step"] <= 1.05 * first + 1
         assert final["estimated"] is None
         assert final["node_loss_mean"] == pytest.approx(rows[final["step"]]["node_loss_mean"])
+
+
+def test_an_outlier_among_the_screening_samples_does_not_hide_the_target():
+    # The two nodes learn the slopes 1 and -1. Their errors grow with the input, and their average has none.
+    inputs = torch.ones(1000, 1)
+    inputs[sample_of(TensorDataset(torch.arange(1000)), MIN_TARGETS_OF_NODE)[0][0]] = 20
+    data = TensorDataset(torch.ones(2, 1), torch.tensor([[1.0], [-1.0]])), TensorDataset(inputs, 0 * inputs)
+
+    def model():
+        return torch.nn.Linear(1, 1, bias=False).apply(lambda layer: torch.nn.init.constant_(layer.weight, 4))
+
+    def steps_to_target(**more):
+        parts = {"data": data, "model": model, "loss": torch.nn.functional.mse_loss, "partition": [[0], [1]]}
+        settings = {"steps": 12, "lr": 0.25, "batch_size": 1, "gradients": "loop", "target_loss": 2.0, **more}
+        return train("no-communication", nodes=2, **parts, **settings).final["steps_to_target"]
+
+    # Each step halves the distance to the slope. The mean loss is 1.399 times the mean square of the weights.
+    losses = [1.399 * ((1 + 3 / 2**step) ** 2 + (-1 + 5 / 2**step) ** 2) / 2 for step in range(12)]
+    assert steps_to_target(exact_eval=True) == next(step for step, loss in enumerate(losses) if loss <= 2)
+    with pytest.warns(RuntimeWarning, match="steps_to_target may be too high"):
+        assert steps_to_target() == 12
 
 
 def test_local_steps_stop_at_the_end_of_a_round():

@@ -344,13 +344,13 @@ class Trainer:
 
     def _check_end(self) -> None:
         """Make this step the last, if the nodes have reached the target or have diverged."""
-        evaluator = self.evaluator
+        evaluator, step = self.evaluator, self.progress.step
         self._meet("check")
         averages = self.algorithm.averages(self.nodes)
         # Store only the final answer. If a rank is lost, some of the others may have got an earlier one.
-        evaluator.outcomes |= self._collectively(lambda: evaluator.new_outcomes(averages, self.progress.step))
+        evaluator.outcomes |= self._collectively(lambda: evaluator.new_outcomes(averages, step, self.config))
         if len(evaluator.outcomes) == len(averages):
-            self._last_step = self.progress.step
+            self._last_step = step
 
     def _copy_followed_state(self) -> None:
         """After each round, once its messages have arrived, give all nodes the first node's state that has no mean."""

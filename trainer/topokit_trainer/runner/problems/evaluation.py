@@ -71,7 +71,7 @@ class ProblemEvaluator:
         return found
 
     @np.errstate(over="ignore", invalid="ignore")
-    def new_outcomes(self, averages: Averages, step: int) -> dict[str, int | None]:
+    def new_outcomes(self, averages: Averages, step: int, config: TrainConfig) -> dict[str, int | None]:
         """Return what this step adds to `outcomes`."""
         found: dict[str, int | None] = {}
         optimum = self.problem.optimum

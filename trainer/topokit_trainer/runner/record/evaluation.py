@@ -17,6 +17,7 @@ from torch.utils.data import Dataset
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.spectral import beta
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import consensus_distance, node_mean
 from topokit_trainer.common.parameters.untrained import warn_of_misfit
 from topokit_trainer.common.ranks.world import World
@@ -33,6 +34,10 @@ from topokit_trainer.runner.record.estimates import EXACT, SampleSizes, correcte
 
 Averages = dict[str, Tensor]  # for each averaged model, by name: the weights of the local nodes
 EvaluationFunction = Callable[[nn.Module], Mapping[str, float]]
+MISLEADING_SAMPLE = (
+    "steps_to_target may be too high, because the test samples that screen for --target-loss overestimate the nodes' "
+    "loss; to check on the whole test set, start again with --exact-eval"
+)
 
 # The metrics of each model. Accuracy is NaN without classes. Perplexity, exp(mean cross entropy), needs tokens.
 MEASURED = ("loss", "accuracy", "perplexity")
@@ -116,17 +121,26 @@ class Evaluator:
             return found
         return {name: metrics | {TO_TARGET: self.outcomes.get(name)} for name, metrics in found.items()}
 
-    def new_outcomes(self, averages: Averages, step: int) -> dict[str, int | None]:
-        """Return what this step adds to `outcomes`. Only the whole test set can confirm the target."""
+    def new_outcomes(self, averages: Averages, step: int, config: TrainConfig) -> dict[str, int | None]:
+        """Return what this step adds to `outcomes`. Estimates may rule the target out, except after the last step."""
         assert self.target is not None
-        estimates = [] if self.split_eval else screenings(max(1, self._example.numel()))
-        losses = dict.fromkeys(averages.keys() - self.outcomes.keys(), math.nan)
-        for sizes, margin in [*estimates, (EXACT, 0.0)]:
-            found = self._figures(averages, sizes) if losses else {}
-            limit = self.target + margin * abs(self.target)
-            losses = {name: found[name]["node_loss_mean"] for name in losses}
-            losses = {name: loss for name, loss in losses.items() if not limit < loss < math.inf}
-        return {name: step if math.isfinite(loss) else None for name, loss in losses.items()}
+        floors = {name: -math.inf for name in averages if name not in self.outcomes}  # below the exact losses
+        estimates = [] if config.split_eval or config.exact_eval else screenings(max(1, self._example.numel()))
+        for sizes, margin in estimates if floors else ():
+            for name, loss in self._node_losses(averages, sizes, floors).items():
+                if math.isfinite(loss):
+                    floors[name] = max(floors[name], loss - margin * abs(self.target))
+            if step < config.steps and min(floors.values()) > self.target:
+                return {}
+        losses = self._node_losses(averages, EXACT, floors) if floors else {}
+        if self.world.rank == 0 and any(loss <= self.target and loss < floors[name] for name, loss in losses.items()):
+            warn(MISLEADING_SAMPLE)
+        ended = {name: loss for name, loss in losses.items() if not self.target < loss < math.inf}
+        return {name: step if math.isfinite(loss) else None for name, loss in ended.items()}
+
+    def _node_losses(self, averages: Averages, sizes: SampleSizes, names: Collection[str]) -> dict[str, float]:
+        found = self._figures(averages, sizes)
+        return {name: found[name]["node_loss_mean"] for name in names}
 
     @torch.no_grad()
     def _figures(self, averages: Averages, sizes: SampleSizes) -> dict[str, dict[str, float]]:
