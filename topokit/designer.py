@@ -146,7 +146,7 @@ def _of_built(
             default = "balanced"
         rule = WEIGHTS[weights or default]
         provenance |= _notes(built, rule.name, is_chosen=weights is not None)
-        return _weighted(built, rule, weight_options, provenance)
+        return _weighted(built, rule, weight_options, provenance | _names(built))
     if entry.takes_graph:
         provenance |= _notes(arguments["graph"], entry.name, is_chosen=False)
     if isinstance(built, MixingMatrix | np.ndarray):
@@ -155,6 +155,12 @@ def _of_built(
     if weights is not None:
         kind = _reweighted(kind, provenance["topology"], WEIGHTS[weights], weight_options, provenance)
     return Schedule.of(kind, provenance=_signed({**provenance, **kind.remarks}))
+
+
+def _names(built: GraphLike) -> dict[str, Any]:
+    """Keep the names that a user's function gave its nodes. Numbers and tuples, as in a grid, are only positions."""
+    labels = [label for _, label in sorted(built.nodes(data="label"))] if isinstance(built, nx.Graph) else []
+    return {"labels": labels} if labels and all(isinstance(label, str) for label in labels) else {}
 
 
 def _as_graph(what: Any, nodes: int) -> Any:

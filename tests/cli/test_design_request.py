@@ -8,7 +8,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit import InputError, Schedule, design, recommend
+from topokit import InputError, Schedule, analyze, design, recommend
 from topokit.network import Network
 from topokit.request import Request, answer, sources
 from topokit.request.refusals import REFUSALS
@@ -106,6 +106,51 @@ def test_label_counts_follow_the_names_of_any_graph(graph):
     require_fit(best.schedule, SENSORS, max_degree=1)
     rows = [COUNTS[name] for name in best.schedule.labels]
     assert best.steady_distance == pytest.approx(steady_distance(best.schedule.rule, rows, memory=0.98))
+
+
+@pytest.mark.parametrize("as_text", [False, True])
+def test_label_counts_and_loss_rates_follow_the_names_that_a_function_gives(as_text):
+    Path("sites.py").write_text("import networkx\ndef path(nodes): return networkx.path_graph('gahbicjdkelf')")
+    graph = nx.path_graph("gahbicjdkelf")
+    rows = "".join(f"{u},{v},{k / 50}\n" for k, (u, v) in enumerate(graph.edges))
+    Path("losses.csv").write_text("source,target,loss\n" + rows)
+    known = {"label_counts": COUNTS, "link_failures": "losses.csv", "max_degree": 1, "time_limit": 1e-6}
+    best = recommend("sites:path" if as_text else lambda nodes: graph, 12, **known).best
+    assert best.schedule.labels == tuple(graph)
+    assert best.steady_distance == pytest.approx(recommend(graph, **known).best.steady_distance)
+
+
+def test_learned_rounds_carry_the_names_of_the_label_counts():
+    ranking = recommend(label_counts={name: COUNTS[name] for name in "gahb"}, max_degree=1)
+    assert next(c for c in ranking.candidates if c.name == "learned-rounds").schedule.labels == tuple("gahb")
+
+
+@pytest.mark.parametrize(("name", "nodes"), [("complete", 5), ("de-bruijn", 16), ("wheel.csv", None)])
+def test_the_goal_of_agreement_is_never_worse_than_the_default_weights(run, name, nodes):
+    Path("wheel.csv").write_text("".join(f"{u},{v}\n" for u, v in nx.wheel_graph(7).edges))
+    words = name if nodes is None else f"{name} -n {nodes}"
+    plain, best = (analyze(saved(run, words + goal)) for goal in ("", " --for agreement"))
+    assert best.worst_case_rounds <= plain.worst_case_rounds
+
+
+def test_links_that_are_too_large_to_rank_keep_their_default_weights():
+    assert not Request.of("ring", 5001, goal="agreement").ranks
+
+
+def test_after_the_time_limit_the_simple_rules_are_not_tuned():
+    ranking = recommend(SENSORS, goal="training", max_degree=1, time_limit=1e-6)
+    assert [c.label for c in ranking.candidates if c.ranked] == ["edge-colouring peers=1 weight=0.5"]
+
+
+def test_the_ranking_for_training_counts_failures():
+    # Two nodes agree whenever their link works, so only its failures keep them apart.
+    assert recommend(2, goal="training").best.steady_distance == 0
+    assert recommend(2, goal="training", link_failures=0.5).best.steady_distance > 0.05
+
+
+def test_training_never_names_chebyshev():
+    # On a complete graph, its only round is the mean, and would win the tie.
+    assert recommend(nx.complete_graph(3), goal="training").best.name == "all-links"
 
 
 def test_the_links_need_their_own_loss_rates_and_no_others():

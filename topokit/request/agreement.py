@@ -4,7 +4,7 @@ A node sends its messages one after the other, so the busiest node determines th
 model-sized messages that the busiest node sends to reduce the consensus error 1000-fold in the worst case. For random
 schedules, it is the expected number of messages in the rounds that reduce the expected squared error by a factor of
 1000^2. If a network is given, topologies are ranked by time: the number of rounds times the predicted seconds per
-round. The caller can also choose explicitly between rounds, messages and seconds.
+round. Without one, schedules on given links are ranked by rounds. The caller can also choose the metric explicitly.
 """
 
 from __future__ import annotations
@@ -56,7 +56,9 @@ class Agreement(Judge):
 
     def __init__(self, request: Request) -> None:
         super().__init__(request)
-        self.fewest: Fewest = request.fewest or ("messages" if request.network is None else "seconds")
+        # On given links, the fewest rounds also need no more messages than the default weights, which use every link.
+        default: Fewest = "messages" if request.graph is None else "rounds"
+        self.fewest: Fewest = request.fewest or (default if request.network is None else "seconds")
         is_placed = request.place and request.network is not None
         self.round_time = placed_seconds(request) if is_placed else request.round_time
 
@@ -153,6 +155,8 @@ class Agreement(Judge):
         """Return whether every node sends to all others in a single round, which is ranked last."""
         if self.fewest == "seconds":
             return False  # on long links, one round can be faster than any all-reduce
+        if self.request.graph is not None:
+            return False  # the user asked for the best use of these links
         if candidate.name == TREE_PACKING:
             return False  # tree packing sends only shares of the vector, as an all-reduce does
         one_round = candidate.rounds == 1 or (candidate.period == 1 and bool(candidate.exact))  # failures add rounds

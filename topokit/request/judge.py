@@ -95,7 +95,7 @@ class Judge(ABC):
     def _known(self) -> dict[str, Any]:
         """What every schedule's provenance says about the user's links."""
         request, counts = self.request, self.request.label_counts
-        names = None if request.graph is None or counts is None else counts.names
-        # The rows of named label counts give the nodes of an unnamed graph their names.
+        names = None if counts is None else counts.names
+        # The rows of named label counts give unnamed nodes their names.
         is_named = names is not None and list(names) != list(map(str, range(request.nodes)))
         return ({"labels": list(names or ())} if is_named else {}) | graph_provenance(request.graph, with_links=True)

@@ -18,7 +18,7 @@ from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import Graph
 from topokit.names import LEARNED, ScheduleLike, as_schedule, is_name
 from topokit.network import Network, parse_seconds
-from topokit.network.losses import LinkFailuresLike, as_link_failures
+from topokit.network.losses import LinkFailuresLike, as_link_failures, has_own_rates
 from topokit.network.names import are_unnamed, graph_by_name, node_names
 from topokit.network.steps import Waiting
 from topokit.registry import WEIGHTS, Topology
@@ -28,7 +28,7 @@ from topokit.request.ranking import Fewest, most_peers
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.system import sizes
-from topokit.topologies.own import find_topology
+from topokit.topologies.own import find_topology, own_path
 from topokit.topologies.tree_packing import TREE_PACKING
 
 Goal = Literal["agreement", "training"]
@@ -138,7 +138,8 @@ class Request:
         request = replace(request, links=request._prepared_links())
         counts = None if counts is None else counts.of_nodes(nodes, request.names)
         request = replace(request, label_counts=counts)
-        return replace(request, link_failures=as_link_failures(link_failures, nodes, request.names))
+        names = request.names if has_own_rates(link_failures) else None  # finding them may call the user's function
+        return replace(request, link_failures=as_link_failures(link_failures, nodes, names))
 
     def __post_init__(self) -> None:
         if self.nodes < 2:
@@ -185,10 +186,12 @@ class Request:
 
     @property
     def names(self) -> Sequence[int | str] | None:
-        """The name of each node: in the user's links, or else in the network or the label counts."""
+        """The name of each node: in the user's links or function, or else in the network or the label counts."""
         if self.links is not None:
             graph = self.links.merged()
             return [graph.nodes[node].get("label", node) for node in sorted(graph)]
+        if self.topology is not None and own_path(self.topology) and (labels := self.named().labels):
+            return labels
         if self.network is not None and not are_unnamed(self.network):
             return node_names(self.network)
         return None if self.label_counts is None else self.label_counts.names
@@ -255,7 +258,7 @@ class Request:
         if self.network is not None and not (self.optimises or self.renumbers or self.packs_trees or self.avoids):
             return True  # nothing else would use the network
         if self.goal is not None:
-            return self.graph is not None
+            return self.nodes <= sizes.RANKING_ON_LINKS.most and self.graph is not None
         if self.max_degree is None or self.plain is None:
             return False
         return most_peers(self.plain) > self.max_degree and self.graph is not None

@@ -9,6 +9,7 @@ from functools import partial
 import networkx as nx
 import numpy as np
 
+from topokit.analysis.goals import AMPLIFY
 from topokit.designer import design, design_graph
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import sorted_edges
@@ -16,7 +17,7 @@ from topokit.learned.rounds.search import LEARNED_ROUNDS, learn_rounds, objectiv
 from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
 from topokit.matrix import Graph, IntArray
 from topokit.registry import TOPOLOGIES, WEIGHTS
-from topokit.request.judge import Judge
+from topokit.request.judge import FEWEST_SECONDS, Judge
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, misfit
 from topokit.schedule import Schedule
@@ -55,18 +56,24 @@ def simple_rules(judge: Judge) -> Iterator[Candidate]:
         return
     for peers in _fewer_than_all(judge):
         yield _with_best_weight(judge, COLOURING, peers, colour_classes(nodes, edges, peers))
-        if measures_quickly(judge.request):
+        if _may_try_more(judge):
             yield _with_best_weight(judge, RANDOM_PAIRS, peers, random_pairs(nodes, edges, peers, seed))
+
+
+def _may_try_more(judge: Judge) -> bool:
+    """Return whether to go beyond an edge colouring with the plain mean. Only a limit that the user set stops that."""
+    is_late = judge.request.time_limit is not None and judge.seconds(1) == FEWEST_SECONDS
+    return measures_quickly(judge.request) and not is_late
 
 
 def _with_best_weight(judge: Judge, name: str, peers: int, rounds: list[IntArray]) -> Candidate:
     """Raise the weight from that of the plain mean, as long as that helps."""
     tried: list[Candidate] = []
-    for share in PASSED_ON if measures_quickly(judge.request) else PASSED_ON[:1]:
+    for share in PASSED_ON:
         weight = int(1e4 * (peers + share) / (peers * (peers + 1))) / 1e4
         build = partial(with_common_weight, name, judge.request.nodes, rounds, weight)
         tried.append(judge.tried(name, {"peers": peers, "weight": weight}, build))
-        if min(tried, key=judge.place) is not tried[-1]:
+        if min(tried, key=judge.place) is not tried[-1] or not _may_try_more(judge):
             break
     return min(tried, key=judge.place)
 
@@ -86,8 +93,11 @@ def weightings(judge: Judge) -> Iterator[Candidate]:
         yield too_many
     if too_many is not None:
         return
-    rules = RULES if request.for_training else (*RULES, *SIGNED_RULES)
-    for rule in ("balanced",) if graph.is_directed() else rules:
+    rules: tuple[str, ...] = RULES if request.for_training else (*RULES, *SIGNED_RULES)
+    rules = ("balanced",) if graph.is_directed() else rules
+    if (plain := request.plain) is not None and (own := plain.provenance.get("weights", "own")) not in rules:
+        yield judge.tried(ALL_LINKS, {"weights": own}, lambda: plain)  # as those of de-bruijn, which no rule finds
+    for rule in rules:
         options = {} if WEIGHTS[rule].optimise is None else {"time_limit": judge.seconds(SOLVER_SHARE)}
         yield judge.tried(ALL_LINKS, {"weights": rule}, partial(design_graph, graph, rule, weight_options=options))
 
@@ -100,6 +110,9 @@ def topologies(judge: Judge) -> Iterator[Candidate]:
     request = judge.request
     for entry in TOPOLOGIES.values():
         if not entry.takes_graph or "rate" in entry.parameters:  # asynchronous pairs have a rate, and no common rounds
+            continue
+        if entry.name == "chebyshev" and request.for_training:
+            yield Candidate(entry.name, {}, False, AMPLIFY)
             continue
         if entry.name == MATCHA and request.nodes > MATCHA_NODES:
             yield Candidate(entry.name, {}, False, f"not tried above {MATCHA_NODES} nodes, where its solver is slow")

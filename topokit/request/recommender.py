@@ -96,7 +96,7 @@ def recommend(
     seed : int, default 0
         Seed for the random topologies and for the search.
     fewest : {"rounds", "messages", "seconds"}, optional
-        The metric to rank by. Default: seconds if a network is given, otherwise messages.
+        The metric to rank by. Default: seconds if a network is given, otherwise rounds on a graph, or else messages.
     trees : bool, default True
         Whether a ranking by seconds includes ``tree-packing``, designed for the network. If False, only gossip
         topologies are ranked.
@@ -125,7 +125,7 @@ def recommend(
         The candidates, best first. Ties are broken by fewer rounds, then fewer messages, exact averaging, symmetric
         matrices, and the shorter period. Up to 10 nodes, the result of a short search for sequences is included. The
         complete graph of more than three nodes comes last, because an all-reduce computes the same mean with 2(n-1)/n
-        messages per node instead of n-1. That does not apply to a ranking by seconds.
+        messages per node instead of n-1. That does not apply to a ranking by seconds, or on a graph.
         Above 1,000 nodes, a topology that is slow to measure is not ranked if a lower bound
         shows that it cannot win; its ``why`` says so.
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from math import ceil, log2
 from typing import Any
 
+from topokit.analysis.goals import AMPLIFY
 from topokit.convergence.stability import amplifies
 from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds.failing import Failing, failure_words
@@ -137,7 +138,7 @@ class Training(Judge):
         if against is not None and request.graph is None:  # on given links, the baselines may break the limits
             return replace(found, ranked=False, why=against)
         if not request.is_free and amplifies(rule):
-            return replace(found, ranked=False, why="single rounds amplify the differences that each step adds")
+            return replace(found, ranked=False, why=AMPLIFY)
         try:
             failing = Failing(rule, *request.failures, request.seed) if any(request.failures) else rule
             distance, margin = estimate_distance(failing, request.label_counts, memory=self.memory)

@@ -70,7 +70,7 @@ class DesignOptions:
         None,
         "--fewest",
         "Rank topologies by 'rounds', 'messages' or 'seconds'; default: 'seconds' if you describe a network, "
-        "otherwise 'messages'.",
+        "otherwise 'rounds' on given links, or else 'messages'.",
         "WHAT",
     )
     link_failures: str | None = LINK_FAILURES
