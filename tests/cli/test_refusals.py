@@ -132,7 +132,7 @@ REFUSED = """
 2 | train ring.json --seed 0,x | expected a whole number, or several such as 0,1,2; got '0,x'
 1 | train ring.json ring.json | two of the runs would have the same name
 2 | train ring.json run.toml | to combine run.toml with other schedules, pass it as --config
-2 | train ring.json --search-active --latex | it only supports --plot and --latex in a sweep
+2 | train ring.json --search-active --latex | it only supports --plot, --latex and a network in a sweep
 1 | train ring.json drawn.json --out one | one already holds a single run; pass a different --out for a sweep
 1 | train ring.json --search-active --algorithm dsgd | --search-active only applies to teleportation; dsgd would ignore
 1 | train ring.json --restarts 2 | --restarts requires --survive

@@ -55,7 +55,9 @@ COUNTED_NODES = SizeLimit("a table of label counts", 1024, advice=f"each row is 
 COUNTED_CLASSES = SizeLimit("a table of label counts", 25_000, "classes", "merge similar classes")
 COUNTS_FILE = SizeLimit("a file of label counts", 10_000_000, "bytes", PER_SAMPLE)
 CHEBYSHEV = SizeLimit("chebyshev", 2000, advice="it needs all eigenvalues of the graph", error=GraphError)
-CHEBYSHEV_PERIOD = PERIOD._replace(most=20_000_000, advice="pass a shorter period, as in chebyshev:rounds=100")
+CHEBYSHEV_PERIOD = PERIOD._replace(
+    request="a period of chebyshev", most=20_000_000, advice="pass a shorter period, as in chebyshev:rounds=100"
+)
 MATCHA = SizeLimit("MATCHA", 20_000, advice="random-matching has no such limit")
 WITHOUT_CVXPY = "use --weights fdla (or fmmc), whose default method solves the same problem without cvxpy"
 SDP = SizeLimit("the SDP through cvxpy", 400, advice=WITHOUT_CVXPY, error=GraphError)
