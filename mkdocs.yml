@@ -20,6 +20,7 @@ nav:
   - Design topologies:
       - Gallery: gallery.md
       - Choose a topology: topologies.md
+      - Design for your own links: links.md
       - Your own topology: own-topology.md
       - Analysis and plots: analysis.md
       - Mixing weights: weights.md

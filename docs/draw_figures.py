@@ -7,12 +7,13 @@ from pathlib import Path
 
 import generate_gallery
 
-from topokit import design
+from topokit import design, recommend
 from topokit.pictures import plot_consensus, plot_graph, plot_spectra, save_figure
 from topokit.pictures.style import SCREEN_DPI
 from topokit.registry import TOPOLOGIES
 
 FIGURES = Path(__file__).parent / "figures"
+EXAMPLES = Path(__file__).parent / "examples"
 
 
 def main() -> None:
@@ -23,6 +24,8 @@ def main() -> None:
     names = ("ring", "torus", "exponential", "one-peer-exponential")
     save_figure(plot_consensus({name: design(name, 64) for name in names}), FIGURES / "consensus.png", SCREEN_DPI)
     save_figure(plot_graph(design("base-3", 12)), FIGURES / "tutorial-rounds.png", SCREEN_DPI)
+    sensors = recommend(EXAMPLES / "sensors.gml", max_degree=1, label_counts=EXAMPLES / "sensor-labels.csv")
+    save_figure(plot_graph(sensors.candidates[0].schedule), FIGURES / "sensor-rounds.png", SCREEN_DPI)
     for name in TOPOLOGIES:
         generate_gallery.draw(name)
 
