@@ -26,7 +26,8 @@ FINALISTS = 3
 MUCH_FASTER = 2
 TIME = "Time: the predicted time to a target loss, relative to the first row."
 TIGHTER = "A tighter target favours denser schedules, which have a smaller distance."
-TRAINING = "--batch-size 8 --lr 0.3,0.6 --steps 600 --target-loss 0.5"  # suits the default model and dataset
+# These suit the default model and dataset.
+TRAINING = "--batch-size 8 --lr 0.3,0.6 --steps 600 --eval-every 20 --target-loss 0.5"
 
 
 @dataclass(frozen=True)
