@@ -132,3 +132,8 @@ def test_a_search_that_runs_out_of_time_says_so_and_returns_valid_rounds():
 def test_a_hub_that_needs_too_long_a_period_is_refused():
     with pytest.raises(GraphError, match="rounds times squared nodes"):
         learn_rounds(objective_of(400, edges_of(nx.star_graph(399)), None), 1)
+
+
+def test_random_pairs_reach_every_leaf_of_a_hub():
+    rounds = random_pairs(41, edges_of(nx.star_graph(40)), 1, seed=0)
+    assert set(np.concatenate(rounds)[:, 1]) == set(range(1, 41))

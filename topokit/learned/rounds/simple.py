@@ -7,11 +7,12 @@ from collections.abc import Sequence
 import numpy as np
 
 from topokit import __version__
-from topokit.graphs.adjacency import graph_of_edges
+from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges, reached_from
 from topokit.graphs.edge_colouring import decompose
 from topokit.learned.rounds.weights import mixing_matrix
 from topokit.matrix import IntArray
 from topokit.schedule import Schedule
+from topokit.skew.steady import MOST_ROUNDS
 
 RANDOM_ROUNDS = 60  # random pairs repeat after this many rounds, which is much longer than training remembers
 
@@ -29,18 +30,25 @@ def colour_classes(nodes: int, edges: IntArray, peers: int) -> list[IntArray]:
 
 
 def random_pairs(nodes: int, edges: IntArray, peers: int, seed: int) -> list[IntArray]:
-    """Return the links of rounds that take links in random order, as long as both ends have fewer than `peers`."""
+    """Return the links of random rounds. More are drawn until they connect the nodes, which takes longer at a hub."""
     rng = np.random.default_rng(seed)
-    rounds = []
-    for _ in range(RANDOM_ROUNDS):
-        free, links = [peers] * nodes, []
-        for u, v in rng.permutation(edges).tolist():
-            if free[u] and free[v]:
-                free[u] -= 1
-                free[v] -= 1
-                links.append((u, v))
-        rounds.append(np.array(links))
+    rounds: list[IntArray] = []
+    while len(rounds) + RANDOM_ROUNDS <= MOST_ROUNDS:
+        rounds += [_random_round(nodes, edges, peers, rng) for _ in range(RANDOM_ROUNDS)]
+        if reached_from(adjacency_of_edges(nodes, np.concatenate(rounds)), 0).all():
+            break
     return rounds
+
+
+def _random_round(nodes: int, edges: IntArray, peers: int, rng: np.random.Generator) -> IntArray:
+    """Take the links in random order, as long as both ends have fewer than `peers`."""
+    free, links = [peers] * nodes, []
+    for u, v in rng.permutation(edges).tolist():
+        if free[u] and free[v]:
+            free[u] -= 1
+            free[v] -= 1
+            links.append((u, v))
+    return np.array(links)
 
 
 def with_common_weight(name: str, nodes: int, rounds: Sequence[IntArray], weight: float) -> Schedule:
