@@ -1,0 +1,87 @@
+"""Training on given links: the recommended rounds against MATCHA, simple rules and all links.
+
+``make reproduce NAME=links`` trains the runs that results/links.jsonl lacks, and writes the tables into docs/links.md
+or, where that has no marks for them, into tests/reproductions/results. Delete that file to repeat all runs, which takes
+about 20 minutes. It needs the files of Fashion-MNIST, as `topokit train --data fashion-mnist` does.
+"""
+
+from dataclasses import replace
+from math import inf
+from statistics import mean
+from typing import NamedTuple
+
+from link_runs import ALL_LINKS, RESULTS, SETTINGS, SIMPLE_RULES, first_run, perform
+from reproduce_ways import Runs, scaled
+from results_page import documented
+from training_runs import DOCS, Results, Spread, Table
+
+PAGE = DOCS / "links.md"
+SEEDS = 3
+COLUMNS = {
+    "MATCHA": ("matcha",),
+    "simple rule": SIMPLE_RULES,
+    "one peer": ("peers 1",),
+    "two peers": ("peers 2",),
+    "all links": ALL_LINKS,
+}
+
+
+class Outcome(NamedTuple):
+    """The means over the seeds of one method, at its best rate."""
+
+    method: str
+    lr: float
+    loss: Spread
+    averaged: float
+    bytes: float
+
+
+def outcome(runs: Runs, name: str, method: str) -> Outcome:
+    """Tune the rate on the first seed, until it beats both twice and half that rate. No seed may diverge."""
+    start = runs.tuned(first_run(name, "peers 1"))
+    run = runs.tuned(replace(start, topology=method))
+    while runs.loss(run, SEEDS).mean == inf:
+        run = scaled(run, 0.5)
+    loss, averaged, sent = (runs.loss(run, SEEDS, column) for column in ("loss", "averaged", "bytes"))
+    return Outcome(method, run.lr, loss, averaged.mean, sent.mean)
+
+
+def best_outcomes(runs: Runs, name: str) -> dict[str, Outcome]:
+    """Return for each column the method with the lowest loss in training."""
+    found = {column: [outcome(runs, name, method) for method in methods] for column, methods in COLUMNS.items()}
+    return {column: min(outcomes, key=lambda each: each.loss.mean) for column, outcomes in found.items()}
+
+
+def ratios(runs: Runs, ours: str, other: str) -> dict[str, float]:
+    """Return the ratio of two columns' losses in each setting."""
+    best = {name: best_outcomes(runs, name) for name in SETTINGS}
+    return {name: row[ours].loss.mean / row[other].loss.mean for name, row in best.items()}
+
+
+def tables(runs: Runs) -> dict[str, Table]:
+    """Return the manual's table of the nodes' losses, and one with all methods and figures."""
+    losses, details = [], []
+    for name, setting in SETTINGS.items():
+        best = best_outcomes(runs, name)
+        more_bytes = best["all links"].bytes / best["one peer"].bytes
+        cells = [f"{each.loss.mean:#.3g}" for each in best.values()]
+        losses.append([name, str(first_run(name, "").nodes), *cells, f"{more_bytes:.1f}"])
+        methods = [method for group in COLUMNS.values() for method in group] + ["soft-dsgd"] * setting.lossy
+        for each in (outcome(runs, name, method) for method in methods):
+            figures = each.lr, each.loss.mean, each.loss.deviation, each.averaged, each.bytes / 1e6
+            details.append([name, each.method, *(f"{figure:.4g}" for figure in figures)])
+    return {
+        "links": Table(["setting", "nodes", *COLUMNS, "times the bytes"], losses),
+        "links-all": Table(["setting", "method", "lr", "loss", "deviation", "averaged model", "MB per node"], details),
+    }
+
+
+if __name__ == "__main__":
+    runs = Runs(Results(RESULTS), perform)
+    for path, text in documented(tables(runs), PAGE).items():
+        path.write_text(text)
+    for ours, other in (("one peer", "MATCHA"), ("one peer", "simple rule"), ("two peers", "all links")):
+        changes = [ratio - 1 for ratio in ratios(runs, ours, other).values()]
+        print(
+            f"{ours} against {other}: {mean(changes):+.1%} on average, from {min(changes):+.1%} to {max(changes):+.1%}"
+        )
