@@ -50,6 +50,8 @@ def converted(what: Any, directed: bool | None, has_roles: bool) -> Table | Grap
         edges = list(what() if callable(what) else what)  # the call omits the keys of a multigraph
         return _graph([(u, v, *rest[-1:]) for u, v, *rest in edges], is_directed)
     if isinstance(what, Mapping):
+        if _has_columns_of_edges(what):
+            raise GraphError("this dictionary holds the columns of an edge list; pass pandas.DataFrame(dictionary)")
         return _of_neighbours(what, directed)
     if _is_list_of(what, Set):
         raise GraphError(
@@ -215,6 +217,12 @@ def _is_edge_data(data: Any) -> bool:
 
 def _is_tuple_in(peer: Any, nodes: Mapping[Any, Any]) -> bool:
     return isinstance(peer, tuple) and all(isinstance(part, str | Number) for part in peer) and peer in nodes
+
+
+def _has_columns_of_edges(what: Mapping[Any, Any]) -> bool:
+    """Return whether "source" and "target" are keys that name columns: as nodes, somebody would list them."""
+    ends = {"source", "target"}
+    return ends <= what.keys() and ends.isdisjoint(str(peer) for peers in what.values() for peer in _listed(peers))
 
 
 def _of_neighbours(neighbours: Mapping[Any, Any], directed: bool | None) -> Graph:

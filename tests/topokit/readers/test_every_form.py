@@ -178,3 +178,11 @@ def test_label_counts_in_another_layout_get_the_way_out():
         as_label_counts(clients)
     assert as_label_counts(clients.T).counts.tolist() == [[9, 1], [2, 7]]
     assert as_label_counts([{0: 9, 1: 1}, {"0": 2, "1": 7}]).counts.tolist() == [[9, 1], [2, 7]]
+
+
+def test_the_columns_of_an_edge_list_are_not_nodes():
+    columns = {"source": ["a", "b", "c"], "target": ["b", "c", "a"]}
+    with pytest.raises(topokit.GraphError, match=r"pass pandas\.DataFrame"):
+        topokit.as_schedule(columns, directed=False)
+    assert topokit.as_schedule(pd.DataFrame(columns)).nodes == 3
+    assert topokit.as_schedule({"source": ["target"], "target": ["source"]}).nodes == 2
