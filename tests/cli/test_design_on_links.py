@@ -25,9 +25,13 @@ def test_one_peer_beats_the_simple_rules_and_matcha_and_analyze_agrees(run):
     assert (rows["matcha"]["ranked"], rows["all-links"]["ranked"]) == (False, False)
     assert rows["all-links"]["messages_per_round"] > 4 * rows["learned-rounds"]["messages_per_round"]
     assert "positions" in Schedule.load("rounds.json").provenance
-    again = ("rounds.json", "--label-counts", LABELS, "--memory", found["memory"], "--json")
+    again = ("rounds.json", "--label-counts", LABELS, "--json")
     assert json.loads(run("analyze", *again).stdout)["steady_distance"] == pytest.approx(distance)
-    assert f"{distance:.4g}" in run("compare", *again[:-1]).stdout.split()
+    compared = run("compare", SENSORS, *again[:-1])
+    assert f"{distance:.4g}" in compared.stdout.split()
+    assert "the memory 0.98" in compared.stderr
+    usual = json.loads(run("analyze", *again, "--memory", 0.9).stdout)["steady_distance"]
+    assert usual == pytest.approx(steady_distance(Schedule.load("rounds.json"), LABELS))
 
 
 @pytest.mark.integration
@@ -63,3 +67,17 @@ def test_pairs_leave_out_the_links_that_go_one_way():
     graph.add_edge(0, 3)
     rounds = recommend(graph, goal="training", max_degree=1).best.schedule.rounds
     assert not any(W.to_dense()[0, 3] or W.to_dense()[3, 0] for W in rounds)
+
+
+def test_the_values_on_a_graph_get_one_warning():
+    graph = nx.Graph([("a", "b", {"weight": 3}), ("b", "c", {"weight": 5})])
+    with pytest.warns(UserWarning, match="recommend ignores the graph's edge weights") as warned:
+        assert recommend(graph, max_degree=1).best.schedule.labels == ("a", "b", "c")
+    assert len(warned) == 1
+
+
+@pytest.mark.integration
+def test_the_advice_does_not_train_with_rounds_that_amplify_errors(screen):
+    shown = screen("design", "path", "-n", 8, "--for", "agreement", "-o", "agree.json")
+    assert "chebyshev" in shown.stdout.splitlines()[0]
+    assert "topokit analyze agree.json" in shown.stderr + shown.stdout

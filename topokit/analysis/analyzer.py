@@ -26,7 +26,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import P, checks_positions, is_rule
 from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
 from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
-from topokit.skew.steady import MEMORY, check_memory, distance_cell, estimate_distance
+from topokit.skew.steady import MEMORY, distance_cell, estimate_distance, memory_for
 from topokit.system.threads import few_threads
 from topokit.text.times import RoundLength
 from topokit.trees.proof import prove_trees
@@ -68,7 +68,7 @@ def analyze(
     round_length: RoundLength | None = None,
     label_counts: LabelCountsLike | None = None,
     goal: Goal | None = None,
-    memory: float = MEMORY,
+    memory: float | None = None,
 ) -> Report:
     """Analyse a mixing schedule, or one mixing matrix that is used in every round.
 
@@ -93,8 +93,9 @@ def analyze(
         report has the `disagreement`.
     goal : {"agreement", "training"}, optional
         Begin the printed report with this goal's measure: the rounds to agree, or the steady distance.
-    memory : float, default 0.9
-        The memory of the steady distance. Pass 0.98 for schedules on sparse links, as `topokit.recommend` does.
+    memory : float, optional
+        The memory of the steady distance. Default: 0.98 if `topokit.recommend` designed a schedule on given links, and
+        otherwise 0.9.
 
     Raises
     ------
@@ -143,10 +144,10 @@ def threads_for(schedule: Schedule) -> AbstractContextManager[object]:
 
 
 def lazy_report(
-    schedule: Schedule, name: str, seed: int, label_counts: LabelCountsLike | None, memory: float
+    schedule: Schedule, name: str, seed: int, label_counts: LabelCountsLike | None, memory: float | None
 ) -> Report:
     """Return the report of `analyze` without its hash. It computes most metrics only when they are read."""
-    check_memory(memory)
+    memory, on_memory = memory_for([schedule], memory)
     with located(name, ScheduleError):
         optimality = check_optimality(schedule)
         trees = prove_trees(schedule)
@@ -162,7 +163,7 @@ def lazy_report(
         report = report.having(failures=with_worst_case(schedule.rule, report.failures))
     if (timeline := Timeline.of(schedule)) is not None:
         report = report.having(trace=timeline.needing(rounds_of_answer(report)))
-    notes = _advice_on_proof(schedule, report.exact_averaging)
+    notes = _advice_on_proof(schedule, report.exact_averaging) + on_memory
     if counts is not None and counts is not label_counts:  # the caller has not seen how they were read
         notes += [f"label counts: {note}" for note in counts.notes]
     if counts is not None and counts.names and schedule.labels is None:

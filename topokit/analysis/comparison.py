@@ -41,7 +41,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import require_table
 from topokit.skew import LabelCounts, LabelCountsLike, as_label_counts
-from topokit.skew.steady import MEMORY, check_memory
+from topokit.skew.steady import memory_for
 from topokit.system.search import Search, Tell
 from topokit.text.tables import Mean
 from topokit.text.times import RoundLength
@@ -63,7 +63,7 @@ def compare(
     node_failures: float | Iterable[float] | None = None,
     goal: Goal | None = None,
     label_counts: LabelCountsLike | None = None,
-    memory: float = MEMORY,
+    memory: float | None = None,
     seeds: int = 1,
     seed: int = 0,
     columns: Sequence[str] | None = None,
@@ -98,8 +98,9 @@ def compare(
         steady distance. The table always has that column. Default: "training" with `label_counts`, and otherwise none.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
         Each node's samples per class, for the steady distance; see `topokit.skew.as_label_counts`.
-    memory : float, default 0.9
-        The memory of the steady distance. Pass 0.98 for schedules on sparse links, as `topokit.recommend` does.
+    memory : float, optional
+        The memory of the steady distance. Default: 0.98 if `topokit.recommend` designed a schedule on given links, and
+        otherwise 0.9.
     seeds, seed : int, default 1 and 0
         Number of samples of each random topology, and the seed of the first sample.
     columns : sequence of str, optional
@@ -133,7 +134,6 @@ def compare(
     (17, 'hypercube: 1 of 3 schedules left out:')
     """
     check_goal(goal)
-    check_memory(memory)
     counts = None if label_counts is None else as_label_counts(label_counts)
     goal = goal or (None if counts is None else "training")
     sizes = _listed(nodes, Integral)
@@ -154,6 +154,8 @@ def compare(
 
     made, left_out = design_all(families, weight_options, lambda k: search.say(f"designed {k} of {total} schedules"))
     schedules = [schedule for _, _, schedule in made]
+    memory, on_memory = memory_for(schedules, memory)
+    left_out += on_memory if goal == "training" or not chosen else []
     rows = []
     names = row_names(made, swept, len(rules) > 1)
     labels = row_labels(made, swept, len(rules) > 1)

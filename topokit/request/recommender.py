@@ -14,6 +14,7 @@ from topokit.convergence.failures import DIVERGES, diverges
 from topokit.designer import design, was_interrupted
 from topokit.errors import InputError, located
 from topokit.failures import with_failures
+from topokit.graphs.edge_weights import is_weighted, warn_if_weighted
 from topokit.kinds.link_losses import LinkLosses
 from topokit.learned import LearnedGraph
 from topokit.names import ScheduleLike
@@ -23,7 +24,7 @@ from topokit.network.steps import Waiting
 from topokit.request.agreement import Agreement
 from topokit.request.caller import Caller
 from topokit.request.chosen import chosen, require_limits
-from topokit.request.links import reading_notes
+from topokit.request.links import reading_notes, without_values
 from topokit.request.model import Goal, Request
 from topokit.request.on_network import TrainingOnNetwork
 from topokit.request.placing import on_machines, pinned_nodes, placed, placed_for_data
@@ -164,6 +165,9 @@ def recommend(
     )
     if not request.for_training:
         request = replace(request, goal="agreement")  # without a goal, links that fit the limits would not be ranked
+    if (links := request.links) is not None and not links.rounds and is_weighted(links.graph):
+        warn_if_weighted(links.graph, "recommend")
+        request = replace(request, links=replace(links, graph=without_values(links.merged(), links.name)))
     check(request)
     return rank(request)
 

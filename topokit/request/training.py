@@ -133,6 +133,8 @@ class Training(Judge):
 
     def measured(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule, with its steady distance for the label counts and the failures."""
+        if self.memory != MEMORY:  # `analyze` and `compare` then measure the schedule in the same way
+            schedule = replace(schedule, provenance={**schedule.provenance, "memory": self.memory})
         request, found, rule = self.request, described(name, parameters, schedule), schedule.rule
         against = misfit(found, self.most_peers, request.undirected)
         if against is not None and request.graph is None:  # on given links, the baselines may break the limits

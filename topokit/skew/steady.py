@@ -8,7 +8,7 @@ training alone: noise overlooks unlucky placements of the data, and the worst co
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import ceil
 from typing import Any, NamedTuple
 
@@ -145,6 +145,25 @@ def check_memory(memory: float) -> None:
     """Raise `InputError` if the steady distance is not defined for this memory, or would take too long."""
     if not 0 <= memory <= MOST_MEMORY:
         raise InputError(f"memory must be a number from 0 to {MOST_MEMORY}, got {memory}")
+
+
+def memory_for(schedules: Iterable[Schedule], memory: float | None) -> tuple[float, list[str]]:
+    """Return `memory`, or else the longest that one of the schedules was designed for, with a note if that matters.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> memory_for([design("ring", 4)], None)
+    (0.9, [])
+    """
+    if memory is not None:
+        check_memory(memory)
+        return memory, []
+    stored = (schedule.provenance.get("memory") for schedule in schedules)
+    longest = max((each for each in stored if isinstance(each, float) and MEMORY < each <= MOST_MEMORY), default=None)
+    if longest is None:
+        return MEMORY, []
+    return longest, [f"the steady distance has the memory {longest}, as in the design; --memory changes it"]
 
 
 def distance_cell(value: float | None, error: float | None) -> float | Mean | None:

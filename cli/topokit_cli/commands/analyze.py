@@ -72,7 +72,7 @@ def analyze(
     ),
     goal: Literal["agreement", "training"] | None = GOAL,
     label_counts: str | None = LABEL_COUNTS,
-    memory: float = MEMORY,
+    memory: float | None = MEMORY,
     plot: str | None = PLOT,
     html: str | None = option(None, "--html", "Also save a self-contained HTML report.", "FILE"),
     form: Format = ...,  # type: ignore[assignment]
@@ -129,7 +129,13 @@ def analyze(
 
 
 def _report(
-    schedule: topokit.Schedule, label: str, seed: int, counts: LabelCounts | None, memory: float, *, is_short: bool
+    schedule: topokit.Schedule,
+    label: str,
+    seed: int,
+    counts: LabelCounts | None,
+    memory: float | None,
+    *,
+    is_short: bool,
 ) -> topokit.Report:
     """Compute the metrics that will be printed, and show the progress."""
     from topokit.analysis.analyzer import lazy_report, threads_for

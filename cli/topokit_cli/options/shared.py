@@ -72,10 +72,10 @@ WIDTH = option(
 )
 GOAL = option(None, "--for", "Judge for 'agreement' or for 'training'.", "GOAL")
 MEMORY = option(
-    0.9,
+    None,
     "--memory",
-    "Share of a deviation that survives a step, in the steady distance. On sparse links, 0.98 predicts training "
-    "better, and `topokit design` uses it.",
+    "Share of a deviation that survives a step, in the steady distance. Default: 0.98 if `topokit design` ranked "
+    "one of the schedules for training on given links, otherwise 0.9.",
     "M",
     min=0,
     max=0.99,

@@ -63,7 +63,7 @@ def compare(
     links: LinkOptions = ...,  # type: ignore[assignment]
     goal: Literal["agreement", "training"] | None = GOAL,
     label_counts: str | None = LABEL_COUNTS,
-    memory: float = MEMORY,
+    memory: float | None = MEMORY,
     width: float | None = WIDTH,
     time_limit: float | None = TIME_LIMIT,
     seed: int = SEED,

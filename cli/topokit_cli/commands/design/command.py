@@ -130,7 +130,7 @@ def _save_and_show(found: Answer, request: Request, options: DesignOptions) -> N
             _advise_placing(schedule, options)
     if form.on_terminal:
         out.note("\nSee the mixing matrix with --all." if form.is_brief and has_small_matrix(schedule) else "")
-        _advise_next(schedule, form.out, options)
+        _advise_next(schedule, form.out, options, ranking is not None)
     elif form.out is not None:
         write_schedule(schedule, form.out)
     else:
@@ -145,7 +145,10 @@ def _save_and_show(found: Answer, request: Request, options: DesignOptions) -> N
         write_figure(plot_steady_distance(ranking), options.plot)
 
 
-def _advise_next(schedule: Schedule, file: str | None, options: DesignOptions) -> None:
+def _advise_next(schedule: Schedule, file: str | None, options: DesignOptions, is_ranked: bool) -> None:
+    """Suggest the next command. The winner of a ranking has no failures, so that command must add them."""
+    from topokit.convergence.stability import amplifies
+
     if file is None:
         out.advise("Save it", f"{out.command} -o schedule.json")
         return
@@ -154,9 +157,13 @@ def _advise_next(schedule: Schedule, file: str | None, options: DesignOptions) -
         return  # `save_race` prints the next command
     counts = options.label_counts
     is_readable = counts != "-" and not header_for("label_counts", options.header)  # by --partition
-    if schedule.nodes <= TRAINABLE and schedule.mixing == "doubly-stochastic" and is_readable:
+    is_trainable = schedule.mixing == "doubly-stochastic" and not amplifies(schedule.rule)
+    if schedule.nodes <= TRAINABLE and is_trainable and is_readable:
         split = ["--partition", counts if "." in counts or "/" in counts else f"./{counts}"] if counts else []
-        out.advise("Train with it", shlex.join(["topokit", "train", file, *split, "--steps", "200"]))
+        failures = ["--link-failures", options.link_failures] if options.link_failures and is_ranked else []
+        # The default data may have fewer samples than the label counts ask for.
+        purpose = "Train with it; for large label counts, add your --model and --data" if counts else "Train with it"
+        out.advise(purpose, shlex.join(["topokit", "train", file, *split, *failures, "--steps", "200"]))
     else:
         out.advise("Analyse it", f"topokit analyze {shlex.quote(file)}")
 

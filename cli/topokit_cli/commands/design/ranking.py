@@ -89,7 +89,7 @@ def heading(ranking: Recommendation, purpose: str) -> str:
     scope = f"{purpose} {ranking.nodes} nodes"
     if len(ranking.candidates) == 1:
         return f"Your choice {scope}{ranking.condition}"
-    return f"Best {scope}{' with these links' if ranking.on_links else ''}{ranking.condition}"
+    return f"Best {scope}{ranking.condition or (' with these links' if ranking.on_links else '')}"
 
 
 def _show_all(ranking: Recommendation) -> None:

@@ -68,14 +68,10 @@ class TrainingResult(Result):
             out.text(f"See {hidden} more with --all.")
 
     def _print_advice(self) -> None:
-        from topokit.skew.steady import MEMORY  # slow to import
-
         ranking = self.ranking
         best = ranking.candidates[0]
         if len(ranking.candidates) == 1:
             return
-        if ranking.memory != MEMORY:
-            out.text(f"For the same distances in compare and analyze, pass --memory {ranking.memory}.")
         if equals := ranking.equals(best):
             out.text(f"About as good: {listed((other.label for other in equals), most=3)}.")
         if best.period == 1 and not best.symmetric and not ranking.on_links:
