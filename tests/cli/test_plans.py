@@ -426,5 +426,5 @@ def test_design_with_a_step_time_is_the_same_command(run, form):
     old = run("design", *words)
     new = run("plan", *words)
     assert (old.status, old.stdout, old.stderr) == (0, new.stdout, new.stderr)
-    assert "--step-time" not in run("design", "--help-all").stdout
+    assert "--speeds" not in run("design", "--help-all").stdout
     assert "omit --round-length" in run("design", *words, "--round-length", 5).stderr

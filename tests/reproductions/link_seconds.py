@@ -1,17 +1,16 @@
 """Seconds to a target loss: the recommended schedule against the other candidates, RING, MST and the complete graph.
 
-``python tests/reproductions/link_seconds.py --networks FOLDER`` trains the cases that results/link-seconds.jsonl lacks,
+``make reproduce NAME=links OPTIONS="--networks FOLDER"`` trains the cases that results/link-seconds.jsonl lacks,
 and writes the tables. Delete that file to repeat all cases. The steps are measured, and the seconds per step are
-predicted. The folder holds three links files:
+predicted. The folder holds two links files:
 
 - aws-10-regions.csv, from Yuan et al., Decentralized training of foundation models in heterogeneous environments, 2022.
 - three-clouds.csv, from Jain et al., Skyplane, 2023. Every third region is used, with an assumed latency of 50 ms.
-- exodus.csv, as modelled by Marfoq et al., Throughput-optimal topology design for cross-silo federated learning, 2020.
 
-The constants of the ranking were fitted on Gaia and Géant with another trainer, before any of these cases had been run.
+The constants of the ranking were fitted on eight other cases, before any of these had been run. Those used the same
+models and targets. Three of them also used these files, with other labels and model sizes, and other cloud regions.
 """
 
-import argparse
 import json
 from collections.abc import Callable
 from contextlib import suppress
@@ -61,7 +60,7 @@ def from_file(name: str, folder: Path | None, **options) -> Network:
 
 def clouds(folder: Path | None) -> Network:
     network = replace(from_file("three-clouds.csv", folder, latency="50ms"), window=inf)  # it has 64 connections
-    return without_hosts(network, [host.name for k, host in enumerate(network.hosts) if k % 3])
+    return without_hosts(network, [host.name for k, host in enumerate(network.hosts) if k % 3 != 1])
 
 
 @dataclass(frozen=True)
@@ -75,20 +74,20 @@ class Case:
 
 
 CASES = {
-    "AWS": Case(partial(from_file, "aws-10-regions.csv"), 0.1),
-    "AWS, 100 MB": Case(partial(from_file, "aws-10-regions.csv"), 1, "100MB", "500ms"),
-    "three clouds, 500 MB": Case(clouds, 0.1, "500MB", "1s"),
-    "3 regions, 1 Gbit/s": Case(partial(generated, 18, 3, "1Gbit/s", 1), 0.1),
-    "scattered, 100 Mbit/s": Case(partial(generated, 16, 16, "100Mbit/s", 2), 0.1),
-    "scattered, 1 Gbit/s": Case(partial(generated, 24, 24, "1Gbit/s", 3), 1),
-    "5 regions, 10 Gbit/s": Case(partial(generated, 15, 5, "10Gbit/s", 4), 100),
-    "Exodus": Case(partial(from_file, "exodus.csv"), 0.1),
+    "AWS, 20 MB": Case(partial(from_file, "aws-10-regions.csv"), 0.1, "20MB", "100ms"),
+    "AWS, 1 MB": Case(partial(from_file, "aws-10-regions.csv"), 1, "1MB"),
+    "three clouds, 200 MB": Case(clouds, 0.1, "200MB", "1s"),
+    "4 regions, 300 Mbit/s": Case(partial(generated, 20, 4, "300Mbit/s", 11), 0.1),
+    "scattered, 1 Gbit/s": Case(partial(generated, 14, 14, "1Gbit/s", 12), 0.1),
+    "scattered, 200 Mbit/s": Case(partial(generated, 20, 20, "200Mbit/s", 13), 0.3),
+    "3 regions, 10 Gbit/s": Case(partial(generated, 12, 3, "10Gbit/s", 14), 1),
+    "6 regions, 1 Gbit/s": Case(partial(generated, 18, 6, "1Gbit/s", 15), 100),
 }
 
 
 def label_counts(nodes: int, alpha: float) -> np.ndarray:
     """Draw label shares, and scale them so that all nodes, and all classes, have equally many samples."""
-    shares = np.random.default_rng(nodes).dirichlet([alpha] * CLASSES, nodes) + 1e-6
+    shares = np.random.default_rng([nodes, 1]).dirichlet([alpha] * CLASSES, nodes) + 1e-6
     for _ in range(500):
         shares = shares / shares.sum(axis=0)
         shares = shares / shares.sum(axis=1, keepdims=True)
@@ -271,9 +270,3 @@ def main(folder: Path | None = None) -> None:
     print(made["link-seconds"].markdown)
     for path, text in documented(made, PAGE).items():
         path.write_text(text)
-
-
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--networks", type=Path, help="the folder of the three links files")
-    main(parser.parse_args().networks)

@@ -3,13 +3,19 @@
 ``make reproduce NAME=links`` trains the runs that results/links.jsonl lacks, and writes the tables into docs/links.md
 or, where that has no marks for them, into tests/reproductions/results. Delete that file to repeat all runs, which takes
 about 20 minutes. It needs the files of Fashion-MNIST, as `topokit train --data fashion-mnist` does.
+
+It then does the same for the seconds to a target loss, which link_seconds.py describes. To repeat those races, pass
+``OPTIONS="--networks FOLDER"``.
 """
 
+import argparse
 from dataclasses import replace
 from math import inf
+from pathlib import Path
 from statistics import mean
 from typing import NamedTuple
 
+import link_seconds
 from link_runs import ALL_LINKS, RESULTS, SETTINGS, SIMPLE_RULES, first_run, perform
 from reproduce_ways import Runs, scaled
 from results_page import documented
@@ -77,6 +83,9 @@ def tables(runs: Runs) -> dict[str, Table]:
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--networks", type=Path, help="the folder of the links files that link_seconds.py names")
+    networks = parser.parse_args().networks
     runs = Runs(Results(RESULTS), perform)
     for path, text in documented(tables(runs), PAGE).items():
         path.write_text(text)
@@ -85,3 +94,4 @@ if __name__ == "__main__":
         print(
             f"{ours} against {other}: {mean(changes):+.1%} on average, from {min(changes):+.1%} to {max(changes):+.1%}"
         )
+    link_seconds.main(networks)

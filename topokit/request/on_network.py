@@ -20,9 +20,9 @@ from topokit.request.ranking import Candidate
 from topokit.request.training import Training, TrainingRecommendation
 from topokit.schedule import Schedule
 
-# These were fitted to softmax regression on Gaia and Géant; `make reproduce NAME=links` tests them on other cases.
+# These were fitted to eight cases with two small models; `make reproduce NAME=links` tests them on other cases.
 MEMORY = 0.9
-NOISE_COST, SKEW_COST = 5, 300  # c = NOISE_COST + SKEW_COST * heterogeneity
+NOISE_COST, SKEW_COST = 3, 2000  # c = NOISE_COST + SKEW_COST * heterogeneity^2
 UNKNOWN_COST = 15  # c without label counts, where D is that of the worst bias
 SHOWN = 5  # candidates of the front
 
@@ -86,7 +86,7 @@ class TrainingOnNetwork(Training):
     def distance_cost(self) -> float:
         """The further steps per unit of the steady distance, relative to the steps of exact averaging."""
         is_known = self.request.label_counts is not None
-        return NOISE_COST + SKEW_COST * heterogeneity(self.request) if is_known else UNKNOWN_COST
+        return NOISE_COST + SKEW_COST * heterogeneity(self.request) ** 2 if is_known else UNKNOWN_COST
 
     def place(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key. It is rounded, so that all machines let a baseline win against an equal schedule."""

@@ -58,7 +58,7 @@ def test_failures_and_symmetry():
     ("given", "message"),
     [
         ({"goal": "train"}, "'agreement' or 'training'"),
-        ({"goal": "training", "message_bytes": "1MB"}, "topokit.plan"),
+        ({"goal": "training", "message_bytes": "1MB"}, "requires a network"),
         ({"goal": "training", "time_limit": 5}, "a graph or label_counts"),
         ({"goal": "training", "nodes": 10**6}, "limited to 5,000 nodes"),
     ],

@@ -365,7 +365,7 @@ def test_a_site_of_the_previous_protocol_can_read_the_reports_and_is_refused(tmp
     with mock.patch.object(Meeting, "quorum", quorum):
         run_sites("a", steps=EVERY, log=tmp_path)
     assert all(isinstance(value, str) for report in sent for value in report["settings"].values())
-    assert "old was refused: its protocol version is 4, and must be 7" in events(tmp_path)[1]
+    assert "old was refused: its protocol version is 4, and must be 8" in events(tmp_path)[1]
     assert "install the same version of topokit on all sites" in events(tmp_path)[1]
 
 
