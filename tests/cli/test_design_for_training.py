@@ -56,7 +56,7 @@ def test_both_commands_plot_it(run, command):
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
-        ("--for training --bandwidth 1Gbit/s --model-size 1MB", "topokit plan"),
+        ("--for training --bandwidth 1Gbit/s --model-size 1MB", "--step-time"),
         ("--for training --learn", "--learn"),
         ("--for training --fewest rounds", "--fewest"),
         ("--for training --time-limit 5", "--label-counts"),
