@@ -24,7 +24,7 @@ pytestmark = pytest.mark.integration
 
 TIMES = json.loads(bench.TIMES.read_text())
 PLANNER_PAGE = (Path(__file__).parents[2] / "docs" / "planner.md").read_text()
-README = (Path(__file__).parents[2] / "README.md").read_text()
+RESULTS_PAGE = (Path(__file__).parents[2] / "docs" / "results.md").read_text()
 RECOMMENDED_AS = {"hook-int4": "hook", "overlap-int8": "gossip", "outer-15": "outer steps"}
 SETTINGS = [Setting(task, network) for task in TASKS for network in NETWORKS]
 each_setting = pytest.mark.parametrize("setting", SETTINGS, ids=lambda one: f"{one.task}-{one.network}")
@@ -91,11 +91,11 @@ def test_a_late_start_costs_the_all_reduce_in_its_own_precision():
 
 
 @pytest.mark.parametrize(("row", "network"), list(enumerate(NETWORKS)))
-def test_the_readme_compares_with_the_fastest_method_of_pytorch(steps, row, network):
+def test_the_manual_compares_with_the_fastest_method_of_pytorch(steps, row, network):
     seconds = seconds_on(Setting("gpt", network), steps)
     best = seconds[bench.fastest(seconds)]
     baseline = min(seconds[way] for way in seconds if way in ("ddp", "fp16", *LOW_RANK, *POST_LOCAL))
-    line = [line for line in README.splitlines() if line.startswith("| The transfer")][row]
+    line = [line for line in RESULTS_PAGE.splitlines() if line.startswith("| The transfer")][row]
     shown = [float(cell.split()[0]) for cell in line.split(" | ")[-2:]]
     assert shown == [float(f"{slower / best:.2g}") for slower in (seconds["ddp"], baseline)]
 
