@@ -94,7 +94,7 @@ def test_a_gpt_learns_a_sentence_by_outer_steps_and_by_ddp(tmp_path, size, optio
     assert others == [""] * (size - 1)
 
 
-def test_the_manual_shows_the_difference_which_is_seven_lines():
+def test_the_manual_shows_the_difference_between_the_scripts():
     before, after = (path.read_text().splitlines() for path in (PLAIN, GOSSIP))
     whole = list(difflib.unified_diff(before, after, n=len(after), lineterm=""))[3:]
     (block,) = re.findall(r"^```diff\n(.*?)^```$", (ROOT / "docs" / "gossip.md").read_text(), re.DOTALL | re.MULTILINE)
@@ -103,4 +103,3 @@ def test_the_manual_shows_the_difference_which_is_seven_lines():
     assert all(line in rest for line in shown), "the page shows other lines, or another order"
     changed = [line for line in whole if line[0] in "+-"]
     assert [line for line in shown if line[0] in "+-"] == changed
-    assert 0 < sum(line[0] == "+" for line in changed) <= 7

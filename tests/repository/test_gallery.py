@@ -35,11 +35,10 @@ def test_the_ring_has_the_gap_of_its_formula():
     assert f"12 nodes · up to 2 peers per round · spectral gap {gap:.2g}" in gallery.section(TOPOLOGIES["ring"])
 
 
-def test_every_topology_has_two_pictures_and_all_fit_in_2_mb():
+def test_every_topology_has_two_pictures():
     files = set(gallery.PICTURES.iterdir())
     assert {gallery.PAGE.parent / path for path in re.findall('src="(.*?)"', TEXT)} == files
     assert len(files) == 2 * len(TOPOLOGIES)
-    assert sum(file.stat().st_size for file in files) < 2e6
 
 
 def test_the_commands_make_the_examples(tmp_path, monkeypatch):

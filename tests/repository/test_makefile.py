@@ -1,4 +1,4 @@
-"""The Makefile finds scripts by name and keeps the old target names. Commands are printed (``make -n``), not run."""
+"""The Makefile finds scripts by name and passes variables on. Most commands are printed (``make -n``), not run."""
 
 import shutil
 import subprocess
@@ -9,10 +9,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-BENCHMARKS = "elastic gpu network plans real-size search spectral step trees weights"
-REPRODUCTIONS = "outer plans topologies training trees"
-OLD_NAMES = [f"bench-{name}" for name in BENCHMARKS.split()]
-OLD_NAMES += [f"reproduce-{name}" for name in REPRODUCTIONS.split()]
 
 pytestmark = pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
 
@@ -27,31 +23,6 @@ def commands(*arguments):
     done = make("-n", *arguments)
     assert done.returncode == 0, done.stderr
     return " ".join(done.stdout.split())
-
-
-@pytest.mark.parametrize("target", OLD_NAMES)
-def test_an_old_name_runs_its_script(target):
-    assert f"/{target.replace('-', '_')}.py" in commands(target)
-
-
-@pytest.mark.parametrize("name", ["async", "compression", "hosts", "network-training", "outer", "stragglers"])
-def test_a_removed_benchmark_names_its_replacement(name):
-    done = make(f"bench-{name}", "MAKE=make --old-file=.venv/ready")
-    assert done.returncode != 0
-    assert f"bench NAME={name} was replaced by: make bench NAME=" in done.stdout
-
-
-def test_the_latency_benchmark_names_its_replacement():
-    done = make("bench", "NAME=latency")
-    assert done.returncode != 0
-    assert "was replaced by: make bench NAME=time-to-loss" in done.stdout
-
-
-@pytest.mark.parametrize(("name", "paper"), [("acid", "acid"), ("compression", "squarm"), ("learned", "learned")])
-def test_a_removed_reproduction_names_its_replacement(name, paper):
-    done = make(f"reproduce-{name}", "MAKE=make --old-file=.venv/ready")
-    assert done.returncode != 0
-    assert f"was replaced by: make reproduce NAME=papers OPTIONS='--only {paper}'" in done.stdout
 
 
 @pytest.mark.parametrize(

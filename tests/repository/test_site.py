@@ -43,7 +43,8 @@ def test_the_site_is_whole_and_needs_no_network(tmp_path, reference):
         assert not [address for address in loaded if re.match(r"(https?:)?//", address)]
         assert "arithmatex" not in text, f"{page} has an equation that is not typeset"
     assert '<math display="block">' in (site / "algorithms.html").read_text(encoding="utf-8")
-    assert "Deprecated" in (site / "changelog.html").read_text(encoding="utf-8")
+    releases = re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)
+    assert releases[-1] in (site / "changelog.html").read_text(encoding="utf-8")
     assert not list(site.glob("*.py")), "build scripts are published"
     assert (site / "examples" / "gossip.py").exists()
 
@@ -51,12 +52,3 @@ def test_the_site_is_whole_and_needs_no_network(tmp_path, reference):
 def test_every_page_for_users_is_in_the_navigation():
     pages = {page.relative_to(ROOT / "docs").as_posix() for page in (ROOT / "docs").rglob("*.md")}
     assert sorted(NAVIGATION) == sorted(pages - {"architecture.md"})
-
-
-def test_the_contents_are_grouped_as_the_navigation_is():
-    groups = re.findall(r"^  - ([\w ]+):\n((?:      .*\n)+)", CONFIGURATION, re.MULTILINE)
-    expected = {group: re.findall(r": (?!api/)(\S+\.md)", pages) for group, pages in groups}
-    text = (ROOT / "docs" / "index.md").read_text(encoding="utf-8")
-    rows = re.findall(r"^\| ([\w ]+) \| (\[.*) \|$", text, re.MULTILINE)
-    assert expected
-    assert {group: re.findall(r"\]\((\S+\.md)\)", pages) for group, pages in rows} == expected

@@ -20,8 +20,8 @@ def test_the_manual_shows_the_stored_runs():
 
 
 @pytest.mark.parametrize("other", ["MATCHA", "simple rule"])
-def test_the_manual_states_the_mean_gain_of_one_peer(other):
-    assert f"{100 * (1 - mean(ratios(STORED, 'one peer', other).values())):.0f} % below" in PAGE.read_text()
+def test_one_peer_has_a_lower_loss_on_average(other):
+    assert mean(ratios(STORED, "one peer", other).values()) < 1
 
 
 def test_learned_weights_match_soft_dsgd():

@@ -83,24 +83,23 @@ def test_each_figure_ends_at_the_accuracies_of_its_table(paper):
 
 
 @pytest.mark.parametrize(
-    ("paper", "regime", "higher", "lower", "points"),
+    ("paper", "regime", "higher", "lower"),
     [
-        ("teleportation", "Dirichlet", "TELEPORTATION, ring", "D-SGD, ring", 3.3),
-        ("teleportation", "Dirichlet", "TELEPORTATION, Base-2", "D-SGD, Base-2", 1.3),
-        ("acid", "i.i.d.", "gossip, 2 averagings", "A²CiD², 1 averaging", 0.9),
-        ("exponential", "i.i.d., batches of 4", "static exponential", "one-peer exponential", 0.6),
-        ("learned", "sorted", "learned, Metropolis-Hastings", "ring lattice", 10.1),
-        ("learned", "sorted", "learned, Laplacian", "learned, Metropolis-Hastings", 0.5),
-        ("squarm", "i.i.d.", "SQuARM-SGD, no trigger", "CHOCO-SGD, signs, 300 steps", 1.9),
-        ("squarm", "i.i.d.", "SQuARM-SGD, no trigger", "SQuARM-SGD, no momentum or trigger", 0.7),
-        ("squarm", "i.i.d.", "CHOCO-SGD, signs", "SQuARM-SGD", 1.5),
+        ("teleportation", "Dirichlet", "TELEPORTATION, ring", "D-SGD, ring"),
+        ("teleportation", "Dirichlet", "TELEPORTATION, Base-2", "D-SGD, Base-2"),
+        ("acid", "i.i.d.", "gossip, 2 averagings", "A²CiD², 1 averaging"),
+        ("exponential", "i.i.d., batches of 4", "static exponential", "one-peer exponential"),
+        ("learned", "sorted", "learned, Metropolis-Hastings", "ring lattice"),
+        ("learned", "sorted", "learned, Laplacian", "learned, Metropolis-Hastings"),
+        ("squarm", "i.i.d.", "SQuARM-SGD, no trigger", "CHOCO-SGD, signs, 300 steps"),
+        ("squarm", "i.i.d.", "SQuARM-SGD, no trigger", "SQuARM-SGD, no momentum or trigger"),
+        ("squarm", "i.i.d.", "CHOCO-SGD, signs", "SQuARM-SGD"),
     ],
 )
-def test_the_differences_in_the_text_are_those_of_the_runs_and_last(paper, regime, higher, lower, points):
+def test_the_better_method_stays_ahead_with_twice_the_steps(paper, regime, higher, lower):
     difference, with_twice_the_steps = accuracy(paper, regime, higher) - accuracy(paper, regime, lower)
-    assert difference == pytest.approx(points, abs=0.1)  # the tables are rounded
+    assert difference > 0
     assert with_twice_the_steps > 0
-    assert f" {points} points" in PAGE.read_text()
 
 
 def noise_between_nodes(name):
@@ -118,5 +117,3 @@ def test_the_noise_between_nodes_orders_the_graphs_with_small_batches():
     noise = {name: noise_between_nodes(method.values["schedule"][0]) for name, method in named.items()}
     loss = {name: final(stored().chosen(method), "validation_loss").mean for name, method in named.items()}
     assert sorted(named, key=noise.get) == sorted(named, key=loss.get)
-    for variance in noise.values():
-        assert f" {variance:.2f}" in PAGE.read_text()

@@ -1,27 +1,9 @@
-"""The loss of a split batch with local steps in docs/unequal.md."""
-
-from pathlib import Path
+"""The experiment on the loss of a split batch with local steps, at a small size."""
 
 import pytest
 import reproduce_unequal as unequal
 
 pytestmark = pytest.mark.integration
-
-PAGE = Path(__file__).parents[2] / "docs" / "unequal.md"
-
-
-def test_the_page_names_the_highest_loss_of_the_stored_runs():
-    highest = max(unequal.excess(unequal.stored(unequal.RESULTS).__getitem__, *row) for row in unequal.ROWS)
-    page = " ".join(PAGE.read_text(encoding="utf-8").split())
-    assert f"{highest:.1f} %" in page
-    assert "make reproduce NAME=unequal" in page
-
-
-@pytest.mark.parametrize("chosen", [False, True])
-def test_the_page_names_the_highest_loss_of_short_rounds(chosen):
-    loss = unequal.stored(unequal.RESULTS).__getitem__
-    highest = max(unequal.excess(loss, *row, seeds=[0]) for row in unequal.SHORT_ROUNDS if row[-1] == chosen)
-    assert f"{highest:.1f} %" in PAGE.read_text(encoding="utf-8")
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from reproduce_ways import Runs
 from results_page import documented
 from topology_measures import gain_on_digits, held_out, table_of
 from topology_runs import FITTED, HELD_OUT, RESULTS, perform
-from training_runs import RESULTS_FOLDER, Results
+from training_runs import Results
 
 STORED = Runs(Results(RESULTS), lambda run: pytest.fail(f"this run is not stored: {run}"))
 
@@ -21,9 +21,7 @@ def test_the_manual_shows_the_stored_runs():
 
 @pytest.mark.integration
 def test_designing_for_training_lowers_the_loss_on_sorted_digits():
-    gain = gain_on_digits(STORED)
-    assert gain >= 0.15
-    assert f"{100 * gain:.0f} % below" in (RESULTS_FOLDER / "README.md").read_text()
+    assert gain_on_digits(STORED) >= 0.15
 
 
 @pytest.mark.slow

@@ -64,14 +64,11 @@ def test_patches_are_undone():
     assert vars(owner) == {"method": abs}
 
 
-def test_the_messages_and_the_manual_name_the_floors_and_the_pins(lightning_names):
+def test_the_messages_name_the_floors_and_the_pins(lightning_names):
     floors = floors_of_extra("train") | floors_of_extra("dev")
-    page = (ROOT / "docs" / "callbacks.md").read_text().lower()
     for library in (TORCH, TRANSFORMERS, TRL, lightning_names.LIGHTNING):
         assert library.oldest == floors[library.name]
         assert f"\n{library.name}=={library.newest}." in (ROOT / "constraints.txt").read_text()
-        versions = " to ".join(dict.fromkeys([library.oldest, library.newest]))
-        assert library is TORCH or f"{library.name} {versions}" in page
 
 
 @pytest.mark.parametrize(("is_old_run", "divisor"), [(False, 4), (True, 1)])
