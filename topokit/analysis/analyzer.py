@@ -117,6 +117,14 @@ def analyze(
     If late rounds cancel nearly all that earlier ones have left, the gap needs exact arithmetic. If that would take
     more than seconds, a note says that the gap is a lower bound. A contraction below 1e-300 is given as that bound.
 
+    Above 1,000 nodes, the upper bound on the SLEM in `spectrum` may come from Lanczos iterations, and is then wrong
+    with a probability of one in a million. At that size, a slow schedule whose product is not normal may get only a
+    lower bound on its gap, and a slow push-sum schedule may get none. A note also replaces the gap of push-sum if
+    rounding errors move its eigenvalues. Above 1,500 nodes, the effective neighbours may be an estimate.
+
+    A round of a trace costs time in proportion to its contacts, unless the trace has more than 2,000 nodes or averages
+    exactly.
+
     Examples
     --------
     >>> from topokit.designer import design
@@ -207,6 +215,10 @@ def _unverified_claims(schedule: Schedule, *, is_certified: bool) -> tuple[str, 
 @checks_positions
 def spectral_gap(matrix: ScheduleLike, nodes: int | None = None, *, weights: str | None = None) -> float:
     """Return the spectral gap per round, `Report.gap_per_round`. For one symmetric matrix, that is 1 - SLEM.
+
+    In general, it is 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T), where J computes the exact mean, and T counts the rounds of
+    the whole periods that reduce the consensus error 1000-fold. It is therefore 1 for every schedule that averages
+    exactly, although a single round may remove nothing.
 
     Random rounds use the root of the expected squared error after one round. With two copies of the model, the error is
     that of the first copy after one period. If only the rows or only the columns sum to 1, as in push-sum, the gap is

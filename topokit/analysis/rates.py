@@ -125,9 +125,11 @@ class Rates(Structure):
     @property
     @figure("spectral gap", Column("gap_per_round", "gap/round", "gap", title="spectral gap per round"))
     def _gap_text(self) -> str | None:
-        """The fraction of the consensus error that a round removes in the worst case: 0 never mixes, and 1 is exact.
+        """How fast the nodes agree, from 0 (never) to 1 (exactly, after one or more rounds).
 
-        For one symmetric matrix W, it is 1 - SLEM, where the SLEM is the second largest eigenvalue modulus of W.
+        For one symmetric matrix W, it is the fraction of the consensus error that a round removes in the worst case:
+        1 - SLEM, where the SLEM is the second largest eigenvalue modulus of W. For other schedules, it is that rate per
+        round in the long run, and a single round may remove nothing.
         """
         if (gap := self.gap_per_round) is None:
             return None

@@ -211,7 +211,9 @@ def transient_iterations(
 ) -> Transient:
     """Return the number of transient iterations of DSGD, up to a constant factor.
 
-    After the transient iterations, the linear speed-up term dominates the convergence bound.
+    After the transient iterations, the linear speed-up term dominates the convergence bound. Their number is
+    L r0 n^3 max(h^2 / sigma^2, zeta^4 h^4 / sigma^6). Only ratios of such numbers are meaningful. The bound ignores
+    progress within a period, so do not compare a schedule that contracts in every round with one that needs several.
 
     Parameters
     ----------

@@ -71,15 +71,16 @@ def steady_distance(
 
     In each step, a node's deviation from the exactly averaged model shrinks by a tenth, gets the deviation of its
     gradient, and is mixed. Its mean square settles at N if the gradients differ by independent noise, and at B if they
-    differ by the worst constants, both relative to nodes that never communicate. The steady distance is
-    N^(3/4) B^(1/4). It ranks schedules by the loss of the nodes' own models, but does not predict that loss.
+    differ by a bias that is the same in every step, both relative to nodes that never communicate. Of all biases, the
+    one with the largest B counts. The steady distance is N^(3/4) B^(1/4). It ranks schedules by the loss of the nodes'
+    own models, but does not predict that loss.
 
     Parameters
     ----------
     schedule : Schedule
         Synchronous rounds whose rows sum to 1. They may be directed or random, and may have failures.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
-        Anything that `as_label_counts` accepts. The differences between the nodes' labels replace the worst constants,
+        Anything that `as_label_counts` accepts. The differences between the nodes' labels replace the worst bias,
         and count as much as the noise: the value is then (N B)^(1/2).
     memory : float, default 0.9
         The share of a deviation that survives a step, from 0 to 0.99. A higher value stands for a lower learning rate,

@@ -90,9 +90,11 @@ def analyze(
     shrinks and how that affects training. With a network (--bandwidth or --links), it also predicts seconds. The
     first sentence states the rounds to agree, or with --for training, the steady distance.
 
-    The spectral gap is the fraction of the consensus error that a round removes in the worst case (1 - SLEM for one
-    symmetric matrix). For other schedules it is an average over many rounds, and a single round or period may remove
-    less. If a check fails, the analysis is still printed, and the exit status is 3.
+    For one symmetric matrix, the spectral gap is the fraction of the consensus error that a round removes in the worst
+    case. For other schedules, it is that rate per round in the long run. It is 1 for every schedule that averages
+    exactly, although a single round may remove nothing.
+
+    If a check fails, the analysis is still printed, and the exit status is 3.
 
     \b
     More examples:

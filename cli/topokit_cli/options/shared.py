@@ -55,7 +55,7 @@ JSON = option(False, "--json", "Print JSON.")
 FIGURE_WIDTH = option(
     None, "--figure-width", "Figure width in inches; 3.3 fits one column of a paper.", "INCHES", min=2, max=50
 )
-LABELS = option([], "--label", "Label of a schedule; pass it once per schedule, in order.", "TEXT")
+LABELS = option([], "--label", "Label of a schedule, with $...$ for math; pass it once per schedule, in order.", "TEXT")
 PLOT = option(None, "--plot", "Also save a plot (.png, .svg or .pdf).", "FILE")
 SEED = option(0, "--seed", "Random seed.", "S", min=0)
 GRAPH = option(
@@ -70,7 +70,7 @@ WIDTH = option(
     "Tolerance of optimal weights: the solver stops when (SLEM - lower bound)/(1 - SLEM) is below X; default: 1e-6.",
     "X",
 )
-GOAL = option(None, "--for", "Judge for 'agreement' or for 'training'.", "GOAL")
+GOAL = option(None, "--for", "Judge by the rounds to 'agreement', or by the steady distance in 'training'.", "GOAL")
 MEMORY = option(
     None,
     "--memory",

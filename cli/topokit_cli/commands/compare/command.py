@@ -114,8 +114,8 @@ def compare(
     Columns (empty ones are hidden):
       degree           maximum out-degree in a round
       period           rounds per period; empty for random schedules
-      gap/round        spectral gap: the fraction of the consensus error that a
-                       round removes in the worst case
+      gap/round        spectral gap: the long-run rate per round at which the
+                       worst consensus error shrinks; 1 for exact schedules
       contraction      worst-case factor on the consensus error per period; for
                        random schedules, the root-mean-square factor per round
       exact            whether a period averages exactly, and if that is proved
