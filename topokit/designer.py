@@ -20,7 +20,7 @@ from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.edge_weights import is_weighted, warn
 from topokit.graphs.links import Links
 from topokit.graphs.messages import require_connected
-from topokit.graphs.sketch import graph_provenance
+from topokit.graphs.sketch import graph_provenance, positions_of
 from topokit.graphs.strays import advice_on_strays
 from topokit.kinds import Cyclic, Kind, Mixing, Trees
 from topokit.kinds.faults import first_fault
@@ -30,7 +30,7 @@ from topokit.matrix import Graph, MatrixLike, MixingMatrix
 from topokit.network import Network
 from topokit.readers.files import relabel
 from topokit.readers.objects import needs_conversion
-from topokit.registry import WEIGHTS, Topology, Weighting
+from topokit.registry import TOPOLOGIES, WEIGHTS, Topology, Weighting
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import is_simple, read_input, require_table
@@ -146,6 +146,8 @@ def _of_built(
             default = "balanced"
         rule = WEIGHTS[weights or default]
         provenance |= _notes(built, rule.name, is_chosen=weights is not None)
+        if isinstance(built, nx.Graph) and entry not in TOPOLOGIES.values():  # the user's own function
+            provenance |= positions_of(built)
         return _weighted(built, rule, weight_options, provenance | _names(built))
     if entry.takes_graph:
         provenance |= _notes(arguments["graph"], entry.name, is_chosen=False)

@@ -128,3 +128,13 @@ def test_any_parameter_can_be_saved(tmp_path):
 def test_a_wrong_function_is_refused_with_the_way_out(call, message):
     with pytest.raises(InputError, match=message):
         call()
+
+
+def test_a_function_keeps_the_positions_of_its_nodes():
+    def row(nodes):
+        graph = nx.path_graph(nodes)
+        nx.set_node_attributes(graph, {node: (node, node**2) for node in graph}, "pos")
+        return graph
+
+    assert design(row, 3).provenance["positions"] == {"x": [0, 1, 2], "y": [0, 1, 4]}
+    assert "positions" not in design(ladder, 6).provenance

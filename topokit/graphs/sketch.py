@@ -34,7 +34,7 @@ def graph_provenance(graph: GraphLike | str | int | None, *, with_links: bool = 
     entries: dict[str, Any] = {}
     if isinstance(graph, nx.Graph):
         graph = graph if set(graph) == set(range(len(graph))) else relabel(graph)
-        entries = _labels(graph) | _positions(graph)
+        entries = _labels(graph) | positions_of(graph)
     if with_links or "positions" in entries:
         entries |= _links(graph)
     return entries
@@ -80,7 +80,8 @@ def _labels(graph: Any) -> dict[str, Any]:
     return {"labels": [label if isinstance(label, int) else str(label) for label in given]}
 
 
-def _positions(graph: Any) -> dict[str, Any]:
+def positions_of(graph: Any) -> dict[str, Any]:
+    """Return the entry ``positions`` for a networkx graph with numbered nodes, if all of them have one."""
     if not 0 < len(graph) <= MOST_NODES:
         return {}
     points = np.array([_position(graph.nodes[node]) for node in range(len(graph))])
