@@ -8,6 +8,7 @@ from pathlib import Path
 import generate_gallery
 
 from topokit import design, recommend
+from topokit.learned import Limits, graph_schedule, learn, learn_sequence, sequence_schedule
 from topokit.pictures import plot_consensus, plot_graph, plot_spectra, save_figure
 from topokit.pictures.style import SCREEN_DPI
 from topokit.registry import TOPOLOGIES
@@ -24,6 +25,8 @@ def main() -> None:
     names = ("ring", "torus", "exponential", "one-peer-exponential")
     save_figure(plot_consensus({name: design(name, 64) for name in names}), FIGURES / "consensus.png", SCREEN_DPI)
     save_figure(plot_graph(design("base-3", 12)), FIGURES / "tutorial-rounds.png", SCREEN_DPI)
+    save_figure(plot_graph(graph_schedule(learn(Limits(8, edges=9)))), FIGURES / "learned-graph.png", SCREEN_DPI)
+    save_figure(plot_graph(sequence_schedule(learn_sequence(6))), FIGURES / "learned-sequence.png", SCREEN_DPI)
     sensors = recommend(EXAMPLES / "sensors.gml", max_degree=1, label_counts=EXAMPLES / "sensor-labels.csv")
     save_figure(plot_graph(sensors.candidates[0].schedule), FIGURES / "sensor-rounds.png", SCREEN_DPI)
     for name in TOPOLOGIES:

@@ -55,6 +55,9 @@ def as_schedule(
         A frame, a list of edges and ``{node: [neighbours]}`` are read like their files. An edge of weight 0 is no link.
         Self-loops without a weight are dropped, as is a first line that counts nodes and edges. Frames are matched by
         name, as they are in `Network.load` and as label counts. A MATLAB cell array of rounds is read column by column.
+        Nodes are sorted if all their names are integers, also as text, and otherwise keep their order. Floats such as
+        1/3 count as exact fractions if the denominator is at most 10,000; for others, pass `fractions.Fraction`.
+        One-way links get ``balanced`` weights, or ``push-sum`` if some round has a link on no cycle.
     nodes : int, optional
         Number of nodes. Required for a name or a function, and otherwise ignored.
     weights : str, optional
@@ -65,12 +68,15 @@ def as_schedule(
         The role of each column of an edge list, such as ``"time,source,target,-"``, whether or not the file has a
         header. The roles are ``source`` and ``target`` (or ``sender`` and ``receiver``), ``weight``, ``connected``,
         ``round``, ``date``, ``time`` (or ``start``), ``end``, ``duration`` and ``state``; ``-`` ignores a column.
-        The ONE simulator's ``CONN`` lines need no roles.
+        A row is no link if ``connected`` is 0, false, no or empty. A skipped ``round``, or a row without nodes, is an
+        empty round. A ``time`` is seconds, a time of day on its ``date``, or a date and time (by default UTC);
+        ``time_ms`` or ``time[h]`` sets another unit. A link exists until just before its ``end``, or forever if that is
+        -1 or empty. With ``state``, it exists from ``up`` until ``down``. The ONE simulator's lines need no roles.
     round_length : str, float or timedelta, optional
         Divides the times of an edge list into rounds of this length, such as ``"5min"``. A number means seconds. Rounds
         start at the first time, and have every link that exists at any moment in them. Intervals and events need
-        it. A trace has at most 20 million rounds times nodes, its intervals may add 5 million links to the rounds, and
-        it cannot have ``laplacian`` or ``sdp`` weights.
+        it; otherwise, each distinct time is by default one round. A trace has at most 200,000 rounds and 20 million
+        rounds times nodes. Its intervals may add 5 million links, and it cannot have ``laplacian`` or ``sdp`` weights.
     seed : int, optional
         The seed of a random topology, unless its name has one, as in ``"erdos-renyi:seed=3"``.
 

@@ -61,7 +61,8 @@ def learn_sequence(
         With "free", every edge has its own weight. With "equal", all weights are 1/(degree + 1), so pairs take their
         mean.
     nonnegative : bool, default True
-        Whether all weights, including self weights, must be at least 0.
+        Whether all weights, including self weights, must be at least 0. Negative weights can save messages, but some
+        rounds then amplify the error, and training needs a much smaller learning rate.
     directed : bool, default False
         Whether a node may receive from one peer and send to another, with the same number of messages. If the period is
         too short for exact averaging, this improves the contraction. Requires `period`.

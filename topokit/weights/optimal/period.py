@@ -113,6 +113,8 @@ def period_weights(
 ) -> PeriodWeights:
     """Choose the weights of all rounds of a period so that the norm of their product is small.
 
+    This helps if the rounds split a graph into matchings, or repeat one. It does not help one-peer exponential graphs.
+
     Parameters
     ----------
     rounds : Schedule, or sequence of MixingMatrix, graphs, or arrays of edges of shape (m, 2)

@@ -121,7 +121,8 @@ def optimal_weights(
     """Find the symmetric weights with the smallest SLEM, and prove a lower bound on it.
 
     The problems are FDLA (Xiao, Boyd 2004) and FMMC (Boyd, Diaconis, Xiao 2004). A directed graph gets the doubly
-    stochastic weights with the smallest beta = ||W - J||_2, which bounds the SLEM.
+    stochastic weights with the smallest beta = ||W - J||_2, which only bounds the SLEM, so other weights may need fewer
+    rounds. Unless it is circulant, it needs self-loops, and may have at most 1,000 nodes and 5,000 edges.
 
     Parameters
     ----------
@@ -134,7 +135,9 @@ def optimal_weights(
     method : {"auto", "closed-form", "characters", "interior-point", "first-order", "sdp"}
         The solver. By default, the first that applies: "characters" (a linear program) for circulant graphs, tori and
         hypercubes; "closed-form" if all edges are equivalent by symmetry; "interior-point" up to 250 nodes, and for
-        directed graphs; and otherwise "first-order" (an augmented Lagrangian method). "sdp" needs cvxpy.
+        directed graphs; and otherwise "first-order" (an augmented Lagrangian method). "sdp" needs cvxpy: it
+        uses Clarabel up to 50 nodes and for graphs that a few nodes separate, and otherwise SCS. If SCS is too slow,
+        Clarabel takes over, which can need many minutes and gigabytes. On very long rings, "sdp" misses the `width`.
     progress : callable, optional
         Called after every iteration with a `Progress` that also has the bounds `upper` and `lower`.
 
