@@ -213,8 +213,8 @@ def test_ranks_train_on_without_those_that_have_ended():
     ("topology", "options", "problem"),
     [
         (RING, {"every": 4}, "pairwise:rate=0.25"),
-        (RING, {"outer": "diloco"}, "supports none of"),
-        (RING, {"compressor": "sign"}, "supports none of"),
+        (RING, {"outer": "diloco"}, "does not work with outer="),
+        (RING, {"compressor": "sign"}, "does not work with compressor="),
         (RING, {"split_batch": True}, "split_batch=True"),
         ("ring", {"acid": True}, "acid=True needs a pairwise schedule"),
         ("tree-packing", {"acid": True}, "acid=True needs a pairwise schedule"),
@@ -233,7 +233,7 @@ def test_one_rank_trains_alone_and_refuses_what_several_would():
     assert (mixer.rounds, mixer.averagings) == (3, 0)
     for call in (mixer.start, mixer.finish):
         assert "already runs in the background" in error_of(call)
-    with pytest.raises(InputError, match="supports none of"):
+    with pytest.raises(InputError, match="does not work with mesh="):
         combine(RING, Settings.of(None, None, None), 4, has_mesh=True)
     with pytest.raises(InputError, match="Callbacks and elastic runs do not support"):
         FixedRanks(nn.Linear(1, 1), RING, {}, dict)

@@ -142,7 +142,7 @@ def test_a_step_neither_waits_for_the_gpu_nor_launches_a_kernel_per_tensor():
         ({"optimizer": RMSprop}, "SGD, Adam or AdamW.*got RMSprop"),
         ({"optimizer": lambda given: SGD([p.detach() for p in given])}, "master_weights="),
         ({"compressor": "sign"}, "message_dtype='int8'"),
-        ({"every": 2}, "without every="),
+        ({"every": 2}, "does not work with every="),
         ({"outer": "auto"}, "after every step"),
         ({"split_batch": True}, "after every step"),
         ({"momentum_mixing": "mixed"}, "only one of them"),

@@ -101,8 +101,11 @@ def test_ranks_must_agree(found):
     ],
 )
 def test_what_is_refused(topology, options, way_out):
+    model = nn.Linear(2, 2)
     with pytest.raises(InputError, match=way_out):
-        GossipMixer(nn.Linear(2, 2), topology, **{"message_dtype": "int8"} | options)
+        GossipMixer(
+            model, topology, optimizer=torch.optim.SGD(model.parameters()), **{"message_dtype": "int8"} | options
+        )
 
 
 @pytest.mark.parametrize(("spelling", "meant"), [("bf16", "bfloat16"), ("INT8", "int8"), ("auto", None)])

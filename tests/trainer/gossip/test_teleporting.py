@@ -210,9 +210,9 @@ def test_a_script_that_cannot_work_is_told_why(mistakes):
     [
         (PAIR, {"optimizer": None}, "optimizer=optimizer"),
         (PAIR, {"optimizer": "adam"}, "must be a torch.optim.Optimizer"),
-        (PAIR, {"outer": "average"}, "supports none of"),
-        (PAIR, {"compressor": "sign"}, "supports none of"),
-        (PAIR, {"split_batch": True}, "supports none of"),
+        (PAIR, {"outer": "average"}, "TELEPORTATION does not work with outer="),
+        (PAIR, {"compressor": "sign"}, "TELEPORTATION does not work with compressor="),
+        (PAIR, {"split_batch": True}, "TELEPORTATION does not work with split_batch=True"),
         ("teleportation:active=1,2", {}, "--search-active"),
     ],
 )
@@ -234,7 +234,7 @@ def test_one_rank_refuses_to_overlap_teleportation_or_a_trigger(schedule, option
 
 
 def test_meshes_sites_and_callbacks_are_refused():
-    with pytest.raises(InputError, match="supports none of"):
+    with pytest.raises(InputError, match="does not work with mesh="):
         combine(PAIR, Settings.of(None, None, None), RANKS, has_mesh=True, has_optimizer=True)
     with pytest.raises(InputError, match="Callbacks and elastic runs do not support it"):
         ElasticMixer(nn.Linear(2, 2), PAIR, state=[], site="a")
@@ -242,7 +242,7 @@ def test_meshes_sites_and_callbacks_are_refused():
     stateful = {"optimizer": loops.adam(model)[0]}
     with pytest.raises(InputError, match="Callbacks and elastic runs do not support it"):
         FixedRanks(model, PAIR, {}, stateful.copy)
-    with pytest.raises(InputError, match="supports none of"):
+    with pytest.raises(InputError, match="does not work with trigger="):
         FixedRanks(model, PAIR, {"trigger": "constant:1", "compressor": "sign"}, stateful.copy)
 
 

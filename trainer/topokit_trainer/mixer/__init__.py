@@ -4,6 +4,7 @@
 `core`                              `Mixer`: takes a step, and provides the averaged model
 `settings`                          `Settings`: how to mix; validated and compared in one place
 `combinations`                      `combine`: which topology, settings and kind of group go together
+`refusals`                          the pairs of options that do not go together
 `replica`                           `Replica`: the model's side, with its rows, outer state and unfrozen layers
 `group`                             `Group`: the interface of those who mix; `gossip` and `elastic` implement it
 `guard`, `explosions`               discarding an update that is not finite or has exploded

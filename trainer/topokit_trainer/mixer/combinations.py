@@ -21,6 +21,7 @@ from topokit_trainer.common.averaging.period import order_of_rounds
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.outer.step import Way
+from topokit_trainer.mixer.refusals import require_compatible
 from topokit_trainer.mixer.settings import Settings
 
 # A topology is first tried on this many nodes. On fewer, most are complete graphs, which every method accepts.
@@ -28,9 +29,9 @@ TYPICAL_NODES = 4
 MOST_NODES = 16_384  # a topology that exists for no smaller number of nodes is a mistake
 TRIED_SIZES = 8  # the number of schedules that are built before a combination is refused
 NEEDS_PAIRS = "acid=True needs a pairwise schedule, such as 'pairwise:graph=ring,rate=1'"
-NEEDS_ROUNDS = (
-    "{} does not work on {}; remove it, or use a schedule in whose rounds all ranks gossip, such as "
-    "'one-peer-exponential'"
+NEEDS_OPTIMIZER = (
+    "TELEPORTATION moves the optimizer's state with the model, so it needs GossipMixer(model, schedule, "
+    "optimizer=optimizer). Callbacks and elastic runs do not support it"
 )
 ONLY_IN_A_LOOP = (
     "asynchronous gossip needs GossipMixer or gossip() in your own loop. Callbacks and elastic runs do not support it, "
@@ -108,36 +109,24 @@ def combine(
     >>> combine("ring", settings, 4).way, combine("ring", settings, "sites").way
     ('compressed round', 'trees')
     """
-    if settings.split_batch and has_mesh:
-        raise InputError(
-            "split_batch=True needs one rank per node, so it cannot be used with mesh=; remove mesh=, or run each "
-            "group of ranks as a site of an elastic run"
-        )
     if isinstance(group, str):
         return _on_sites(topology, settings, is_replay=group == "replay")
 
     def require(schedule: Schedule, way: Way) -> None:
-        if settings.message_dtype is not None and schedule.kind in ("pairwise", "teleport"):
-            fewer = "lower the schedule's rate" if schedule.kind == "pairwise" else "use every="
-            raise InputError(
-                "message_dtype= needs rounds in which all ranks average their own models, such as those of "
-                f"'one-peer-exponential'; to send fewer bytes on {schedule.name}, {fewer}"
-            )
-        if settings.momentum_mixing != "local" and schedule.kind in ("pairwise", "teleport"):
-            raise InputError(NEEDS_ROUNDS.format("momentum_mixing=", schedule.name))
+        if schedule.kind == "teleport" and not has_optimizer:
+            raise InputError(NEEDS_OPTIMIZER)
+        require_compatible(settings, schedule.kind, along_trees=schedule.trees is not None, has_mesh=has_mesh)
+        if settings.acid and schedule.kind != "pairwise":
+            raise InputError(NEEDS_PAIRS)
         if settings.correct_drift:
             _require_constant_mean(schedule)
-        if schedule.kind == "pairwise":
-            _require_asynchronous(settings, has_mesh=has_mesh)
-        elif settings.acid:
-            raise InputError(NEEDS_PAIRS)
-        elif schedule.kind == "teleport" and has_optimizer:
-            _require_teleportation(schedule, settings, has_mesh=has_mesh)
-        else:
+        if schedule.kind == "teleport":
+            _require_one_team(schedule)
+        elif schedule.kind != "pairwise":
             require_schedule(schedule, way)
 
     if group == 1:
-        way = _way_on_ranks(settings, along_trees=_is_along_trees(topology))
+        way = _way_on_ranks(settings, along_trees=_is_along_trees(topology), has_mesh=has_mesh)
         example = _require_some_size(topology, way, require)
         return Combination(settings, way, kind=None if example is None else example.kind)
     schedule = as_schedule(topology, group)
@@ -146,7 +135,7 @@ def combine(
             f"{schedule.name} has {schedule.nodes} nodes, but {group} ranks gossip, and each rank is one node; start "
             f"{schedule.nodes} ranks, or use a schedule of {group} nodes"
         )
-    way = _way_on_ranks(settings, along_trees=schedule.trees is not None)
+    way = _way_on_ranks(settings, along_trees=schedule.trees is not None, has_mesh=has_mesh)
     require(schedule, way)
     if way == "trees" and settings.outer is None:
         # With this outer step, the trees carry weight changes, which can be compressed.
@@ -154,17 +143,15 @@ def combine(
     return Combination(settings, way, schedule, schedule.kind)
 
 
-def _way_on_ranks(settings: Settings, *, along_trees: bool) -> Way:
+def _way_on_ranks(settings: Settings, *, along_trees: bool, has_mesh: bool) -> Way:
     if settings.acid and along_trees:
         raise InputError(NEEDS_PAIRS)
-    if settings.correct_drift:
-        _require_correctable(settings, along_trees=along_trees)
-    if settings.momentum_mixing != "local":
-        _require_shared_momentum(settings, along_trees=along_trees)
-    if settings.message_dtype is not None:
-        _require_plain_gossip(settings, along_trees=along_trees)
-    if settings.trigger is not None:
-        _require_public_estimates(settings, along_trees=along_trees)
+    require_compatible(settings, None, along_trees=along_trees, has_mesh=has_mesh)  # one rank may try no schedule
+    if settings.trigger is not None and settings.compressor is None:
+        raise InputError(
+            "trigger= skips messages of compressed gossip, so it needs compressor=; SQuARM-SGD uses 'top-k:0.1+sign', "
+            "and 'identity' sends all values"
+        )
     if settings.outer is None:
         if along_trees:
             return "trees"
@@ -176,77 +163,12 @@ def _way_on_ranks(settings: Settings, *, along_trees: bool) -> Way:
     return way
 
 
-def _require_correctable(settings: Settings, *, along_trees: bool) -> None:
-    """Refuse `correct_drift` with any method but plain gossip after every step."""
-    if along_trees:
-        raise InputError(NEEDS_ROUNDS.format("correct_drift=True", "trees"))
-    if settings.needs_state or settings.every > 1 or settings.trigger is not None:
-        raise InputError(
-            "correct_drift=True needs plain gossip after every step, without every=, outer=, compressor=, trigger= or "
-            "split_batch=True; to send fewer bytes, pass message_dtype='int8' instead"
-        )
-    if settings.momentum_mixing != "local":
-        raise InputError("correct_drift=True is an alternative to momentum_mixing=; pass only one of them")
-
-
 def _require_constant_mean(schedule: Schedule) -> None:
     """Refuse schedules on which the drift corrections of all ranks would not sum to zero."""
-    if schedule.kind in ("pairwise", "teleport"):
-        raise InputError(NEEDS_ROUNDS.format("correct_drift=True", schedule.name))
     if schedule.mixing != "doubly-stochastic":
         raise InputError(
             f"correct_drift=True needs rounds that preserve the mean, but {schedule.name} is {schedule.mixing}; use a "
             "doubly stochastic schedule, or remove the option"
-        )
-
-
-def _require_shared_momentum(settings: Settings, *, along_trees: bool) -> None:
-    """Refuse `momentum_mixing` with any method but plain gossip."""
-    if settings.outer is not None:
-        raise InputError(
-            "momentum_mixing= works neither with outer steps nor with split_batch=True; remove it. To mix the outer "
-            "momentum, pass outer=OuterStep('gossip-diloco', mix_momentum=True)"
-        )
-    if along_trees:
-        raise InputError(NEEDS_ROUNDS.format("momentum_mixing=", "trees"))
-    if settings.compressor is not None or settings.trigger is not None:
-        raise InputError(
-            "momentum_mixing= works with neither compressor= nor trigger=; to send fewer bytes, pass "
-            "message_dtype='int8' instead"
-        )
-
-
-def _require_plain_gossip(settings: Settings, *, along_trees: bool) -> None:
-    """Refuse a `message_dtype` with the methods that compress their messages in their own way."""
-    if settings.outer is not None or along_trees:
-        instead = "int:8" if settings.message_dtype == "int8" else "bf16"
-        raise InputError(
-            "message_dtype= applies only to plain gossip, and not to outer steps, split_batch=True or a schedule of "
-            f"trees; replace it with compressor={instead!r}"
-        )
-    if settings.compressor is not None or settings.trigger is not None:
-        raise InputError(
-            "message_dtype= rounds the weights, while compressor= and trigger= send their changes; use only one of "
-            "these methods. Only message_dtype= works with start() and finish(), and on directed schedules"
-        )
-
-
-def _require_public_estimates(settings: Settings, *, along_trees: bool) -> None:
-    """Refuse a trigger without compressed gossip, in which the peers' estimate of a model replaces a message."""
-    if settings.outer is not None:
-        raise InputError(
-            "trigger= works neither with outer steps nor with split_batch=True, which need every rank's update in "
-            "every round; for local steps, pass only every="
-        )
-    if along_trees:
-        raise InputError(
-            "trigger= does not work along trees, whose exact mean needs every rank's message; use a symmetric "
-            "schedule, such as 'ring'"
-        )
-    if settings.compressor is None:
-        raise InputError(
-            "trigger= skips messages of compressed gossip, so it needs compressor=; SQuARM-SGD uses 'top-k:0.1+sign', "
-            "and 'identity' sends all values"
         )
 
 
@@ -283,10 +205,7 @@ def _require_weighted_mean(settings: Settings, way: Way, advice: str = "") -> No
 def require_schedule(schedule: Schedule, way: Way) -> None:
     """Raise `InputError` unless a mixer can average on `schedule` in this way. Warn if it is likely to diverge."""
     if schedule.kind == "teleport":
-        raise InputError(
-            "TELEPORTATION moves the optimizer's state with the model, so it needs GossipMixer(model, schedule, "
-            "optimizer=optimizer). Callbacks and elastic runs do not support it"
-        )
+        raise InputError(NEEDS_OPTIMIZER)
     if schedule.kind == "pairwise":
         raise InputError(ONLY_IN_A_LOOP)
     if schedule.nodes > 1 and not schedule.communicates:
@@ -312,30 +231,12 @@ def require_schedule(schedule: Schedule, way: Way) -> None:
         order_of_rounds(schedule)
 
 
-def _require_teleportation(schedule: Schedule, settings: Settings, *, has_mesh: bool) -> None:
-    if settings.needs_state or has_mesh:
-        raise InputError(
-            "TELEPORTATION supports none of outer=, compressor=, split_batch=True and mesh=, because they keep state "
-            "or shards on fixed ranks, while its models move; to send fewer bytes, use every="
-        )
+def _require_one_team(schedule: Schedule) -> None:
     teams = cast(Teleport, schedule.rule).teams
     if len(teams) > 1:
         raise InputError(
             f"{schedule.name} trains {len(teams)} separate teams of models, which have no common mean; give one number "
             "of active ranks, or compare several with `topokit train --search-active`"
-        )
-
-
-def _require_asynchronous(settings: Settings, *, has_mesh: bool) -> None:
-    if settings.needs_state or has_mesh:
-        raise InputError(
-            "asynchronous gossip supports none of outer=, compressor=, split_batch=True and mesh=, because they need "
-            "ranks that average at the same step; to send fewer bytes, lower the rate, as in 'pairwise:rate=0.25'"
-        )
-    if settings.every > 1:
-        raise InputError(
-            "asynchronous gossip takes the averagings per step from its schedule; remove every=, and set the rate, as "
-            f"in 'pairwise:rate={1 / settings.every:.3g}'"
         )
 
 
