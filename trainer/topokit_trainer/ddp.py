@@ -175,6 +175,17 @@ def register_hook(
         If the model is not wrapped or has another hook, if the schedule is not exact, or if the ranks pass different
         arguments.
 
+    Notes
+    -----
+    All compressors except ``sparse`` work. Unlike plain ``int:4``, the others can lose small gradients next to large
+    ones, and are slow on GPUs; this includes ``int:8`` and ``int:4,64``. Their errors restart from zero after an
+    overflow or a hundredfold spike, whereas ``int:4`` drops only the errors that are too large for the new scale.
+
+    An overflow reaches all ranks, so every ``GradScaler`` skips the step. Sparse gradients are not compressed.
+    ``torch.compile`` needs a ``bucket_cap_mb`` of at least 1. A resumed run rounds differently, because DDP uses other
+    buckets in its first step. If a peer dies, ``backward()`` raises an error, at the latest after the process group's
+    time-out; with NCCL, PyTorch's watchdog does this.
+
     Examples
     --------
     >>> dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

@@ -1,5 +1,46 @@
 """Gossip between the fixed ranks of a process group, in a user's own training loop.
 
+**Limits of the methods**
+
+- ``message_dtype="int8"`` rounds outliers, such as masks of -10000, separately. Values below 1/8000 of the largest
+  remaining one in their group are not mixed. ``"bfloat16"``, the same cast as ``compressor="bf16"``, has no such limit.
+- Loading weights keeps the state of ``correct_drift``, so load the mixer too when you roll back. Inside ``join()``, a
+  rank without data stops following the learning rate, which shifts the mean if that rate falls. With Adam, a GPU keeps
+  another copy for the second moment, and AMSGrad's maximum stays local.
+- Asynchronous ranks may save at different steps. If one ends, the others train on, but have no averaged model.
+- Outer momentum stops moving a layer once all ranks freeze it. Outer steps and compressors can leave the range of
+  clamped weights, so clamp the averaged model too.
+- Untrained state is copied, uncompressed, from rank 0 until that diverges or runs out of data; among sites, from the
+  one with the largest weight. If a constant begins to change, the mixer notices within 256 steps or two rounds.
+- The checks use a global optimizer hook and two threads, which end with the last mixer. Frozen layers, outer steps,
+  compressors and `gossip` install a hook even with ``TOPOKIT_CHECKS=0``. Copies and pickles of the model have none.
+
+**Limits of a split batch**
+
+- Each machine first times up to three micro-batches, and discards their gradients. Without ``by_step``, the first step
+  is split equally, and each fixed rank needs a sample in every step. Runs of under 40 steps never choose local steps.
+- Machines may use smaller batches with more accumulation; the result stays exact if each size divides the dataset.
+  A step's batches may come from two epochs. Without BatchNorm layers, a micro-batch may have one sample.
+- Except in the Hugging Face Trainer, a mean over tokens is weighted by samples, and later epochs have one machine's
+  order only if the DataLoader has a ``generator``, or nothing else draws random numbers, not even a validation loader.
+- Pass ``every`` with LBFGS, or if the number of backward passes depends on a machine's own loss. With ``by_step``, call
+  collectives and step optimizers outside the loop over a step's batches. A step may wrap ``torch.autograd.backward``.
+- Fixed ranks send exact gradients during the last backward pass, unless the script changes them afterwards, or uses
+  SyncBatchNorm on NCCL. Sites that average gradients wait for a joining site's download, including its optimizer.
+  With local steps, the others make up for a lost site's samples, and a very slow site takes fewer steps.
+- In the Hugging Face Trainer, a slow fixed rank delays evaluations. A site with under a quarter of the largest local
+  batch skips those during training, unless ``metric_for_best_model`` is set, and may then stop early at a later step.
+  In Lightning, sites wait for a slow site's validation; of fixed ranks, only rank 0 delays it.
+
+**Limits of both mixers on GPUs**, found on an emulated one
+
+- ``torch.set_default_device("cuda")`` is not supported. ``offload=True`` can pin twice the memory that it uses.
+- With NCCL, deep trees may be slower than predicted, and with a device mesh, ``start()`` blocks.
+- ``gossip-isoloco`` with ``qsgd`` drifts apart between CPUs and GPUs, which draw other random numbers. Use ``int:8``.
+- Capture CUDA graphs before the first round, or with ``capture_error_mode="thread_local"``.
+
+**Modules**
+
 =============================================  =========================================================================
 `mixer`, `hooks`                               `GossipMixer`, called by hand or by the optimizer
 `methods`                                      the group and the checks for each method

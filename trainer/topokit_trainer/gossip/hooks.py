@@ -62,7 +62,8 @@ def gossip(
     -----
     A step that `torch.amp.GradScaler` skips on this rank, because its gradients are not finite, counts like any
     other step, since the peers still wait for this rank. The dummy step with which `torch.distributed.checkpoint`
-    initializes the optimizer's state does not count. Put other dummy steps in `GossipMixer.paused`.
+    initializes the optimizer's state does not count. Put other dummy steps in `GossipMixer.paused`. After
+    parameters with NaN or Inf are replaced, the optimizer's state is cleared.
 
     With TELEPORTATION, ranks that are not `GossipMixer.active` must call ``optimizer.step()`` too. They may skip the
     forward and backward passes.

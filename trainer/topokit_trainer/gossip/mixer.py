@@ -50,15 +50,15 @@ class GossipMixer(Mixer[FixedGroup]):
 
     Call `mix` after ``optimizer.step()``: x+ = W (x - eta u(x)). To overlap communication with computation, call
     `start` before the forward pass, and `finish` between the backward pass and ``optimizer.step()``:
-    x+ = W x - eta u(x). Under a launcher such as torchrun, the mixer creates the process group if there is none.
-    Without a launcher, the mixer does nothing.
+    x+ = W x - eta u(x). Under a launcher such as torchrun, the mixer creates the process group if there is none, and
+    destroys it at exit. Without a launcher, the mixer does nothing. `topokit_trainer.gossip` lists the methods' limits.
 
     Parameters
     ----------
     model : Module or iterable of Parameter
-        The model to train. Every rank begins with the values of rank 0, frozen parameters and buffers included; only
-        tensors that differ are sent. If you pass only parameters, buffers are not synchronized. Tensors listed in
-        the model's ``_ddp_params_and_buffers_to_ignore`` are never synchronized.
+        The model, or the submodule to average. Every rank begins with the values of rank 0, frozen parameters and
+        buffers included; only tensors that differ are sent. If you pass only parameters, buffers are not synchronized.
+        Tensors listed in the model's ``_ddp_params_and_buffers_to_ignore`` are never synchronized.
     schedule : str, Path, Schedule or matrices
         The name of a topology, such as ``"one-peer-exponential"``, or anything else that `topokit.as_schedule`
         accepts. A named topology is built with one node per rank.
@@ -263,7 +263,7 @@ class GossipMixer(Mixer[FixedGroup]):
         loader : DataLoader
             The DataLoader that one machine would use, with the whole map-style dataset and any sampler.
         steps : int
-            The total number of steps of the run.
+            The total number of steps of the run. In a loop over epochs, pass a growing number.
         accumulation : int
             The batches per call of `mix`. The run's batch is that many batches of `loader`, and each becomes smaller.
         by_step : bool
