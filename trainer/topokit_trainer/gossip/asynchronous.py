@@ -60,7 +60,7 @@ UNDONE_LOAD = (
 class AsynchronousGroup(FixedGroup):
     """One of several ranks that average in pairs, each at its own speed. Every step counts as a round."""
 
-    _schedule: Schedule
+    schedule: Schedule
 
     def __init__(self, world: World, schedule: Schedule, replica: Replica, *, broadcast: bool) -> None:
         super().__init__(world, schedule, replica)
@@ -116,7 +116,7 @@ class AsynchronousGroup(FixedGroup):
 
     def share_steps(self, total: int) -> Iterator[int]:
         """Yield the number of steps that all ranks have taken together, until it reaches `total`."""
-        return self._meetings.share_steps(self._steps, total)
+        return self._meetings.share_steps(self.steps, total)
 
     def count_step(self) -> bool:
         """Count an optimizer step. A round follows every step."""
@@ -125,14 +125,14 @@ class AsynchronousGroup(FixedGroup):
                 "a layer was unfrozen, which all ranks would have to do at the same moment, and in asynchronous gossip "
                 "they do not wait for each other; unfreeze it on all ranks, and create a new mixer with broadcast=False"
             )
-        self._steps += 1
+        self.steps += 1
         self._own_steps += 1
         self._equal_steps.after_step()
         return True
 
     def run_round(self) -> None:
         """Hand the step to the background threads, and give the model the result of their averagings so far."""
-        self._rounds += 1
+        self.rounds += 1
         loaded = self._loaded.take()
         if loaded is not None:
             self._warn_of_undone_load()
@@ -159,7 +159,7 @@ class AsynchronousGroup(FixedGroup):
         stacks = self._replica.stacks()
         # This waits for a GPU. Otherwise the averagings, and thus the neighbours, would wait for its queued work.
         fine = finite_rows(stacks).cpu()
-        self._finite.note(fine, self._rounds)
+        self._finite.note(fine, self.rounds)
         self.replaced = self._finite.replaced
         if self.replaced:
             return
@@ -318,11 +318,11 @@ class AsynchronousGroup(FixedGroup):
     @contextmanager
     def _mean_of_all(self) -> Iterator[None]:
         self._warn_of_followed_state()
-        engine = RoundEngine(self._schedule, Exchange(self.world))
+        engine = RoundEngine(self.schedule, Exchange(self.world))
         self._write(self._state.midpoint())
         self._holds_mean = True
         try:
-            with averaged(self._replica, engine, self._schedule, weight=1.0, leader=0, exact=True):
+            with averaged(self._replica, engine, self.schedule, weight=1.0, leader=0, exact=True):
                 yield
         finally:
             self._holds_mean = False

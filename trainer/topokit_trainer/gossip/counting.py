@@ -24,41 +24,28 @@ class FixedGroup(Group):
 
     Attributes
     ----------
+    steps, rounds : int
+        The steps that have been counted, and the rounds that have been completed.
     under_way : RoundUnderWay, OuterSteps or None
         The round that `start` has begun, and `finish_round` has not ended.
     counts : Counts
         The messages that an event trigger has sent and skipped.
     """
 
+    steps = 0
+    rounds = 0
     under_way: RoundUnderWay | OuterSteps | None = None
     share: RankShare | None
 
     def __init__(self, world: World, schedule: Schedule | None, replica: Replica) -> None:
         self.world = world
         self.counts = Counts()
-        self._schedule = schedule
+        self.schedule = schedule
         self._replica = replica
         self._given = replica.settings
         self._settings = replica.settings  # a split batch may choose other local steps than the given ones
-        self._steps = 0
-        self._rounds = 0
         group = weakref.proxy(self)
         self.share = RankShare(world, replica, lambda: group.steps) if self._settings.split_batch else None
-
-    @property
-    def schedule(self) -> Schedule | None:
-        """The schedule in use."""
-        return self._schedule
-
-    @property
-    def steps(self) -> int:
-        """The number of steps that have been counted."""
-        return self._steps
-
-    @property
-    def rounds(self) -> int:
-        """The number of completed rounds."""
-        return self._rounds
 
     @property
     def active(self) -> bool:
@@ -73,9 +60,9 @@ class FixedGroup(Group):
     def count_step(self) -> bool:
         """Count an optimizer step, and the round that would follow it."""
         self._replica.unfreeze(self._replica.trained_since_start())
-        self._steps += 1
-        if self._steps % self._settings.every == 0:
-            self._rounds += 1
+        self.steps += 1
+        if self.steps % self._settings.every == 0:
+            self.rounds += 1
             if self.share is not None:
                 self.share.end_round()
         return False
@@ -110,11 +97,11 @@ class FixedGroup(Group):
         """Return the counters, and what a mixer must have in common with this one to load them."""
         return {
             "version": 2,
-            "schedule": None if self._schedule is None else self._schedule.content_hash,
-            "name": None if self._schedule is None else self._schedule.name,
+            "schedule": None if self.schedule is None else self.schedule.content_hash,
+            "name": None if self.schedule is None else self.schedule.name,
             "settings": self._given.values(),
-            "steps": self._steps,
-            "rounds": self._rounds,
+            "steps": self.steps,
+            "rounds": self.rounds,
             "unfrozen": self._replica.unfrozen,
             "compressed": None,
             "outer": None,
@@ -129,8 +116,8 @@ class FixedGroup(Group):
         self._require_schedule(state)
         check_resumed(UNLISTED | state["settings"], UNLISTED | self._given.values())
         self._load_tensors(state)
-        self._steps = state["steps"]
-        self._rounds = state["rounds"]
+        self.steps = state["steps"]
+        self.rounds = state["rounds"]
         if self.share is not None:
             self.share.load_state_dict(state)
 
@@ -139,13 +126,13 @@ class FixedGroup(Group):
 
     def _require_schedule(self, state: dict[str, Any]) -> None:
         saved = state["schedule"]
-        if self._schedule is None:
+        if self.schedule is None:
             fits = saved is None
             own = "none (None)"
         else:
-            fits = saved is not None and self._schedule.has_hash(saved)
-            own = f"{self._schedule.name} ({self._schedule.content_hash})"
-            if not fits and (released := as_released(self._schedule)).has_hash(saved):
+            fits = saved is not None and self.schedule.has_hash(saved)
+            own = f"{self.schedule.name} ({self.schedule.content_hash})"
+            if not fits and (released := as_released(self.schedule)).has_hash(saved):
                 self._continue_with(released)
                 return
         if not fits:
@@ -157,7 +144,7 @@ class FixedGroup(Group):
 
     def _continue_with(self, schedule: Schedule) -> None:
         """Replace the schedule by one on the same graph, before the tensors of a state are loaded."""
-        self._schedule = schedule
+        self.schedule = schedule
 
     def skip_to(self, steps: int) -> None:
         """Set the step and round counters as if `steps` steps had been taken."""

@@ -144,7 +144,7 @@ class CorrectedGroup(GossipGroup):
         gain = self._scaled.drift.gain(overlaps=self._overlaps, adaptive=self._moments.exist)
         factor = self._follow_rates()
         if not self._is_shadowing:
-            self._equal_rates.after_round(self._rounds + 1, self._rates.values())
+            self._equal_rates.after_round(self.rounds + 1, self._rates.values())
         for x, correction in zip(stacks, self._correction.stacks, strict=True):
             correct_(x, correction, gain, LEAK, factor)
 

@@ -35,6 +35,7 @@ from topokit_trainer.gossip.ranks import TIMEOUTS, require_links, require_whole,
 from topokit_trainer.gossip.scaling import ScaledRounds
 from topokit_trainer.gossip.sites import SiteExchange
 from topokit_trainer.mixer.checks.equal_steps import EqualSteps
+from topokit_trainer.mixer.combinations import require_overlap_with_peers
 from topokit_trainer.mixer.explosions import Update, explosion
 from topokit_trainer.mixer.guard import Guard
 from topokit_trainer.mixer.replica import Replica
@@ -43,7 +44,7 @@ from topokit_trainer.mixer.replica import Replica
 class GossipGroup(FixedGroup):
     """One of several ranks that gossip. `GossipMixer` documents the arguments."""
 
-    _schedule: Schedule
+    schedule: Schedule
 
     def __init__(
         self, world: World, schedule: Schedule, replica: Replica, *, broadcast: bool, consensus_step: float | None
@@ -93,11 +94,11 @@ class GossipGroup(FixedGroup):
         self._count()
         self._equal_steps.after_step()
         outer = self._replica.outer
-        return self._steps % self._settings.every == 0 if outer is None else outer.is_due(self._steps)
+        return self.steps % self._settings.every == 0 if outer is None else outer.is_due(self.steps)
 
     def _count(self) -> None:
-        self._steps += 1
-        self.coordinator.begin(self._steps)
+        self.steps += 1
+        self.coordinator.begin(self.steps)
 
     def end_step(self) -> None:
         """Sample the parameters, to check whether the next step leaves all ranks equal."""
@@ -106,10 +107,10 @@ class GossipGroup(FixedGroup):
     def run_round(self) -> None:
         """Run a round of plain or compressed gossip, or begin, advance or end an outer step."""
         stacks = self._replica.stacks()
-        number = self._rounds + 1
+        number = self.rounds + 1
         outer = self._replica.outer
         if outer is not None:
-            begins = self._steps % outer.pace == 0
+            begins = self.steps % outer.pace == 0
             self._discard_bad_update(stacks, begins=begins)
             if begins and outer.step.overlap:  # afterwards, the exchange's messages are in flight
                 self._copy_followed_state()
@@ -118,7 +119,7 @@ class GossipGroup(FixedGroup):
                     outer.averaging.weights = self.share.end_round()
                 if begins:
                     self._hold_resting_layers(outer)
-                outer.after(self._steps, stacks)
+                outer.after(self.steps, stacks)
         elif self._memory.compressed is not None:
             with self.coordinator.waiting(number):
                 self._finite.note(self._mix_compressed(self._memory.compressed, stacks), number)
@@ -132,27 +133,27 @@ class GossipGroup(FixedGroup):
             self._long_waits.after_round(self.waited)
 
     def _mix_compressed(self, compressed: CompressedRounds, stacks: list[Tensor]) -> Tensor:
-        return compressed.mix(stacks, self._rounds)
+        return compressed.mix(stacks, self.rounds)
 
     def _roundings(self) -> list[Rounding] | None:
         return self._replica.roundings
 
     def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
-        plan = self._scaled.plan(self._rounds, overlaps=keep)
+        plan = self._scaled.plan(self.rounds, overlaps=keep)
         roundings = self._roundings()
-        with self.coordinator.waiting(self._rounds + 1):
+        with self.coordinator.waiting(self.rounds + 1):
             if keep and self._saved_messages:
                 messages = [x.to(self._replica.device) for x in self._saved_messages]
                 under_way = self._engine.start_encoded(plan, messages, roundings or [EXACT] * len(messages), mark=True)
             else:
                 under_way = self._engine.start_rounded(plan, stacks, roundings, keep=keep, mark=True)
-        self._finite.begin(under_way.fine, self._rounds + 1)
+        self._finite.begin(under_way.fine, self.rounds + 1)
         if self._finite.is_failing:
             self._scaled.explain_divergence()
         return under_way
 
     def _finish_gossip(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
-        with self.coordinator.waiting(self._rounds + 1):
+        with self.coordinator.waiting(self.rounds + 1):
             under_way.wait()
         with under_way:
             self._apply_round(under_way, stacks)
@@ -162,9 +163,9 @@ class GossipGroup(FixedGroup):
         under_way.add_to(stacks, self._finite)
 
     def _copy_followed_state(self) -> None:
-        number = self._steps // self._settings.steps_per_round
+        number = self.steps // self._settings.steps_per_round
         if self._followed.is_due(number):
-            with self.coordinator.waiting(self._rounds + 1):
+            with self.coordinator.waiting(self.rounds + 1):
                 self._replica.wait_for_messages()  # messages have no tags, so two exchanges cannot run at once
                 self._followed.follow(number, can_lead=self._can_lead())
 
@@ -176,8 +177,8 @@ class GossipGroup(FixedGroup):
         self._replica.write_back()
         self.waited += self.coordinator.waited()
         outer = self._replica.outer
-        if outer is None or outer.rounds > self._rounds:  # otherwise an overlapped exchange is still in progress
-            self._rounds += 1
+        if outer is None or outer.rounds > self.rounds:  # otherwise an overlapped exchange is still in progress
+            self.rounds += 1
             self.exchanged = self.exchange.bytes_sent
 
     # Rounds that overlap a step
@@ -185,7 +186,9 @@ class GossipGroup(FixedGroup):
     def start(self) -> None:
         """Start the next round, unless a round is already in progress."""
         if self.under_way is None:
-            self._require_overlappable()
+            require_overlap_with_peers(self._settings, self.schedule)
+            if self.world.crowded:
+                warn(CROWDED)
             if self._saved_messages is None:
                 self._follow_model()
             else:  # the rows cannot change in the middle of a round
@@ -195,7 +198,7 @@ class GossipGroup(FixedGroup):
             raise InputError(
                 "the optimizer has stepped while a round was in progress; call finish() before optimizer.step()"
             )
-        self._started_step = self._steps
+        self._started_step = self.steps
         self._updates_at_start = self._updates()
 
     def _updates(self) -> tuple[int, int]:
@@ -205,27 +208,11 @@ class GossipGroup(FixedGroup):
     @property
     def _awaits_finish(self) -> bool:
         """Whether the present step has had its `start`, and has not been counted yet."""
-        return self.under_way is not None and self._started_step == self._steps
-
-    def _require_overlappable(self) -> None:
-        outer = self._settings.outer
-        along_trees = self._schedule.trees is not None and outer is not None and outer.is_plain_mean
-        if outer is not None and (not along_trees or self.share is not None):
-            raise InputError(
-                "outer steps work only with mix(), not with start() and finish(); to overlap outer steps with "
-                "computation, use OuterStep(overlap=...)"
-            )
-        if self._settings.compressor is not None and not along_trees:
-            raise InputError(
-                "compression works only with mix(); either replace compressor= with message_dtype='int8', or replace "
-                "start() and finish() with mix()"
-            )
-        if self.world.crowded:
-            warn(CROWDED)
+        return self.under_way is not None and self._started_step == self.steps
 
     def _start_round(self) -> None:
         # Ranks that have left their loops must take part in the round.
-        self.coordinator.begin_overlapped(self._steps + 1, self._rounds + 1)
+        self.coordinator.begin_overlapped(self.steps + 1, self.rounds + 1)
         stacks = self._replica.stacks()
         outer = self._replica.outer
         if outer is None:
@@ -233,7 +220,7 @@ class GossipGroup(FixedGroup):
             return
         if not outer.under_way:  # a loaded state may have the exchange already
             self._discard_bad_update(stacks, begins=True)
-            with self.coordinator.waiting(self._rounds + 1):
+            with self.coordinator.waiting(self.rounds + 1):
                 outer.begin(stacks)
         self.under_way = outer
 
@@ -242,9 +229,9 @@ class GossipGroup(FixedGroup):
         if self.under_way is None and self._saved_messages is not None:  # a loop may call `start` once per round
             self.start()
         self._count()
-        if self._steps > 1:  # `finish` precedes the optimizer's step, so the parameters show the step before
+        if self.steps > 1:  # `finish` precedes the optimizer's step, so the parameters show the step before
             self._equal_steps.after_step()
-        return self._steps % self._settings.every == 0
+        return self.steps % self._settings.every == 0
 
     def finish_round(self) -> None:
         """Apply the result of the round in progress."""
@@ -254,7 +241,7 @@ class GossipGroup(FixedGroup):
         stacks = self._replica.stacks()
         self.under_way = None
         if isinstance(under_way, OuterSteps):
-            with self.coordinator.waiting(self._rounds + 1):
+            with self.coordinator.waiting(self.rounds + 1):
                 under_way.finish(stacks)
         else:
             self._finish_gossip(under_way, stacks)
@@ -268,7 +255,7 @@ class GossipGroup(FixedGroup):
     def _wait_for_started_round(self) -> None:
         """Let the messages arrive without applying them. They have no tags, so two exchanges cannot run at once."""
         if self.under_way is not None:
-            with self.coordinator.waiting(self._rounds + 1):
+            with self.coordinator.waiting(self.rounds + 1):
                 self._replica.wait_for_messages()
                 if isinstance(self.under_way, RoundUnderWay):
                     self.under_way.wait()
@@ -278,7 +265,7 @@ class GossipGroup(FixedGroup):
     def _discard_bad_update(self, stacks: list[Tensor], *, begins: bool) -> None:
         """Return to the last outer step if the update is not finite, or has exploded when an exchange `begins`."""
         rank = self.world.rank
-        number = self._rounds + 1
+        number = self.rounds + 1
         self.replaced = not self._guard.are_finite(stacks)
         if self.replaced:
             self._guard.discard(f"the parameters of rank {rank} are not finite in round {number} of gossip")
@@ -291,7 +278,7 @@ class GossipGroup(FixedGroup):
     def _discard_exploded_update(self, stacks: list[Tensor]) -> None:
         update, why = self._judge_update(stacks)
         if why:
-            self._guard.discard(f"rank {self.world.rank} is left out of round {self._rounds + 1} of gossip: {why}")
+            self._guard.discard(f"rank {self.world.rank} is left out of round {self.rounds + 1} of gossip: {why}")
             self.replaced = True
         else:
             self._guard.accept(update)
@@ -306,7 +293,7 @@ class GossipGroup(FixedGroup):
         self.coordinator.share(update)
         if not update.is_suspect:
             return update, ""
-        with self.coordinator.waiting(self._rounds + 1):
+        with self.coordinator.waiting(self.rounds + 1):
             others = self.coordinator.shared_by_others(TIMEOUTS["cpu"])
         return update, explosion(update, [Update(*numbers) for numbers in others])
 
@@ -331,12 +318,12 @@ class GossipGroup(FixedGroup):
         self._join(UNFREEZE)
         outer = self._replica.outer
         if outer is not None and outer.under_way:  # its blocks belong to the old rows
-            with self.coordinator.waiting(self._rounds + 1):
+            with self.coordinator.waiting(self.rounds + 1):
                 outer.finish(self._replica.stacks())
             self._end_round()
         has_exploded = outer is not None and bool(self._judge_update(self._replica.stacks())[1])
         self._replica.unfreeze(trained)
-        initial_sync.verify_across_ranks(self.world, self._schedule, self._replica, {})
+        initial_sync.verify_across_ranks(self.world, self.schedule, self._replica, {})
         if self._settings.needs_state:
             self._memory.extend(left_out=has_exploded)
 
@@ -360,12 +347,12 @@ class GossipGroup(FixedGroup):
         else:
             self._memory.follow()
         if self._replica.outer is not None:
-            self._rounds = self._replica.outer.rounds
+            self.rounds = self._replica.outer.rounds
 
     def _follow_first_step(self) -> None:
         # Announce the step before waiting, so that a rank without data takes part in it.
-        self.coordinator.begin(self._steps + 1)
-        with self.coordinator.waiting(self._rounds):
+        self.coordinator.begin(self.steps + 1)
+        with self.coordinator.waiting(self.rounds):
             self._memory.follow()
         if self._replica.outer is not None and self._guard.are_finite(self._replica.rows.gather()):
             self._guard.remember_buffers()  # they may have been loaded since the mixer was created
@@ -382,9 +369,9 @@ class GossipGroup(FixedGroup):
         self.coordinator.measure(sample)
         stacks = self._replica.rows.gather()
         if sample is not None:
-            stacks = sampled_columns(stacks, sample, seed=self._rounds)
+            stacks = sampled_columns(stacks, sample, seed=self.rounds)
         weight = torch.tensor([self.active / self._models], dtype=torch.float64)
-        with self.coordinator.waiting(self._rounds):
+        with self.coordinator.waiting(self.rounds):
             return consensus_distance(stacks, weight, self.world)
 
     @contextmanager
@@ -392,10 +379,10 @@ class GossipGroup(FixedGroup):
         """Wait for all ranks, and replace this rank's weights by the mean over all ranks inside the context."""
         if self._awaits_finish:
             raise InputError("a round is in progress; call finish() before you request the averaged model")
-        if not self._rounds and 0 < self._steps < self._settings.every:
+        if not self.rounds and 0 < self.steps < self._settings.every:
             warn(
                 f"the ranks have not gossiped yet: a round needs {self._settings.every} calls of mix(), one after "
-                f"each optimizer step, and so far there were {self._steps}"
+                f"each optimizer step, and so far there were {self.steps}"
             )
         self._replica.tensors.require_same()
         self._join(AVERAGE)
@@ -414,10 +401,10 @@ class GossipGroup(FixedGroup):
         if self.world.rank == self._followed.leader and not self._rounds_agree():
             self._replica.untrained.warn_of_misfit(f"rank {self.world.rank}")
         self._followed.warn_of_new_state()
-        exact = exact or not self._steps  # before the first step, weights may have been set in place
+        exact = exact or not self.steps  # before the first step, weights may have been set in place
         leader = self._followed.leader if self._followed.is_needed else None
         try:
-            with averaged(self._replica, self._engine, self._schedule, weight, leader, exact=exact):
+            with averaged(self._replica, self._engine, self.schedule, weight, leader, exact=exact):
                 tensors.reshard()
                 yield
         finally:
@@ -429,7 +416,7 @@ class GossipGroup(FixedGroup):
         if outer is not None and (outer.averaging.exact or outer.step.all_reduces):
             return True
         size = self.world.size
-        return self._memory.compressed is None and self._schedule.round(0).messages == size * (size - 1)
+        return self._memory.compressed is None and self.schedule.round(0).messages == size * (size - 1)
 
     def shadow_others(self) -> None:
         """Keep taking part in the other ranks' rounds and averages, without training, until all their loops end."""
@@ -442,20 +429,20 @@ class GossipGroup(FixedGroup):
             self._shadow(self.count_started_step, self.finish_round)
 
     def _join(self, what: str) -> bool:
-        return self.coordinator.join(what, self._rounds, self._shadow_step, self.consensus_distance)
+        return self.coordinator.join(what, self.rounds, self._shadow_step, self.consensus_distance)
 
     def _shadow_step(self) -> int:
         """Take part in one step's communication without training; return the number of completed rounds."""
         if self.under_way is None:
             if self._memory.is_new or not self._memory.has_shared_load():  # a shared load needs all ranks
                 self._follow_loaded()
-            if self.coordinator.overlapped > self._rounds:
+            if self.coordinator.overlapped > self.rounds:
                 self._start_round()
         if self.under_way is None:
             self._shadow(self._count_unchanged_step, self.run_round)
         else:
             self._shadow(self.count_started_step, self.finish_round)
-        return self._rounds
+        return self.rounds
 
     @torch.no_grad()
     def _shadow(self, count_step: Callable[[], bool], run_round: Callable[[], None]) -> None:
@@ -491,7 +478,7 @@ class GossipGroup(FixedGroup):
         if self._overwritten is not None:
             self._overwritten.require_not_lost(self._replica, state)
         if isinstance(self.under_way, RoundUnderWay):
-            with self.coordinator.waiting(self._rounds + 1), self.under_way:
+            with self.coordinator.waiting(self.rounds + 1), self.under_way:
                 pass  # the round is discarded, but the peers still need its messages
         self.under_way = None
         self._started_step = -1

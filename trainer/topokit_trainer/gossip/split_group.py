@@ -58,11 +58,11 @@ class SplitGroup(GossipGroup):
         """Count an optimizer step, and return whether a round is due."""
         if not self.sync.is_on:
             return super().count_step()
-        self.coordinator.begin(self._steps + 1)  # as the ranks that have exchanged gradients have done
+        self.coordinator.begin(self.steps + 1)  # as the ranks that have exchanged gradients have done
         self._follow_model()
-        self._steps += 1
+        self.steps += 1
         self.exchanged = self.exchange.bytes_sent
-        return self.sync.needs_plan or self._steps % self._settings.steps_per_round == 0
+        return self.sync.needs_plan or self.steps % self._settings.steps_per_round == 0
 
     def run_round(self) -> None:
         """Copy the state that has no gradient, and plan the next round if this one is over."""
@@ -86,7 +86,7 @@ class SplitGroup(GossipGroup):
     def _shadow_step(self) -> int:
         if self.sync.is_on:
             raise InputError(
-                f"rank {self.world.rank} has left its training loop after {self._steps} steps, and another rank "
+                f"rank {self.world.rank} has left its training loop after {self.steps} steps, and another rank "
                 "continues; with split_batch=True, all ranks must take the same steps, and call averaged(), "
                 "average_state_dict() and save_average() together"
             )
@@ -97,7 +97,7 @@ class SplitGroup(GossipGroup):
         engine = self._engine
         if len(names) < self.world.size:
             return TreeMean(Subset(engine, list(map(self._names.index, names))), even_trees(len(names)), compressor)
-        trees = self._schedule.trees
+        trees = self.schedule.trees
         is_open = self.world.firewalled is None
         if compressor is None and is_open and self.world.backend == "nccl":  # gloo's cannot run in the background
             return AllReduce(engine, exact=True)
@@ -114,10 +114,10 @@ class SplitGroup(GossipGroup):
         outer = self._replica.outer
         assert outer is not None
         left_out = self.share.left_out
-        with self.coordinator.waiting(self._rounds + 1):
+        with self.coordinator.waiting(self.rounds + 1):
             self.coordinator.require_same_step()
-            if self._steps > sync.plan.first:
-                self._rounds = outer.rounds = outer.rounds + 1
+            if self.steps > sync.plan.first:
+                self.rounds = outer.rounds = outer.rounds + 1
             while True:
                 with sync.planning():
                     statuses = sync.plan_round()
@@ -155,7 +155,7 @@ class SplitGroup(GossipGroup):
 
     @contextmanager
     def _mean_of_all(self, *, exact: bool) -> Iterator[None]:
-        if self.sync.is_on and self._steps:
+        if self.sync.is_on and self.steps:
             counts = self.share.counts()
             with torch.no_grad():
                 self._broadcast_weights(counts.index(max(counts)), self.share.left_out)

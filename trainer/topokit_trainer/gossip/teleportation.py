@@ -64,7 +64,7 @@ class TeleportGroup(GossipGroup):
     @property
     def active(self) -> bool:
         """Whether this rank holds a model until the next round."""
-        return self.world.rank in self._holders(self._rounds)
+        return self.world.rank in self._holders(self.rounds)
 
     @property
     def _models(self) -> int:
@@ -77,7 +77,7 @@ class TeleportGroup(GossipGroup):
         self._has_idled |= not self.active
         if self._is_first_step:  # only frozen parameters that are known to change move with a model
             self._is_first_step = False
-            with self.coordinator.waiting(self._rounds):
+            with self.coordinator.waiting(self.rounds):
                 self._replica.untrained.compare_frozen(self.world.gather)
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
@@ -93,14 +93,14 @@ class TeleportGroup(GossipGroup):
 
     def run_round(self) -> None:
         """Mix the models, and move them to the next active ranks."""
-        before = self._holders(self._rounds)
-        after = self._holders(self._rounds + 1)
+        before = self._holders(self.rounds)
+        after = self._holders(self.rounds + 1)
         self.replaced = False
         if self.world.rank in before or self.world.rank in after:
-            self._relocate(Relocation(self._team.round(self._rounds), before, after, self.world.rank))
+            self._relocate(Relocation(self._team.round(self.rounds), before, after, self.world.rank))
         else:
-            self.coordinator.skip(self._rounds + 1)
-        self._rounds += 1
+            self.coordinator.skip(self.rounds + 1)
+        self.rounds += 1
         self.waited += self.coordinator.waited()
         self.exchanged = self.exchange.bytes_sent
 
@@ -111,7 +111,7 @@ class TeleportGroup(GossipGroup):
             received = self.exchange.start([(plan.mixed, rows)], mark=True).wait()
             arrival = self._hand_over(plan.moved)
         if arrival is not None:
-            self._handover.install(arrival, self._rounds + 1, in_loop=not self._is_shadowing)
+            self._handover.install(arrival, self.rounds + 1, in_loop=not self._is_shadowing)
         if not plan.tokens.size:
             return
         self._mix_into(stacks, plan, [plan.operands(*pair) for pair in zip(rows, received, strict=True)])
@@ -128,8 +128,8 @@ class TeleportGroup(GossipGroup):
         # Wait for a GPU here, because in the next round this rank has another model, or none.
         fine = torch.cat([own[:, :1] for own, _ in operands]).isfinite().all().cpu()
         if self._models > 1:
-            self._finite.rank = int(self._holders(self._rounds)[plan.tokens[0]])  # the rank that took the step
-            self._finite.begin(fine, self._rounds + 1)
+            self._finite.rank = int(self._holders(self.rounds)[plan.tokens[0]])  # the rank that took the step
+            self._finite.begin(fine, self.rounds + 1)
         elif not fine:
             warn(NO_REPLACEMENT)
         mixing = RoundPlan(plan.operator, plan.mixed, messages=0)
@@ -144,7 +144,7 @@ class TeleportGroup(GossipGroup):
         An optimizer creates its state in its first steps, so a label tells the receiver which tensors follow.
         """
         in_loop = not self._is_shadowing
-        text, tensors = self._handover.pack(self._rounds + 1, in_loop=in_loop) if route.sends else (b"", [])
+        text, tensors = self._handover.pack(self.rounds + 1, in_loop=in_loop) if route.sends else (b"", [])
         lengths = self._swap(route, [torch.tensor([len(text)], device="cpu")], [torch.int64.itemsize])
         data = torch.from_numpy(np.frombuffer(bytearray(text), dtype=np.uint8))
         texts = self._swap(route, [data], [int(x.view(torch.int64)) for x in lengths])
@@ -163,14 +163,14 @@ class TeleportGroup(GossipGroup):
 
     @contextmanager
     def _waiting(self) -> Iterator[None]:
-        with self.coordinator.waiting(self._rounds + 1):
+        with self.coordinator.waiting(self.rounds + 1):
             try:
                 yield
             except PeerLostError as error:
                 if self.active or not error.late:
                     raise
                 raise TopokitError(
-                    f"rank {self.world.rank} has waited for its next model, in round {self._rounds + 1}, for longer "
+                    f"rank {self.world.rank} has waited for its next model, in round {self.rounds + 1}, for longer "
                     f"than the process group's time-out ({error.reason}). If no rank has failed, pass a time-out that "
                     "covers many rounds to init_process_group()"
                 ) from None
@@ -179,7 +179,7 @@ class TeleportGroup(GossipGroup):
 
     @contextmanager
     def _mean_of_all(self, *, exact: bool) -> Iterator[None]:
-        self._followed.leader = int(self._holders(self._rounds)[0])  # state without a mean is that of the first model
+        self._followed.leader = int(self._holders(self.rounds)[0])  # state without a mean is that of the first model
         with super()._mean_of_all(exact=exact):
             yield
 

@@ -65,9 +65,9 @@ class TriggeredGroup(GossipGroup):
 
     def _mix_compressed(self, compressed: CompressedRounds, stacks: list[Tensor]) -> Tensor:
         sent, skipped = self.counts.messages, self.counts.silent
-        step = self._steps - 1  # the trigger numbers steps from 0
+        step = self.steps - 1  # the trigger numbers steps from 0
         lr = self._lr.of_last_step()
-        fine = compressed.mix(stacks, self._rounds, self._trigger.limit(step, lr), self._measure)
+        fine = compressed.mix(stacks, self.rounds, self._trigger.limit(step, lr), self._measure)
         if self.counts.messages > sent:
             self._sending_rounds += 1
             self._silent_in_a_row = 0
@@ -94,8 +94,8 @@ class TriggeredGroup(GossipGroup):
     @contextmanager
     def mean(self, *, exact: bool, final: bool) -> Iterator[None]:
         """Provide the mean of all models. Judge the trigger now, if the run has been too short for that."""
-        if 0 < self._rounds < LONG_SILENCE:
-            self._warn_of_silence(self._silent_rounds, self._rounds)
+        if 0 < self.rounds < LONG_SILENCE:
+            self._warn_of_silence(self._silent_rounds, self.rounds)
         with super().mean(exact=exact, final=final):
             yield
 

@@ -80,6 +80,23 @@ class Combination:
             )
 
 
+def require_overlap_with_peers(settings: Settings, schedule: Schedule) -> None:
+    """Refuse ``start`` with outer steps or a compressor, except for a plain mean along trees."""
+    outer = settings.outer
+    if schedule.trees is not None and outer is not None and outer.is_plain_mean and not settings.split_batch:
+        return
+    if outer is not None:
+        raise InputError(
+            "outer steps work only with mix(), not with start() and finish(); to overlap outer steps with "
+            "computation, use OuterStep(overlap=...)"
+        )
+    if settings.compressor is not None:
+        raise InputError(
+            "compression works only with mix(); either replace compressor= with message_dtype='int8', or replace "
+            "start() and finish() with mix()"
+        )
+
+
 def combine(
     topology: ScheduleLike,
     settings: Settings,
