@@ -1,4 +1,4 @@
-"""Shared parts of all searches: time limit, best solution so far, Ctrl-C, progress, and the local search loop."""
+"""Shared parts of all searches: time limit, best solution so far, Ctrl-C and progress."""
 
 from __future__ import annotations
 
@@ -122,27 +122,3 @@ class Search(Generic[T]):
             self.stopped = "interrupt"
         if self.stopped == "end" and self.timed_out:
             self.stopped = "time"
-
-
-def local_search(
-    state: T, move: Callable[[T], T | None], accept: Callable[[T, T, float], T], steps: int, deadline: float
-) -> Iterator[T]:
-    """Yield the initial state, and the state after each step.
-
-    `move` proposes a neighbour, or None to end the search. `accept` receives the state, the neighbour and the fraction
-    of completed steps, and returns the next state.
-    """
-    yield state
-    for step in range(steps):
-        if time.monotonic() > deadline or (neighbour := move(state)) is None:
-            return
-        state = accept(state, neighbour, step / steps)
-        yield state
-
-
-def unless_worse(state: Any, neighbour: Any, done: float) -> Any:
-    """Return the neighbour unless its `cost` is higher than the state's.
-
-    This is the acceptance rule of hill climbing.
-    """
-    return neighbour if neighbour.cost <= state.cost else state

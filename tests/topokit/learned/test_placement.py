@@ -11,6 +11,7 @@ import pytest
 from topokit.designer import design, design_graph
 from topokit.errors import InputError
 from topokit.kinds import Sampled
+from topokit.learned.placement.assignment import random_swaps
 from topokit.learned.placement.placement import place
 from topokit.learned.placement.renumbering import renumbered
 from topokit.matrix import MixingMatrix
@@ -171,3 +172,14 @@ def test_null_filters_outlive_only_the_numbering_as_it_is():
     elsewhere = shuffled(schedule)
     assert elsewhere.claims.exact_averaging is None
     assert elsewhere.claims.period_contraction < 1e-15
+
+
+def test_random_swaps_cross_plateaus_and_never_raise_the_cost():
+    def cost(place):
+        return float(place[0] != 0), 0.0
+
+    start = np.arange(5)
+    steps = list(random_swaps(start, start, cost, np.random.default_rng(0), 50, np.inf))
+    assert len(steps) == 51
+    assert all(place[0] == 0 for place, _ in steps)
+    assert len({tuple(place) for place, _ in steps}) > 1

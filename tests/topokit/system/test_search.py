@@ -1,8 +1,7 @@
-"""What all searches share: time limits and Ctrl-C keep the best so far; the loop of local search."""
+"""What all searches share: time limits and Ctrl-C keep the best so far."""
 
 import math
 import time
-from typing import NamedTuple
 
 import networkx as nx
 import numpy as np
@@ -13,7 +12,6 @@ from topokit.graphs.edge_colouring import decompose
 from topokit.learned import Limits, greedy_edges, host_sequence, learn, learn_on_network, learn_sequence, place
 from topokit.learned.placement.renumbering import renumbered
 from topokit.network import Network
-from topokit.system.search import local_search, unless_worse
 from topokit.weights.optimal import network_weights, optimal_weights, period_weights
 
 HOSTS = Network.uniform(8, 100.0, nodes_per_host=2)
@@ -62,16 +60,3 @@ def test_without_time_there_is_still_an_answer(name):
     assert found.stopped == "time"
     assert name != "exact sequence" or found.exact
     assert 0 < figure(found) < math.inf
-
-
-class State(NamedTuple):
-    name: str
-    cost: int
-
-
-def test_local_search_crosses_plateaus_and_ends_without_a_move():
-    moves = [State("worse", 3), State("equal", 2), State("better", 1), None]
-    for steps, names in ((9, ["start", "start", "equal", "better"]), (2, ["start", "start", "equal"])):
-        left = iter(moves)
-        states = local_search(State("start", 2), lambda _, left=left: next(left), unless_worse, steps, math.inf)
-        assert [state.name for state in states] == names

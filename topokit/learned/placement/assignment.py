@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
 import numpy as np
 
 from topokit.matrix import FloatArray, IntArray
-from topokit.system.search import Search, local_search, unless_worse
+from topokit.system.search import Search
 
 KICK = 8  # a restart perturbs the best permutation with one random swap per KICK nodes
 SAME = 1e-9  # values within this relative tolerance count as equal
@@ -18,27 +18,23 @@ SAME = 1e-9  # values within this relative tolerance count as equal
 Cost: TypeAlias = Callable[[IntArray], tuple[float, float]]
 
 
-class Permutation(NamedTuple):
-    """The position of each node, and the cost of that assignment."""
-
-    place: IntArray
-    cost: tuple[float, float]
-
-
 def random_swaps(
     start: IntArray, free: IntArray, cost: Cost, rng: np.random.Generator, steps: int, deadline: float
-) -> Iterator[Permutation]:
-    """Repeatedly swap the positions of two random nodes from `free`, and yield the permutation after each step.
+) -> Iterator[tuple[IntArray, tuple[float, float]]]:
+    """Repeatedly swap the positions of two random nodes from `free`. A swap is kept unless it increases the cost.
 
-    A swap is kept unless it increases the cost.
+    Yield the permutation and its cost, at the start and after each step.
     """
-
-    def swapped(state: Permutation) -> Permutation:
-        place, pair = state.place.copy(), free[rng.integers(free.size, size=2)]
-        place[pair] = place[pair[::-1]]
-        return Permutation(place, cost(place))
-
-    return local_search(Permutation(start, cost(start)), swapped, unless_worse, steps, deadline)
+    place, least = start, cost(start)
+    yield place, least
+    for _ in range(steps):
+        if time.monotonic() > deadline:
+            return
+        trial, pair = place.copy(), free[rng.integers(free.size, size=2)]
+        trial[pair] = trial[pair[::-1]]
+        if (value := cost(trial)) <= least:
+            place, least = trial, value
+        yield place, least
 
 
 def assign(

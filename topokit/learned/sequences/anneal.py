@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from fractions import Fraction
 from typing import Any, TypeAlias
@@ -11,7 +12,6 @@ from numpy.typing import NDArray
 
 from topokit.learned.sequences.period_fit import error_norms, fit_weights, incidence, products, rounds_of
 from topokit.matrix import BoolArray, FloatArray, IntArray, MixingMatrix
-from topokit.system.search import local_search
 
 Chains: TypeAlias = dict[str, NDArray[Any]]  # arrays with a row for each chain; "cost" is ln ||product - J||_2
 
@@ -28,15 +28,17 @@ def anneal(periods: UndirectedPeriods | Permutations, steps: int, deadline: floa
     Each chain accepts or rejects its own move by the Metropolis rule.
     """
     hot, cold = HEAT
-
-    def accept(chains: Chains, trial: Chains, done: float) -> Chains:
+    chains = periods.start
+    yield chains
+    for step in range(steps):
+        if time.monotonic() > deadline:
+            return
+        trial = periods.moved(chains)
         loss = np.maximum(trial["cost"] - chains["cost"], 0.0)
-        kept = periods.rng.random(loss.size) < np.exp(-loss / (hot * (cold / hot) ** done))
+        kept = periods.rng.random(loss.size) < np.exp(-loss / (hot * (cold / hot) ** (step / steps)))
         for name, values in chains.items():
             values[kept] = trial[name][kept]
-        return chains
-
-    return local_search(periods.start, periods.moved, accept, steps, deadline)
+        yield chains
 
 
 class UndirectedPeriods:

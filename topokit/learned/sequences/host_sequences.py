@@ -164,8 +164,8 @@ class _HostSearch:
         # Fewer swaps for many hosts, where each takes longer.
         order, swaps = np.arange(hosts), steps // hosts**2 * hosts
         try:
-            for found in random_swaps(order, order, cost, np.random.default_rng(seed), swaps, self.found.deadline):
-                order = found.place
+            for found, _ in random_swaps(order, order, cost, np.random.default_rng(seed), swaps, self.found.deadline):
+                order = found
         finally:  # also runs after Ctrl-C
             if math.isfinite(cost(order)[0]):
                 self._try(rounds(order))
