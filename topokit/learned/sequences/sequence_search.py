@@ -7,12 +7,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from fractions import Fraction
 
-import networkx as nx
 import numpy as np
 
 from topokit.errors import ConvergenceError, GraphError
-from topokit.graphs.edge_colouring import decompose
 from topokit.kinds.kind import pair_averages
+from topokit.learned.rounds.simple import colour_classes
 from topokit.learned.sequences.anneal import Permutations, UndirectedPeriods, anneal
 from topokit.learned.sequences.learned_sequence import BestSequence, LearnedSequence, least_rounds
 from topokit.learned.sequences.period_fit import exact_weights, rounds_of
@@ -169,8 +168,7 @@ def colour_rounds(allowed: BoolArray, degree: int, period: int | None) -> tuple[
     Every edge has the weight 1/(degree + 1). The rounds are repeated to fill `period`. Return None if `period` is too
     short to use all matchings.
     """
-    matchings = decompose(nx.from_numpy_array(allowed))
-    groups = [np.concatenate(matchings[k : k + degree]) for k in range(0, len(matchings), degree)]
+    groups = colour_classes(len(allowed), np.argwhere(np.triu(allowed)), degree)
     if period is not None and period < len(groups):
         return None
     rounds = [pair_averages(len(allowed), edges, Fraction(1, degree + 1)) for edges in groups]
