@@ -225,7 +225,8 @@ def _has_columns_of_edges(what: Mapping[Any, Any]) -> bool:
     return ends <= what.keys() and ends.isdisjoint(str(peer) for peers in what.values() for peer in _listed(peers))
 
 
-def _of_neighbours(neighbours: Mapping[Any, Any], directed: bool | None) -> Graph:
+def _listing(neighbours: Mapping[Any, Any]) -> tuple[list[Any], dict[tuple[Any, Any], Any]]:
+    """Return the nodes that list neighbours, and the weight or the attributes of each listed pair, if it has any."""
     same = numbers_of_texts({*neighbours, *chain.from_iterable(map(_listed, neighbours.values()))})
     nodes = [same.get(node, node) for node in neighbours]
     listing = {
@@ -233,13 +234,18 @@ def _of_neighbours(neighbours: Mapping[Any, Any], directed: bool | None) -> Grap
         for node, peers in zip(nodes, neighbours.values(), strict=True)
         for peer in _listed(peers)
     }
-    # A frame's `to_dict` has this form. As there, an empty cell is 0, and a matrix of 0 and 1 has no weights.
+    # A frame's `to_dict` has this form. As there, an empty cell is 0.
     if any(isinstance(data, Number) for data in listing.values()):
         listing = {pair: 0 if data is None or data != data else data for pair, data in listing.items()}
+    return nodes, listing
+
+
+def _of_neighbours(neighbours: Mapping[Any, Any], directed: bool | None) -> Graph:
+    nodes, listing = _listing(neighbours)
     absent = {pair for pair, data in listing.items() if is_zero(_attributes(data).get("weight"))}
     edges = {pair: data for pair, data in listing.items() if pair not in absent}
     if all(isinstance(data, Number | np.bool_) and data == 1 for data in edges.values()):
-        edges = dict.fromkeys(edges)
+        edges = dict.fromkeys(edges)  # as in a file, a matrix of 0 and 1 has no weights
     if not directed:
         edges = _two_way(edges, is_asked=directed is False)
     zeros = [(u, v, 0) for u, v in listing if (u, v) in absent and u != v]  # they name nodes, and cause a note
