@@ -26,6 +26,7 @@ from topokit_cli.options.shared import (
     refuse,
 )
 from topokit_cli.printing.output import Ticker, out, spinner
+from topokit_trainer.runner.settings import flag
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -34,8 +35,6 @@ if TYPE_CHECKING:
     from topokit.names import Name
     from topokit.registry import TopologyRegistry, Weighting
     from topokit.skew import LabelCounts
-
-FLAGS = {"upper": "--max-weight", "self_loops": "--no-self-loops", "time_limit": "--time-limit"}
 
 
 def topologies() -> TopologyRegistry:
@@ -61,10 +60,7 @@ def weight_options(weights: str | None, **options: Any) -> dict[str, Any]:
         return {"progress": Ticker(), **given}
     for name in given:
         searches = ", or to `topokit design` with --learn or --place" if name == "time_limit" else ""
-        refuse(
-            FLAGS.get(name, f"--{name}"),
-            f"it only applies to optimal weights (--weights sdp, fdla, fmmc or auto){searches}",
-        )
+        refuse(flag(name), f"it only applies to optimal weights (--weights sdp, fdla, fmmc or auto){searches}")
     return {}
 
 

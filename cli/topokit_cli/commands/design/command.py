@@ -122,7 +122,7 @@ def _save_and_show(found: Answer, request: Request, options: DesignOptions) -> N
     elif timed is not None:
         form.show(NetworkResult(schedule, timed, form.out, request))
     elif request.for_training:
-        form.show(TrainingResult(schedule, cast("TrainingRecommendation", ranking), form.out, request.busiest))
+        form.show(TrainingResult(schedule, cast("TrainingRecommendation", ranking), form.out, request))
     else:
         form.show(RankingResult(schedule, ranking, options))
         _note_best_gossip(ranking, options)

@@ -8,75 +8,45 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from topokit.system.search import ENDINGS
-from topokit_cli.commands.design.result import described
+from topokit_cli.commands.design.training import TrainingResult
 from topokit_cli.printing.output import out
-from topokit_cli.printing.result import Result
-from topokit_cli.printing.schedules import DISTANCE, show_matrix
+from topokit_cli.printing.schedules import DISTANCE
 
 if TYPE_CHECKING:
-    from topokit import Schedule
     from topokit.request import Request
     from topokit.request.on_network import NetworkRecommendation
     from topokit.skew import LabelCounts
 
 FINALISTS = 3
 MUCH_FASTER = 2
-TIME = "Time: the predicted time to a target loss, relative to the first row."
 TIGHTER = "A tighter target favours denser schedules, which have a smaller distance."
 # These suit the default model and dataset.
 TRAINING = "--batch-size 8 --lr 0.3,0.6 --steps 600 --eval-every 20 --target-loss 0.5"
 
 
 @dataclass(frozen=True)
-class NetworkResult(Result):
+class NetworkResult(TrainingResult):
     """A ranking for training on a network, and the recommended schedule."""
 
-    schedule: Schedule
     ranking: NetworkRecommendation
-    file: str | None
-    request: Request
 
-    def print_json(self) -> None:
-        """Print the descriptions of the schedule and of all candidates."""
+    legend = f"{DISTANCE}\nTime: the predicted time to a target loss, relative to the first row."
+
+    def _summary(self) -> dict[str, Any]:
+        front = [candidate.label for candidate in self.ranking.front]
+        return {"front": front, "memory": self.ranking.memory, "distance_cost": self.ranking.distance_cost}
+
+    def _verdict(self) -> str:
+        return self.ranking.sentence()
+
+    def _short_table(self) -> tuple[list[str], list[list[Any]]]:
+        """Return the candidates that no other beats in both seconds per step and distance, and the baselines."""
         ranking = self.ranking
-        keys = dict.fromkeys(ranking.candidates[0].to_dict())  # so that unranked candidates have a null distance
-        found = {
-            "best": ranking.candidates[0].name,
-            "why": ranking.sentence(),
-            "front": [candidate.label for candidate in ranking.front],
-            "memory": ranking.memory,
-            "distance_cost": ranking.distance_cost,
-            "ranking": [keys | candidate.to_dict() for candidate in ranking.candidates],
-        }
-        out.json(described(self.schedule, self.file) | found, indent=2)
-
-    def print_report(self) -> None:
-        """Print the whole ranking."""
-        out.table(*self.ranking.table(), keys=2)
-        out.text(self.ranking.sentence())
-        self._print_advice()
-
-    def print_answer(self, everything: bool) -> None:
-        """Print the candidates that no other beats in both seconds per step and distance, and the baselines."""
-        ranking = self.ranking
-        out.answer(f"{ranking.sentence()}.\n")
-        shown = {c.label: c for c in ranking.front} | {c.label: c for c in ranking.baselines}
-        if everything:
-            out.table(*ranking.table(), keys=2)
-        else:
-            rows = [
-                [c.label, c.max_degree, c.seconds, c.distance_cell, ranking.relative_time(c)] for c in shown.values()
-            ]
-            out.table(["topology", "peers", "step [s]", "distance", "time"], rows)
-        out.text(f"\n{DISTANCE}\n{TIME}")
-        self._print_advice()
-        if everything:
-            show_matrix(self.schedule)
-        elif hidden := len(ranking.candidates) - len(shown):
-            out.text(f"See {hidden} more with --all.")
+        shown = {c.label: c for c in (*ranking.front, *ranking.baselines)}
+        rows = [[c.label, c.max_degree, c.seconds, c.distance_cell, ranking.relative_time(c)] for c in shown.values()]
+        return ["topology", "peers", "step [s]", "distance", "time"], rows
 
     def _print_advice(self) -> None:
         from topokit.request.on_network import outer_speedup
@@ -86,8 +56,7 @@ class NetworkResult(Result):
             out.text("This assumes that the nodes' data differ somewhat; pass --label-counts.")
         if best is not min(self.ranking.front, key=lambda candidate: candidate.steady_distance or 0):
             out.text(TIGHTER)
-        if any(candidate.why.endswith(ENDINGS["time"]) for candidate in self.ranking.candidates):
-            out.text("Some searches were cut short; raise --time-limit for better schedules.")
+        self._print_if_cut_short()
         out.status("comparing with outer steps")
         if (speedup := outer_speedup(self.request, best) or 0) >= MUCH_FASTER:
             out.text(f"Outer steps are predicted to be {speedup:.0f} times as fast: see `topokit plan`.")

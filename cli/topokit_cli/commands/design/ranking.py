@@ -55,25 +55,14 @@ class RankingResult(Result):
         fitting = [candidate for candidate in ranking.candidates if candidate.ranked]
         best = fitting[0]
         out.answer(f"{heading(ranking, 'for')}: {best.label}. It {_pace(best)}.\n")
-        shown = [each for place, each in enumerate(fitting) if place < LEADERS or each.name in BASELINES]
         if everything:
             _show_all(ranking)
+            _explain_table(ranking, fitting, hidden=0)
         else:
+            shown = [each for place, each in enumerate(fitting) if place < LEADERS or each.name in BASELINES]
             rows = [_row(candidate) for candidate in shown]
             out.table(list(rows[0]), [list(row.values()) for row in rows])
-        out.text(f"\n{COSTS}")
-        if best.failures is not None:
-            out.text(DRIFT)
-        links = ", for equally fast links" if best.seconds is None else ""
-        hidden = 0 if everything else len(ranking.candidates) - len(shown)
-        more = f" See {hidden} more with --all." if hidden else ""
-        out.text(f"Ranked by {ranking.fewest} to agree{links}.{more}")
-        if best.seconds is None:
-            out.text(FOR_TRAINING)
-        if any(candidate.name == "complete" for candidate in (fitting if everything else shown)) and ranking.nodes > 3:
-            out.text("The complete graph comes last, because an all-reduce is cheaper.")
-        if ranking.all_reduce is not None:
-            out.text(f"A ring all-reduce takes {ranking.all_reduce:.4g} s. To rank training plans, run `topokit plan`.")
+            _explain_table(ranking, shown, hidden=len(ranking.candidates) - len(shown))
         if ranking.on_links:
             note_negative_weights([(best.label, self.schedule)])
         if everything:
@@ -99,6 +88,22 @@ def _show_all(ranking: Recommendation) -> None:
         for line, gap in zip([headings, *cells], gaps, strict=True):
             line.insert(2, gap)
     out.table(headings, cells, keys=2)
+
+
+def _explain_table(ranking: Recommendation, shown: list[Candidate], hidden: int) -> None:
+    best = shown[0]
+    out.text(f"\n{COSTS}")
+    if best.failures is not None:
+        out.text(DRIFT)
+    links = ", for equally fast links" if best.seconds is None else ""
+    more = f" See {hidden} more with --all." if hidden else ""
+    out.text(f"Ranked by {ranking.fewest} to agree{links}.{more}")
+    if best.seconds is None:
+        out.text(FOR_TRAINING)
+    if any(candidate.name == "complete" for candidate in shown) and ranking.nodes > 3:
+        out.text("The complete graph comes last, because an all-reduce is cheaper.")
+    if ranking.all_reduce is not None:
+        out.text(f"A ring all-reduce takes {ranking.all_reduce:.4g} s. To rank training plans, run `topokit plan`.")
 
 
 def _pace(best: Candidate) -> str:

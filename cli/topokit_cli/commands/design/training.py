@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from topokit.errors import count, listed
 from topokit.system.search import ENDINGS
@@ -15,6 +15,7 @@ from topokit_cli.printing.schedules import DISTANCE, show_matrix
 
 if TYPE_CHECKING:
     from topokit import Schedule
+    from topokit.request import Request
     from topokit.request.training import TrainingRecommendation
 
 
@@ -25,19 +26,18 @@ class TrainingResult(Result):
     schedule: Schedule
     ranking: TrainingRecommendation
     file: str | None
-    busiest: int  # the most peers that a node can have
+    request: Request
+
+    legend = DISTANCE
 
     def print_json(self) -> None:
         """Print the descriptions of the schedule and of all candidates."""
         ranking = self.ranking
-        by_peers = [c.to_dict() | {"equal": [other.label for other in ranking.equals(c)]} for c in ranking.by_peers]
         keys = dict.fromkeys(ranking.candidates[0].to_dict())  # so that unranked candidates have a null distance
         found = {
             "best": ranking.candidates[0].name,
             "why": ranking.sentence(),
-            "enough_peers": ranking.enough.max_degree,
-            "by_peers": by_peers,
-            "memory": ranking.memory,
+            **self._summary(),
             "ranking": [keys | candidate.to_dict() for candidate in ranking.candidates],
         }
         out.json(described(self.schedule, self.file) | found, indent=2)
@@ -49,23 +49,36 @@ class TrainingResult(Result):
         self._print_advice()
 
     def print_answer(self, everything: bool) -> None:
-        """Print the best topology for each number of peers, and the usual baselines."""
-        ranking = self.ranking
-        out.answer(f"{heading(ranking, 'for training on')}: {ranking.candidates[0].label}.\n")
-        shown = {c.label: (c, count(c.max_degree or 0, "peer")) for c in ranking.by_peers}
-        for candidate in ranking.baselines:
-            shown.setdefault(candidate.label, (candidate, "(baseline)"))
-        if everything:
-            out.table(*ranking.table(), keys=2)
-        else:
-            rows = [[c.label, role, c.messages_per_round, c.distance_cell] for c, role in shown.values()]
-            out.table(["topology", "best with", "messages per round", "distance"], rows)
-        out.text(f"\n{DISTANCE}")
+        """Print the winner, its closest rivals and the baselines, or else all candidates."""
+        out.answer(f"{self._verdict()}.\n")
+        headings, rows = self.ranking.table() if everything else self._short_table()
+        out.table(headings, rows, keys=2 if everything else 1)
+        out.text(f"\n{self.legend}")
         self._print_advice()
         if everything:
             show_matrix(self.schedule)
-        elif hidden := len(ranking.candidates) - len(shown):
+        elif hidden := len(self.ranking.candidates) - len(rows):
             out.text(f"See {hidden} more with --all.")
+
+    def _summary(self) -> dict[str, Any]:
+        ranking = self.ranking
+        by_peers = [c.to_dict() | {"equal": [other.label for other in ranking.equals(c)]} for c in ranking.by_peers]
+        return {"enough_peers": ranking.enough.max_degree, "by_peers": by_peers, "memory": ranking.memory}
+
+    def _verdict(self) -> str:
+        return f"{heading(self.ranking, 'for training on')}: {self.ranking.candidates[0].label}"
+
+    def _short_table(self) -> tuple[list[str], list[list[Any]]]:
+        """Return the best topology for each number of peers, and the usual baselines."""
+        shown = {c.label: (c, count(c.max_degree or 0, "peer")) for c in self.ranking.by_peers}
+        for candidate in self.ranking.baselines:
+            shown.setdefault(candidate.label, (candidate, "(baseline)"))
+        rows = [[c.label, role, c.messages_per_round, c.distance_cell] for c, role in shown.values()]
+        return ["topology", "best with", "messages per round", "distance"], rows
+
+    def _print_if_cut_short(self) -> None:
+        if any(candidate.why.endswith(ENDINGS["time"]) for candidate in self.ranking.candidates):
+            out.text("Some searches were cut short; raise --time-limit for better schedules.")
 
     def _print_advice(self) -> None:
         ranking = self.ranking
@@ -80,9 +93,8 @@ class TrainingResult(Result):
         most = ranking.peers_tried[-1]
         if enough < most:
             out.text(f"More than {count(enough, 'peer')} per round would hardly help (tried up to {most}).")
-        elif enough < self.busiest:
+        elif enough < self.request.busiest:
             out.text(f"More than {count(enough, 'peer')} per round may still help; raise --max-degree to see.")
-        if any(candidate.why.endswith(ENDINGS["time"]) for candidate in ranking.candidates):
-            out.text("Some searches were cut short; raise --time-limit for better schedules.")
+        self._print_if_cut_short()
         if best.steady_distance == 0 and ranking.nodes > 3:
             out.text("An all-reduce computes the same exact mean with fewer bytes.")
