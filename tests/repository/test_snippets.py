@@ -39,7 +39,16 @@ PAGES = [ROOT / "README.md", ROOT / "topokit" / "schedule" / "draws.md", *sorted
 WITH_SNIPPETS = [page for page in PAGES if page.parent.name != "notebooks"]  # test_notebook runs these
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 # These pages show what a terminal of 80 columns gets; the others show piped output.
-ON_TERMINAL = ["README.md", "analysis.md", "topologies.md", "design.md", "learned.md", "links.md", "weights.md"]
+ON_TERMINAL = [
+    "README.md",
+    "analysis.md",
+    "topologies.md",
+    "design.md",
+    "learned.md",
+    "links.md",
+    "weights.md",
+    "network.md",
+]
 ON_RANKS = {"gossip.md": 4}
 # Other tests run the Python of these pages: test_fixed_ranks, where the libraries are loaded, and test_tutorials.
 ELSEWHERE = ["callbacks.md", "cluster.md", "ddp.md"]

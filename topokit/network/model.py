@@ -44,7 +44,8 @@ class Network:
     window : float, default 4 MiB
         The TCP window in bytes. gloo opens one connection per pair of nodes, and a connection between two hosts carries
         at most one window per round trip. Pass ``math.inf`` for RDMA, or for many parallel connections.
-        BBR may not fill a link even then: it slows down when acknowledgements queue behind a host's outgoing data.
+        BBR may not fill a link even then: it slows down when acknowledgements queue behind a host's outgoing data;
+        try ``net.ipv4.tcp_congestion_control=cubic``.
 
     Raises
     ------
@@ -169,7 +170,8 @@ class Network:
         -----
         A row applies to both directions if the file lists each pair once, has neither a table of hosts nor a ``*``,
         and would otherwise not connect all hosts. Of repeated measurements, the median counts, and a failed
-        measurement means that the pair has no link.
+        measurement means that the pair has no link. Of iperf3, the receiver's TCP rate is read, and of ping the
+        shortest round trip. A heading may hold the unit, as in ``bandwidth [Gbit/s]``.
         """
         if is_frame(path):
             with located("the frame as CSV"):

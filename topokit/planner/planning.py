@@ -137,6 +137,20 @@ def plan(
     InputError
         If an argument is out of range, or no plan fits the network and the limits.
 
+    Notes
+    -----
+    The plans use one machine, all machines, the faster or better connected ones, or one replica per site. Hooks are
+    planned only where all hosts can connect; topokit's hook and a split batch, for up to 64 machines.
+
+    - The baseline is the best of DDP, its fp16 hook and PowerSGD on a transformer, at its best rank from 4 to 32 and
+      with the computation of rank 4. Half-precision PowerSGD and post-local SGD are not modelled.
+    - The duration includes the averaged model that you save, but no evaluations and no initial broadcast.
+    - A split batch assumes that a step's time is proportional to its samples, so it gains less on a GPU that a small
+      share does not fill. With local steps, it is assumed to gain no more than four equal machines.
+    - Outer steps were fitted without the scales of rows and columns, so they are optimistic for SGD. More than 32 local
+      steps, or outer momentum on more than 32 replicas, are extrapolated; see `Plans.caveats`.
+    - The extra steps of AdamW are fitted to one GPT on 8 nodes. On 32 nodes, gossip costs more than predicted.
+
     Examples
     --------
     >>> slow = Network.uniform(4, "100Mbit/s", "1ms")
