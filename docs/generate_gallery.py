@@ -14,7 +14,6 @@ from PIL import Image
 from topokit import Report, Schedule, design, design_matrix
 from topokit.errors import count
 from topokit.pictures import plot_graph, plot_spectra
-from topokit.pictures.spectra import no_spectrum
 from topokit.pictures.style import figure_bytes, new_figure, styled
 from topokit.registry import TOPOLOGIES, Topology
 
@@ -127,10 +126,10 @@ def thumbnail(name: str, schedule: Schedule) -> Image.Image:
 
 
 def picture(schedule: Schedule) -> Image.Image:
-    """Draw the rounds, and below them the spectrum if there is one."""
+    """Draw the rounds, and below them the spectrum of their period if there is one."""
     is_one_panel = schedule.period == 1 and schedule.trees is None
     figures = [plot_graph({"": schedule}, width=WIDTH / 2 if is_one_panel else WIDTH)]
-    if no_spectrum(schedule) is None:
+    if schedule.period is not None and schedule.copies == 1:
         figures.append(plot_spectra({"": schedule}, width=WIDTH))
     parts = [image_of(figure) for figure in figures]
     whole = Image.new("RGB", (round(WIDTH * DPI), sum(part.height for part in parts)), "white")

@@ -16,9 +16,11 @@ from typing import Any, Literal
 import numpy as np
 from scipy import sparse
 
+from topokit.convergence.failing_round import FailingRound, work_of
 from topokit.errors import ConvergenceError
 from topokit.graphs.adjacency import as_csr, weighted_laplacian
 from topokit.kinds import Cyclic, Drawn, Kind, Matchings, Pairwise, Sampled, Teleport
+from topokit.kinds.failing import Failing
 from topokit.kinds.samplers import peer_weight
 from topokit.matrix import FloatArray, IntArray
 from topokit.spectral import DENSE_LIMIT
@@ -29,6 +31,7 @@ from topokit.spectral.periods import squared_symbols
 GOAL = Goal(tolerance=1e-9, failure=1e-9, max_seconds=10.0)  # stopping criteria of the iterative eigensolver
 MAX_WIDTH = 1e-6  # no value is returned if the eigenvalue's bounds are wider than this, relative to its distance from 1
 SQUARE_WORK = 1e8  # limit on the multiplications that compute E[W^T W] from sparse matrices
+PERIOD_WORK = 2e8  # the same for a period in which links fail
 
 
 @dataclass(frozen=True)
@@ -100,6 +103,35 @@ def expected_squares(kind: Kind) -> FloatArray | None:
     return None
 
 
+def expected_eigenvalues(kind: Kind) -> tuple[FloatArray, int] | None:
+    """Return the eigenvalues of E[W^T (I - J) W] apart from that of the mean, and the number of rounds in W.
+
+    W is one random round, or a period in which links fail. Return None if the expectation is not known.
+    """
+    if isinstance(kind, Failing):
+        return _of_failing_period(kind)
+    if (largest := expected_contraction(kind)) is None:
+        return None
+    if isinstance(kind, Sampled | Matchings | Pairwise):
+        return np.linalg.eigvalsh(_square(kind).toarray() - 1 / kind.nodes)[1:].clip(min=0), 1
+    if isinstance(kind, Drawn) and kind.sampler.name == "shift-matching":
+        return _of_shift_matchings(kind).clip(min=0), 1
+    squares = expected_squares(kind)  # the other samplers treat all directions alike
+    return np.full(kind.nodes - 1, largest.value) if squares is None else squares.clip(min=0), 1
+
+
+def _of_failing_period(kind: Failing) -> tuple[FloatArray, int] | None:
+    period = kind.base.period
+    if period is None or kind.mixing == "column-stochastic" or period * work_of(kind) > PERIOD_WORK:
+        return None
+    square = np.eye(kind.nodes) - 1 / kind.nodes
+    for t in reversed(range(period)):
+        square = FailingRound(kind, t).backward(square)
+    values = np.asarray(np.linalg.eigvalsh(square)[1:], dtype=np.float64)
+    values = values[values > 1e-12]  # smaller ones are rounding errors, which a root per round would magnify
+    return (values, period) if values.size else None
+
+
 def second_moment(kind: Sampled | Matchings) -> list[tuple[float, Any]]:
     """Return numbers c_k and sparse matrices A_k with E[W X W^T] = sum_k c_k A_k X A_k^T for every X."""
     if isinstance(kind, Sampled):
@@ -138,11 +170,7 @@ def _largest(square: Any) -> float:
 def _of_sampler(kind: Drawn) -> Expectation:
     n, name, parameters = kind.nodes, kind.sampler.name, kind.parameters
     if name == "shift-matching":
-        shifts = np.array(parameters["shifts"] or range(1, n))
-        # A different start node rotates the matching. Averaged over all starts, each pair (i, i + u) is matched with
-        # the probability (number of pairs) / n. A matched pair acts like the shifts u and -u.
-        chances = 2 * _pairs_by_shift(n, shifts) / n / shifts.size
-        return Expectation(float(_of_shifts(kind, shifts, chances).max()), "enumeration")
+        return Expectation(float(_of_shift_matchings(kind).max()), "enumeration")
     # All node permutations (or all shifts) are equally likely, so E[W^T W] - J is a multiple of I - J. The multiple
     # follows from E||W||_F^2.
     if name == "shift":
@@ -158,6 +186,13 @@ def _of_sampler(kind: Drawn) -> Expectation:
         k, idle = parameters["peers"], n % 2
         square = ((k + 1) * n + 2 * k * idle + k * (k - 1) * Fraction(n, n - 1 + idle)) / (k + 1) ** 2
     return Expectation(float((square - 1) / (n - 1)), "closed form")
+
+
+def _of_shift_matchings(kind: Drawn) -> FloatArray:
+    shifts = np.array(kind.parameters["shifts"] or range(1, kind.nodes))
+    # A different start node rotates the matching. Averaged over all starts, each pair (i, i + u) is matched with the
+    # probability (number of pairs) / n. A matched pair acts like the shifts u and -u.
+    return _of_shifts(kind, shifts, 2 * _pairs_by_shift(kind.nodes, shifts) / kind.nodes / shifts.size)
 
 
 def _of_shifts(kind: Drawn, shifts: Sequence[int] | IntArray, chances: FloatArray) -> FloatArray:

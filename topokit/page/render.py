@@ -158,14 +158,16 @@ def _section(name: str, entry: PageEntry, anchor: str, *, headed: bool) -> str:
     graphs = None if is_long_trace(schedule) else rounds
     parts = [
         fact_table(_linked(main_lines(report)), f"Main metrics of {name}"),
-        f'<div class="together"><{level}>Who sends to whom</{level}><div class="pictures">'
-        + _picture(partial(plot_graph, named, rounds=graphs), f"Rounds of {name}: who sends to whom", kind)
-        + _picture(partial(plot_weights, named, rounds=rounds), f"Mixing weights of {name} as a heat map", kind)
-        + "</div></div>",
-        f'<div class="together"><{level}>How fast it averages</{level}><div class="pictures">'
-        + _picture(consensus, f"Consensus distance of {name} by round")
-        + _picture(partial(plot_spectra, named, width=WIDTH), f"Eigenvalues of a period of {name}")
-        + "</div></div>",
+        _group(
+            f"<{level}>Who sends to whom</{level}>",
+            _picture(partial(plot_graph, named, rounds=graphs), f"Rounds of {name}: who sends to whom", kind),
+            _picture(partial(plot_weights, named, rounds=rounds), f"Mixing weights of {name} as a heat map", kind),
+        ),
+        _group(
+            f"<{level}>How fast it averages</{level}>",
+            _picture(consensus, f"Consensus distance of {name} by round"),
+            _picture(partial(plot_spectra, named, width=WIDTH), f"Spectrum and spectral gap of {name}"),
+        ),
         f"<{level}>All metrics</{level}>{_lines(report, level)}",
         _rounds(report),
         f"<{level}>The schedule</{level}>{_origin(schedule, report)}",
@@ -174,12 +176,17 @@ def _section(name: str, entry: PageEntry, anchor: str, *, headed: bool) -> str:
     return f"<section {attributes}>{head}\n" + "\n".join(parts) + "</section>"
 
 
+def _group(heading: str, *pictures: str) -> str:
+    shown = "".join(pictures)
+    return f'<div class="together">{heading}<div class="pictures">{shown}</div></div>' if shown else ""
+
+
 def _picture(draw: Callable[[], Figure], what: str, kind: str = "wide") -> str:
-    """Return an HTML figure with the CSS class `kind` and the alt text `what`, or the reason why drawing failed."""
+    """Return an HTML figure with the CSS class `kind` and the alt text `what`, or nothing if it cannot be drawn."""
     try:
         figure = draw()
-    except InputError as error:
-        return f'<p class="absent">No picture: {text(error)}.</p>'
+    except InputError:
+        return ""
     width, height = (round(float(inches) * 96) for inches in figure.get_size_inches())
     suffix, data = "svg+xml", figure_bytes(figure, "svg")
     if len(data) > VECTORS:

@@ -34,9 +34,9 @@ def draw_mean(axes: Axes, x: Sequence[float], samples: Sequence[Sequence[float]]
     mean, low, high = np.array([spread_of(values, band) for values in samples]).T
     earlier = (dict(np.asarray(line.get_xydata()).tolist()) for line in axes.lines)
     covered = sum(np.isclose(mean, [y.get(at, np.nan) for at in x], rtol=1e-3, atol=0).mean() > 0.5 for y in earlier)
-    style |= {"fillstyle": "none" if covered else "full", "markersize": 4 + 3 * covered}
+    style |= {"fillstyle": "none" if covered else "full", "markersize": style["markersize"] + 2.5 * covered}
     axes.fill_between(x, low, high, color=style["color"], alpha=0.2, linewidth=0)
-    return axes.plot(x, mean, linewidth=1.2, markevery=max(1, len(x) // 8), **style)[0]
+    return axes.plot(x, mean, markevery=max(1, len(x) // 8), **style)[0]
 
 
 def spread_of(values: Sequence[float], band: Band) -> tuple[float, float, float]:

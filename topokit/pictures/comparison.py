@@ -25,7 +25,7 @@ from topokit.pictures.figures import (
     topology_styles,
 )
 from topokit.pictures.spectra import draw_spectra, spectra_height, spectra_of
-from topokit.pictures.style import DASHES, new_figure, styled
+from topokit.pictures.style import new_figure, styled
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.text.tables import is_number
@@ -54,11 +54,10 @@ def plot_comparison(
     If a schedule has no spectrum, its row states the reason. `title` is shown above the figure.
     """
     named = labelled(schedules, nodes, weights)
-    narrow = width < COLUMN
     curves_height = min(4.2, 0.66 * width)
     spectra = spectra_of(named)
     rows_height = spectra_height(spectra, width)
-    with styled(8 if narrow else 10):
+    with styled(8 if width < COLUMN else 10):
         figure = new_figure(width, curves_height + rows_height)
         grid = figure.add_gridspec(2, 1)
         curves = figure.add_subfigure(grid[0]).add_subplot()
@@ -131,8 +130,8 @@ def plot_sweep(comparison: Comparison, *, width: float = 7.2, band: Band = "rang
         for axes, (column, lines) in zip(panels, found.items(), strict=True):
             for line, values in lines.items():
                 sizes = sorted(values)
-                style = styles[line]
-                curves.setdefault(style["label"], draw_mean(axes, sizes, [values[n] for n in sizes], band, **style))
+                curve = draw_mean(axes, sizes, [values[n] for n in sizes], band, **styles[line])
+                curves.setdefault(styles[line]["label"], curve)
             _scale_sweep(axes, lines, across)
             axes.set_ylabel(column.latex)
         add_legend(panels[0], curves, ax is None, title)
@@ -171,12 +170,10 @@ def _sweep_styles(comparison: Comparison, line_of_row: list[Line]) -> dict[Line,
     schedules = {line: row.schedule for line, row in zip(line_of_row, comparison.compared, strict=True)}
     labels = {row.name: row.label for row in comparison.compared}
     weightings = Counter((name, failures) for name, _, failures in schedules)
-    colours = topology_styles(list(schedules.values()))
-    styles: dict[Line, dict[str, Any]] = {}
-    for k, line in enumerate(schedules):
-        name, weights, failures = line
-        label = (labels.get(name) or name) + (f", {weights}" if weightings[name, failures] > 1 else "")
-        styles[line] = colours[k] | {"label": label + failures, "linestyle": DASHES[k % len(DASHES)]}
+    styles = dict(zip(schedules, topology_styles(list(schedules.values())), strict=True))
+    for (name, weights, failures), style in styles.items():
+        weighting = f", {weights}" if weightings[name, failures] > 1 else ""
+        style["label"] = (labels.get(name) or name) + weighting + failures
     return styles
 
 

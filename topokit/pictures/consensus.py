@@ -136,19 +136,20 @@ def draw_consensus(
     lowest = min((float(curve[-1]) for curve in curves if curve[-1] > ROUNDING), default=1e-6)
     floor = float(10 ** np.clip(np.floor(np.log10(lowest)) - 1, -8, -4))
     lines = {}
-    scale = 1 if font_size(axes) > 9 else 0.55
+    scale = 1 if font_size(axes) > 9 else 0.7
     rings = Counter[int]()
     bounds: dict[PredictedCurve, None] = {}
-    thin = max(0.5, scale * (1.2 if len(named) <= 3 else 0.7))  # among many curves, bounds stay in the background
+    thin = scale * (1.2 if len(named) <= 3 else 0.6)  # among many curves, bounds stay in the background
     for k, (label, curve, style) in enumerate(zip(named, curves, topology_styles(list(named.values())), strict=True)):
         x = steps[k] * samples[k]
-        every = max(1, ceil(np.count_nonzero(samples[k] > first) / 16))
+        every = max(1, ceil(np.count_nonzero(samples[k] > first) / 10))
         gone = np.flatnonzero(curve < ROUNDING)
         shown = np.append(curve[: gone[0]], min(floor, curve[gone[0] - 1])) if gone.size else curve
         # Curves may coincide. Later curves are thinner and have markers at other rounds, so earlier ones stay visible.
-        width = max(2.8 - 0.35 * k, 1.2) * scale
-        style = style | {"markersize": 4 * scale**0.5, "markevery": (k % every, every)}
-        (lines[label],) = axes.plot(x[: len(shown)], shown, label=label, linewidth=width, **style)
+        width = max(1.8 - 0.2 * k, style["linewidth"]) * scale
+        style |= {"linewidth": width, "markersize": style["markersize"] * scale**0.5, "markevery": (k % every, every)}
+        style["linestyle"] = "-"  # dashes mark the predicted curves
+        (lines[label],) = axes.plot(x[: len(shown)], shown, label=label, **style)
         proof = measured[label].exact_averaging
         exact_after = proof.period if proof else measured[label].exact_after
         if exact_after is not None and first <= exact_after <= horizons[k]:
@@ -163,7 +164,8 @@ def draw_consensus(
     axes.set_yscale("log")
     axes.yaxis.set_minor_locator(NullLocator())  # ticks at powers of ten are enough
     axes.set_ylim(floor, 2 * max(1.0, *(min(float(curve.max()), 1e6) for curve in curves)))
-    axes.set_xlim(first * min(steps), end + 0.01 * (end - first * min(steps)))
+    margin = 0.02 * (end - first * min(steps))  # for the first and the last markers
+    axes.set_xlim(first * min(steps) - margin, end + margin)
     axes.xaxis.set_major_locator(MaxNLocator(nbins="auto", steps=[1, 2, 5, 10], integer=unit == "round"))
     axes.set(xlabel=unit, ylabel="consensus distance")
     CAPTIONS[axes] = "Simulated consensus distance, relative to its initial value."

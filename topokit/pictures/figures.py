@@ -20,7 +20,7 @@ from topokit.analysis.table import Comparison
 from topokit.errors import InputError
 from topokit.matrix import MixingMatrix
 from topokit.names import ScheduleLike, as_schedule, is_name, name_of
-from topokit.pictures.style import COLOURS, line_styles, new_figure, styled
+from topokit.pictures.style import COLOURS, DASHES, line_styles, new_figure, styled
 from topokit.readers.objects import needs_conversion
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
@@ -38,8 +38,11 @@ CAPTIONS: WeakKeyDictionary[Axes, str] = WeakKeyDictionary()
 # Topologies that have a fixed colour, in the order of `COLOURS`.
 COMMON = ("ring", "torus", "exponential", "one-peer-exponential", "hypercube", "base-2", "all-reduce", "random-regular")
 LIGHT = (0, 1, 2, 3, 4, 5)  # indices into COLOURS
-OWN = range(len(COMMON), len(COLOURS))  # the colours of all other topologies, which no common topology takes
+BLACK = len(COMMON)  # for the user's own topology
+UNCOMMON = range(BLACK + 1, len(COLOURS))  # the colours of all other topologies, which no common topology takes
 GREY = COMMON.index("all-reduce")
+PLAIN = {"linewidth": 1.2, "markersize": 4.5}
+BOLD = {"linewidth": 2.4, "markersize": 8, "linestyle": "-", "zorder": 1.9}  # below the lines that it would hide
 HANDLE, HANDLE_PAD, COLUMN_GAP = 1.8, 0.5, 1.0  # spacing of a legend below the curves, in units of the font size
 
 Schedules: TypeAlias = "ScheduleLike | Iterable[ScheduleLike] | Mapping[str, ScheduleLike] | Comparison"
@@ -107,22 +110,33 @@ def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]
     """Return a line style for each schedule, based on its topology and not on the order. None means all-reduce.
 
     A topology has the same colour in all figures. Further schedules of that topology get unused colours, preferably
-    light ones. So does an uncommon topology if another uncommon one has taken its colour.
+    light ones. So does an uncommon topology if another uncommon one has taken its colour. The user's own topology is
+    black, and is also bold if at least half of the lines are built-in topologies.
     """
     keys = [_colour_key(schedule) for schedule in schedules]
+    own = [_is_own(name) for name, *_ in keys]
     # Assign colours to the first schedule of every topology before any second schedule, and to common topologies before
     # uncommon ones.
     seen = Counter[str]()
     turns = []
     for k in sorted(range(len(keys)), key=keys.__getitem__):
         name = keys[k][0]
-        turns.append((seen[name], name not in COMMON, name, k))
+        turns.append((seen[name], not own[k], name not in COMMON, name, k))
         seen[name] += 1
-    styles = line_styles(max(len(keys), len(COLOURS)))
-    places: dict[int, int] = {}
-    for _, _, name, k in sorted(turns):
-        places[k] = next(place for place in _preferred(name, len(styles)) if place not in places.values())
-    return [styles[places[k]] for k in range(len(keys))]
+    unused = dict(enumerate(line_styles(max(len(keys), len(COLOURS)))))
+    styles = {}
+    for turn, (*_, name, k) in enumerate(sorted(turns)):
+        place = next(place for place in [*_preferred(name), *unused] if place in unused)
+        weight = BOLD if own[k] and 2 * sum(own) <= len(own) else PLAIN
+        styles[k] = unused.pop(place) | {"linestyle": DASHES[turn % len(DASHES)]} | weight
+    return [styles[k] for k in range(len(keys))]
+
+
+def _is_own(topology: str) -> bool:
+    """Return whether a topology is the user's function, graph or matrix, or was designed for the user's links."""
+    if not TOPOLOGIES.knows(topology):
+        return topology not in COMMON
+    return not TOPOLOGIES.resolve(topology)[0].build.__module__.startswith("topokit.")
 
 
 def _colour_key(schedule: Schedule | None) -> tuple[str, bool, str, str, int]:
@@ -135,13 +149,14 @@ def _colour_key(schedule: Schedule | None) -> tuple[str, bool, str, str, int]:
     return name, weights != usual, str(weights), str(schedule.provenance.get("parameters")), schedule.nodes
 
 
-def _preferred(topology: str, count: int) -> list[int]:
-    """Return the indices of the `count` line styles, in the order of a topology's preference."""
-    # Grey is the last colour, because it marks the all-reduce and the legend's "worst case".
-    free = [*LIGHT, *range(GREY + 1, len(COLOURS)), GREY, *range(len(COLOURS), count)]
+def _preferred(topology: str) -> list[int]:
+    """Return indices into `COLOURS`, in the order of a topology's preference."""
+    # Grey and black come last: grey marks the all-reduce and the legend's "worst case", and black the user's topology.
+    free = [*LIGHT, *UNCOMMON, *range(GREY + 1, BLACK)]
     if topology in COMMON:
         return [COMMON.index(topology), *free]
-    return [OWN[crc32(ascii(topology).encode()) % len(OWN)], *free]
+    usual = UNCOMMON[crc32(ascii(topology).encode()) % len(UNCOMMON)]
+    return [BLACK, usual, *free] if _is_own(topology) else [usual, *free]
 
 
 def require_few(count: int, what: str) -> None:
@@ -179,26 +194,31 @@ def font_size(axes: Axes) -> float:
 
 def add_legend(axes: Any, lines: Mapping[str, Any], own: bool, title: str = "") -> None:
     """Add a legend: inside axes that the caller passed, otherwise beside or below the plot."""
-    figure, size = axes.figure.figure, font_size(axes)
+    figure = axes.figure.figure
     width, height = figure.get_size_inches()
     place: dict[str, Any] = {"loc": "outside right upper"} if own else {}
     below = own and (width < WIDE or len(lines) > 2 * height or axes.get_gridspec().ncols > 1)
+    size = font_size(axes) - below  # the smaller font fits two columns of names into one column of a paper
     in_wide_figure = width / 2 - 0.7 if below else 2.0  # below the curves, there is room for two wide columns
     labels = [fitted(label, in_wide_figure if width >= WIDE else width - 0.7, size, 3) for label in lines]
     if below:
         place = {
             "loc": "outside lower left",
             "ncols": _legend_columns(labels, width, size),
+            "fontsize": size,
+            "title_fontsize": size,
             "handlelength": HANDLE,
             "handletextpad": HANDLE_PAD,
             "columnspacing": COLUMN_GAP,
-            "labelspacing": 0.3,
+            "labelspacing": 0.25,
             "borderpad": 0.1,
         }
     legend = (axes.figure if own else axes).legend(lines.values(), labels, title=title, alignment="left", **place)
     if below:
         with warnings.catch_warnings(action="ignore"):  # matplotlib warns about glyphs that the font lacks
-            figure.set_figheight(height + legend.get_window_extent().height / figure.dpi)
+            needed = legend.get_window_extent().height / figure.dpi
+        # Many curves need more room: the plot grows, at most to a square, so that the legend takes at most a fifth.
+        figure.set_figheight(max(height, min(4 * needed, width)) + needed)
 
 
 def _legend_columns(labels: Sequence[str], width: float, size: float) -> int:

@@ -51,20 +51,19 @@ def lay_out(schedule: Schedule, layout: str = "auto") -> GraphLayout:
     n, edges = schedule.nodes, union_edges(schedule)
     if layout == "auto":
         if (given := positions_in(schedule.provenance, n)) is not None:
-            return GraphLayout("given", _separated(_normalised(dict(enumerate(given))), HIDDEN))
+            return GraphLayout("given", _separated(_normalised(given), HIDDEN))
         if (hosts := _hosts(schedule)) is not None:
             return GraphLayout("hosts", grouped(n, hosts), hosts)
         if (cells := _grid_cells(n, edges)) is not None:
-            return GraphLayout("grid", _normalised(dict(enumerate(cells))))
+            return GraphLayout("grid", _normalised(cells))
         layout = _suiting(schedule, edges)
     graph: nx.Graph[int] = nx.Graph()
     graph.add_edges_from(edges.tolist())
     graph.add_nodes_from(range(n))
     if layout == "star":
         hub = int(np.bincount(edges.ravel()).argmax())
-        return GraphLayout(
-            "star", _normalised(nx.shell_layout(graph, [[hub], [node for node in graph if node != hub]]))
-        )
+        leaves = [node for node in graph if node != hub]
+        return GraphLayout("star", _normalised(nx.shell_layout(graph, [[hub], leaves])))
     if layout != "circle" and n > 2 and len(edges):
         if layout == "spectral":
             return GraphLayout(layout, _normalised(nx.spectral_layout(graph)))
@@ -193,11 +192,11 @@ def _separated(at: FloatArray, near: float) -> FloatArray:
         push = apart * (0.55 * least / np.linalg.norm(apart, axis=1, keepdims=True) - 0.5)
         np.add.at(at, first, push)
         np.add.at(at, second, -push)
-    return _normalised(dict(enumerate(at)))
+    return _normalised(at)
 
 
-def _normalised(places: dict[int, Any]) -> FloatArray:
-    """Centre the positions, and scale both axes by the same factor to fit into [-1, 1]."""
-    at = np.array([places[node] for node in sorted(places)], dtype=np.float64)
+def _normalised(places: Any) -> FloatArray:
+    """Centre the positions, which are indexed by node, and scale both axes by the same factor to fit into [-1, 1]."""
+    at = np.array([places[node] for node in range(len(places))], dtype=np.float64)
     low, high = at.min(axis=0), at.max(axis=0)
     return np.asarray((at - (low + high) / 2) / max(float((high - low).max()) / 2, 1e-12), dtype=np.float64)

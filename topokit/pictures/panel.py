@@ -25,7 +25,7 @@ THINNEST = 0.25  # points; thinner lines would be invisible
 LONGEST_NAME = 1.0  # inches
 CROWDED = 0.6  # names are omitted if they would cover more than this area, a ninth of the panel
 READABLE = 5.5  # smallest readable font size, in points
-UNUSED: dict[str, Any] = {"color": "#D2D2D2", "linewidth": 0.45}
+UNUSED: dict[str, Any] = {"color": "#BEBEBE", "linewidth": 0.55}
 FAILED: dict[str, Any] = {"color": COLOURS[1], "linewidth": 0.9, "linestyle": (0, (1, 1))}
 SIDES = np.array([(0, -1), (0, 1), (1, 0), (-1, 0), (0.8, -0.8), (-0.8, -0.8), (0.8, 0.8), (-0.8, 0.8)])  # for a name
 # Candidate intervals between the nodes that get a number, if not all numbers fit.
@@ -114,10 +114,9 @@ class Panel:
         sideways[(sideways * curves[:, 1]).sum(axis=1) > 0] *= -1
         curves[:, 1] += sideways * (0.1 + 0.2 / np.linalg.norm(chord, axis=1, keepdims=True).clip(min=0.1))
         width = float(np.clip(0.4 + 0.05 * self.disc, 0.6, 1.2))
-        look: dict[str, Any] = {"zorder": 2}
-        self.axes.add_collection(LineCollection(paths_of(curves), colors=HANDOVER, linewidths=width, **look))
+        self.axes.add_collection(LineCollection(paths_of(curves), colors=HANDOVER, linewidths=width, zorder=2))
         heads = heads_of(curves, self.head_length, gap=(self.disc / 2 + 0.6) * self.point, back=False)
-        self.axes.add_collection(PolyCollection(list(heads), facecolors=HANDOVER, linewidths=0, **look))
+        self.axes.add_collection(PolyCollection(list(heads), facecolors=HANDOVER, linewidths=0, zorder=2))
 
     def draw_nodes(self, names: Sequence[int | str] | None, active: IntArray | None = None) -> None:
         """Draw the nodes with their names, or with numbers if there is room. Nodes not in `active` are pale."""

@@ -15,17 +15,9 @@ from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
 from topokit.pictures.activity import plot_activity
 from topokit.pictures.edges import Edges, edges_of
-from topokit.pictures.figures import (
-    CAPTIONS,
-    Schedules,
-    Weights,
-    add_legend,
-    labelled,
-    require_few,
-    require_nodes,
-)
+from topokit.pictures.figures import CAPTIONS, Schedules, Weights, add_legend, labelled, require_few, require_nodes
 from topokit.pictures.layouts import GraphLayout, lay_out, union_edges
-from topokit.pictures.round_panels import is_long_trace, round_panels, rounds_to_draw
+from topokit.pictures.round_panels import RoundPanel, is_long_trace, round_panels, rounds_to_draw
 from topokit.pictures.trees import CAPTION, TreePanel, draw_trees, network_layout, tree_panels
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
@@ -109,35 +101,43 @@ def plot_graph(
     shown = {label: drawing.rounds for label, drawing in drawings.items()}
     height = max(drawing.layout.height for drawing in drawings.values())
     with round_panels(named, shown, width, ax, height) as cells:
-        from topokit.pictures.panel import Panel, teleportation_marks, weight_marks  # matplotlib exists by now
-
-        panels = {}
-        for cell in cells:
-            drawing = drawings[cell.label]
-            panels[cell] = Panel(cell.axes, drawing.layout, cell.side, on_graph=drawing.on_graph)
-            _draw_all_but_mixing(panels[cell], named[cell.label], drawing, cell.position)
-            if len(shown[cell.label]) > MAX_UNFRAMED and drawing.layout.name != "given":
-                cell.axes.set_frame_on(True)
-                cell.axes.spines[:].set(visible=True, color="0.8", linewidth=0.6)
-                cell.axes.spines[["top", "bottom"]].set_visible(False)  # they would cross the names of nodes
-        mixing = [cell for cell in cells if drawings[cell.label].edges]
-        widest = _draw_mixing({panels[cell]: drawings[cell.label].edges[cell.position] for cell in mixing})
-        if ax is None and any(drawing.active for drawing in drawings.values()):
-            add_legend(cells[0].axes, teleportation_marks(), own=True)
-        elif ax is None and any(drawing.on_graph for drawing in drawings.values()):
-            marks = weight_marks(_weights(drawings.values()), widest, **_other_links(drawings.values()))
+        widest = _draw_rounds(cells, named, drawings)
+        if ax is None and (marks := _legend_marks(drawings.values(), widest)):
             add_legend(cells[0].axes, marks, own=True)
     CAPTIONS[cells[0].axes] = _caption(list(drawings.values()))
     return cells[0].axes.figure if ax is None else ax
 
 
-def _draw_mixing(rounds: Mapping[Panel, Edges]) -> float:
-    """Draw the edges of all panels on one scale for the whole figure, and return the width of the largest weight."""
+def _draw_rounds(cells: Sequence[RoundPanel], named: Mapping[str, Schedule], drawings: Mapping[str, Drawing]) -> float:
+    """Draw all panels, with one scale for their edges, and return the line width of the largest weight."""
+    from topokit.pictures.panel import Panel  # imports matplotlib
+
+    rounds = {}
+    for axes, label, position, side in cells:
+        drawing = drawings[label]
+        panel = Panel(axes, drawing.layout, side, on_graph=drawing.on_graph)
+        _draw_all_but_mixing(panel, named[label], drawing, position)
+        if len(drawing.rounds) > MAX_UNFRAMED and drawing.layout.name != "given":
+            axes.set_frame_on(True)
+            axes.spines[:].set(visible=True, color="0.8", linewidth=0.6)
+            axes.spines[["top", "bottom"]].set_visible(False)  # they would cross the names of nodes
+        if drawing.edges:
+            rounds[panel] = drawing.edges[position]
     strongest = max((float(np.abs(edges.weight).max(initial=0)) for edges in rounds.values()), default=0)
     widest = min((panel.widest_line(edges, strongest) for panel, edges in rounds.items()), default=0)
     for panel, edges in rounds.items():
         panel.draw_edges(edges, strongest, widest)
     return widest
+
+
+def _legend_marks(drawings: Collection[Drawing], widest: float) -> dict[str, Any]:
+    from topokit.pictures.panel import teleportation_marks, weight_marks
+
+    if any(drawing.active for drawing in drawings):
+        return teleportation_marks()
+    if any(drawing.on_graph for drawing in drawings):
+        return weight_marks(_weights(drawings), widest, **_other_links(drawings))
+    return {}
 
 
 def _weights(drawings: Collection[Drawing]) -> FloatArray:
@@ -188,11 +188,8 @@ def _prepare(label: str, schedule: Schedule, rounds: Sequence[int] | None, layou
         drawn = f"{weights.size} edges in {count(len(rounds), 'round')}"
         raise InputError(f"{label} has {drawn}; at most {MAX_EDGES} edges can be drawn")
     on_graph = len(links_in(schedule.provenance, schedule.nodes)) > 0
-    possible = (
-        union_edges(schedule)
-        if on_graph or isinstance(schedule.rule, (Matchings, Pairwise))
-        else np.zeros((0, 2), dtype=np.int64)
-    )
+    has_graph = on_graph or isinstance(schedule.rule, (Matchings, Pairwise))
+    possible = union_edges(schedule) if has_graph else np.zeros((0, 2), dtype=np.int64)
     drawing = Drawing(lay_out(schedule, layout), rounds, edges, possible, on_graph=on_graph)
     rule = schedule.rule
     if isinstance(rule, Failing):

@@ -9,6 +9,7 @@ import numpy as np
 
 from topokit.analysis.rates import LOWER_BOUND, RATE
 from topokit.analysis.report import Report
+from topokit.convergence.expectation import expected_eigenvalues
 from topokit.convergence.push_sum import reliable_eigenvalues
 from topokit.errors import InputError, count
 from topokit.pictures.figures import (
@@ -52,6 +53,7 @@ class SpectrumOfPeriod(NamedTuple):
     values: np.ndarray[Any, Any]
     period: int  # the moduli of `values` are per round: this root of the product's
     is_complete: bool = True  # false if rounding errors hide some of the smaller values
+    is_random: bool = False  # if true, `values` are the roots of the eigenvalues of E[W^T (I - J) W]
 
 
 class Row(NamedTuple):
@@ -79,7 +81,7 @@ def plot_spectra(
     Parameters
     ----------
     schedules, width, nodes, weights, ax
-        As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes. Each schedule must be periodic.
+        As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes.
 
     Returns
     -------
@@ -90,13 +92,12 @@ def plot_spectra(
         eigenvalues are dots in the unit disc, which is flattened to the height of a row. If the product is not normal,
         its eigenvalues are unreliable, so dotted ticks show the singular values of the product minus J instead. If
         only its columns or only its rows sum to 1, the plot shows the eigenvalues that rounding errors do not move.
+        For random rounds and failures, dotted ticks show the roots of the eigenvalues of E[W^T (I - J) W].
     """
     named = labelled(schedules, nodes, weights)
-    for label, schedule in named.items():
-        if (why := no_spectrum(schedule)) is not None:
-            raise InputError(f"{label} {why}")
-        require_nodes(label, schedule.nodes, "spectra")
     require_few(len(named), "spectra")
+    for label, schedule in named.items():
+        require_nodes(label, schedule.nodes, "spectra")
     spectra = spectra_of(named)
     for label, row in spectra.items():
         if isinstance(row.spectrum, str):
@@ -106,28 +107,26 @@ def plot_spectra(
     return axes.figure if ax is None else ax
 
 
-def no_spectrum(schedule: Schedule) -> str | None:
-    """Return the reason why a schedule has no spectrum to draw, or None if it has one."""
-    if schedule.period is None:
-        return "has random rounds: there is no single spectrum; plot its consensus instead"
-    if schedule.copies > 1:
-        return "keeps two copies: there is no single spectrum; plot its rounds instead"
-    return None
-
-
 def spectra_of(schedules: Mapping[str, Schedule]) -> Spectra:
     """Compute the spectra for `draw_spectra`."""
     reports = reports_of(schedules)
     styles = topology_styles(list(schedules.values()))
     return {
-        label: Row(no_spectrum(schedule) or _spectrum(schedule, reports[label]), reports[label], style["color"])
+        label: Row(_spectrum(schedule, reports[label]), reports[label], style["color"])
         for (label, schedule), style in zip(schedules.items(), styles, strict=True)
     }
 
 
 def _spectrum(schedule: Schedule, report: Report) -> SpectrumOfPeriod | str:
+    if schedule.copies > 1:
+        return "keeps two copies: there is no single spectrum; plot its rounds instead"
     if schedule.nodes > MAX_NODES:
         return f"has more than {MAX_NODES} nodes"
+    if schedule.period is None:
+        if (expected := expected_eigenvalues(schedule.rule)) is None:
+            return "has random rounds: there is no single spectrum; plot its consensus instead"
+        squares, period = expected
+        return SpectrumOfPeriod(False, squares ** (0.5 / period), period, len(squares) == schedule.nodes - 1, True)
     rounds = schedule.rule.connections() or ()  # unlike `schedule.rounds`, a trace stays compact
     if schedule.claims.exact_averaging:
         return SpectrumOfPeriod(True, np.zeros(schedule.nodes - 1), len(rounds))
@@ -195,9 +194,11 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
 
 
 def _remark(row: Row) -> str:
-    """Say why a row has no spectrum, or after how many rounds a gap of 1 gives the exact mean."""
+    """Say why a row has no spectrum, that it is an expected one, or after how many rounds the mean is exact."""
     if isinstance(row.spectrum, str):
         return f"no spectrum: it {row.spectrum.split(':')[0]}"
+    if row.spectrum.is_random:
+        return "root mean square over random rounds"
     if row.report.gap_per_round != 1 or row.report.exact_after is None:
         return ""
     return f"exact after {count(row.report.exact_after, 'round')}"
@@ -268,9 +269,12 @@ def _caption(shown: list[SpectrumOfPeriod]) -> str:
         words.append("Ticks are eigenvalues of W; longer ticks have higher multiplicity.")
     if any(np.iscomplexobj(each.values) for each in shown):
         words.append("Dots are complex eigenvalues in the unit disc, drawn flat: their height is the imaginary part.")
-    if not all(each.normal for each in shown):
+    if not all(each.normal or each.is_random for each in shown):
         words.append("Dotted ticks are singular values of W - J, shown if W is not normal.")
-        words.append("They can lie inside the gap, because later periods contract more than the first.")
+    if any(each.is_random for each in shown):
+        words.append("For random rounds, dotted ticks are the roots of the eigenvalues of E[W^T (I - J) W].")
+    if not all(each.normal for each in shown):
+        words.append("They can lie inside the gap if later periods contract more than the first.")
     if not all(each.is_complete for each in shown):
         words.append("Values that are too small or too sensitive to compute are omitted.")
     return " ".join(words)

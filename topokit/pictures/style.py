@@ -19,12 +19,13 @@ if TYPE_CHECKING:
 
 # Okabe and Ito's palette without its yellow, which is too pale for lines on white, plus five darker colours.
 COLOURS = (
-    "#0072B2", "#D55E00", "#009E73", "#CC79A7", "#56B4E9", "#E69F00", "#5B5B5B", "#332288", "#800000", "#222222",
-    "#8A8A1F", "#AA3399",
+    "#0072B2", "#D55E00", "#009E73", "#CC79A7", "#56B4E9", "#E69F00", "#5B5B5B", "#332288", "#000000", "#800000",
+    "#8A8A1F", "#8844EE",
 )  # fmt: skip
 INK, MUTED, FAINT = "#222222", "#6E6E6E", "#DDDDDD"
 # Each line also has its own marker, for colour-blind readers and for greyscale print.
-MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*", "<", ">", "p", "d")
+HOURGLASS, BOW_TIE = ((-1, -1), (1, 1), (-1, 1), (1, -1), (-1, -1)), ((-1, -1), (1, 1), (1, -1), (-1, 1), (-1, -1))
+MARKERS = ("o", "s", "^", "D", "v", "P", "X", ">", "*", "<", HOURGLASS, BOW_TIE)
 DASHES = ("-", (0, (4, 1.5)), (0, (1, 1)), (0, (5, 1.5, 1, 1.5)))
 
 PRINT_DPI = 300  # what journals ask of figures
@@ -44,6 +45,7 @@ RC: Any = {
     "axes.spines.top": False,
     "axes.spines.right": False,
     "axes.axisbelow": True,
+    "axes.ymargin": 0.07,  # room for large markers
     "axes.grid": True,
     "grid.color": FAINT,
     "grid.linewidth": 0.7,
@@ -54,6 +56,7 @@ RC: Any = {
     "text.color": INK,
     "lines.linewidth": 1.8,
     "lines.markersize": 4,
+    "lines.markeredgewidth": 0.7,  # wider edges blur the shapes of small markers
     "legend.frameon": False,
     "svg.hashsalt": "topokit",
     "svg.fonttype": "path",

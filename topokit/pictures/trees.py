@@ -23,24 +23,12 @@ CAPTION = "Lines carry a share of the vector both ways; wider means a larger sha
 
 
 class TreePanel(NamedTuple):
-    """The content of one panel in a plot of trees.
+    """The content of one panel in a plot of trees."""
 
-    Attributes
-    ----------
-    pairs : ndarray of shape (m, 2)
-        The edges.
-    shares : ndarray of shape (m,)
-        The fraction of the vector that each edge carries.
-    roots : ndarray
-        The root nodes.
-    text : str
-        The label below the panel.
-    """
-
-    pairs: IntArray
-    shares: FloatArray
+    pairs: IntArray  # the edges, shape (m, 2)
+    shares: FloatArray  # the fraction of the vector that each edge carries
     roots: IntArray
-    text: str
+    text: str  # the label below the panel
 
 
 def tree_panels(rule: Trees) -> tuple[TreePanel, ...]:

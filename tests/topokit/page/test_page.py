@@ -10,7 +10,9 @@ from itertools import pairwise
 from unittest.mock import patch
 
 import networkx as nx
+import numpy as np
 import pytest
+from matplotlib.collections import EllipseCollection
 
 from topokit import analyze
 from topokit.analysis.report import answer
@@ -127,14 +129,22 @@ def test_the_overview_has_a_row_for_each_metric_with_its_full_name(pages):
 
 def test_pictures_are_those_that_exist(pages):
     counts = {name: len(Document(html).all("img")) for name, (_, html) in pages.items()}
-    # The rounds, their weights, a consensus curve and a spectrum; no spectrum for random rounds or two copies.
-    assert counts == {"one-peer-exponential": 4, "ceca-2p": 3, "tree-push-pull": 2, "two": 1 + 3 + 2}
-    for name, words in {
-        "two": "No picture: random-matching-6 has random rounds",
-        "ceca-2p": "No picture: ceca-2p-6 keeps two copies",
-        "tree-push-pull": "No picture: tree-push-pull-7 is a push-pull schedule",
-    }.items():
-        assert words in Document(pages[name][1]).text
+    # The rounds, their weights, a consensus curve and a spectrum; no spectrum for two copies.
+    assert counts == {"one-peer-exponential": 4, "ceca-2p": 3, "tree-push-pull": 2, "two": 1 + 4 + 2}
+    assert "single spectrum" not in pages["ceca-2p"][1]
+    assert "How fast it averages" not in pages["tree-push-pull"][1]
+
+
+def test_a_random_schedule_on_a_map_has_its_positions_and_a_spectrum():
+    graph = nx.cycle_graph(4)
+    places = [(-1, -0.5), (1, -0.5), (0.5, 0.5), (-1, 0.2)]
+    nx.set_node_attributes(graph, dict(enumerate(places)), "pos")
+    with patch("topokit.page.render.figure_bytes", return_value=b"<?xml") as paint:
+        page = Document(render_page([entry("matcha", 4, graph=graph)]))
+    rounds = paint.call_args_list[0].args[0]
+    (nodes,) = rounds.axes[0].findobj(EllipseCollection)
+    np.testing.assert_allclose(nodes.get_offsets(), places)
+    assert "For random rounds, dotted ticks are" in page.text
 
 
 @pytest.mark.parametrize(
@@ -197,7 +207,8 @@ def test_large_pictures_are_pixels_or_left_out(monkeypatch):
     monkeypatch.setattr("topokit.page.render.VECTORS", -1)
     page = Document(render_page([entry("ring", 2100)]))
     assert [image["src"][:14] for image in page.all("img")] == ["data:image/png"]
-    assert "No picture: ring-2100 has 2100 nodes; graphs can be drawn for at most 2000." in page.text
+    assert "Who sends to whom" not in page.text
+    assert "can be drawn" not in page.text
 
 
 def test_several_schedules_are_put_side_by_side(pages, monkeypatch):

@@ -21,6 +21,7 @@ from topokit.pictures.comparison import short_labels
 from topokit.pictures.figures import COMMON, topology_styles
 from topokit.pictures.style import COLOURS, check_suffix, save_figure
 
+FAILING_AT_RANDOM = topokit.with_failures("random-matching", 8, link_failures=0.1)
 MAGIC = {".png": b"\x89PNG", ".svg": b"<?xml", ".pdf": b"%PDF"}
 
 
@@ -197,9 +198,9 @@ def test_singular_values_stand_in_where_the_matrix_is_not_normal():
 
 def test_a_comparison_has_curves_and_spectra_and_says_where_there_is_none():
     named = schedules("ring", "random-matching", "ceca-2p")
-    curves, spectra = plot_comparison(named).axes
+    curves, spectra = plot_comparison(named | {"failing": FAILING_AT_RANDOM}).axes
     assert {line.get_label() for line in curves.lines} >= set(named)
-    assert [label.get_text() for label in spectra.get_yticklabels()] == list(named)
+    assert [label.get_text() for label in spectra.get_yticklabels()] == [*named, "failing"]
     texts = {text.get_text() for text in spectra.texts}
     assert {"no spectrum: it has random rounds", "no spectrum: it keeps two copies"} <= texts
     assert gaps_in_legend(spectra) == [f"{topokit.spectral_gap(schedule):.4g}" for schedule in named.values()]
@@ -229,7 +230,7 @@ def test_rings_of_the_same_round_lie_around_each_other():
 @pytest.mark.parametrize(
     ("draw", "schedule", "why"),
     [
-        (plot_spectra, design("random-matching", 8), "has random rounds: there is no single spectrum"),
+        (plot_spectra, FAILING_AT_RANDOM, "has random rounds: there is no single spectrum"),
         (plot_spectra, design("ceca-2p", 6), "keeps two copies"),
         (plot_consensus, design("tree-push-pull", 7), "push-pull schedule, whose mixing alone does not average"),
     ],

@@ -136,4 +136,4 @@ def test_an_axis_of_about_one_decade_has_plain_numbers(distances):
     figure = plot_runs(Runs([curve("ring", consensus_distance=distances)]), "consensus_distance")
     figure.draw_without_rendering()
     labels = [label.get_text() for label in figure.axes[0].get_yticklabels(which="both")]
-    assert {0.5, 1, 2} <= {float(label) for label in labels if label}
+    assert {0.5, 1, 2} <= {float(label.replace("\N{MINUS SIGN}", "-")) for label in labels if label}

@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from topokit.designer import design
@@ -92,6 +93,25 @@ def test_a_slow_run_does_not_squeeze_the_others(runs):
         network = Network.uniform(4, "1Gbit/s", latency)
         scales.append(plot_runs(compare_runs(runs), "loss", "predicted", network=network, step_time=1).axes[0])
     assert [axes.get_xscale() for axes in scales] == ["linear", "log"]
+    to_axes = scales[1].transData + scales[1].transAxes.inverted()
+    assert all(np.ptp(to_axes.transform(line.get_xydata()[1:])[:, 0]) > 0.3 for line in scales[1].lines)
+
+
+def test_short_runs_show_every_marker_whole(runs):
+    figure = plot_runs(compare_runs(runs), ["loss", "accuracy", "node_accuracy_worst"])
+    figure.draw_without_rendering()
+    for axes in figure.axes:
+        for line in axes.lines:
+            inside = axes.bbox.padded(-line.get_markersize() / 2 * figure.dpi / 72)
+            assert all(inside.contains(*point) for point in axes.transData.transform(line.get_xydata()))
+
+
+@pytest.mark.parametrize(("evaluations", "start", "is_shown"), [(5, 0.1, True), (20, 0.75, True), (20, 0.1, False)])
+def test_the_untrained_model_is_left_out_only_if_it_would_squeeze_a_long_run(evaluations, start, is_shown):
+    accuracies = [start, *np.linspace(0.8, 0.9, evaluations)]
+    rows = [{"step": step, "accuracy": accuracy} for step, accuracy in enumerate(accuracies)]
+    [axes] = plot_runs(Runs([Record("ring", settings(), design("ring", 4), rows)]), "accuracy").axes
+    assert (axes.get_ylim()[0] < start) == is_shown
 
 
 def test_outer_steps_on_trees_take_the_seconds_of_the_planner():

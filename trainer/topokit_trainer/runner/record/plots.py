@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -15,7 +15,7 @@ from topokit.matrix import FloatArray
 from topokit.network import Network
 from topokit.pictures.bands import Band, band_title, draw_mean, spread_of
 from topokit.pictures.figures import CAPTIONS, WIDE, add_legend, canvas, fitted, scale_to, topology_styles
-from topokit.pictures.style import DASHES, SCREEN_DPI, line_styles, save_figure, styled
+from topokit.pictures.style import SCREEN_DPI, line_styles, save_figure
 from topokit_trainer.runner.record.criteria import (
     OF_MIXING,
     OF_MODELS,
@@ -29,9 +29,6 @@ from topokit_trainer.runner.record.predicted import averaging_of, rounds_key, wi
 from topokit_trainer.runner.record.runs import Record, Runs, at_common_steps, column
 from topokit_trainer.runner.record.telemetry import Metrics, is_of_problem, quality_of, read_metrics
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
 ACROSS = {
     "step": "step",
     "rounds": "communication rounds",
@@ -40,8 +37,9 @@ ACROSS = {
     "predicted": "predicted seconds",
     "nodes": "nodes",
 }
-UNEQUAL = {"bytes": "bytes_sent_per_node", "predicted": PREDICTED}  # axes on which curves differ in length
+UNEQUAL = {"bytes": "bytes_sent_per_node", "seconds": "seconds", "predicted": PREDICTED}  # curves differ in length
 SQUEEZED = 4  # if one curve is this many times as long as another, the axis is logarithmic
+SHORT = 10  # the axes always show the start of a run with at most this many further evaluations
 ROUNDING = 1e-5  # float32 leaves a consensus distance below this after exact averaging
 ROUNDING_IN_FLOAT64 = 1e-13
 MAX_FURTHER = 4  # the most panels for a problem's or the user's metrics, unless they are asked for
@@ -56,11 +54,8 @@ def plot_run(folder: Path, report: Callable[[str], None]) -> None:
         report(f"note: no plot was drawn: {error}")
 
 
-@styled()
-def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
+def plot_details(name: str, rows: Sequence[Metrics]) -> Any:
     """Plot the metrics of one run against its steps."""
-    from matplotlib.figure import Figure
-
     quality = "loss" if any(map(is_of_problem, rows)) else quality_of(rows)
     panels = {
         ("Loss", "loss"): {"loss": "averaged model, test", "train_loss": "nodes, training"},
@@ -82,14 +77,14 @@ def plot_details(name: str, rows: Sequence[Metrics]) -> Figure:
         recorded.discard("loss")  # it is no test loss, and the excess loss shows more
     panels = {words: curves for words, curves in panels.items() if recorded & curves.keys()}
     down = max(1, math.ceil(len(panels) / 3))
-    across = math.ceil(len(panels) / down)
-    figure = Figure(figsize=(11, 3.5 * down))
-    for k, ((title, height), curves) in enumerate(panels.items(), 1):
-        axes = figure.add_subplot(down, across, k, title=title, xlabel="step", ylabel=height)
-        _draw_details(axes, rows, curves, recorded)
-    figure.suptitle(fitted(name, 10, 12), x=0.01, ha="left")
-    if note := _note_on_estimates(rows, recorded):
-        figure.supxlabel(note, x=0.01, ha="left", fontsize="small")
+    with canvas(None, 11, 3.5 * down, len(panels), math.ceil(len(panels) / down)) as every:
+        for axes, ((title, height), curves) in zip(every, panels.items(), strict=True):
+            axes.set(title=title, xlabel="step", ylabel=height)
+            _draw_details(axes, rows, curves, recorded)
+        figure = every[0].figure
+        figure.suptitle(fitted(name, 10, 12), x=0.01, ha="left")
+        if note := _note_on_estimates(rows, recorded):
+            figure.supxlabel(note, x=0.01, ha="left", fontsize="small")
     return figure
 
 
@@ -138,7 +133,7 @@ def plot_runs(
     """Plot training runs, with one line per method: the mean over its seeds.
 
     Each method has its own colour. A positive metric that spans more than a decade gets a logarithmic axis. The axes
-    leave out curves that diverge, and the test metrics of the untrained model.
+    leave out curves that diverge. In a long run, they leave out the untrained model if it would take half their height.
 
     Parameters
     ----------
@@ -163,37 +158,33 @@ def plot_runs(
     -------
     matplotlib.figure.Figure
     """
-    if against not in ACROSS:
-        raise InputError(f"against must be one of {', '.join(ACROSS)}; got {against!r}")
-    if not runs.records:
-        raise InputError("there is nothing to plot: no run has been evaluated yet")
     if against == "predicted" and network is not None:
         runs = with_predicted_seconds(runs, network, step_time)
-    if against == "predicted" and not runs.has(PREDICTED):
-        raise InputError("predicted seconds need a network; pass network= and step_time=")
-    last = [run.rows[-1] for run in runs.records]
+    _require_axis(runs, against)
     wide = ax is None and width >= WIDE
-    if against == "nodes" and not metrics and TO_TARGET in last[0]:
-        metrics = TO_TARGET
-    keys = _metric_keys(metrics, runs, wide)
+    keys = _metric_keys(metrics, runs, against, wide)
     title = band_title(band, [len(seeds) for seeds in runs.methods.values()])
     columns = min(len(keys), 2 if wide else 1)
     height = min(2.8, 0.62 * width) * math.ceil(len(keys) / columns)
     methods = _over_nodes(runs) if against == "nodes" else _over_time(runs, against)
     with np.errstate(over="ignore", invalid="ignore"), canvas(ax, width, height, len(keys), columns) as panels:
         for axes, key in zip(panels, keys, strict=True):
-            # What the caller has already drawn in these axes stays in view.
-            earlier = [(x, y, y, y) for x, y in axes.dataLim.get_points()]
-            lines = [draw_mean(axes, method.x, method.values(key), band, **method.style) for method in methods]
-            _fit_axes(axes, key, against, last, np.vstack([earlier, *_in_view(axes, methods, key, band)]))
+            lines = _draw_panel(axes, methods, key, against, band)
             for target in _target_losses(runs) if key == "node_loss_mean" else ():
                 axes.axhline(target, color="0.5", linewidth=0.6, zorder=1)
             axes.set(xlabel=ACROSS[against], ylabel=_axis_label(key) if runs.quality else in_words(key))
-        add_legend(
-            panels[0], {method.label: line for method, line in zip(methods, lines, strict=True)}, ax is None, title
-        )
+        add_legend(panels[0], lines, ax is None, title)
     _add_caption(panels[0], runs, keys, against)
     return panels[0].figure if ax is None else ax
+
+
+def _require_axis(runs: Runs, against: str) -> None:
+    if against not in ACROSS:
+        raise InputError(f"against must be one of {', '.join(ACROSS)}; got {against!r}")
+    if not runs.records:
+        raise InputError("there is nothing to plot: no run has been evaluated yet")
+    if against == "predicted" and not runs.has(PREDICTED):
+        raise InputError("predicted seconds need a network; pass network= and step_time=")
 
 
 def _add_caption(axes: Any, runs: Runs, keys: Sequence[str], against: str) -> None:
@@ -215,15 +206,9 @@ class _Method(NamedTuple):
     dtype: str
     diverges: bool = False
 
-    def values(self, key: str) -> list[list[float]]:
-        """Return the seeds' values of a metric at each x."""
-        return [column(seeds, key) for seeds in self.rows]
-
-    def points(self, key: str, band: Band) -> FloatArray:
-        """Return the x, the mean and the ends of the band for each evaluation that the axes should show."""
-        values = self.values(key)
-        start = [] if key in (*OF_MODELS, *OF_MIXING) else [0]
-        return np.array([(self.x[i], *spread_of(values[i], band)) for i in start + self.under_way])
+    def points(self, key: str, band: Band, indices: Iterable[int]) -> FloatArray:
+        """Return the x, the mean and the ends of the band for these evaluations."""
+        return np.array([(self.x[i], *spread_of(column(self.rows[i], key), band)) for i in indices])
 
 
 def _over_time(runs: Runs, against: str) -> list[_Method]:
@@ -274,10 +259,12 @@ def _default_metrics(runs: Runs) -> list[str]:
     return [*further, *dict.fromkeys(["loss", quality]), *nodes[:1], "consensus_distance"]
 
 
-def _metric_keys(metrics: str | Sequence[str], runs: Runs, wide: bool) -> list[str]:
+def _metric_keys(metrics: str | Sequence[str], runs: Runs, against: str, wide: bool) -> list[str]:
     """Return the metric of each panel."""
     last = [run.rows[-1] for run in runs.records]
     keys = [metrics] if isinstance(metrics, str) else list(metrics)
+    if not keys and against == "nodes" and TO_TARGET in last[0]:
+        keys = [TO_TARGET]
     if not keys:
         keys = _default_metrics(runs) if wide or _target_losses(runs) else [runs.quality or _default_metrics(runs)[0]]
     known = dict.fromkeys(key for row in last for key, value in row.items() if not isinstance(value, str | dict))
@@ -307,7 +294,7 @@ def _styles(firsts: Sequence[Record]) -> list[dict[str, Any]]:
     # All-reduce runs count as their own topology: their schedule only sets the number of nodes.
     schedules = [None if averaging_of(run.config) == "all-reduce" else run.schedule for run in firsts]
     styles = topology_styles([schedules[k] for k in order])
-    return [styles[place] | {"linestyle": DASHES[place % len(DASHES)]} for place in map(order.index, range(len(order)))]
+    return [styles[order.index(k)] for k in range(len(order))]
 
 
 def _under_way(rows: Sequence[Metrics], x: Sequence[float]) -> list[int]:
@@ -321,11 +308,50 @@ def _under_way(rows: Sequence[Metrics], x: Sequence[float]) -> list[int]:
     return later if len(later) > 1 else list(range(len(steps)))
 
 
-def _in_view(axes: Any, methods: Sequence[_Method], key: str, band: Band) -> list[FloatArray]:
-    """Return the points of each curve, without those that would squeeze all others: divergence and rounding errors."""
+def _draw_panel(axes: Any, methods: Sequence[_Method], key: str, against: str, band: Band) -> dict[str, Any]:
+    """Draw one metric, choose the scales and limits, and return the lines by label."""
+    earlier = [(x, y, y, y) for x, y in axes.dataLim.get_points()]  # what the caller has drawn stays in view
+    lines = {
+        method.label: draw_mean(axes, method.x, [column(seeds, key) for seeds in method.rows], band, **method.style)
+        for method in methods
+    }
+    ends = [method.x[-1] for method in methods]
     if "accuracy" not in key:
         methods = [method for method in methods if not method.diverges] or methods
-    curves = [method.points(key, band) for method in methods]
+    points = _finite(np.vstack([earlier, *_in_view(axes, methods, key, band)]))
+    if not points.size:
+        return lines
+    x = points[:, 0]
+    if against == "nodes" or (against in UNEQUAL and max(ends) > SQUEEZED * min(ends) > 0):
+        scale_to(axes.xaxis, x.tolist())
+    if axes.get_xscale() == "log" and x.max() > 0:  # it has no place for the start, at 0
+        axes.dataLim.intervalx = x[x > 0].min(), x.max()
+    else:
+        points = _with_starts(points, methods, key, band)
+    _scale(axes, key, points[:, 1])
+    heights = points[:, 1:][points[:, 1:] > 0] if axes.get_yscale() == "log" else points[:, 1:]
+    axes.dataLim.intervaly = heights.min(), heights.max()
+    axes.autoscale_view()
+    return lines
+
+
+def _finite(points: FloatArray) -> FloatArray:
+    return np.asarray(points[np.isfinite(points).all(axis=1)])
+
+
+def _with_starts(points: FloatArray, methods: Sequence[_Method], key: str, band: Band) -> FloatArray:
+    """Add the first point of each curve, unless that would squeeze long runs into less than half of the height."""
+    starts = _finite(np.vstack([method.points(key, band, [0]) for method in methods]))
+    starts[np.abs(starts) < ROUNDING] = 0  # equal models have a consensus distance of rounding errors
+    both = np.vstack([points, starts])
+    is_short = all(len(method.under_way) <= SHORT for method in methods)
+    return both if is_short or np.ptp(both[:, 1:]) <= 2 * np.ptp(points[:, 1:]) else points
+
+
+def _in_view(axes: Any, methods: Sequence[_Method], key: str, band: Band) -> list[FloatArray]:
+    """Return the points that each curve must show, without rounding errors, which would squeeze all others."""
+    start = [] if key in (*OF_MODELS, *OF_MIXING) else [0]
+    curves = [method.points(key, band, start + method.under_way) for method in methods]
     if key != "consensus_distance":
         return curves
     highest = np.nan_to_num(np.vstack(curves)[:, 1]).max()
@@ -340,23 +366,6 @@ def _in_view(axes: Any, methods: Sequence[_Method], key: str, band: Band) -> lis
                 f"Consensus distances below {rounding:g} count as rounding errors, and may lie below the axis."
             )
     return curves
-
-
-def _fit_axes(axes: Any, key: str, against: str, last: Sequence[Metrics], points: FloatArray) -> None:
-    """Choose the scales and limits of a panel. Each row of `points` is an x, a mean, and the ends of its band."""
-    points = points[np.isfinite(points).all(axis=1)]
-    if not points.size:
-        return
-    x, heights = points[:, 0], points[:, 1:]
-    ends = column(last, UNEQUAL[against]) if against in UNEQUAL else [0.0]
-    if against == "nodes" or (max(ends) > SQUEEZED * min(ends) > 0 and x.max() > 0):
-        scale_to(axes.xaxis, x.tolist())
-        axes.dataLim.intervalx = x[x > 0].min(), x.max()
-    _scale(axes, key, heights[:, 0])
-    if axes.get_yscale() == "log":
-        heights = heights[heights > 0]
-    axes.dataLim.intervaly = heights.min(), heights.max()
-    axes.autoscale_view()
 
 
 def _axis_label(key: str) -> str:
