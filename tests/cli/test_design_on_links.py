@@ -7,7 +7,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from topokit import Schedule, design, recommend
+from topokit import Schedule, design, recommend, spectral_gap
 from topokit.learned import place_for_data
 from topokit.skew import steady_distance
 
@@ -74,6 +74,13 @@ def test_the_values_on_a_graph_get_one_warning():
     with pytest.warns(UserWarning, match="recommend ignores the graph's edge weights") as warned:
         assert recommend(graph, max_degree=1).best.schedule.labels == ("a", "b", "c")
     assert len(warned) == 1
+
+
+@pytest.mark.integration
+def test_the_search_for_agreement_agrees_sooner_than_that_for_training():
+    graph = nx.Graph(nx.karate_club_graph().edges)
+    agreeing, training = (recommend(graph, goal=goal, max_degree=1).best.schedule for goal in ("agreement", "training"))
+    assert spectral_gap(agreeing) > 1.2 * spectral_gap(training)
 
 
 @pytest.mark.integration

@@ -27,6 +27,9 @@ COLOURING, RANDOM_PAIRS = "edge-colouring", "random-pairs"
 RULES = ("metropolis-hastings", "max-degree-plus-one", "fmmc")
 SIGNED_RULES = ("laplacian", "fdla")  # these may have negative weights, which training does not tolerate as well
 AGREEING_NODES = 300
+# With a long memory, the slowest modes dominate the distance, as they do the rounds to agree. At 0.999, they dominate
+# so much that the search ends in worse local minima.
+AGREEMENT_MEMORY = 0.98
 MATCHA_NODES = 500  # its solver has no time limit, and takes 20 s for 1,000 nodes
 SOLVER_SHARE = 0.4  # of the time that is left, for each optimal weighting
 SEARCH_SHARE = 0.75  # of the time that is left, for each search for rounds
@@ -132,6 +135,8 @@ def topologies(judge: Judge) -> Iterator[Candidate]:
 def _learned(request: Request, peers: int, time_limit: float) -> Schedule:
     counts = request.label_counts if request.for_training else None
     objective = objective_of(request.nodes, two_way_edges(request), counts, request.failures)
+    if not request.for_training:
+        objective = replace(objective, memory=AGREEMENT_MEMORY)
     return learn_rounds(objective, peers, seed=request.seed, time_limit=time_limit, progress=request.caller.status)
 
 
