@@ -1,8 +1,8 @@
 """Training on given links: the recommended rounds against MATCHA, simple rules and all links.
 
-``make reproduce NAME=links`` trains the runs that results/links.jsonl lacks, and writes the tables into docs/links.md
-or, where that has no marks for them, into tests/reproductions/results. Delete that file to repeat all runs, which takes
-about 20 minutes. It needs the files of Fashion-MNIST, as `topokit train --data fashion-mnist` does.
+``make reproduce NAME=links`` trains the runs that results/links.jsonl lacks, and writes the tables into README,
+docs/links.md or, where those have no marks for them, tests/reproductions/results. Delete that file to repeat all runs,
+which takes about 20 minutes. It needs Fashion-MNIST's files, as `topokit train --data fashion-mnist` does.
 
 It then does the same for the seconds to a target loss, which link_seconds.py describes. To repeat those races, pass
 ``OPTIONS="--networks FOLDER"``.
@@ -12,7 +12,7 @@ import argparse
 from dataclasses import replace
 from math import inf
 from pathlib import Path
-from statistics import mean
+from statistics import mean, median
 from typing import NamedTuple
 
 import link_seconds
@@ -22,6 +22,7 @@ from results_page import documented
 from training_runs import DOCS, Results, Spread, Table
 
 PAGE = DOCS / "links.md"
+README = DOCS.parent / "README.md"
 SEEDS = 3
 COLUMNS = {
     "MATCHA": ("matcha",),
@@ -82,12 +83,29 @@ def tables(runs: Runs) -> dict[str, Table]:
     }
 
 
+def summary(runs: Runs) -> dict[str, Table]:
+    """Return README's table of ratios to MATCHA. It takes medians, because the quadratic's ratios dominate a mean."""
+    best = [best_outcomes(runs, name) for name in SETTINGS]
+    figures = (lambda each: each.loss.mean, lambda each: each.averaged, lambda each: each.bytes)
+    labels = {"one peer": "**topokit, one peer**", "two peers": "**topokit, two peers**"}
+    rows = []
+    for column in ("MATCHA", "all links", "one peer", "two peers"):
+        medians = (median(figure(row[column]) / figure(row["MATCHA"]) for row in best) for figure in figures)
+        rows.append([labels.get(column, column), *(f"{value:.2f}" for value in medians)])
+    return {"links-summary": Table(["schedule", "nodes' loss", "averaged model's loss", "bytes"], rows)}
+
+
+def pages(runs: Runs) -> dict[Path, str]:
+    """Return the files that show the results, with their text."""
+    return documented(tables(runs), PAGE) | documented(summary(runs), README)
+
+
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--networks", type=Path, help="the folder of the links files that link_seconds.py names")
     networks = parser.parse_args().networks
     runs = Runs(Results(RESULTS), perform)
-    for path, text in documented(tables(runs), PAGE).items():
+    for path, text in pages(runs).items():
         path.write_text(text)
     for ours, other in (("one peer", "MATCHA"), ("one peer", "simple rule"), ("two peers", "all links")):
         changes = [ratio - 1 for ratio in ratios(runs, ours, other).values()]

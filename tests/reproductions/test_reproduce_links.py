@@ -4,9 +4,8 @@ from statistics import mean
 
 import pytest
 from link_runs import RESULTS, first_run, perform
-from reproduce_links import PAGE, outcome, ratios, tables
+from reproduce_links import outcome, pages, ratios
 from reproduce_ways import Runs
-from results_page import documented
 from training_runs import Results
 
 pytestmark = pytest.mark.integration
@@ -15,7 +14,7 @@ STORED = Runs(Results(RESULTS), lambda run: pytest.fail(f"this run is not stored
 
 
 def test_the_manual_shows_the_stored_runs():
-    for path, text in documented(tables(STORED), PAGE).items():
+    for path, text in pages(STORED).items():
         assert path.read_text() == text
 
 
