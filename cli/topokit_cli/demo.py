@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import shutil
 import sys
 import time
 from contextlib import chdir
@@ -20,66 +21,67 @@ from topokit_cli.main import main
 from topokit_cli.printing.output import out
 from topokit_cli.printing.terminal import width, wrapped
 
-# The edges of an irregular graph: two triangles, a bridge between them, and a tail.
-LAB = "source,target\na,b\nb,c\nc,a\nc,d\nd,e\ne,f\nf,d\nf,g\ng,h\n"
+EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"  # `make demo` runs in a clone
+LINKS, LABELS = "sensors.gml", "sensor-labels.csv"
 NODES = 32
 STEPS = 100
-TASK = "--partition sorted --batch-size 16 --momentum 0.9 --lr-schedule cosine"
+TASK = "--batch-size 16 --momentum 0.9 --lr-schedule cosine"
 LR = 0.2  # at or near the best rate of every run
 PROBLEM = "--problem quadratic:sigma=3,zeta=3 --target-distance 0.1 --lr 0.003,0.01,0.03"
 
 Parts = dict[str, list[str]]  # each explanation, with its commands
 
 
-def _design(nodes: int) -> Parts:
-    """Return the parts of the demo that design and analyse schedules."""
+def _own_links(training: str, processes: int) -> Parts:
+    """Return the parts of the demo that follow README's path on a given graph."""
     return {
-        f"Design for training. Rank all schedules for {nodes} nodes with two peers each, and save the best.": [
-            f"design -n {nodes} --max-degree 2 --for training -o best.json",
+        f"Design. {LINKS} says which of 30 sensors can reach each other. Search for rounds with one peer each. "
+        "--for training ranks schedules by the steady distance: how far apart the models stay while gradient steps "
+        "move them apart and rounds pull them together.": [
+            f"--quiet design {LINKS} --for training --max-degree 1 --label-counts {LABELS} -o rounds.json",
         ],
-        "Weights. lab.csv lists the links between eight machines. The spectral gap is the fraction of their "
-        "disagreement that a round of gossip removes. Compare three ways to weight the links, and save the best.": [
-            "--quiet compare lab.csv --weights metropolis,laplacian,sdp",
-            "design lab.csv --weights sdp -o lab.json",
+        "Analyse and plot. The spectral gap is the fraction of the nodes' differences that gossip removes per round "
+        "in the long run, if the nodes do not train.": [
+            f"--quiet analyze rounds.json --for training --label-counts {LABELS}",
+            "plot rounds.json -o rounds.png",
         ],
-        f"A learned topology. If you can choose the links, search for a large gap: here for {nodes} nodes with three "
-        "peers each.": [
-            f"design learned:degree=3 -n {nodes} -o learned.json",
+        "Train. One process simulates the sensors, which classify digits, and each see mostly a few classes. Compare "
+        "the design with MATCHA, which draws random links, and with all links at their default weights.": [
+            f"--quiet design matcha:budget=0.14 --graph {LINKS} -o matcha.json",
+            f"--quiet train rounds.json matcha.json {LINKS} --partition {LABELS} {training} --out runs "
+            "--plot training.png",
         ],
-        "Exact averaging. Changing peers in every round can give the exact mean. Find the schedule that needs the "
-        "fewest messages, and prove that it is exact.": [
-            f"design -n {nodes} -o exact.json",
-            "analyze exact.json --require exact",
+        "Real processes. Repeat the first run with torch.distributed. The accuracy should be about the same.": [
+            f"--quiet train rounds.json --processes {processes} --partition {LABELS} {training} --out processes",
         ],
-        f"A counterexample. The one-peer exponential graph is exact on {nodes} nodes, but not on 6.": [
-            "analyze one-peer-exponential -n 6",
-        ],
-        "Spectra. Plot the eigenvalues of a ring and of the last two designs, and the rounds of the exact one.": [
-            f"plot ring learned.json exact.json -n {nodes} --spectra -o spectra.png",
-            "plot exact.json -o rounds.png",
+        "Another goal. --for agreement is for values that do not change while they are averaged, and counts the "
+        "rounds until the nodes agree. Compare three ways to weight all links. The optimal weights agree soonest, "
+        "but their steady distance is the worst.": [
+            f"--quiet compare {LINKS} --weights metropolis,laplacian,sdp --for agreement",
         ],
     }
 
 
-def _training(nodes: int, steps: int, processes: int) -> Parts:
-    """Return the parts of the demo that train."""
-    # One thread: the model is so small that more threads would mostly wait for each other.
-    options = f"--steps {steps} {TASK} --lr {LR} --eval-every 10 --checkpoint-every 0 --threads 1 --overwrite"
+def _any_links(training: str, nodes: int, steps: int) -> Parts:
+    """Return the parts of the demo in which any two nodes can communicate."""
     return {
-        "A convex problem. Count the steps to the optimum of a quadratic, each schedule at its best learning rate.": [
-            f"--quiet train ring best.json -n {nodes} {PROBLEM} --steps {2 * steps} --threads 1",
+        f"A learned topology. If you can choose the links, search for a large gap: here for {nodes} nodes with three "
+        "peers each.": [
+            f"design learned:degree=3 -n {nodes} -o learned.json",
         ],
-        f"Training. One process simulates {nodes} nodes that classify digits. The data is sorted by class, which is "
-        "hard for a ring: its neighbours see the same digits. Each node either keeps its momentum local, or mixes "
-        "it with its peers, which doubles the bytes.": [
-            f"--quiet train ring learned.json best.json -n {nodes} --momentum-mixing local,mixed {options} "
-            "--out runs --plot training.png",
+        "Exact averaging. Changing peers in every round can give the exact mean, which counts as a gap of 1. Prove "
+        f"this for the one-peer exponential graph on {nodes} nodes, refute it on 6, and plot three spectra.": [
+            f"analyze one-peer-exponential -n {nodes} --require exact",
+            "analyze one-peer-exponential -n 6",
+            f"plot ring learned.json one-peer-exponential -n {nodes} --spectra -o spectra.png",
         ],
-        "Real processes. Repeat the last run with torch.distributed. The accuracy should be about the same.": [
-            f"train best.json --processes {processes} --momentum-mixing mixed {options} --out processes",
+        "Momentum. Train on the exponential graph with data that is sorted by class. Each node either keeps its "
+        "momentum local, or mixes it with its peers, which doubles the bytes.": [
+            f"--quiet train one-peer-exponential -n {nodes} --partition sorted --momentum-mixing local,mixed "
+            f"{training} --out momentum",
         ],
         "Active nodes. TELEPORTATION trains on a smaller ring, whose nodes it draws at random in each step. Measure "
-        "how many nodes are best for the quadratic, and save that schedule.": [
+        "how many nodes reach the optimum of a quadratic soonest, and save that schedule.": [
             f"active-nodes ring -n {nodes} -T {steps} --search {PROBLEM} -o active.json",
         ],
     }
@@ -111,34 +113,33 @@ def _accuracy(run: Path) -> str:
 
 def _findings(folder: Path, nodes: int) -> list[str]:
     """Return what the demo has shown, from the files that it wrote."""
+    ours, matcha, every = (_accuracy(folder / "runs" / f"{name}-seed0") for name in ("rounds", "matcha", "sensors"))
     ring = topokit.spectral_gap("ring", nodes)
     learned = topokit.spectral_gap(folder / "learned.json")
-    rounds = topokit.as_schedule(folder / "exact.json").period
-    accuracy = {
-        name: _accuracy(folder / "runs" / f"{name}-momentum-mixing=mixed-seed0") for name in ("ring", "learned")
-    }
     return [
+        f"The design reaches {ours} accuracy with one peer, MATCHA {matcha}, and all links {every}.",
         f"The learned graph has a spectral gap of {learned:.2g}, and the ring one of {ring:.2g}.",
-        f"Changing peers gives the exact mean of {nodes} nodes in {rounds} rounds, with a proof.",
-        f"With mixed momentum, the learned graph has {accuracy['learned']} accuracy, and the ring {accuracy['ring']}.",
     ]
 
 
-def run_demo(folder: Path, steps: int = STEPS, processes: int = 4, nodes: int = NODES) -> int:
+def run_demo(folder: Path, steps: int = STEPS, processes: int = 3, nodes: int = NODES) -> int:
     """Run the demo and write its files to `folder`. Return the status of the first failing command, or 0."""
     if not sys.stdout.isatty():
         # A file gets a terminal's short answers, without escape codes. The ranks inherit these variables.
         os.environ.update(TTY_COMPATIBLE="1", TERM="dumb")
     started = time.perf_counter()
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "lab.csv").write_text(LAB, encoding="utf-8")
+    for name in (LINKS, LABELS):
+        shutil.copy(EXAMPLES / name, folder)
+    # One thread: the model is so small that more threads would mostly wait for each other.
+    training = f"--steps {steps} {TASK} --lr {LR} --eval-every 10 --checkpoint-every 0 --threads 1 --overwrite"
     out.text(f"These commands run in {folder}/, where you can repeat them.")
     with chdir(folder):
-        if status := _run_parts(_design(nodes) | _training(nodes, steps, processes)):
+        if status := _run_parts(_own_links(training, processes) | _any_links(training, nodes, steps)):
             return status
     out.text(
-        f"\nDone in {time.perf_counter() - started:.0f} s. In {folder}/, look at spectra.png (eigenvalues and gaps), "
-        "rounds.png (who sends to whom) and training.png (learning curves).\n"
+        f"\nDone in {time.perf_counter() - started:.0f} s. In {folder}/, look at rounds.png (who sends to whom), "
+        "training.png (learning curves) and spectra.png (eigenvalues and gaps).\n"
     )
     for line in _findings(folder, nodes):
         out.answer(line)

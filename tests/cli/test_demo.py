@@ -2,11 +2,12 @@
 
 import json
 import shlex
+import shutil
 
 import pytest
 
 from topokit import Schedule
-from topokit_cli.demo import LR, NODES, STEPS, TASK, run_demo
+from topokit_cli.demo import EXAMPLES, LABELS, LINKS, LR, NODES, STEPS, TASK, run_demo
 from topokit_cli.main import main
 
 from support.commands.quick_commands import build_once, leave_unpainted
@@ -32,25 +33,22 @@ def test_the_demonstration_designs_proves_plots_and_trains(tmp_path, monkeypatch
     folder = tmp_path / "my demo"
     assert run_demo(folder.relative_to(tmp_path), steps=3, processes=1, nodes=8) == 0
     printed, notes = capsys.readouterr()
-    for answer in ("(sdp) has the largest", "learned-8 has a spectral gap", "(proved)", "not exact after", "Measured:"):
+    for answer in ("(sdp) needs the", "learned-8 has a spectral", "(proved)", "not exact after", "Measured:"):
         assert answer in printed
     for line in (printed + notes).split("\n"):
         assert len(line) <= 80
         assert line.isprintable()
     for picture in ("spectra", "rounds", "training"):
         assert (folder / f"{picture}.png").exists()
-    ring, learned, best = (
-        final_metrics(folder / "runs" / f"{name}-momentum-mixing=mixed-seed0") for name in ("ring", "learned", "best")
-    )
-    assert {row["step"] for row in (ring, learned, best)} == {3}
-    assert "Best for training on 8 nodes" in printed
+    ours, matcha = (final_metrics(folder / "runs" / f"{name}-seed0") for name in ("rounds", "matcha"))
+    assert {row["step"] for row in (ours, matcha)} == {3}
+    assert "Best for training on 30 nodes with these links" in printed
     assert Schedule.load(folder / "active.json").kind == "teleport"
-    gaps, rounds, accuracies = printed.splitlines()[-3:]
+    accuracies, gaps = printed.splitlines()[-2:]
     assert gaps.endswith("the ring one of 0.2.")  # 2/3 (1 - cos(2 pi / 8))
-    assert "8 nodes in 3 rounds" in rounds
-    assert f"{learned['accuracy']:.0%} accuracy, and the ring {ring['accuracy']:.0%}" in accuracies
-    assert learned["consensus_distance"] < ring["consensus_distance"]
-    assert final_metrics(folder / "processes")["loss"] == pytest.approx(best["loss"], rel=1e-5)
+    assert f"{ours['accuracy']:.0%} accuracy with one peer, MATCHA {matcha['accuracy']:.0%}" in accuracies
+    assert ours["consensus_distance"] < matcha["consensus_distance"]
+    assert final_metrics(folder / "processes")["loss"] == pytest.approx(ours["loss"], rel=1e-5)
 
 
 def run(command):
@@ -58,11 +56,28 @@ def run(command):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", OTHER_SEEDS[:3])
+def test_the_design_on_links_wins_even_if_only_the_losers_are_tuned(seed, tmp_path, monkeypatch):
+    def loss(schedule, lr):
+        out = f"{schedule}-{lr}"
+        options = f"--partition {LABELS} {TASK} --steps {STEPS} --seed {seed} --average-only --checkpoint-every 0"
+        run(f"train {schedule} --lr {lr} {options} --out {out}")
+        return final_metrics(tmp_path / out)["loss"]
+
+    monkeypatch.chdir(tmp_path)
+    for name in (LINKS, LABELS):
+        shutil.copy(EXAMPLES / name, tmp_path)
+    run(f"design {LINKS} --for training --max-degree 1 --label-counts {LABELS} -o rounds.json")
+    run(f"design matcha:budget=0.14 --graph {LINKS} -o matcha.json")
+    assert loss("rounds.json", LR) < min(loss(other, lr) for other in ("matcha.json", LINKS) for lr in RATES)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", OTHER_SEEDS)
 def test_design_and_momentum_matter_even_if_only_the_losers_are_tuned(seed, tmp_path, monkeypatch):
     def loss(schedule, momentum, lr):
         out = f"{schedule}-{momentum}-{lr}"
-        options = f"{TASK} --steps {STEPS} --seed {seed} --average-only --checkpoint-every 0"
+        options = f"--partition sorted {TASK} --steps {STEPS} --seed {seed} --average-only --checkpoint-every 0"
         run(f"train {schedule} -n {NODES} --momentum-mixing {momentum} --lr {lr} {options} --out {out}")
         return final_metrics(tmp_path / out)["loss"]
 
@@ -80,7 +95,7 @@ def test_design_and_momentum_matter_even_if_only_the_losers_are_tuned(seed, tmp_
 @pytest.mark.parametrize("seed", OTHER_SEEDS)
 def test_the_search_prefers_some_of_the_nodes(seed, capsys):
     rates = ",".join(map(str, RATES))
-    run(f"active-nodes ring -n {NODES} -T {STEPS} --search {TASK} --lr {rates} --seed {seed} --json")
+    run(f"active-nodes ring -n {NODES} -T {STEPS} --search --partition sorted {TASK} --lr {rates} --seed {seed} --json")
     best = json.loads(capsys.readouterr().out)[0]
     assert 1 < best["active"] < NODES
     assert best["lr"] == LR
