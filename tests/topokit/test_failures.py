@@ -104,6 +104,23 @@ def test_negative_weights_can_diverge():
     assert (report.failures.diverges, report.failures.rounds, report.gap_per_round) == (True, None, None)
 
 
+def test_a_schedule_that_diverges_slowly_has_no_steady_distance():
+    # The link with the negative weight always works, and the links that make up for it mostly fail.
+    weights = np.array([[0.52, -0.02, 0.5], [-0.02, 0.52, 0.5], [0.5, 0.5, 0]])
+    losses = np.array([[0, 0, 0.99], [0, 0, 0.99], [0.99, 0.99, 0]])
+    failing = with_failures(weights, link_failures=losses)
+    assert 0 < topokit.skew.steady_distance(failing) < np.inf  # the memory hides the growth
+    report = analyze(failing, goal="training")
+    assert report.failures.diverges
+    assert report.steady_distance is None
+    assert "diverges" in str(report).splitlines()[0]
+    table = topokit.compare([weights], link_failures=losses, goal="training")
+    assert table.rows[0]["steady_distance"] is None
+    assert any("diverges" in note for note in table.left_out)
+    with pytest.raises(InputError, match="diverge"):
+        topokit.steady_distance(failing)
+
+
 @pytest.mark.parametrize("name", ["ring", "base-2", "one-peer-exponential"])
 def test_the_worst_case_equals_that_of_all_outcomes(name):
     base = design(name, 5)

@@ -14,7 +14,7 @@ from topokit.analysis.report import Report, rounds_of_answer
 from topokit.analysis.shortcuts import are_matrices
 from topokit.analysis.timeline import Timeline
 from topokit.convergence.averaging import AveragingProof
-from topokit.convergence.failures import with_worst_case
+from topokit.convergence.failures import DIVERGES, diverges, with_worst_case
 from topokit.errors import InputError, ScheduleError, located
 from topokit.graphs.edge_weights import warn
 from topokit.kinds.failing import Failing
@@ -26,6 +26,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import P, checks_positions, is_rule
 from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
 from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
+from topokit.skew.counts import unseen_notes
 from topokit.skew.steady import MEMORY, distance_cell, estimate_distance, memory_for
 from topokit.system.threads import few_threads
 from topokit.text.times import RoundLength
@@ -171,9 +172,7 @@ def lazy_report(
         report = report.having(failures=with_worst_case(schedule.rule, report.failures))
     if (timeline := Timeline.of(schedule)) is not None:
         report = report.having(trace=timeline.needing(rounds_of_answer(report)))
-    notes = _advice_on_proof(schedule, report.exact_averaging) + on_memory
-    if counts is not None and counts is not label_counts:  # the caller has not seen how they were read
-        notes += [f"label counts: {note}" for note in counts.notes]
+    notes = _advice_on_proof(schedule, report.exact_averaging) + on_memory + unseen_notes(counts, label_counts)
     if counts is not None and counts.names and schedule.labels is None:
         notes.append("label counts: the schedule's nodes have no names, so they got the rows in their order")
     notes += _unverified_claims(schedule, is_certified=optimality is not None)
@@ -282,7 +281,7 @@ def steady_distance(
     Raises
     ------
     InputError
-        If `analyze` would raise it, or D-SGD cannot use the schedule.
+        If `analyze` would raise it, D-SGD cannot use the schedule, or failures make it diverge.
     ConvergenceError
         If the period is longer than 500 rounds, or the rounds are too large.
 
@@ -299,6 +298,8 @@ def steady_distance(
     counts = None if label_counts is None else as_label_counts(label_counts)
     schedule = _schedule_for_number(what, _nodes_for(what, nodes, counts), weights)
     with located(schedule.name):
+        if diverges(schedule.rule):
+            raise InputError(DIVERGES)
         found = estimate_distance(schedule, counts, memory=memory)
     if found.is_rough:
         warnings.warn(

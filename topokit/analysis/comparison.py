@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import permutations, product
 from math import ceil, log, sqrt
 from numbers import Integral, Real
-from typing import Any
+from typing import Any, NamedTuple
 
 from topokit.analysis.analyzer import analyze
 from topokit.analysis.baselines import all_reduce_rows
 from topokit.analysis.costs import SIMULATED_DIM
-from topokit.analysis.families import design_all, family_of, read_items, row_labels, row_names, sizes_for
+from topokit.analysis.families import NamedRow, design_all, family_of, named_rows, read_items, sizes_for
 from topokit.analysis.figures import FACTOR, Column
 from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.goals import Goal, check_goal
@@ -41,6 +41,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import require_table
 from topokit.skew import LabelCounts, LabelCountsLike, as_label_counts
+from topokit.skew.counts import unseen_notes
 from topokit.skew.steady import memory_for
 from topokit.system.search import Search, Tell
 from topokit.text.tables import Mean
@@ -144,11 +145,10 @@ def compare(
     _check_constants(chosen, sigma, zeta)
     size = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
     on_network: dict[str, Any] = {} if network is None or size is None else {"network": network, "message_bytes": size}
-    draws = range(seed, seed + seeds)
     items = read_items(what, rules[0], directed=directed, header=header, round_length=round_length)
     require_table((item.content for item in items), header, round_length)
-    sizes = sizes_for(items, sizes) or ([] if counts is None else [counts.nodes])
-    families = [family_of(item, sizes, rules, draws, on_network) for item in items]
+    sizes = sizes_for(items, sizes, counts)
+    families = [family_of(item, sizes, rules, range(seed, seed + seeds), on_network) for item in items]
     search: Search[None] = Search(tell=progress)
     total = sum(len(family.points) for family in families)
 
@@ -156,21 +156,16 @@ def compare(
     schedules = [schedule for _, _, schedule in made]
     memory, on_memory = memory_for(schedules, memory)
     left_out += on_memory if goal == "training" or not chosen else []
+    analysis = _Analysis(chosen, seed, network, size, counts, memory)
     rows = []
-    names = row_names(made, swept, len(rules) > 1)
-    labels = row_labels(made, swept, len(rules) > 1)
-    for name, label, schedule in zip(names, labels, schedules, strict=True):
-        for probabilities in failures or [{}]:
-            row = _analysed(name, schedule, probabilities, chosen, seed, network, size, counts, memory)
-            rows.append(replace(row, label=label))
-            search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
+    for row in analysis.rows(named_rows(made, swept, len(rules) > 1), failures):
+        rows.append(row)
+        search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
     left_out += _notes_on_gaps(rows, chosen) + _notes_on_estimates(rows, chosen)
     if network is not None and size is not None and not failures:  # an all-reduce needs every message
         rows += all_reduce_rows(schedules, network, size, sigma, zeta, left_out)
-    if counts is not None and counts is not label_counts:  # the caller has not seen how they were read
-        left_out += [f"label counts: {note}" for note in counts.notes]
-    notes = (*_notes_on_input(rows), *(() if goal == "training" else _notes_on_failures(rows)), *left_out)
+    notes = (*_notes_on_input(rows), *_notes_on_failures(rows, goal), *left_out, *unseen_notes(counts, label_counts))
     table = Comparison(tuple(rows), _shown_columns(rows, schedules, chosen, swept, goal), notes, bool(chosen), goal)
     return replace(table, answer=first_sentence(table))
 
@@ -213,46 +208,51 @@ def _check_constants(chosen: Sequence[Column], sigma: float, zeta: float) -> Non
     transient_iterations(1, 1, noise=sigma, heterogeneity=zeta)
 
 
-def _analysed(
-    name: str,
-    schedule: Schedule,
-    failures: Mapping[str, Any],
-    chosen: Sequence[Column],
-    seed: int,
-    network: Network | None,
-    size: float | None,
-    counts: LabelCounts | None,
-    memory: float,
-) -> Compared:
-    """Return the row of a schedule, with the chosen columns computed, or all if none are chosen."""
-    schedule = with_failures(schedule, seed=seed, **failures)
-    with located(name):
-        ordered = None if counts is None else counts.of_nodes(schedule.nodes, schedule.labels)
-    if chosen:
-        report = Report.of(schedule.rule, name=name, seed=seed).having(_label_counts=ordered, _memory=memory)
-    else:
-        report = analyze(schedule, name, seed=seed, label_counts=counts, memory=memory)
-    cells = {key: name_of_losses(value) if has_own_rates(value) else value for key, value in failures.items()}
-    # Measure the row without failures in the same way as the others.
-    if failures and not (isinstance(schedule.rule, Failing) and any(cells.values())):
+class _Analysis(NamedTuple):
+    """What is the same for all rows: the columns to compute, or none for all, and the arguments of their metrics."""
+
+    chosen: Sequence[Column]
+    seed: int
+    network: Network | None
+    size: float | None
+    counts: LabelCounts | None
+    memory: float
+
+    def rows(self, named: Iterable[NamedRow], failures: Sequence[Mapping[str, Any]]) -> Iterator[Compared]:
+        """Yield a row for each schedule and each combination of failures."""
+        for (name, label, schedule), probabilities in product(named, failures or [{}]):
+            yield replace(self._row(name, schedule, probabilities), label=label)
+
+    def _row(self, name: str, schedule: Schedule, failures: Mapping[str, Any]) -> Compared:
+        schedule = with_failures(schedule, seed=self.seed, **failures)
+        report = self._report(name, schedule)
+        cells = {key: name_of_losses(value) if has_own_rates(value) else value for key, value in failures.items()}
+        # Measure the row without failures in the same way as the others.
+        if failures and not (isinstance(schedule.rule, Failing) and any(cells.values())):
+            with located(name):
+                report = report.having(failures=_without_failures(schedule, report))
+        if self.network is not None and self.size is not None:
+            if schedule.nodes != self.network.nodes:
+                raise InputError(f"the network has {self.network.nodes} nodes, but {name} has {schedule.nodes}")
+            timed = report.having(worst_case_rounds=None) if failures else report
+            report = report.having(prediction=predict(schedule, self.network, self.size, report=timed))
+        cells |= {
+            "weights": schedule.provenance.get("weights"),
+            "seed": schedule.provenance.get("seed"),
+            "name": name,
+            "bytes_per_node": None if self.size is None else bytes_per_node(schedule, self.size).mean,
+        }
+        row = Compared(name, cells, report, schedule)
+        for column in self.chosen:
+            row.cell(column)  # computed now, so that the progress report is true
+        return row
+
+    def _report(self, name: str, schedule: Schedule) -> Report:
         with located(name):
-            report = report.having(failures=_without_failures(schedule, report))
-    if network is not None and size is not None:
-        if schedule.nodes != network.nodes:
-            raise InputError(f"the network has {network.nodes} nodes, but {name} has {schedule.nodes}")
-        timed = report.having(worst_case_rounds=None) if failures else report
-        prediction = predict(schedule, network, size, report=timed)
-        report = report.having(prediction=prediction)
-    cells |= {
-        "weights": schedule.provenance.get("weights"),
-        "seed": schedule.provenance.get("seed"),
-        "name": name,
-        "bytes_per_node": None if size is None else bytes_per_node(schedule, size).mean,
-    }
-    row = Compared(name, cells, report, schedule)
-    for column in chosen:
-        row.cell(column)  # computed now, so that the progress report is true
-    return row
+            ordered = None if self.counts is None else self.counts.of_nodes(schedule.nodes, schedule.labels)
+        if not self.chosen:
+            return analyze(schedule, name, seed=self.seed, label_counts=self.counts, memory=self.memory)
+        return Report.of(schedule.rule, name=name, seed=self.seed, _label_counts=ordered, _memory=self.memory)
 
 
 def _without_failures(schedule: Schedule, report: Report) -> UnderFailures:
@@ -304,9 +304,13 @@ def _notes_on_input(rows: Sequence[Compared]) -> list[str]:
     return list(dict.fromkeys(f"{row.name}: {note}" for row in rows if row.schedule for note in row.schedule.notes))
 
 
-def _notes_on_failures(rows: Sequence[Compared]) -> list[str]:
-    """Explain the empty cells of schedules that diverge or are too slow with failures."""
-    found = [(row.schedule.name, row.report.failures) for row in rows if row.schedule and row.report]
+def _notes_on_failures(rows: Sequence[Compared], goal: Goal | None) -> list[str]:
+    """Explain the empty cells of schedules that diverge or are too slow with failures. Training needs no rounds."""
+    found = [
+        (row.schedule.name, row.report.failures)
+        for row in rows
+        if row.schedule and row.report and (goal != "training" or row.report._diverges)
+    ]
     return list(dict.fromkeys(f"{name} {each.pace()}" for name, each in found if each and each.rounds is None))
 
 

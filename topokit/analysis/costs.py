@@ -98,9 +98,15 @@ class Costs(Rates):
         """Whether a single round can increase the consensus error, which makes a schedule unfit for training."""
         return amplifies(self._rule)
 
+    @property
+    def _diverges(self) -> bool:
+        """Whether failures make the expected error grow. That needs a negative weight, which is cheaper to look for."""
+        return not self.nonnegative and self.failures is not None and self.failures.diverges
+
     @cached_property
     def _distance(self) -> Estimate | None:
-        if self.nodes > TRAINING_RANKING.most:
+        # The memory can hide a slow divergence, but training refuses such a schedule.
+        if self.nodes > TRAINING_RANKING.most or self._diverges:
             return None
         try:
             return estimate_distance(self._rule, self._label_counts, memory=self._memory)
@@ -133,7 +139,7 @@ class Costs(Rates):
         It combines the effects of gradient noise and of different data: the worst differences, or those of the label
         counts. A lower value predicts a lower loss of the nodes' own models, but values within 10 % count as equal.
         A value with ± is an estimate that may be off by more than 5 %. There is none for push-sum, asynchronous
-        pairs, over 5,000 nodes, and very long or dense periods.
+        pairs, schedules that diverge, over 5,000 nodes, and very long or dense periods.
         """
         if (cell := self._distance_cell) is None:
             return None

@@ -21,9 +21,13 @@ from topokit.readers.objects import needs_conversion
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
 from topokit.schedule.given import read_input
+from topokit.skew import LabelCounts
 from topokit.text.tables import distinct
 from topokit.topologies.own import Named
 from topokit.topologies.tree_packing import TREE_PACKING
+
+# A row's name; its label for a paper, with parameters in words and without a size that all rows share; its schedule.
+NamedRow = tuple[str, str, Schedule]
 
 
 class Item(NamedTuple):
@@ -69,12 +73,13 @@ def _labelled(what: Any) -> list[tuple[str | None, ScheduleLike]]:
     return [(None, item) for item in what]
 
 
-def sizes_for(items: Sequence[Item], sizes: list[int]) -> list[int]:
-    """Check the numbers of nodes against the files. Without any, return that of the first graph or schedule."""
+def sizes_for(items: Sequence[Item], sizes: list[int], counts: LabelCounts | None) -> list[int]:
+    """Check the numbers of nodes against the files. Without any, use the first graph or schedule, or the `counts`."""
     for _, name, content, is_file in items:
         if is_file and isinstance(content, Schedule) and len(sizes) == 1 and content.nodes != sizes[0]:
             raise InputError(f"{name} has {content.nodes} nodes, but --nodes asks for {sizes[0]}")
-    return sizes or [item.content.nodes for item in items if isinstance(item.content, Schedule | Links)][:1]
+    given = (*(item.content for item in items), counts)
+    return sizes or [each.nodes for each in given if isinstance(each, Schedule | Links | LabelCounts)][:1]
 
 
 class Family(NamedTuple):
@@ -141,26 +146,17 @@ def design_all(
     return made, left_out
 
 
-def row_names(made: Sequence[tuple[Family, str | None, Schedule]], swept: bool, several_weights: bool) -> list[str]:
-    """Return the name of each table row.
-
-    In a sweep, all rows of a family share a name, because other columns distinguish them. Otherwise, names are unique.
-    """
+def named_rows(made: Sequence[tuple[Family, str | None, Schedule]], swept: bool, several_rules: bool) -> list[NamedRow]:
+    """Name each row. In a sweep, the rows of a family share a name, because other columns distinguish them."""
     if swept:
-        return [family.label or family.name for family, _, _ in made]
-    names = [family.label or schedule.name for family, _, schedule in made]
-    return distinct(names, [rule if rule and several_weights else family.name for family, rule, _ in made])
-
-
-def row_labels(made: Sequence[tuple[Family, str | None, Schedule]], swept: bool, several_weights: bool) -> list[str]:
-    """Return the names for a paper: with parameters in words, and without a number of nodes that all rows share."""
-    if swept:
-        return [family.label or name_in_words(family.name) for family, _, _ in made]
-    sizes = {schedule.nodes for _, _, schedule in made}
-    suffix = f"-{sizes.pop()}" if len(sizes) == 1 else ""
-    labels = []
-    sources = []
+        return [(each.label or each.name, each.label or name_in_words(each.name), one) for each, _, one in made]
+    schedules = [schedule for _, _, schedule in made]
+    suffix = f"-{schedules[0].nodes}" if len({schedule.nodes for schedule in schedules}) == 1 else ""
+    names, labels, sources, worded_sources = [], [], [], []
     for family, rule, schedule in made:
+        names.append(family.label or schedule.name)
         labels.append(family.label or name_in_words(schedule.name.removesuffix(suffix)))
-        sources.append(rule if rule and several_weights else parameters_in_words(family.name) or family.name)
-    return distinct(labels, sources)
+        varied = rule if several_rules else None
+        sources.append(varied or family.name)
+        worded_sources.append(varied or parameters_in_words(family.name) or family.name)
+    return list(zip(distinct(names, sources), distinct(labels, worded_sources), schedules, strict=True))

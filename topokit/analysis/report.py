@@ -279,6 +279,8 @@ def rounds_of_answer(report: Report) -> int | None:
 def _training_sentence(report: Report) -> str:
     if report.amplifies:
         return f"{report.name} does not suit training: {AMPLIFY}."
+    if report._diverges:
+        return _speed_sentence(report)
     if report._distance_text is None:
         return f"{report.name} has no steady distance in training: {NO_DISTANCE}."
     return f"{report.name} has a steady distance of {report._distance_text}."

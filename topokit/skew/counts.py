@@ -138,6 +138,11 @@ def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> Labe
         return _validated(_classes_only(_of_file(data)))
 
 
+def unseen_notes(counts: LabelCounts | None, given: LabelCountsLike | None) -> list[str]:
+    """Return the notes on how `counts` were read from `given`, unless the caller has read them itself."""
+    return [] if counts is None or counts is given else [f"label counts: {note}" for note in counts.notes]
+
+
 def _of_file(data: bytes) -> Counted:
     if data.startswith(b"\x93NUMPY"):
         try:
