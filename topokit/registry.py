@@ -378,11 +378,7 @@ class TopologyRegistry(Registry[Topology]):
     def read(self, text: str) -> tuple[str, dict[str, Any]]:
         """Parse a topology with its parameters: ``name:key=value,key=value``, or with a colon before each key."""
         name, *pairs = PARAMETERS.split(text)
-        return name, self.read_parameters(name, pairs)
-
-    def read_parameters(self, name: str, pairs: Sequence[str]) -> dict[str, Any]:
-        """Parse ``key=value`` pairs for a registered family; see `Topology.read_parameters`."""
-        return self.resolve(name)[0].read_parameters(pairs)
+        return name, self.resolve(name)[0].read_parameters(pairs)
 
     def exists(self, name: str, nodes: int) -> bool:
         """Return whether a family exists for a number of nodes."""
