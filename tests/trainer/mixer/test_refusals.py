@@ -10,6 +10,8 @@ from torch.optim import SGD
 
 from topokit.errors import InputError
 from topokit_trainer import GossipMixer
+from topokit_trainer.mixer.combinations import combine, require_overlap_with_peers
+from topokit_trainer.mixer.settings import Settings
 
 GENERATOR = runpy.run_path(str(Path(__file__).parents[3] / "docs" / "generate_gossip.py"))
 # Each option, with the other arguments that it needs.
@@ -80,6 +82,25 @@ def test_the_table_says_which_options_work_on_trees_and_with_teleportation(optio
 def test_a_value_that_turns_an_option_off_is_not_refused(neutral):
     assert not refusal_of(correct_drift=True, **neutral)
     assert not refusal_of(schedule="pairwise", **neutral)
+
+
+@pytest.mark.parametrize(
+    ("topology", "options", "problem"),
+    [
+        ("ring", {"compressor": "sign"}, "compression works only"),
+        ("ring", {"outer": "average"}, "outer steps work only"),
+        ("tree-packing", {"outer": "auto"}, "outer steps work only"),
+        ("tree-packing", {"outer": "average", "split_batch": True}, "outer steps work only"),
+    ],
+)
+def test_ranks_overlap_a_compressed_mean_along_trees_but_no_other_method_with_state(topology, options, problem):
+    def start(name, **given):
+        chosen = combine(name, Settings.of(**{"every": None, "outer": None, "compressor": None} | given), 4)
+        require_overlap_with_peers(chosen.settings, chosen.schedule)
+
+    start("tree-packing", compressor="int:4")
+    with pytest.raises(InputError, match=problem):
+        start(topology, **options)
 
 
 def test_the_manual_has_the_current_table():

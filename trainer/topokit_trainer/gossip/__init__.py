@@ -8,8 +8,7 @@
   rank without data stops following the learning rate, which shifts the mean if that rate falls. With Adam, a GPU keeps
   another copy for the second moment, and AMSGrad's maximum stays local.
 - Asynchronous ranks may save at different steps. If one ends, the others train on, but have no averaged model.
-- Outer momentum stops moving a layer once all ranks freeze it. Outer steps and compressors can leave the range of
-  clamped weights, so clamp the averaged model too.
+- Outer momentum stops moving a layer once all ranks freeze it.
 - Untrained state is copied, uncompressed, from rank 0 until that diverges or runs out of data; among sites, from the
   one with the largest weight. If a constant begins to change, the mixer notices within 256 steps or two rounds.
 - The checks use a global optimizer hook and two threads, which end with the last mixer. Frozen layers, outer steps,
