@@ -79,12 +79,6 @@ class Driver(ABC, Generic[Front]):
         self._logged_bytes += sent
         return metrics
 
-    def before_decision(self) -> None:
-        """Prepare an evaluation on which early stopping, a scheduler or the choice of a checkpoint depends.
-
-        This may advance the mixer's step. Fixed ranks need nothing, because they always evaluate the average.
-        """
-
     def show_average(self) -> None:
         """Load the weights that the trainer should evaluate and save. By default, they are the model's own."""
 

@@ -134,7 +134,10 @@ class ElasticSite(Driver[ElasticMixer]):
         return {"gossip_sites": len(self.mixer.sites), **share}
 
     def before_decision(self) -> None:
-        """With a split batch and local steps, end the round early, so that all sites evaluate one model."""
+        """With a split batch and local steps, end the round early, so that all sites evaluate one model.
+
+        Call this before an evaluation on which a decision depends, such as early stopping. It may advance the step.
+        """
         if not self.is_member or self.mixer.way != LOCAL:
             return
         are_equal = self.mixer.share_last_steps()

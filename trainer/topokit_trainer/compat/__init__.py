@@ -1,1 +1,1 @@
-"""What keeps released versions working: `formats` converts their files, and ``modules/`` has their import paths."""
+"""What keeps released versions working: `formats` and `flattened` convert their files when they are read."""

@@ -213,7 +213,7 @@ class SiteGroup(Group):
     def _note_initial_buffers(self) -> None:
         # Up to protocol 3, joining sites got all buffers.
         if not self.state.history and not (self._replay and self._replay.protocol < VOTING):
-            self._replica.note_initial_buffers()
+            self._replica.initial_buffers = self._replica.unsaved_fingerprints()
 
     def leave(self, error: BaseException | None) -> None:
         """Leave the run at the next quorum. Peers receive this site's last steps, or the `error`."""

@@ -256,7 +256,7 @@ class ElasticMixer(Mixer[SiteGroup]):
     def _begin_loop(self, steps: int) -> None:
         self._require_ready()
         self._warn_of_repeated_end(self.step, steps)
-        self._state.end_at(steps)
+        self._state.last_step = steps
 
     def loader(
         self, loader: DataLoader[Any], *, steps: int, accumulation: int = 1, by_step: bool = False
@@ -349,7 +349,7 @@ class ElasticMixer(Mixer[SiteGroup]):
     def declare(self, last_step: int, settings: Mapping[str, Any], source: Source | SplitSource | None) -> None:
         """Set the run's last step, and the settings and data that all sites must share. Call this before joining."""
         self._group.declare(settings)
-        self._state.end_at(last_step)
+        self._state.last_step = last_step
         if source is not None:
             self._group.queue.restart(source.data)  # refuse a different dataset before the download
 

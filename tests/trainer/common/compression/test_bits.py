@@ -36,7 +36,7 @@ def test_bits_are_put_into_bytes_from_the_lowest(way):
         assert (module.unpack_bits(packed, count).numpy() == bits).all()
         signs = torch.from_numpy(np.where(bits, -1.0, 0.0))
         assert torch.equal(module.pack_signs(signs), packed)
-        assert (module.unpack_signs(packed, count).numpy() == np.where(bits, -1, 1)).all()
+        assert (module.signs_of(module.unpack_bits(packed, count)).numpy() == np.where(bits, -1, 1)).all()
 
 
 @pytest.mark.parametrize(

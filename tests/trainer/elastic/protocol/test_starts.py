@@ -201,7 +201,7 @@ def test_finished_sites_that_start_again_neither_wait_nor_refuse_each_other():
 
     def load(site):
         site.mixer.load_state_dict(first[site.name].mixer.state_dict())
-        site.mixer._group.state.end_at(EVERY)  # as the callbacks set it
+        site.mixer._group.state.last_step = EVERY  # as the callbacks set it
 
     own = {"a": {"after": lambda site: site.run.start("b")}}
     again = run_sites("a", own, before=load, steps=EVERY, outer="average", min_sites=2)

@@ -33,11 +33,6 @@ def pack_signs(x: Tensor) -> Tensor:
     return pack_bits(torch.from_numpy(x.numpy() < 0) if on_cpu(x) and x.dtype != torch.bfloat16 else x < 0)
 
 
-def unpack_signs(packed: Tensor, count: int) -> Tensor:
-    """Unpack sign bits into an int8 tensor: -1 where the bit is set, and 1 elsewhere."""
-    return signs_of(unpack_bits(packed, count))
-
-
 def signs_of(bits: Tensor) -> Tensor:
     """Return an int8 tensor that is -1 where a bit is set, and 1 elsewhere."""
     numbers = bits.view(torch.int8)

@@ -23,7 +23,6 @@ from topokit_trainer.common.compression.bits import (
     pack_signs,
     signs_of,
     unpack_bits,
-    unpack_signs,
 )
 from topokit_trainer.common.compression.compressor import Compressor, on_cpu
 from topokit_trainer.common.mixing.operators import cpu_kernels
@@ -249,4 +248,4 @@ class Sign(Compressor):
     def decode(self, packed: Tensor, draws: Sequence[int]) -> Tensor:
         """Return the row's mean absolute value multiplied by the sign of each entry."""
         mean = numbers_of(packed[:, : self._head], self._wide).to(self.dtype)
-        return unpack_signs(packed[:, self._head :], self.columns).to(self.dtype).mul_(mean)
+        return signs_of(unpack_bits(packed[:, self._head :], self.columns)).to(self.dtype).mul_(mean)

@@ -184,7 +184,7 @@ class SiteSync(GradientSync):
                 "steps are gone; if one of them comes back, the run continues from its state"
             )
         if has_ended:
-            state.end_at(plan.first)
+            state.last_step = plan.first
             if logs:
                 logger.info(f"{self.name} stops at step {plan.first}, because the sites that trained have finished")
 

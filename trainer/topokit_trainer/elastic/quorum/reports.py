@@ -87,9 +87,7 @@ class SiteReport(BaseModel):
     lockstep: Status | None = None  # while a split batch averages gradients
     last_step: int = 0  # with a split batch, the step at which the run ends; 0 if that is unknown
     update: Update | None = None  # the norm of those steps' change, and of the site's earlier changes
-    outsized: int = (
-        0  # the number of earlier rounds in a row in which the site's update was far longer than the others'
-    )
+    outsized: int = 0  # the number of earlier rounds in a row in which its update was far longer than the others'
     not_finite: bool = False  # whether the site has discarded those steps because of NaN or Inf
     used_batches: int | None = None  # since that quorum; None in old logs, meaning one per step. See `Shares`
     prefetched_batches: int = 0  # batches that the site has prefetched, and keeps for the next round

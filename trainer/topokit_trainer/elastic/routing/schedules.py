@@ -98,7 +98,7 @@ class QuorumSchedules:
         self._protocol = protocol
         self.message_bytes = message_bytes
         self._order = cache(self._placed)
-        self._default_trees = cache(self._designed)
+        self.trees = cache(self._default_trees)
 
     def _gossip_schedule(self, sites: int) -> Schedule:
         return schedule_of(self._topology, sites, self._protocol)
@@ -150,14 +150,6 @@ class QuorumSchedules:
 
     # Trees. In every tree, node k is the k-th of the sorted sites.
 
-    def trees(self, sites: tuple[str, ...], relayed: frozenset[Pair] = frozenset()) -> tuple[Tree, ...]:
-        """Return the default trees for `sites`.
-
-        They are designed for the links file if it covers these sites. Otherwise they are the trees of least depth, with
-        equal shares.
-        """
-        return self._default_trees(sites, relayed)
-
     def seconds(self, trees: Sequence[Tree], network: Network) -> float:
         """Predict the time of one exchange along `trees`."""
         predict = gather_seconds if self._gathers else tree_seconds
@@ -199,7 +191,8 @@ class QuorumSchedules:
             return network
         return with_links(network, usable_links(_sites_of(network), relayed, network.linked))
 
-    def _designed(self, sites: tuple[str, ...], relayed: frozenset[Pair]) -> tuple[Tree, ...]:
+    def _default_trees(self, sites: tuple[str, ...], relayed: frozenset[Pair] = frozenset()) -> tuple[Tree, ...]:
+        """Design trees for the links file if it covers `sites`, or else trees of least depth with equal shares."""
         network = self._described(sites, relayed)
         if network is None:
             usable = usable_links(sites, relayed)

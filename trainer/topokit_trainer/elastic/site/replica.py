@@ -91,11 +91,8 @@ class SiteReplica(Replica):
         self.outer.wait_for_device()
         return all(torch.equal(x, slow.to(x)) for x, slow in zip(self.stacks(), self.outer.slow, strict=True))
 
-    def note_initial_buffers(self) -> None:
-        """Set `initial_buffers`."""
-        self.initial_buffers = self._unsaved_fingerprints()
-
-    def _unsaved_fingerprints(self) -> dict[str, str]:
+    def unsaved_fingerprints(self) -> dict[str, str]:
+        """Return the fingerprint of each buffer that the model does not save."""
         return {name: fingerprint_of_all([buffer]) for name, buffer in self._buffer_views(saved=False).items()}
 
     def extra_states_for_joiners(self) -> dict[str, Any]:
@@ -103,7 +100,7 @@ class SiteReplica(Replica):
 
         Frozen parameters that change are added. A later download of them would not fit the rest of the state.
         """
-        constant = dict(self._unsaved_fingerprints().items() & self.initial_buffers.items())
+        constant = dict(self.unsaved_fingerprints().items() & self.initial_buffers.items())
         states = {name: state for name, state in self.extra_states().items() if name not in constant}
         return states | self.untrained.values(sorted(self._changed_frozen()))
 

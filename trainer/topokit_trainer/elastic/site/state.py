@@ -125,10 +125,6 @@ class RunState:
         """Set the step at which the run begins, unless this site joins a run that has begun."""
         self.position.earlier_steps = step
 
-    def end_at(self, step: int) -> None:
-        """Set `last_step`."""
-        self.last_step = step
-
     def count_step(self) -> None:
         """Count a local step."""
         self.position.local_steps += 1
