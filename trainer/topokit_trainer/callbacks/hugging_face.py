@@ -72,7 +72,11 @@ class GossipCallback(TrainerCallback):
     -----
     On fixed ranks without a shared disk, the callback turns on ``save_on_each_node``. A site adds the file
     ``elastic_state.pt`` to each checkpoint. Without an invitation, options that concern only sites are ignored, except
-    that ``min_sites`` above 1 and ``join_only=True`` raise an error.
+    that ``min_sites`` above 1 and ``join_only=True`` raise an error. A site refuses a checkpoint with other settings.
+
+    With a split batch, the order of the data, the logged loss and the throughput are those of one machine, but fp16 may
+    overflow in other steps. On a site, TRL's own metrics cover only that site's samples. A split batch that is still
+    exact resumes on any number of ranks.
     """
 
     def __init__(self, trainer: Trainer, schedule: str | Path | Schedule, **options: Any) -> None:

@@ -53,6 +53,20 @@ class GossipCallback(Callback):
         Available once training has begun.
     steps : int
         The number of completed steps.
+
+    Notes
+    -----
+    With a split batch, Lightning counts the batches of one machine. For a batch that a machine leaves out, the hooks
+    get the most recent one. With manual optimization, batches become smaller but not fewer, and LBFGS takes local
+    steps. A scalar that ``training_step`` logs covers the samples of all machines; a torchmetrics object covers all
+    fixed ranks, but only its own site. Every rank validates the whole dataset, and gets the values of the fastest one.
+    Ranks with less than a quarter of its share, except rank 0, validate only one batch.
+
+    On fixed ranks, list ``StochasticWeightAveraging`` before this callback; ``WeightAveraging`` is refused. Each rank
+    stops on its own SIGTERM. A checkpoint after an exception has the states of all ranks only if they stop at the same
+    step, within ten seconds. With ``seconds=``, a slow site skips a validation or a checkpoint whose step it jumps
+    over. To keep a frozen base model out of checkpoints, delete its entries from ``checkpoint["state_dict"]`` in
+    ``on_save_checkpoint``, and set ``strict_loading = False``.
     """
 
     def __init__(self, schedule: str | Path | Schedule, **options: Any) -> None:

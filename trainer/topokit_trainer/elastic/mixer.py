@@ -111,6 +111,7 @@ class ElasticMixer(Mixer[SiteGroup]):
     - If a gossip topology does not exist for the number of sites, or loses its exact averaging, ``euclid`` is used,
       and an event says so.
     - With `seconds`, `step` and the schedulers in `state` advance to the fastest site's step.
+    - With `split_batch`, a site without samples waits, and its `step` jumps.
     - With gossip, a site weights only its neighbours, so unequal weights or samples hold only approximately.
 
     Parameters that DDP ignores stay on their site, and are not in checkpoints. Weights that are loaded inside the

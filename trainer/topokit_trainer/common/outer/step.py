@@ -53,6 +53,15 @@ class OuterStep:
     mix_momentum : bool
         For gossip-diloco only: also average the outer momentum. This doubles the size of each message.
 
+    Notes
+    -----
+    An outer step keeps two float32 copies of the model (one for average), and briefly needs up to one more. A
+    compressed exact mean and a GPU each add a copy, and overlap adds two or three fragments. On a GPU, isotropy briefly
+    needs three to five copies of the largest matrix.
+
+    In an exact mean, ``int:4`` takes 4.4 bits per value in large matrices, 5 to 6 in LoRA's matrices of rank 8, and 13
+    in a bias. In gossip, it stands for ``int:4,64``. ``low-rank`` sends whole matrices, whatever the trees' shares.
+
     Examples
     --------
     >>> OuterStep("noloco")
