@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from topokit.convergence.stability import AMPLIFIES, amplifies, cause_of_divergence
 from topokit.schedule import Schedule
 from topokit_trainer.runner.algorithms.algorithm import Algorithm
-from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.catalog import ALGORITHMS, ANY_SCHEDULE
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.record.criteria import EXPLOSION, OF_PROBLEMS, in_words
@@ -17,7 +17,26 @@ GROWTH = 2  # a loss of this many times the initial one counts as diverging
 ROUNDING = 1e-12  # a problem's metric that starts below this is at its optimum, so any noise multiplies it
 
 
-def notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:
+def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:
+    """Return notes on what the schedule does to this run, and on the parts of it that the run ignores."""
+    facts = ALGORITHMS.get(config.algorithm)
+    steps_between_rounds = _gossips(config) or facts is None  # a user's algorithm may take such steps too
+    notes = [AMPLIFIES] if steps_between_rounds and amplifies(schedule.rule) else []
+    notes += _notes_on_rounds(schedule, config, algorithm)
+    if schedule.trees is not None and not algorithm.uses_trees:
+        notes.append(
+            f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"
+        )
+    if facts is not None and facts.needs == ANY_SCHEDULE:
+        return notes
+    if schedule.nodes > 1 and not schedule.communicates and not config.outer_every:
+        notes.append("the nodes never communicate: each trains its own model on its own data")
+    elif schedule.mixing == "row-stochastic" and schedule.copies == 1:
+        notes.append("the columns of the weights do not sum to 1, so mixing does not preserve the mean of the models")
+    return notes
+
+
+def _notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:
     """Return a note if the run ends before its first round, or before the end of the schedule's period."""
     if schedule.nodes == 1 or config.algorithm in ASYNCHRONOUS:  # those need an all-gather to count their rounds
         return []
@@ -30,19 +49,6 @@ def notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorith
         f"this run uses only the first {rounds} of the {schedule.period} rounds of {schedule.name}; "
         f"--steps {schedule.period * algorithm.local_steps} uses all of them"
     ]
-
-
-def notes_on_trees(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:
-    """Return a note if the algorithm ignores the schedule's trees."""
-    if schedule.trees is None or algorithm.uses_trees:
-        return []
-    return [f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"]
-
-
-def notes_on_weights(schedule: Schedule, config: TrainConfig) -> list[str]:
-    """Return a note if steps are taken between rounds that amplify errors. A user's algorithm may do that too."""
-    steps_between_rounds = _gossips(config) or config.algorithm not in ALGORITHMS
-    return [AMPLIFIES] if steps_between_rounds and amplifies(schedule.rule) else []
 
 
 def notes_on_divergence(rows: Sequence[Metrics], nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> list[str]:

@@ -173,8 +173,7 @@ def assemble(
     batches = NodeBatches(split.train, schedule.nodes, local, config, world.device, dtype, shares)
     notes += check_failures(schedule, config)
     schedule = for_data(schedule, split.train, config, shares)
-    if world.rank == 0:
-        _warn_about(schedule, world)
+    _warn_about(schedule, world)
     rows = algorithm.capacity(schedule, local)
     first_batch = batches.of(local[:rows], [0] * rows)
 
@@ -219,8 +218,7 @@ def _assemble_problem(
         raise InputError("a problem replaces data, model and loss; pass either the problem or those")
     problem, notes = load_problem(config, schedule, given.problem)
     notes = notes + check_failures(schedule, config)
-    if world.rank == 0:
-        _warn_about(schedule, world)
+    _warn_about(schedule, world)
     local = world.nodes_of(world.rank, schedule.nodes)
     model = _fresh(partial(Point, problem.dimension), config, world.device)
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
@@ -242,18 +240,8 @@ def _assemble_problem(
     if config.problem == OWN:
         names["problem"] = _name(problem.gradients)
     checksums = engine.fingerprint() if config.out or world.size > 1 else {}
-    return Assembly(
-        None,
-        nodes,
-        evaluator,
-        lambda _: (engine, reason),
-        reason,
-        notes,
-        names,
-        schedule,
-        checksums,
-        str(config.problem),
-    )
+    loss = str(config.problem)
+    return Assembly(None, nodes, evaluator, lambda _: (engine, reason), reason, notes, names, schedule, checksums, loss)
 
 
 def _sharing(config: TrainConfig, world: World) -> float | None:
@@ -312,7 +300,9 @@ def _given_names(given: Overrides, **built: Any) -> dict[str, str]:
 
 
 def _warn_about(schedule: Schedule, world: World) -> None:
-    """Warn if the ranks do not match the schedule's placement, or if its rounds amplify the consensus error."""
+    """On rank 0, warn if the ranks do not match the schedule's placement, or if its rounds amplify errors."""
+    if world.rank > 0:
+        return
     doubt = misplaced(schedule, world)
     if doubt is not None:
         warn(doubt)

@@ -17,9 +17,7 @@ from topokit.errors import InputError, listed
 from topokit_trainer.runner import config_groups as groups
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.given_partition import as_partition
-from topokit_trainer.runner.option_values import (
-    parse_outer_step,
-)
+from topokit_trainer.runner.option_values import parse_outer_step
 from topokit_trainer.runner.problem_specs import check_problem
 from topokit_trainer.runner.settings import DEFAULT_LR, Automatic, NameOrCode, NameOrSplit, abridged, checked, flag
 

@@ -24,15 +24,8 @@ from topokit_trainer.common.parameters.state_dicts import full_state_dict, write
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import seconds_when_done
-from topokit_trainer.runner.advice import (
-    notes_on_divergence,
-    notes_on_rounds,
-    notes_on_traffic,
-    notes_on_trees,
-    notes_on_weights,
-)
+from topokit_trainer.runner.advice import notes_on_divergence, notes_on_schedule, notes_on_traffic
 from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
-from topokit_trainer.runner.algorithms.algorithm import notes_on_baseline
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb, read_keywords, with_problem
 from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
 from topokit_trainer.runner.catalog import DATASETS
@@ -217,14 +210,11 @@ class Trainer:
 
     def _prepare(self, notes: list[str]) -> None:
         """Create the algorithm's state, load the checkpoint, and report all notes."""
-        config, schedule = self.config, self.schedule
+        config = self.config
         self.nodes.arithmetic = self.progress.arithmetic
         self._draws = OwnDraws(self.algorithm, self.nodes, config, self.given)
         self._draws.prepare(self.progress.step)
-        notes += notes_on_weights(schedule, config)
-        notes += notes_on_rounds(schedule, config, self.algorithm)
-        notes += notes_on_trees(schedule, config, self.algorithm)
-        notes += notes_on_baseline(schedule, config)
+        notes += notes_on_schedule(self.schedule, config, self.algorithm)
         notes += self.algorithm.notes()
         if self._resumes and self.checkpoints:
             revived = self.checkpoints.load(self.nodes)
@@ -469,7 +459,7 @@ class Trainer:
         self._meet("finish")
         model = self._average()
         if self.nodes.stacks.followed and not self.nodes.agree() and self.world.rank == 0:
-            self.evaluator.warn_of_misfit()
+            self.nodes.stacks.warn_of_misfit()
         if (out := self.config.out) is not None and self.world.rank == 0:
             write_state_dict(out / "averaged-model.pt", full_state_dict(model))
             summary = {"finished": True, "engine": self.engine_reason, "ranks": self.world.size, **self.folder.rows[-1]}

@@ -161,17 +161,6 @@ class LocalUpdates(Configured):
     def _communicate(self, nodes: Nodes, round_number: int) -> None: ...
 
 
-def notes_on_baseline(schedule: Schedule, config: TrainConfig) -> list[str]:
-    """Return a note if gossip on this schedule does not lead to the mean of all models."""
-    if config.algorithm in ALGORITHMS and ALGORITHMS[config.algorithm].needs == ANY_SCHEDULE:
-        return []
-    if schedule.nodes > 1 and not schedule.communicates and not config.outer_every:
-        return ["the nodes never communicate: each trains its own model on its own data"]
-    if schedule.mixing == "row-stochastic" and schedule.copies == 1:
-        return ["the columns of the weights do not sum to 1, so mixing does not preserve the mean of the models"]
-    return []
-
-
 def require_rounds(schedule: Schedule, algorithm: str) -> None:
     """Raise `InputError` unless the schedule consists of rounds in which all nodes take part."""
     if schedule.kind in ("teleport", "pairwise"):

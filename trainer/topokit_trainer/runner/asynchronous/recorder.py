@@ -191,7 +191,7 @@ class Recorder:
         step, size = self.config.steps, self.schedule.nodes
         if self._averaged != step:
             self._average(step, ranks)
-        self.evaluator.warn_of_misfit()
+        self.evaluator.stacks.warn_of_misfit()
         write_state_dict(self.out / "averaged-model.pt", full_state_dict(self.evaluator.average))
         newest = (self.snapshots.at(rank, step) for rank in range(size))
         summary = {

@@ -93,8 +93,6 @@ class Worker:
         self.near = neighbour_rates(rule, self.rank)
         self.learner = Learner(assembly, algorithm, algorithm.local_steps / sum(self.near.values()))
         self.engine = f"{assembly.nodes.engine.name} ({assembly.reason})"
-        self.notes, self.given = assembly.notes, assembly.given
-        self.fingerprint = assembly.fingerprint
         self.on_step = given.on_step if world.rank == 0 else None
         # The target number of averagings per gradient, for an average node.
         self.rate = 2.0 if self.late else 2 * float(sum(rule.rates)) / schedule.nodes / algorithm.local_steps
@@ -112,7 +110,8 @@ class Worker:
         """Join the other ranks and train. The rank that writes the summary then calls ``finish`` with the folder."""
         config, store = self.config, self.world.store
         assert store is not None
-        resumed = self.recorder.open(store, self.rank, self.learner.nodes.engine.name, self.given, self.fingerprint)
+        assembly = self._assembly
+        resumed = self.recorder.open(store, self.rank, assembly.nodes.engine.name, assembly.given, assembly.fingerprint)
         if self.recorder.finished:
             if self.rank == 0:
                 self.report(f"the run is already finished, with {config.steps} steps")
@@ -154,8 +153,8 @@ class Worker:
         if self.peers.incarnation:
             self._catch_up()  # a restarted rank's parameters may be stale, so replace them before averaging
         elif self.rank == 0:
-            more = notes_on_more_steps(self.snapshots.planned, config, self.given) if resumed else []
-            for note in (*self.notes, *more):
+            more = notes_on_more_steps(self.snapshots.planned, config, self._assembly.given) if resumed else []
+            for note in (*self._assembly.notes, *more):
                 self.report(f"note: {note}")
             for line in lines_on_device(config, self.world, self.schedule.nodes):
                 self.report(line)

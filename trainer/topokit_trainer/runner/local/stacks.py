@@ -22,7 +22,7 @@ from topokit_trainer.common.batches import grouped
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.layout import Layout, Roles
 from topokit_trainer.common.parameters.rows import real_values
-from topokit_trainer.common.parameters.untrained import NAMED, Kind, kinds_of
+from topokit_trainer.common.parameters.untrained import NAMED, Kind, kinds_of, warn_of_misfit
 from topokit_trainer.common.seeding import CPU, generator_states, seeded
 from topokit_trainer.common.torch_private import persistent_buffers
 from topokit_trainer.runner.local.calls import call
@@ -243,6 +243,11 @@ class NodeStacks:
         for name, value in buffers.items():
             own[name].copy_(value)
         self._load_late_changes(module, own)
+
+    def warn_of_misfit(self) -> None:
+        """Warn if the averaged model has state of the first node. Call this if the nodes' parameters differ."""
+        if names := [name for name in self.followed if self.buffers[name].is_floating_point()]:
+            warn_of_misfit(names, "the first node")
 
     def _load_late_changes(self, module: nn.Module, own: dict[str, Tensor]) -> None:
         """Give `module` the first node's values of the tensors that have changed, although they have no rows."""

@@ -110,6 +110,3 @@ class ProblemEvaluator:
     def own_figures(self, taken: Collection[str], sizes: SampleSizes = EXACT) -> dict[str, float]:
         """Return the metrics of the user's `evaluate` function."""
         return own_metrics(self.own, self.average, taken)
-
-    def warn_of_misfit(self) -> None:
-        """Do nothing, since the model has no state besides its parameters."""

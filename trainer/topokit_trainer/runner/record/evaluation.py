@@ -19,7 +19,6 @@ from topokit.matrix import MixingMatrix
 from topokit.spectral import beta
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import consensus_distance, node_mean
-from topokit_trainer.common.parameters.untrained import warn_of_misfit
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator, keyed_seed, seeded
 from topokit_trainer.runner.config import TrainConfig
@@ -205,11 +204,6 @@ class Evaluator:
                 buffers[name] = torch.cat(self.world.gather(stack[:1].to("cpu", copy=True)))[0].to(stack.device)
         self.stacks.load_average(model or self.average, means, buffers)
         return means
-
-    def warn_of_misfit(self) -> None:
-        """Warn if the averaged model has state of the first node. Call this if the nodes' parameters differ."""
-        if names := [name for name in self.stacks.followed if self.stacks.buffers[name].is_floating_point()]:
-            warn_of_misfit(names, "the first node")
 
     @torch.no_grad()
     def own_figures(self, taken: Collection[str], sizes: SampleSizes = EXACT) -> dict[str, float]:

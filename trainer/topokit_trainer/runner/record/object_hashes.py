@@ -173,20 +173,25 @@ class ObjectHashes:
         if isinstance(value, type):
             members = [(name, x) for name, x in _members(value) if self._as_released or name not in ANNOTATIONS]
             return [*value.__bases__, *(self._add(f"{value.__qualname__}.{name}", x) for name, x in members)]
-        cells = _cells(value)
         instructions = list((_released_instructions if self._as_released else _instructions)(value.__code__))
         if "__create_fn__" not in value.__code__.co_qualname:  # the generated methods of a dataclass name every field
             self._words.update(word for each in instructions for word in each if isinstance(word, str))
+        read = self._variables_read(value, instructions)
+        defaults = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *vars(value).values()]
+        return [instructions, read, [self._add(f"a default of {value.__qualname__}", each) for each in defaults]]
+
+    def _variables_read(self, function: FunctionType, instructions: list[tuple[str, Any]]) -> list[str]:
+        """Give each global or enclosed variable that a function reads a hash of its own, and note its imports."""
+        cells = _cells(function)
         read = []
         for place, (operation, name) in enumerate(instructions):
             is_global = operation in ("LOAD_GLOBAL", "LOAD_NAME")
-            scope = value.__globals__ if is_global else cells
+            scope = function.__globals__ if is_global else cells
             if (is_global or (operation.startswith("LOAD") and operation.endswith("DEREF"))) and name in scope:
                 read.append(self._add(*_narrowed(name, scope[name], instructions[place + 1 :])))
             elif operation == "IMPORT_NAME":
                 self.imported.add(name)
-        defaults = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *vars(value).values()]
-        return [instructions, read, [self._add(f"a default of {value.__qualname__}", each) for each in defaults]]
+        return read
 
     def _of_options(self, options: dict[str, Any], name_of: Callable[[str], str]) -> list[Any]:
         """Give each simple option a hash of its own."""
