@@ -82,6 +82,8 @@ def _with_suggestion(message: str, context: Any) -> str:
         message, hint = found[0], did_you_mean(found[1], names).replace("'", "'--", 1)
         if found[1] in ("exact", "exact-averaging"):
             hint = EXACT.get(context.command.name, hint)
+        elif found[1] == "seeds" and context.command.name == "train":
+            hint = "to train with several seeds, list them, as in --seed 0,1,2"
         elif found[1] == "matrix" and context.command.name in ("design", "analyze"):
             hint = "on a terminal, --all shows the matrix of a small static schedule"
     elif (found := re.match(r"No such command '(.*?)'", message)) and found[1] in TASKS:

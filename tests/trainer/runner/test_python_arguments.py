@@ -75,6 +75,8 @@ def test_train_takes_the_keywords_of_a_sweep():
     assert train("star", **options).final["node_loss_mean"] == record.rows[-1]["node_loss_mean"]
     with pytest.raises(InputError, match="no option 'step'; did you mean 'steps'"):
         train("ring", nodes=3, step=2)
+    with pytest.raises(InputError, match="no option 'learning_rate'; did you mean 'lr'"):
+        train("ring", nodes=3, learning_rate=0.1)
 
 
 def test_an_algorithm_can_import_the_type_of_its_nodes():

@@ -86,13 +86,14 @@ def notes_on_traffic(last: Metrics, schedule: Schedule, config: TrainConfig) -> 
 def _symptom_of_problem(rows: Sequence[Metrics], steps: int) -> str:
     """Say what has gone wrong in the last evaluation, unless an earlier one has shown it. Finite runs go on."""
     first, last = rows[0], rows[-1]
-    if last["gradient_norm"] is None:
-        return "" if len(rows) > 1 and rows[-2]["gradient_norm"] is None else "the run has diverged"
-    exploded = _growth(first, last, EXPLOSION)
-    worse = _growth(first, last, GROWTH) if last["step"] == steps else ""
-    if not (exploded or worse) or any(_growth(first, row, EXPLOSION) for row in rows[:-1]):
+    if any(row["gradient_norm"] is None or _growth(first, row, EXPLOSION) for row in rows[:-1]):
         return ""
-    return f"the run has diverged: {exploded}" if exploded else f"the run ends worse than it began: {worse}"
+    if last["gradient_norm"] is None:
+        return "the run has diverged"
+    if exploded := _growth(first, last, EXPLOSION):
+        return f"the run has diverged: {exploded}"
+    worse = _growth(first, last, GROWTH) if last["step"] == steps else ""
+    return f"the run ends worse than it began: {worse}" if worse else ""
 
 
 def _growth(first: Metrics, row: Metrics, factor: float) -> str:

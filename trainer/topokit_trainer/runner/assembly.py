@@ -11,14 +11,14 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from topokit.errors import InputError, did_you_mean
+from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import import_seeded, keyed_seed, seeded
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.config import TYPES, TrainConfig
-from topokit_trainer.runner.config_file import SCHEDULE, own_parts
+from topokit_trainer.runner.config_file import SCHEDULE, own_parts, require_option
 from topokit_trainer.runner.failing_links import check_failures
 from topokit_trainer.runner.for_data import for_data
 from topokit_trainer.runner.local.copies import ModelCopier
@@ -81,10 +81,8 @@ PARTS = tuple(f.name for f in fields(Overrides))
 
 def read_keywords(config: TrainConfig | None, keywords: Mapping[str, Any]) -> tuple[TrainConfig, Keywords, Keywords]:
     """Split the keyword arguments of `train` into its settings, the options of its schedule, and the script's parts."""
-    known = [*TYPES, *SCHEDULE, *PARTS, "report"]
     for name in keywords:
-        if name not in known:
-            raise InputError(f"train() has no option {name!r}; {did_you_mean(name, known) or 'see TrainConfig'}")
+        require_option("train", name, [*TYPES, *SCHEDULE, *PARTS, "report"], see="TrainConfig")
     parts = own_parts(keywords, [*PARTS, "report"])
     others = {name: value for name, value in keywords.items() if name not in parts}
     given = {name: value for name, value in others.items() if value is not None or name in TYPES.keys() - PARTS}

@@ -10,7 +10,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from topokit.errors import InputError
+from topokit.errors import InputError, did_you_mean
 from topokit.text.files import read_bytes, write_bytes
 from topokit_trainer.runner.config import DILOCO_KIND, SLOWMO, TYPES, TrainConfig, stored_settings
 from topokit_trainer.runner.option_values import parse_outer_step
@@ -123,6 +123,13 @@ def overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str
     if later.keys() & intervals and {**earlier, **later}.get("algorithm") in DILOCO_KIND:
         kept = {name: value for name, value in kept.items() if name not in intervals}
     return {**kept, **later}
+
+
+def require_option(function: str, name: str, known: Collection[str], see: str) -> None:
+    """Raise `InputError` if a keyword argument of `function` is unknown. Suggest another, or else where to look."""
+    if name not in known:
+        hint = did_you_mean("lr" if name == "learning_rate" else name, known) or f"see {see}"
+        raise InputError(f"{function}() has no option {name!r}; {hint}")
 
 
 def own_parts(options: Mapping[str, Any], parts: Collection[str]) -> dict[str, Any]:

@@ -366,7 +366,7 @@ class MachineSettings:
     gradients: Literal["auto", "vmap", "loop", "compiled"] = option(
         "auto",
         "how a rank computes the gradients of several nodes; 'auto' times 'vmap' and 'loop' and uses the faster; "
-        "'compiled' is 'vmap' with torch.compile, which pays off in long runs",
+        "'compiled' is 'vmap' with torch.compile, which pays off in long runs, and needs a C++ compiler on a CPU",
     )
     tf32: bool = option(False, "let GPUs use TensorFloat-32 in float32 matrix products", changeable=True)
     loader_workers: int = option(

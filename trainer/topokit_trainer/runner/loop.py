@@ -256,6 +256,8 @@ class Trainer:
     def run(self) -> RunResult:
         """Train to the last step and return the result. An interrupted run resumes from its checkpoint.
 
+        A finished run continues if `steps` has grown. If it ended within a round, that round is not completed.
+
         Raises
         ------
         KeyboardInterrupt

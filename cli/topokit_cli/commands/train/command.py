@@ -202,7 +202,8 @@ def train(
     config_file: str | None = option(
         None,
         "--config",
-        "Settings file (.toml) to use with the schedules on the command line. Command-line options override it.",
+        "Settings file (.toml) to use with the schedules on the command line. Command-line options override it, "
+        "but cannot turn off a switch. Its paths are relative to the current folder.",
         "FILE",
         "Run",
         callback=_read_settings,

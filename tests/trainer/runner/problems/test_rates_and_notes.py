@@ -97,6 +97,12 @@ def test_finite_divergence_is_noted_once(lr, words, optimum):
     assert [words in note for note in notes] == ([True] if words else [])
 
 
+def test_an_overflow_after_finite_divergence_gets_no_second_note():
+    rows, [note] = run(TrainConfig(problem="quadratic", lr=1.0, steps=200))
+    assert [row["gradient_norm"] is None for row in rows] == [False, False, True]
+    assert "has diverged: its distance" in note
+
+
 def test_logistic_regression_diverges_without_an_overflow(tmp_path):
     _, [note] = run(TrainConfig(problem="logistic", data_path=libsvm_file(tmp_path, 1e6)[0], lr=0.1, steps=50))
     assert "has diverged" in note

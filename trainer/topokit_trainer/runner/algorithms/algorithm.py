@@ -9,7 +9,6 @@ from typing import ClassVar
 from topokit.convergence.stability import Scaling
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit_trainer.runner.catalog import ALGORITHMS, ANY_SCHEDULE
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes

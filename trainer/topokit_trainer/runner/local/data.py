@@ -38,7 +38,7 @@ CHECKED_TARGETS = 64  # the attribute `targets` is trusted if so many samples ag
 
 @dataclass(frozen=True)
 class Data:
-    """A training and a test set: map-style datasets, or DataLoaders of them."""
+    """A training and a test set: map-style datasets, or DataLoaders of them. A test loader keeps its batch size."""
 
     train: Dataset[Any]
     test: Dataset[Any]

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from topokit.analysis.shortcuts import is_several
-from topokit.errors import InputError, TopokitError, did_you_mean, listed
+from topokit.errors import InputError, TopokitError, listed
 from topokit.names import is_name, name_of
 from topokit.network.losses import has_own_rates
 from topokit.readers.objects import needs_conversion
@@ -22,7 +22,7 @@ from topokit_trainer.common.messages import NoteLogger, warn
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.runner.assembly import PARTS
 from topokit_trainer.runner.config import TYPES, TrainConfig, changed_settings
-from topokit_trainer.runner.config_file import SCHEDULE, SINGLE
+from topokit_trainer.runner.config_file import SCHEDULE, SINGLE, require_option
 from topokit_trainer.runner.given_partition import as_partition
 from topokit_trainer.runner.launch.dry_run import check_run
 from topokit_trainer.runner.loop import train
@@ -156,9 +156,7 @@ def _check_methods(shared: Mapping[str, Any], methods: Mapping[str, Mapping[str,
 
 def _values_of(name: str, given: Any) -> list[Any]:
     """Return the values that an option takes."""
-    known = [*TYPES, *SCHEDULE, *PARTS]
-    if name not in known:
-        raise InputError(f"sweep() has no option {name!r}; {did_you_mean(name, known) or 'see TrainConfig and train'}")
+    require_option("sweep", name, [*TYPES, *SCHEDULE, *PARTS], see="TrainConfig and train")
     values = _schedules(given) if name == "schedule" else given if _is_several(name, given) else [given]
     if name in SINGLE and len(values) != 1:
         raise InputError(f"{name} applies to the whole sweep; pass a single value")
