@@ -101,8 +101,9 @@ def figure(results: PaperResults, paper: str) -> Figure:
 def _share_accuracy(every: Sequence) -> None:
     """Give the panels one y-axis, which is labelled once."""
     limits = [limit for axes in every for limit in axes.get_ylim()]
+    top = max(limits) + 0.04 * (max(limits) - min(limits))  # a flat curve's own margin has no room for its markers
     for axes in every:
-        axes.set(ylim=(min(limits), max(limits)), ylabel="nodes' accuracy" if axes is every[0] else "")
+        axes.set(ylim=(min(limits), top), ylabel="nodes' accuracy" if axes is every[0] else "")
         axes.tick_params(labelleft=axes is every[0])
 
 
