@@ -68,7 +68,11 @@ def located(place: str, kind: type[InputError] = InputError) -> Iterator[None]:
 
 
 def by_name(message: str, labels: Sequence[int | str] | None) -> str:
-    """Replace the numbers in "node 1" and "1 -> 2" by the labels of these nodes."""
+    """Replace the numbers in "node 1" and "1 -> 2" by the labels of these nodes.
+
+    >>> by_name("node 0 sends to node 1", ["oslo", "7"])
+    'oslo sends to node 7'
+    """
 
     def label(number: str) -> int | str:
         return labels[int(number)] if labels and int(number) < len(labels) else int(number)
@@ -77,7 +81,7 @@ def by_name(message: str, labels: Sequence[int | str] | None) -> str:
         if found[1] is None:
             return f"{label(found[2])} -> {label(found[3])}"
         node = label(found[1])
-        return node if isinstance(node, str) else f"node {node}"
+        return f"node {node}" if isinstance(node, int) or node.isdigit() else node
 
     return re.sub(r"\bnode ([0-9]+)\b|\b([0-9]+) -> ([0-9]+)\b", name, message)
 
