@@ -43,6 +43,8 @@ if providers := sys.modules.get("hypothesis.internal.conjecture.providers"):  # 
 os.fsync = lambda _: None  # no test cuts the power, and runs would wait for the disk longer than they compute
 
 MARKS_WHOLE_FILE = re.compile(r"^pytestmark = [\[\s\w.,]*pytest\.mark\.integration\b", re.MULTILINE)
+# The doctests of these optional features are integration tests. That of ddp.py compiles the 4-bit kernels.
+OPTIONAL_SOURCES = ("topokit/page/", "topokit/planner/", "topokit/trees/", "trainer/topokit_trainer/ddp.py")
 # `make test` does not install these.
 LIBRARIES = re.compile("(?i)accelerate|bitsandbytes|lightning|peft|tensorboard|transformers|triton|trl")
 
@@ -93,7 +95,7 @@ def pytest_ignore_collect(collection_path, config):
 @pytest.hookimpl(tryfirst=True)  # before -m selects by markers
 def pytest_collection_modifyitems(items):
     for item in items:
-        if item.get_closest_marker("gpu") or item.path.name == "ddp.py":  # whose doctest compiles the 4-bit kernels
+        if item.get_closest_marker("gpu") or item.nodeid.startswith(OPTIONAL_SOURCES):
             item.add_marker("integration")
 
 
@@ -116,6 +118,16 @@ def untimed_engines():
         if "topokit_trainer.runner.local.gradients" in sys.modules:
             patch.setattr("topokit_trainer.runner.local.gradients._measure", lambda *_: {"vmap": 0.001, "loop": 0.002})
         yield
+
+
+@pytest.fixture
+def short_searches(request, monkeypatch):
+    """Take few moves in searches for rounds, and few draws of random rounds. For tests that do not judge quality."""
+    if request.node.get_closest_marker("integration"):  # these have time for the searches that users get
+        return
+    for name, value in {"STAGES": 2, "MOVES": 3, "WEIGHT_STEPS": 1}.items():
+        monkeypatch.setattr(f"topokit.learned.rounds.search.{name}", value)
+    monkeypatch.setattr("topokit.skew.steady.MOST_DRAWS", 32)
 
 
 def pytest_runtest_setup(item):

@@ -24,7 +24,7 @@ DESIGN = "design --links links.csv --model-size 1MB --step-time 25ms --for train
 
 
 @pytest.fixture(autouse=True)
-def files(run, monkeypatch):
+def files(run, short_searches, monkeypatch):
     monkeypatch.setattr(below_delays, "DELAYS", 3)
     monkeypatch.setattr(below_delays, "PEERS", (1,))
     rows = [f"{u},{v},1Gbit/s,{abs(PLACES[u] - PLACES[v])}ms\n" for u, v in permutations(PLACES, 2)]
@@ -98,13 +98,8 @@ def test_missing_links_are_avoided_or_named():
     assert "do not connect all nodes" in ranked(network=replace(network, links=tuple(star[1:]))).sentence()
 
 
-@pytest.mark.parametrize(
-    "more",
-    [
-        "--label-counts counts.csv",
-        pytest.param("--avoid rome --waiting published --tcp-window 64kB", marks=pytest.mark.integration),
-    ],
-)
+@pytest.mark.integration
+@pytest.mark.parametrize("more", ["--label-counts counts.csv", "--avoid rome --waiting published --tcp-window 64kB"])
 def test_the_printed_race_runs_with_the_same_seconds(run, more):
     outcome = run(*f"{DESIGN} {more} -o best.json --json".split())
     assert outcome.status == 0, outcome.stderr

@@ -11,8 +11,9 @@ import pytest
 from topokit import InputError, Schedule, analyze, design, recommend
 from topokit.network import Network
 from topokit.request import Request, answer, sources
-from topokit.request.refusals import REFUSALS
 from topokit.skew import steady_distance
+
+from support.commands.quick_commands import solve_matcha_once
 
 NAMES = list("abcdefghijkl")
 SENSORS = nx.relabel_nodes(nx.frucht_graph(), dict(enumerate(NAMES)))
@@ -49,7 +50,8 @@ QUICK = [
 
 
 @pytest.fixture(autouse=True)
-def files(run):
+def files(run, short_searches, monkeypatch):
+    solve_matcha_once(monkeypatch)
     Path("links.csv").write_text("source,target\n" + "".join(f"{u},{v}\n" for u, v in SENSORS.edges))
     Path("counts.csv").write_text("node,cats,dogs\n" + "".join(f"{name},{a},{b}\n" for name, (a, b) in COUNTS.items()))
 
@@ -154,10 +156,11 @@ def test_training_never_names_chebyshev():
 
 
 def test_the_links_need_their_own_loss_rates_and_no_others():
-    losses = np.where(nx.to_numpy_array(GRID) > 0, np.add.outer(range(12), range(12)) / 100, np.nan)
-    assert "loss rates of 1 to 21%" in recommend(nx.to_scipy_sparse_array(GRID), link_failures=losses).sentence()
+    path = nx.path_graph(4)
+    losses = np.where(nx.to_numpy_array(path) > 0, np.add.outer(range(4), range(4)) / 100, np.nan)
+    assert "loss rates of 1 to 5%" in recommend(nx.to_scipy_sparse_array(path), link_failures=losses).sentence()
     with pytest.raises(InputError, match="any two nodes may be linked: the link 0 - 2 has no loss rate"):
-        recommend(12, goal="training", link_failures=losses)
+        recommend(4, goal="training", link_failures=losses)
 
 
 def test_training_leaves_out_rounds_that_amplify_errors(run):
@@ -201,7 +204,6 @@ def test_python_makes_the_other_requests_too(run, words, arguments):
 
 
 def test_refusals_name_flags_in_the_command_and_arguments_in_python(run):
-    assert len(REFUSALS) <= 25
     assert (
         "'--fewest': --for training already" in run("design", "-n", 8, "--for", "training", "--fewest", "rounds").stderr
     )

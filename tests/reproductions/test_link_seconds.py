@@ -8,6 +8,8 @@ from topokit.network import Network
 from topokit.request import Request
 from topokit.request.on_network import TrainingOnNetwork
 
+pytestmark = pytest.mark.integration
+
 
 def test_the_page_shows_the_stored_results():
     assert [record["case"] for record in stored()] == list(CASES)

@@ -17,6 +17,11 @@ def fast_only(cases, *fast):
     return [pytest.param(case, marks=() if case in fast else pytest.mark.slow) for case in cases]
 
 
+def with_optional(cases, optional):
+    """Give all cases as parameters; those in `optional` test optional features, and so are integration tests."""
+    return [pytest.param(case, marks=pytest.mark.integration if case in optional else ()) for case in cases]
+
+
 def pairs_in(cases):
     """Return the pairs of features that the cases have. A case is a tuple, and a feature is a position and a value."""
     return {pair for case in cases for pair in combinations(enumerate(case), 2)}

@@ -45,6 +45,11 @@ def linear() -> nn.Module:
     return nn.Linear(FEATURES, CLASSES)
 
 
+def narrow_perceptron() -> nn.Module:
+    """A model for the digits, whose evaluations take a fraction of the time of the built-in one."""
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 16), nn.ReLU(), nn.Linear(16, 10))
+
+
 def dropout() -> nn.Module:
     return nn.Sequential(nn.Linear(FEATURES, 8), nn.ReLU(), nn.Dropout(0.5), nn.Linear(8, CLASSES))
 

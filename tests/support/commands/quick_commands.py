@@ -21,6 +21,7 @@ RANKINGS = {}
 
 def rank_once(monkeypatch):
     """Compute each ranking of named topologies for the first command only."""
+    from topokit.learned.rounds import search
     from topokit.request import recommender
 
     rank = recommender.rank
@@ -30,11 +31,30 @@ def rank_once(monkeypatch):
             return rank(request)
         limits = (request.nodes, request.max_degree, request.undirected, request.for_training, request.fewest)
         key = (*limits, request.trees, request.seed, request.failures, request.network, request.message_bytes)
+        key += (search.MOVES,)  # which the fixture short_searches lowers
         if key not in RANKINGS:
             RANKINGS[key] = rank(request)
         return RANKINGS[key]
 
     monkeypatch.setattr(recommender, "rank", remembered)
+
+
+MATCHAS = {}
+
+
+def solve_matcha_once(monkeypatch):
+    """Optimize MATCHA on each graph for the first ranking only."""
+    from topokit.topologies import matcha
+
+    solve = matcha._fastest_rounds
+
+    def remembered(graph, budget, seed):
+        key = (len(graph), tuple(graph.edges), budget, seed)
+        if key not in MATCHAS:
+            MATCHAS[key] = solve(graph, budget, seed)
+        return MATCHAS[key]
+
+    monkeypatch.setattr(matcha, "_fastest_rounds", remembered)
 
 
 def leave_unpainted(monkeypatch):

@@ -5,7 +5,7 @@ import io
 import os
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
@@ -46,6 +46,20 @@ def run_all(size: int, calls: dict[Any, tuple[Any, ...]], **options: Any) -> dic
     """Have ranks, started once, do several things; give what each rank has come to, by the name of the thing."""
     ranks = run_ranks(in_turn, size, list(calls.values()), **options)
     return dict(zip(calls, zip(*ranks, strict=True), strict=True))
+
+
+class Launches(dict[Any, tuple[Any, ...]]):
+    """The results of `run_all`, from two launches on demand, so that core tests do not run the `optional` calls."""
+
+    def __init__(self, size: int, calls: dict[Any, tuple[Any, ...]], optional: Collection[Any], **options: Any) -> None:
+        self._size, self._calls, self._optional, self._options = size, calls, optional, options
+
+    def __missing__(self, wanted: Any) -> tuple[Any, ...]:
+        is_optional = wanted in self._optional
+        calls = {name: call for name, call in self._calls.items() if (name in self._optional) == is_optional}
+        results = run_all(self._size, calls, **self._options)
+        self.update(results)
+        return results[wanted]
 
 
 def rank() -> int:

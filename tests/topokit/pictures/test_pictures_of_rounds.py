@@ -24,6 +24,8 @@ from topokit.registry import TOPOLOGIES
 from topokit.schedule import Place, Schedule
 from topokit.schedule.survivors import survivors
 
+pytestmark = pytest.mark.integration
+
 
 def drawn(axes):
     """Give the polylines of edges, the arrow heads (tip first), and the nodes of a panel."""

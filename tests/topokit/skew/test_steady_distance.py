@@ -126,6 +126,7 @@ def test_tables_and_json_mark_a_rough_estimate():
         assert topokit.steady_distance(failing) == value
 
 
+@pytest.mark.usefixtures("short_searches")
 def test_a_ranking_marks_rough_estimates():
     ranking = topokit.recommend(4, goal="training", max_degree=1, node_failures=0.1)
     best = ranking.best.to_dict()
@@ -196,6 +197,7 @@ def test_a_report_uses_the_label_counts():
     assert steady_distance(ring, mixed) < steady_distance(ring, apart)
 
 
+@pytest.mark.usefixtures("short_searches")
 @pytest.mark.parametrize("failures", [{"link_failures": 0.3}, {"node_failures": 0.2}])
 def test_the_ranking_for_training_measures_with_the_failures(failures):
     best = recommend(4, goal="training", max_degree=1, undirected=True, **failures).best

@@ -10,6 +10,7 @@ from topokit.convergence.neighbours import effective_neighbours
 from topokit.errors import InputError
 
 
+@pytest.mark.integration
 def test_the_report_of_a_long_path_is_complete():
     n = 5000
     report = analyze(design("path", n))

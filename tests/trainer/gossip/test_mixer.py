@@ -12,12 +12,14 @@ from topokit import design
 from topokit.errors import InputError
 from topokit_trainer.gossip import GossipMixer, OuterStep, gossip
 
+from support.cases.grids import with_optional
 from support.devices.gpus import GPUS
 from support.devices.waits import fewer_steps, late_peer
 from support.gossip.uneven_loops import ends_early
 from support.gossip.workers import (
     ROUNDS,
     Case,
+    Launches,
     Model,
     beside_other_groups,
     by_hooks,
@@ -55,6 +57,7 @@ CASES = {
     "unfrozen parameters": Case(model="unfrozen parameters"),
     "FSDP2": Case(model="FSDP2"),
 }
+OPTIONAL = ("outer steps", "all-reduce", "unfrozen", "unfrozen, start", "unfrozen parameters", "FSDP2")
 BUFFERS = {name for name, _ in Model().named_buffers()}
 
 
@@ -64,7 +67,7 @@ def trained(request):
     size = 4 if request.param == "cpu" or GPUS >= 4 else 2
     given = {name: c._replace(topology=design(c.topology, size)) for name, c in CASES.items() if not c.model}
     calls = {name: (train, case, request.param) for name, case in (CASES | given).items()}
-    return run_all(size, calls, gpus=size if request.param == "cuda" else 0)
+    return Launches(size, calls, OPTIONAL, gpus=size if request.param == "cuda" else 0)
 
 
 def stacked(states):
@@ -73,7 +76,7 @@ def stacked(states):
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", with_optional(CASES, OPTIONAL))
 def test_a_round_is_the_product_with_its_matrix(trained, name):
     case, found = CASES[name], trained[name]
     if case.model == "FSDP2":  # the ranks of a site have one model
@@ -88,7 +91,7 @@ def test_a_round_is_the_product_with_its_matrix(trained, name):
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", with_optional(CASES, OPTIONAL))
 def test_the_averaged_model_is_the_mean(trained, name):
     case, own = CASES[name], stacked([rank["own"] for rank in trained[name]])
     left_out = BUFFERS if case.model in ("unfrozen parameters", "FSDP2") else {"norm.num_batches_tracked"}
@@ -129,14 +132,15 @@ CAN_DIVERGE = {
 
 @pytest.fixture(scope="module")
 def done():
-    """What four ranks, started once, come to."""
+    """The results of four ranks."""
     calls = {("hooks", overlap): (by_hooks, overlap) for overlap in (False, True)}
     calls |= {("stopped", step): (interrupted, step) for step in (3, 7)}
     calls |= {"watched": (watched,), "numbers": (unlike_numbers_of_mixers,), "held up": (held_up,)}
     calls |= {case: (warnings_of_outer_step, *case) for case in CAN_DIVERGE}
-    return run_all(4, calls)
+    return Launches(4, calls, optional=[*CAN_DIVERGE, ("stopped", 3), ("stopped", 7)])
 
 
+@pytest.mark.integration
 @pytest.mark.dist
 @pytest.mark.parametrize("case", CAN_DIVERGE, ids=" on ".join)
 def test_an_outer_momentum_that_can_be_unstable_gets_a_warning(done, case):
@@ -167,6 +171,7 @@ def test_a_step_with_zero_gradients_counts_at_a_learning_rate_of_zero(overlap):
         assert mixer.rounds == 1
 
 
+@pytest.mark.integration
 @pytest.mark.dist
 def test_a_run_that_was_stopped_in_a_period_ends_with_the_same_bits(done):
     for stopped, straight in zip(done["stopped", 3], done["stopped", 7], strict=True):

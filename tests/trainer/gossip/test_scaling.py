@@ -10,7 +10,7 @@ from topokit_trainer.gossip import GossipMixer
 from support.gossip.scaled import BETA, RANKS, RATE, STEPS, disagreeing, diverging, loop, path
 from support.gossip.workers import run_all, start_of
 
-pytestmark = pytest.mark.dist
+pytestmark = [pytest.mark.integration, pytest.mark.dist]
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from topokit_trainer.callbacks.options import site_options
 from topokit_trainer.gossip import GossipMixer
 
 from support.gossip import triggers
-from support.gossip.workers import run_all
+from support.gossip.workers import Launches, run_all
 from support.oracles.equations import ByHand, compressed
 from support.processes.ranks import run_ranks
 from support.runner.workers import final_parameters
@@ -20,15 +20,15 @@ from support.runner.workers import final_parameters
 RUNS = [
     ("ring", "mixer"),
     ("ring", "hooks"),
-    ("ring", "callback"),
     ("changing peers", "mixer"),
     ("random rounding", "mixer"),
 ]
+CALLBACK = ("ring", "callback")
 
 
 @pytest.fixture(scope="module")
 def found():
-    calls = {run: (triggers.trained, *run) for run in RUNS}
+    calls = {run: (triggers.trained, *run) for run in [*RUNS, CALLBACK]}
     calls |= {
         "resumed": (triggers.resumed, "constant:150.0", False),
         "resumed with a trigger": (triggers.resumed, None, False),
@@ -41,7 +41,7 @@ def found():
         "NaN": (triggers.with_nan,),
     }
     calls |= {("rank 2", text): (triggers.unequal_triggers, text) for text in ("constant:3e1", "constant:31", None)}
-    return run_all(4, calls)
+    return Launches(4, calls, optional=[CALLBACK, "resumed with a trigger", "resumed from a release"])
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +70,7 @@ def close(actual, wanted):
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize(("case", "front"), RUNS)
+@pytest.mark.parametrize(("case", "front"), [*RUNS, pytest.param(*CALLBACK, marks=pytest.mark.integration)])
 def test_four_ranks_follow_the_equations_and_the_runner(found, case, front):
     ranks = found[case, front]
     weights, run = by_hand(case)
@@ -91,10 +91,17 @@ def test_the_rounds_send_the_bytes_that_the_runner_counts(found, case):
 
 @pytest.mark.dist
 def test_a_skipped_message_costs_one_byte_and_is_counted(found):
-    for each, callback in zip(found["ring", "mixer"], found["ring", "callback"], strict=True):
+    for each in found["ring", "mixer"]:
         sizes = [done.bytes_sent for done in each["rounds"][1::2]]  # 12 rounds with two peers
         assert 2 * sizes.count(2) == each["skipped"] > 0
-        assert each["fraction"] == callback["logged"] == each["skipped"] / 24
+        assert each["fraction"] == each["skipped"] / 24
+
+
+@pytest.mark.integration
+@pytest.mark.dist
+def test_a_callback_logs_the_share_of_skipped_messages(found):
+    for each in found[CALLBACK]:
+        assert each["logged"] == each["skipped"] / 24 > 0
 
 
 @pytest.mark.dist
@@ -128,6 +135,7 @@ def test_a_resumed_run_has_the_same_bits(found):
         assert (weights.tolist(), told) == (uninterrupted["weights"].tolist(), [])
 
 
+@pytest.mark.integration
 @pytest.mark.dist
 def test_a_state_without_a_trigger_resumes_with_one(found):
     pairs = zip(found["resumed with a trigger"], found["resumed from a release"], strict=True)

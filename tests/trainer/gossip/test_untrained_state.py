@@ -16,7 +16,7 @@ from support.processes.ranks import run_ranks
 RUNS = [*OPTIONS, "start and finish"]
 FAST = ("every step", ("NaN", "every step"), "with_batch_norm")
 
-pytestmark = pytest.mark.dist
+pytestmark = [pytest.mark.integration, pytest.mark.dist]
 
 
 @cache

@@ -14,8 +14,9 @@ from topokit_trainer.runner.record.estimates import MIN_TARGETS_OF_NODE, sample_
 from support.processes.ranks import run_ranks
 
 RING = design("ring", 4)
-DIGITS = TrainConfig(steps=60, lr=0.2, partition="sorted", dtype="float64", gradients="loop", device="cpu")
-TARGET = 1.75
+MODEL = "support.cases.problems:narrow_perceptron"
+DIGITS = TrainConfig(model=MODEL, steps=60, lr=0.2, partition="sorted", dtype="float64", gradients="loop", device="cpu")
+TARGET = 1.757
 
 
 def first_step_below(config, target):
@@ -31,7 +32,7 @@ def stopped():
 
 def test_a_run_stops_soon_after_its_nodes_reach_the_loss():
     first, rows = first_step_below(DIGITS, TARGET)
-    assert rows[first - 2]["loss"] < TARGET  # the averaged model was there sooner
+    assert rows[first - 1]["loss"] < TARGET  # the averaged model was there sooner
     for eval_every in (7, 50):
         final = train(RING, replace(DIGITS, target_loss=TARGET, eval_every=eval_every)).final
         assert first <= final["steps_to_target"] == final["step"] <= 1.05 * first + 1

@@ -43,16 +43,20 @@ def finished(name):
 
 
 def marked(name):
-    """Outer methods are outside the core: `make test` only compares their first case with the equations."""
-    is_outer = name.split(",")[0].removeprefix("outer-") in METHODS
-    return pytest.param(name, marks=pytest.mark.integration if is_outer else ())
+    """`make test` compares all cases of the core with the equations, and the first case of the other algorithms."""
+    is_quick = name in EQUATIONS or name.split(",")[0] in CORE
+    return pytest.param(name, marks=() if is_quick else pytest.mark.integration)
 
 
 def thinned(names, *also):
-    """The first case of each algorithm and some more; the others are slow."""
-    return [
-        marked(name) if name in (*EQUATIONS, *also) else pytest.param(name, marks=pytest.mark.slow) for name in names
-    ]
+    """The first case of each algorithm and `also`; the others are slow. `make test` runs those of the core."""
+
+    def marks(name):
+        if name not in (*EQUATIONS, *also):
+            return pytest.mark.slow
+        return () if name.split(",")[0] in CORE else pytest.mark.integration
+
+    return [pytest.param(name, marks=marks(name)) for name in names]
 
 
 def test_no_algorithm_is_left_out():
@@ -60,7 +64,7 @@ def test_no_algorithm_is_left_out():
     assert {name for name in CASES if "," not in name} == set(EQUATIONS)
 
 
-@pytest.mark.parametrize("name", [name if name in EQUATIONS else marked(name) for name in CASES])
+@pytest.mark.parametrize("name", [marked(name) for name in CASES])
 def test_it_is_its_equations(name):
     trainer, metrics = finished(name)
     run, found = ByHand(case_of(name)), final_parameters(trainer)

@@ -19,6 +19,7 @@ from support.cases.problems import CLASSES, FEATURES, blobs, settings
 from support.runner.workers import final_parameters
 
 NODES, STEPS = 4, 5
+CORE = ("sgd", "momentum", "nesterov", "adam", "adagrad")  # the other optimizers are integration tests
 
 
 def model():
@@ -130,7 +131,10 @@ def by_hand(trainer, factory, start, scheduler=None):
 
 @pytest.mark.parametrize(
     ("name", "clip"),
-    [*((name, None) for name in ALL), ("momentum", 0.3), ("adagrad", 0.3), ("lbfgs", 0.3)],
+    [
+        pytest.param(name, clip, marks=() if name in CORE else pytest.mark.integration)
+        for name, clip in [*((name, None) for name in ALL), ("momentum", 0.3), ("adagrad", 0.3), ("lbfgs", 0.3)]
+    ],
 )
 def test_runs_are_those_of_separate_models(name, clip):
     config = settings(steps=STEPS, perturb=0.1, clip=clip)
@@ -191,6 +195,7 @@ SCHEDULES = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "optimizer"),
     [("cosine", "momentum"), ("step", "adagrad"), ("one cycle", "groups"), ("warm-up", "groups"), ("warm-up", "lbfgs")],

@@ -11,6 +11,8 @@ from topokit_trainer import train
 
 from support.cases.problems import settings
 
+pytestmark = pytest.mark.integration
+
 RANDOM = np.random.default_rng(0)
 TABLE = 3 * RANDOM.standard_normal((5, 5))
 X, Y = RANDOM.integers(5, size=(2, 30, 4))

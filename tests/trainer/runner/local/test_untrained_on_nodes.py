@@ -15,6 +15,8 @@ from support.cases.problems import blobs, settings
 from support.processes.ranks import run_ranks
 from support.runner.summing import Summing, saved_by_four_nodes
 
+pytestmark = pytest.mark.integration
+
 
 def trainer_of(topology="complete", model=Summing, **changes):
     return Trainer(design(topology, 4), settings(**{"steps": 6} | changes), data=blobs(), model=model)

@@ -14,6 +14,8 @@ from topokit_trainer import Problem, TrainConfig, sweep, train
 from topokit_trainer.runner.config import arguments_from_config
 from topokit_trainer.runner.problems.default_rate import with_default_rate
 
+pytestmark = pytest.mark.integration
+
 RING = design("ring", 4)
 POINTS = np.random.default_rng(0).normal(size=(8, 3))
 MEAN = POINTS[:4].mean(axis=0)
