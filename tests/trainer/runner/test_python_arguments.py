@@ -7,6 +7,7 @@ from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import Problem, TrainConfig, sweep, train
 from topokit_trainer.runner import algorithms, nodes
+from topokit_trainer.runner.local.data import digits
 from topokit_trainer.runner.record.telemetry import read_metrics
 
 from support.cases.problems import blobs, linear, settings
@@ -46,8 +47,16 @@ def test_frames_are_swept_and_their_runs_resume(tmp_path):
 def test_counts_that_exceed_the_dataset_fit_as_the_error_advises():
     frame = counts_of([0, 1, 2]).set_index("node") * 1000
     with pytest.raises(InputError, match="divide all counts by their total"):
-        train("ring", TrainConfig(partition=frame, **SHORT), nodes=3)
-    assert train("ring", TrainConfig(partition=frame / 25000, **SHORT), nodes=3).final["step"] == 2
+        train("ring", TrainConfig(partition=frame, **SHORT), nodes=3, data=digits())
+    assert train("ring", TrainConfig(partition=frame / 25000, **SHORT), nodes=3, data=digits()).final["step"] == 2
+
+
+def test_large_counts_are_proportions_for_the_default_data():
+    frame = counts_of([0, 1, 2]).set_index("node") * 1000
+    lines = []
+    scaled = train("ring", TrainConfig(partition=frame, **SHORT), nodes=3, report=lines.append)
+    assert any("scaled to fit" in line for line in lines)
+    assert scaled.final["loss"] == train("ring", TrainConfig(partition=frame / 25000, **SHORT), nodes=3).final["loss"]
 
 
 @pytest.mark.parametrize(

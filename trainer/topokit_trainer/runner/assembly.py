@@ -167,7 +167,8 @@ def assemble(
     model = create()
     readable = _fitted(readable, model)
     split = split_validation(readable) if config.validate else readable
-    shares, notes = (None, []) if config.partition in PARTITIONS else own_split(readable, schedule, config)
+    is_example = given.data is None and config.data == "digits"
+    shares, notes = (None, []) if config.partition in PARTITIONS else own_split(readable, schedule, config, is_example)
     batches = NodeBatches(split.train, schedule.nodes, local, config, world.device, dtype, shares)
     notes += check_failures(schedule, config)
     schedule = for_data(schedule, split.train, config, shares)

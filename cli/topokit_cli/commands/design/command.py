@@ -161,9 +161,10 @@ def _advise_next(schedule: Schedule, file: str | None, options: DesignOptions, i
     if schedule.nodes <= TRAINABLE and is_trainable and is_readable:
         split = ["--partition", counts if "." in counts or "/" in counts else f"./{counts}"] if counts else []
         failures = ["--link-failures", options.link_failures] if options.link_failures and is_ranked else []
-        # The default data may have fewer samples than the label counts ask for.
-        purpose = "Train with it; for large label counts, add your --model and --data" if counts else "Train with it"
-        out.advise(purpose, shlex.join(["topokit", "train", file, *split, *failures, "--steps", "200"]))
+        batches = ["--batch-size", "8"] if counts else []  # a split of the default data leaves few samples per node
+        out.advise(
+            "Train with it", shlex.join(["topokit", "train", file, *split, *failures, "--steps", "200", *batches])
+        )
     else:
         out.advise("Analyse it", f"topokit analyze {shlex.quote(file)}")
 

@@ -35,8 +35,11 @@ class OwnSplit(NamedTuple):
     notes: list[str]
 
 
-def own_split(data: Data, schedule: Schedule, config: TrainConfig) -> OwnSplit:
-    """Read ``config.partition``. The file refers to the whole training set; validation samples are removed after it."""
+def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_example: bool = False) -> OwnSplit:
+    """Read ``config.partition``. The file refers to the whole training set; validation samples are removed after it.
+
+    With `is_example`, the data only stands in for the user's, so label counts that exceed it are scaled to fit.
+    """
     size = len(cast(Sized, data.train))
     is_held = np.zeros(size, dtype=bool)
     if config.validate:
@@ -46,7 +49,7 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig) -> OwnSplit:
     with located(name):
         if isinstance(found, LabelCounts):
             counts = found.of_nodes(schedule.nodes, schedule.labels)
-            shares, notes = _drawn(counts, data.train, is_held, config.seed)
+            shares, notes = _drawn(counts, data.train, is_held, config.seed, is_example)
         else:
             shares, notes = found.of_nodes(schedule.nodes, schedule.labels, size), ["read sample indices"]
         if found.names and schedule.labels is None:
@@ -84,14 +87,19 @@ def _count_classes(dataset: Dataset[Any]) -> int:
     return 0
 
 
-def _drawn(found: LabelCounts, dataset: Dataset[Any], is_held: np.ndarray, seed: int) -> OwnSplit:
+def _drawn(found: LabelCounts, dataset: Dataset[Any], is_held: np.ndarray, seed: int, is_example: bool) -> OwnSplit:
     """Draw each node's samples of each class at random, without replacement."""
     labels = labels_of(dataset)
     columns, notes = _labels_of_columns(
         found, np.unique(labels).tolist(), list(getattr(Samples.of(dataset).dataset, "classes", ()))
     )
     members = [np.flatnonzero(labels == label) for label in columns]
-    counts = _whole_counts(found.counts, columns, np.array([len(samples) for samples in members]))
+    available = np.array([len(samples) for samples in members])
+    is_scaled = _are_proportions(found.counts)
+    if is_example and not is_scaled and (found.counts.sum(axis=0) > available).any():
+        is_scaled = True
+        notes.append("the counts exceed the built-in digits, so they were scaled to fit; pass --data to use your own")
+    counts = _whole_counts(found.counts, columns, available, is_scaled)
     rng = keyed_generator(seed, "partition")
     owned: list[list[IntArray]] = [[] for _ in counts]
     for samples, wanted in zip(members, counts.T, strict=True):
@@ -125,12 +133,16 @@ def _labels_of_columns(found: LabelCounts, labels: list[int], names: list[Any]) 
     return columns, notes
 
 
-def _whole_counts(counts: FloatArray, labels: list[int], available: IntArray) -> IntArray:
-    """Check that the dataset has enough samples. Scale proportions up until one class is used up."""
+def _are_proportions(counts: FloatArray) -> bool:
+    return not np.array_equal(counts, counts.round()) or bool((counts.sum(axis=1) == 1).all())
+
+
+def _whole_counts(counts: FloatArray, labels: list[int], available: IntArray, is_scaled: bool) -> IntArray:
+    """Scale the counts so that one class is just used up, or else check that the dataset has enough samples."""
     wanted = counts.sum(axis=0)
     demand = wanted / np.maximum(available, 1)
     scarce = int(np.argmax(demand))
-    if not np.array_equal(counts, counts.round()) or (counts.sum(axis=1) == 1).all():
+    if is_scaled:
         return np.asarray(np.floor(counts / demand[scarce] + 1e-6), dtype=np.int64)
     if (wanted > available).any():
         raise InputError(
