@@ -56,6 +56,16 @@ def table_named(cells: Sequence[str]) -> str | None:
     return None
 
 
+def why_no_table(cells: Sequence[str]) -> str:
+    """Explain why the first row of a file is not the header of a table."""
+    if any(column.role in MEASURED for column in by_headings(cells, roles.LINKS)):
+        return (
+            "the columns of a link's two ends are not named source and target; rename them, or pass the header with "
+            "these two names in --header"
+        )
+    return NO_MEASUREMENT
+
+
 def checked_columns(table: str, columns: Sequence[Column], notes: list[str], is_given: bool = False) -> list[Column]:
     """Validate the columns of a header, and normalise the spelling of their units."""
     used = {column.role: column.heading.lower() for column in columns if column.role != IGNORED}

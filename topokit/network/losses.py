@@ -163,8 +163,9 @@ def _columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]
         raise InputError(f"line {line} has {len(cells)} cells, but the header has {width}")
     if missing := [role for role in LOSSES if all(column.role != role for column in columns)]:
         raise InputError(
-            f"no column has the role {missing[0]}; name the columns source, target and loss, or pass their roles as in "
-            "--header source,target,loss,-; the loss is the share of messages that do not arrive"
+            f"no column has the role {missing[0]}; name the columns source, target and loss, or pass one role for each "
+            "column in --header, with - for unused ones; the loss is the share of messages that do not arrive, which "
+            "is 1 minus the delivery rate"
         )
     return rows, columns
 

@@ -9,7 +9,6 @@ from typing import Any, TypeAlias
 from topokit.errors import InputError, located
 from topokit.network.columns import (
     MEASURED,
-    NO_MEASUREMENT,
     NOT_MEASURED,
     QUANTITIES,
     REQUIRED,
@@ -20,6 +19,7 @@ from topokit.network.columns import (
     table_named,
     unit_in,
     usual_unit,
+    why_no_table,
 )
 from topokit.network.measurements import Measured, Measurements, read_end
 from topokit.network.quantities import TIMES, parse_rate, parse_seconds
@@ -146,7 +146,7 @@ class _Reader:
         if is_total(name) and sum(name in other for _, other in self.rows) == 1:  # otherwise, it names a host
             raise InputError(f"this is a row of totals ({name}); remove it")
         if not self.table:
-            raise InputError(NO_MEASUREMENT)
+            raise InputError(why_no_table(cells))
         if len(cells) > len(self.columns):
             written = ",".join(column.heading for column in self.columns)
             raise InputError(f"there are {len(cells)} cells under {len(self.columns)} columns ({written})")

@@ -168,6 +168,7 @@ LINKS = "from,to,bandwidth,latency\n"
         ("", "the file has no table of links"),
         (LINKS, "line 1: the table of links is empty"),
         ("0,1,1Gbit,1ms\n", "line 1: no column is named as a bandwidth or a latency"),
+        ("region_a,region_b,rtt_ms\nx,y,5\n", "line 1: the columns of a link's two ends are not named source and"),
         (LINKS + "*,*,1Gbit,1ms\n", "the file does not state the number of nodes"),
         (LINKS + "0,1,1G,1ms\n", "line 2: the column bandwidth is '1G'; expected a number with bit/s or B/s"),
         (LINKS + "0,1,0Gbit,1ms\n", "line 2: the column bandwidth is '0Gbit'; expected a rate above 0"),
