@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from topokit.request.on_network import NetworkRecommendation
     from topokit.skew import LabelCounts
 
-FINALISTS = 3
 MUCH_FASTER = 2
+TIME = "Time: the time to a target loss, relative to the first row. This is a rough prediction; train to confirm it."
 TIGHTER = "A tighter target favours denser schedules, which have a smaller distance."
 # These suit the default model and dataset.
 TRAINING = "--batch-size 8 --lr 0.3,0.6 --steps 600 --eval-every 20 --target-loss 0.5"
@@ -32,7 +32,7 @@ class NetworkResult(TrainingResult):
 
     ranking: NetworkRecommendation
 
-    legend = f"{DISTANCE}\nTime: the predicted time to a target loss, relative to the first row."
+    legend = f"{DISTANCE}\n{TIME}"
 
     def _summary(self) -> dict[str, Any]:
         front = [candidate.label for candidate in self.ranking.front]
@@ -59,7 +59,10 @@ class NetworkResult(TrainingResult):
         self._print_if_cut_short()
         out.status("comparing with outer steps")
         if (speedup := outer_speedup(self.request, best) or 0) >= MUCH_FASTER:
-            out.text(f"Outer steps are predicted to be {speedup:.0f} times as fast: see `topokit plan`.")
+            out.text(
+                f"Outer steps are predicted to be {speedup:.0f} times as fast. They average all models once in many "
+                "steps, instead of gossiping after each: see `topokit plan`."
+            )
 
 
 def save_race(ranking: NetworkRecommendation, request: Request, file: Path) -> None:
@@ -68,7 +71,7 @@ def save_race(ranking: NetworkRecommendation, request: Request, file: Path) -> N
     folder = file.with_name(f"{file.stem}-race")
     folder.mkdir(exist_ok=True)
     words: list[object] = ["topokit", "train", file]
-    for rival in {c.label: c for c in (*ranking.front[:FINALISTS], *ranking.baselines)}.values():
+    for rival in {c.label: c for c in (*ranking.front, *ranking.baselines)}.values():
         if rival is not ranking.best and rival.schedule is not None:
             words.append(path := folder / f"{re.sub(r' [a-z]+=', '-', rival.label)}.json")
             rival.schedule.save(path)

@@ -73,14 +73,17 @@ class Launch:
 
         check_run(run.schedule, run.config, self.processes, self.survive, self.restarts)
 
-    def train(self, run: Run, *, brief: bool = False) -> Evaluations:
-        """Train and return the evaluations. With --search-active, the only entry is the result of the search."""
+    def train(self, run: Run, *, brief: bool = False, noted: set[str] | None = None) -> Evaluations:
+        """Train and return the evaluations. With --search-active, the only entry is the result of the search.
+
+        `noted` collects the notes of a sweep, so that each is printed once.
+        """
         from topokit_trainer.runner.launch.command import run_schedule
         from topokit_trainer.runner.launch.forked import start_server
         from topokit_trainer.runner.record.telemetry import read_metrics
 
         config = run.config
-        say = None if out.quiet else _say
+        say = None if out.quiet else partial(_say, noted)
         out.status(f"training on {run.schedule.name}")
         here = self.processes == 1 and not self.survive
         if here and not config.search_active:
@@ -108,7 +111,11 @@ class Launch:
             return [loads((folder / "search.json").read_text())] if config.search_active else read_metrics(folder)
 
 
-def _say(line: str) -> None:
+def _say(noted: set[str] | None, line: str) -> None:
+    if noted is not None and line.startswith("note: "):
+        if line in noted:
+            return
+        noted.add(line)
     out.status("")  # once the trainer reports, it shows its own progress, with the remaining time
     out.note(line)
 
@@ -310,7 +317,7 @@ def _train_several(
     from topokit_trainer.runner.record.runs import Runs
 
     check_all(runs, launch.check)
-    done = train_missing(runs, partial(launch.train, brief=True), out.note, _report_failure)
+    done = train_missing(runs, partial(launch.train, brief=True, noted=set()), out.note, _report_failure)
     table = timed(Runs([record_of(run, rows) for run, rows in done.items()]))
     chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}
     described = {run.name: _described(run) for run in done}

@@ -172,6 +172,7 @@ def plot_runs(
             lines = _draw_panel(axes, methods, key, against, band)
             for target in _target_losses(runs) if key == "node_loss_mean" else ():
                 axes.axhline(target, color="0.5", linewidth=0.6, zorder=1)
+                axes.text(0.01, target, "target", transform=axes.get_yaxis_transform(), va="bottom", color="0.4")
             axes.set(xlabel=ACROSS[against], ylabel=_axis_label(key) if runs.quality else in_words(key))
         add_legend(panels[0], lines, ax is None, title)
     _add_caption(panels[0], runs, keys, against)
