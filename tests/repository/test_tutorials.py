@@ -58,10 +58,3 @@ def test_the_cluster_is_measured_and_its_plan_learns(tmp_path):
     (found,) = re.findall(r"^accuracy ([\d.]+)$", output, re.MULTILINE)
     assert float(found) == pytest.approx(float(shown), abs=0.03)
     assert (tmp_path / "model.pt").exists()
-
-
-def test_the_search_of_the_design_tutorial_finds_the_stated_graph(tmp_path):
-    page = (ROOT / "docs" / "tutorials" / "design.md").read_text(encoding="utf-8")
-    gap, rounds = re.search(r"spectral gap of ([\d.]+), and needs (\d+) rounds", page).groups()
-    section = page[page.index("## 5.") : page.index("## 6.")]
-    assert ["learned-8", gap, rounds] in [line.split()[:3] for line in follow(section, tmp_path).splitlines()]

@@ -98,7 +98,7 @@ class TreeCost(NamedTuple):
 
 
 def tree_seconds(trees: Sequence[Tree], network: Network, message_bytes: str | float) -> float:
-    """Predict the seconds that a set of trees needs to give all nodes the mean.
+    """Predict the seconds that a set of trees needs to give all nodes the mean, without compression or TCP slow start.
 
     Parameters
     ----------

@@ -112,7 +112,7 @@ class Trainer:
     problem : Problem, str, or callable that takes the number of nodes and returns a Problem, optional
         Replaces the data, the model and the loss.
     optimizer : callable, optional
-        ``optimizer(model)`` returns a torch optimizer, as in a single-model script.
+        ``optimizer(model)`` returns a torch optimizer, as in a single-model script. It must update in place.
     scheduler : callable, optional
         ``scheduler(optimizer)`` returns a torch learning-rate scheduler, which is stepped after every optimizer step.
     loss : callable, optional
