@@ -23,6 +23,9 @@ def test_one_peer_beats_the_simple_rules_and_matcha_and_analyze_agrees(run):
     assert found["best"] == "learned-rounds"
     assert all(distance < 0.7 * rows[name]["steady_distance"] for name in ("edge-colouring", "random-pairs", "matcha"))
     assert (rows["matcha"]["ranked"], rows["all-links"]["ranked"]) == (False, False)
+    matcha = design("matcha", 30, graph=nx.read_gml(SENSORS), budget=0.14)
+    sent = sum(map(matcha.rule.messages, range(3000))) / 3000 / 30
+    assert rows["matcha"]["messages_per_round"] == pytest.approx(sent, rel=0.05)
     assert rows["all-links"]["messages_per_round"] > 4 * rows["learned-rounds"]["messages_per_round"]
     assert "positions" in Schedule.load("rounds.json").provenance
     again = ("rounds.json", "--label-counts", LABELS, "--json")

@@ -52,7 +52,7 @@ def busiest_messages(kind: Kind, rounds: int) -> float:
     if isinstance(kind, Trees):
         return rounds * float(kind.vectors_sent().max())
     if not isinstance(kind, Cyclic):
-        return rounds * float(_expected(kind).max())
+        return rounds * float(expected_messages(kind).max())
     periods, rest = divmod(rounds, kind.period)
     if isinstance(trace := kind.rounds, Trace):
         repeats = periods + (trace.round_of_row < rest)
@@ -61,8 +61,8 @@ def busiest_messages(kind: Kind, rounds: int) -> float:
     return int((periods * sent.sum(axis=0) + sent[:rest].sum(axis=0)).max())
 
 
-def _expected(kind: Kind) -> FloatArray:
-    """Return the expected number of messages of each node in a round."""
+def expected_messages(kind: Kind) -> FloatArray:
+    """Return the expected number of messages of each node in a round of a random schedule."""
     if isinstance(kind, Sampled):
         sent = np.array([traffic(W, kind.copies).sent for W in kind.rounds])
         return np.asarray(np.array(kind.probabilities, dtype=np.float64) @ sent)

@@ -8,13 +8,14 @@ from math import ceil, log2
 from typing import Any
 
 from topokit.analysis.goals import AMPLIFY
+from topokit.convergence.messages import expected_messages
 from topokit.convergence.stability import amplifies
 from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds.failing import Failing, failure_words
 from topokit.kinds.link_losses import LinkLosses
 from topokit.request.judge import Judge
 from topokit.request.on_links import ALL_LINKS, MATCHA
-from topokit.request.ranking import DRAWN, Candidate, Recommendation, described, misfit
+from topokit.request.ranking import Candidate, Recommendation, described, misfit
 from topokit.schedule import Schedule
 from topokit.skew.steady import EQUAL, MEMORY, estimate_distance
 
@@ -146,9 +147,11 @@ class Training(Judge):
             distance, margin = estimate_distance(failing, request.label_counts, memory=self.memory)
         except (InputError, ConvergenceError) as error:
             return replace(found, ranked=False, why=str(error))
-        rounds = rule.period or DRAWN
-        messages = sum(map(rule.messages, range(rounds))) / rounds / request.nodes
-        why = {None: "new peers in every round", 1: "one graph"}.get(rule.period, f"a period of {rounds} rounds")
+        if period := rule.period:
+            messages = sum(map(rule.messages, range(period))) / period / request.nodes
+            why = "one graph" if period == 1 else f"a period of {period} rounds"
+        else:
+            messages, why = float(expected_messages(rule).mean()), "new peers in every round"
         found = replace(found, steady_distance=distance, steady_distance_error=margin, messages_per_round=messages)
         return replace(found, ranked=against is None, why=against or why)
 
