@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 MUCH_FASTER = 2
 TIME = "Time: the time to a target loss, relative to the first row. This is a rough prediction; train to confirm it."
 TIGHTER = "A tighter target favours denser schedules, which have a smaller distance."
-# These suit the default model and dataset.
-TRAINING = "--batch-size 8 --lr 0.3,0.6 --steps 600 --eval-every 20 --target-loss 0.5"
+# These suit the default model and dataset. Without --exact-eval, a plotted estimate could cross the target too early.
+TRAINING = "--batch-size 8 --lr 0.3,0.6 --steps 600 --eval-every 20 --exact-eval --target-loss 0.5"
 
 
 @dataclass(frozen=True)
