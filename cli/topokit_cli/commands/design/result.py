@@ -44,6 +44,7 @@ class ScheduleResult(Result):
         out.status("computing the spectral gap")
         out.answer(f"{self._sentence()}.\n")
         when = f"in each of the first {DRAWN} rounds" if schedule.period is None else "and round"
+        labels = schedule.labels or ()
         facts = {
             "peers": None if schedule.kind == "teleport" else f"at most {most_peers(schedule)} per node {when}",
             "period": "none, the rounds are random" if schedule.period is None else count(schedule.period, "round"),
@@ -52,7 +53,7 @@ class ScheduleResult(Result):
             "copies": f"{schedule.copies} per node" if schedule.copies > 1 else None,
             **(dict(topokit.analyze(schedule).lines()) if everything else {}),
             **_details(schedule),
-            "node numbers": numbered(schedule.labels or ()),
+            "node numbers": numbered(labels) if any(str(k) != str(name) for k, name in enumerate(labels)) else None,
         }
         if self.search is not None:
             facts["learned"] = self.search.sentence(as_gap=self.search.objective in weightings())
