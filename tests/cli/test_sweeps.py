@@ -31,7 +31,7 @@ def planned(run, monkeypatch):
     row |= dict.fromkeys(("accuracy", "node_accuracy_mean", "node_accuracy_worst"), 1)
     started = {}
 
-    def record(launch, one, brief=False):
+    def record(launch, one, **_):
         started[one.name] = one
         return [row]
 
@@ -44,6 +44,13 @@ def planned(run, monkeypatch):
         return dict(started)
 
     return runs_of
+
+
+def test_a_note_that_several_runs_share_is_printed_once(run, tmp_path):
+    (tmp_path / "counts.csv").write_text("node,0,1\n0,9,5\n1,5,9\n2,7,7\n")
+    outcome = run("train", "ring", "-n", 3, "--partition", tmp_path / "counts.csv", "--seed", "0,1", *QUICK)
+    assert outcome.status == 0, outcome.stderr
+    assert outcome.stderr.count("each node has 14 samples") == 1
 
 
 @pytest.mark.usefixtures("planned")
