@@ -1,8 +1,9 @@
 # Every target sets up .venv by itself. It needs Python 3.11 or newer.
 #
 #   make demo                 design, analyze and train; results and plots go to demo/
-#   make test                 lint, types, and the fast tests of the core, the command line and the trainer
-#   make test-integrations    the other fast tests, such as callbacks, sites and the emulated GPU; installs their libraries
+#   make test                 lint, and the fast tests of the core, the command line and the trainer
+#   make types                mypy, without the callbacks
+#   make test-integrations    mypy and the other fast tests, such as callbacks, sites and the emulated GPU; installs their libraries
 #   make test-all             also a second rounding, the hashes of code on each Python, the oldest dependencies, the oldest and the newest PyTorch, and the slow tests; network namespaces need root on Linux
 #   make lint                 ruff and the contracts on imports
 #   make docs                 the generated pages, and the site build/site/index.html
@@ -22,7 +23,7 @@ demo: .venv/demo
 	$(BIN)/python -m topokit_cli.demo demo
 
 test: .venv/test
-	$(MAKE) -j 4 --keep-going lint types unit
+	$(MAKE) -j 2 --keep-going lint unit
 
 test-integrations: .venv/ready
 	$(MAKE) -j 2 --keep-going all-types integrations

@@ -6,6 +6,8 @@ import pytest
 
 from support.commands.quick_commands import leave_unpainted
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def edges(tmp_path):

@@ -73,6 +73,7 @@ def test_searches_one_after_the_other(costs, at_most):
         (((7.0, 3.0, 1.0, 0.5), (0.2,)), (0.1, 0.0), 3.0),
     ],
 )
+@pytest.mark.integration
 def test_two_processes_find_what_one_finds(forked, costs, seconds, at_most):
     search = Listed(costs, seconds)
     alone = run_searches(search, len(costs), at_most=at_most)

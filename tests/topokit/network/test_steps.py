@@ -13,6 +13,8 @@ from topokit.errors import InputError, LinkError
 from topokit.learned import Limits, learn_on_network
 from topokit.network import Link, Network, round_seconds, seconds_per_step
 
+pytestmark = pytest.mark.integration
+
 N, CARD, SIZE, COMPUTE = 6, 2e6, 1e4, 0.03
 RNG = np.random.default_rng(0)
 LATENCY, RATE = RNG.uniform(0.001, 0.1, (N, N)), RNG.uniform(5e5, 2e6, (N, N))  # [sender, receiver]

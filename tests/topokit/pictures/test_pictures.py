@@ -196,6 +196,7 @@ def test_singular_values_stand_in_where_the_matrix_is_not_normal():
     np.testing.assert_allclose(rows(figure)[0][:, 0], expected, atol=1e-7)
 
 
+@pytest.mark.integration
 def test_a_comparison_has_curves_and_spectra_and_says_where_there_is_none():
     named = schedules("ring", "random-matching", "ceca-2p")
     curves, spectra = plot_comparison(named | {"failing": FAILING_AT_RANDOM}).axes
@@ -254,6 +255,7 @@ def test_more_than_a_figure_can_hold_is_refused():
             draw({})
 
 
+@pytest.mark.integration
 def test_names_in_any_letters_are_drawn_as_they_are_and_formulas_are_typeset(tmp_path):
     drawn = {
         r"$G_{\sqrt n}$ & <b>": r"$G_{\sqrt{n}}$ & <b>",

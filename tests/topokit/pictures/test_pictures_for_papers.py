@@ -11,6 +11,8 @@ from topokit.pictures import caption, plot_consensus, plot_spectra, plot_sweep
 from topokit.pictures.figures import topology_styles
 from topokit.pictures.spectra import spectra_of
 
+pytestmark = pytest.mark.integration
+
 BASELINES = [
     "ring",
     "torus",

@@ -271,6 +271,7 @@ def test_bounds_drop_only_candidates_that_lose_the_exhaustive_ranking(monkeypatc
     assert all(c.to_dict() in measured for c in bounded.candidates if c.ranked)
 
 
+@pytest.mark.integration
 def test_a_large_ranking_names_what_it_drops_and_reports_its_progress(periodic):
     news = []
     found = recommend(1280, progress=news.append)

@@ -6,10 +6,11 @@ import pytest
 from topokit import design
 from topokit_trainer.gossip.coordinator import CATCH_UP
 
-from support.cases.grids import with_optional
 from support.gossip.uneven_loops import average_apart, loop, resumed
-from support.gossip.workers import COLUMNS, Launches, run_all
+from support.gossip.workers import COLUMNS, run_all
 from support.processes.ranks import run_ranks
+
+pytestmark = pytest.mark.integration
 
 UNEVEN = [6, 3, 5 + CATCH_UP, 9]
 CASES = {
@@ -24,17 +25,16 @@ CASES = {
     "no data": ([0, 2, 0, 0], "mix", True, {}),
     "no data, exact mean": ([0, 4, 0, 0], "mix", True, {"every": 2, "outer": "auto"}),
 }
-OPTIONAL = ("start every", "measure", "average", "outer", "int8", "no data, exact mean")
 
 
 @pytest.fixture(scope="module")
 def loops():
-    """The results of four ranks in each case."""
-    return Launches(4, {name: (loop, *case) for name, case in CASES.items()}, OPTIONAL)
+    """What four ranks, started once, come to in each case."""
+    return run_all(4, {name: (loop, *case) for name, case in CASES.items()})
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize("name", with_optional(CASES, OPTIONAL))
+@pytest.mark.parametrize("name", CASES)
 def test_all_take_part_until_the_last_has_ended(loops, name):
     steps, how, joined, options = CASES[name]
     every = options.get("every", 1)
@@ -50,7 +50,7 @@ def test_all_take_part_until_the_last_has_ended(loops, name):
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize("name", with_optional(["few", "mix", "measure", "average"], OPTIONAL))
+@pytest.mark.parametrize("name", ["few", "mix", "measure", "average"])
 def test_who_has_ended_mixes_without_steps_of_its_own(loops, name):
     steps, _, _, options = CASES[name]
     schedule, every = design("one-peer-hypercube", 4), options.get("every", 1)

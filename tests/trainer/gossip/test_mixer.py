@@ -151,6 +151,7 @@ def test_an_outer_momentum_that_can_be_unstable_gets_a_warning(done, case):
 
 @pytest.mark.dist
 @pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.integration
 def test_hooks_do_what_calls_do(done, overlap):
     for by_calls, hooked in done["hooks", overlap]:
         np.testing.assert_array_equal(hooked, by_calls)

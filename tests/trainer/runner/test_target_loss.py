@@ -13,6 +13,8 @@ from topokit_trainer.runner.record.estimates import MIN_TARGETS_OF_NODE, sample_
 
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 RING = design("ring", 4)
 MODEL = "support.cases.problems:narrow_perceptron"
 DIGITS = TrainConfig(model=MODEL, steps=60, lr=0.2, partition="sorted", dtype="float64", gradients="loop", device="cpu")
@@ -83,7 +85,6 @@ def test_the_steps_choose_the_rate_and_no_data_is_held_out():
     assert runs.records[-1].rows[-1]["step"] < 10
 
 
-@pytest.mark.integration
 @pytest.mark.dist
 def test_two_ranks_stop_where_one_does():
     assert run_ranks(stopped, 2) == [pytest.approx(stopped())] * 2

@@ -11,6 +11,8 @@ from topokit_trainer.common.compression import bits, make_compressor, quantize, 
 from support.cases.grids import grid
 from support.oracles.compressors import DTYPES, EACH, SHAPE, UNIT, normal, round_trip, stable
 
+pytestmark = pytest.mark.integration
+
 LONG = ["identity", "fp16", "sign", "qsgd:4,32", "top-k:0.07+sign", "rand-k:0.1", "low-rank:3"]
 
 

@@ -13,9 +13,10 @@ from topokit_trainer.common.mixing.operators import MixingOperator
 from topokit_trainer.common.mixing.rounds import RoundPlan, Route
 from topokit_trainer.gossip import OuterStep
 
-from support.cases.grids import with_optional
 from support.gossip.uneven_loops import loop
-from support.gossip.workers import COLUMNS, Launches, bad_batch, run_all
+from support.gossip.workers import COLUMNS, bad_batch, run_all
+
+pytestmark = pytest.mark.integration
 
 OUTER = {"every": 2, "outer": "gossip-diloco"}
 CASES = {  # and the round before which rank 1 is not finite
@@ -27,18 +28,16 @@ CASES = {  # and the round before which rank 1 is not finite
     "overlap": ("mix", nan, {"every": 4, "outer": OuterStep(fragments=2, overlap=1)}, 1),
     "half": ("mix", inf, OUTER | {"compressor": "bf16"}, 2),
 }
-OUTER_STEPS = [name for name, (_, _, options, _) in CASES.items() if "outer" in options]
 
 
 @pytest.fixture(scope="module")
 def trained():
-    """The results of four ranks in each case."""
-    calls = {name: (loop, [8] * 4, how, False, more, bad) for name, (how, bad, more, _) in CASES.items()}
-    return Launches(4, calls, optional=OUTER_STEPS)
+    """What four ranks, started once, come to in each case."""
+    return run_all(4, {name: (loop, [8] * 4, how, False, more, bad) for name, (how, bad, more, _) in CASES.items()})
 
 
 @pytest.mark.dist
-@pytest.mark.parametrize("name", with_optional(CASES, OUTER_STEPS))
+@pytest.mark.parametrize("name", CASES)
 def test_one_bad_step_is_left_out_and_told_once(trained, name):
     for rank, found in enumerate(trained[name]):
         assert found["finite"]

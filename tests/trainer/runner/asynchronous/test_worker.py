@@ -26,6 +26,8 @@ from support.runner.async_workers import (
     train_in_lockstep,
 )
 
+pytestmark = pytest.mark.integration
+
 RING = design("pairwise", 4)
 UNIT = 0.01  # seconds of a gradient: long beside what a gradient costs, so that averagings find their time
 SOON, LATER = ({"loss": Drowsy(seconds)} for seconds in (UNIT, 3 * UNIT))
