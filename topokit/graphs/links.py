@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
@@ -15,13 +14,11 @@ import numpy as np
 from topokit.errors import GraphError, count
 from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
 from topokit.matrix import Graph
+from topokit.node_names import integer_of
 from topokit.text.files import read_number
 
 Edges: TypeAlias = list[tuple[Any, Any, Any]]  # source, target, and the user's weight or None
 
-# Float columns write integers as "1.0"; "07" is a name, not an integer.
-INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
-SCIENTIFIC = re.compile(r"[0-9](\.[0-9]+)?[eE]\+0[0-9]")  # as numpy.savetxt writes integers
 ROWS_SEND = "in an adjacency matrix, A[u, v] is the edge from u to v"
 NO_LINK = "a weight of 0 was read as no link"
 ONE_WAY_HEADER = "the header makes the links one-way; for two-way links, pass --undirected"
@@ -76,15 +73,6 @@ class Links:
         if all(len(values) == 1 for values in weights.values()):  # weights that change by round cannot be merged
             graph.add_weighted_edges_from((u, v, weight) for (u, v), (weight,) in weights.items() if weight is not None)
         return graph
-
-
-def integer_of(name: object) -> int | None:
-    """Return the integer that a node's name stands for, such as 7 for "7" and for 7.0, or None."""
-    if isinstance(name, int | np.integer):
-        return int(name)
-    if found := INTEGER.fullmatch(text := str(name)):
-        return int(found[1])
-    return int(float(text)) if SCIENTIFIC.fullmatch(text) and float(text).is_integer() else None
 
 
 def is_zero(weight: object) -> bool:

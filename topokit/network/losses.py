@@ -15,9 +15,9 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from topokit.errors import InputError, did_you_mean, listed, located
-from topokit.graphs.links import integer_of
 from topokit.kinds.failing import check_probability
 from topokit.kinds.link_losses import LinkLosses
+from topokit.node_names import integer_of
 from topokit.readers.edge_tables import edge_columns
 from topokit.readers.matrix_files import table_of, unpacked
 from topokit.readers.table_extras import explained, totals_row, units_row

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from topokit.errors import GraphError, count
-from topokit.graphs.links import integer_of
+from topokit.node_names import integer_of
 from topokit.text.files import Row
 
 SETTLE = "if it holds counts, delete it; if it is an edge, add a header with the columns source and target"

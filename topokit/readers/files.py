@@ -24,8 +24,9 @@ import numpy as np
 from scipy import sparse
 
 from topokit.errors import GraphError, InputError, count, listed, located
-from topokit.graphs.links import NO_LINK, ROWS_SEND, Edges, Links, integer_of, is_zero, node_order, relabel, renumbered
+from topokit.graphs.links import NO_LINK, ROWS_SEND, Edges, Links, is_zero, node_order, relabel, renumbered
 from topokit.matrix import Graph
+from topokit.node_names import integer_of
 from topokit.readers import matrix_files
 from topokit.readers.adjacency_lists import require_spaces
 from topokit.readers.edge_rows import EdgeTable, attributes_in, is_directed

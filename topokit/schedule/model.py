@@ -27,6 +27,7 @@ from topokit.kinds.kind import Encoder, round_content
 from topokit.kinds.rounding import given_rounds, notes_on_rounding, repaired
 from topokit.matrix import MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace, blocks_of
+from topokit.node_names import NodeNames
 from topokit.schedule.claims import Claims, check_claims, compute_claims
 from topokit.schedule.files import from_bytes, from_text, hash_of, hash_of_trace, to_text, write
 from topokit.schedule.formats import ScheduleFile
@@ -327,6 +328,11 @@ class Schedule:
         """The node names from the user's graph, by node number (``labels`` in the provenance), or None."""
         labels = self.provenance.get("labels")
         return tuple(labels) if isinstance(labels, list) and len(labels) == self.nodes else None
+
+    @cached_property
+    def names(self) -> NodeNames:
+        """All that the nodes are called, for matching them with label counts, loss rates, hosts and ranks."""
+        return NodeNames.of(self.provenance, self.nodes)
 
     @property
     def notes(self) -> tuple[str, ...]:

@@ -6,8 +6,8 @@ import numpy as np
 
 from topokit.graphs.adjacency import graph_of_edges
 from topokit.graphs.edge_colouring import decompose
-from topokit.graphs.links import integer_of
 from topokit.kinds import Cyclic, Matchings
+from topokit.node_names import integer_of
 from topokit.schedule import Schedule
 from topokit.topologies.matcha import matcha_rounds
 

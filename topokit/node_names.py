@@ -1,0 +1,208 @@
+"""The one rule that decides which node a row, a link, a host or a rank is.
+
+Names decide if both sides have them, and a graph's ids count as well as its labels. Positions decide only if one side
+has no names, with a warning if the other side has. Names that match in part are an error.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from numbers import Integral
+from typing import Any, NamedTuple, TypeAlias
+from unicodedata import normalize
+
+from topokit.errors import InputError, did_you_mean, listed
+
+Name: TypeAlias = int | str
+# Float columns write integers as "1.0"; "07" is a name, not an integer.
+INTEGER = re.compile(r"(-?(?:0|[1-9][0-9]{0,17}))(?:\.0+)?")
+SCIENTIFIC = re.compile(r"[0-9](\.[0-9]+)?[eE]\+0[0-9]")  # as numpy.savetxt writes integers
+WITH_NUMBER = re.compile(r"([^0-9]*)([0-9]{1,18})")
+SHOWN = 4  # the most names that a message lists
+
+
+class Match(NamedTuple):
+    """The row of each node, and the text for a warning if positions decided although one side has names."""
+
+    rows: list[int]
+    note: str = ""
+
+
+@dataclass(frozen=True)
+class NodeNames:
+    """What the nodes 0 to n - 1 of a graph or a schedule are called.
+
+    Attributes
+    ----------
+    labels
+        The name of each node. Without labels, the nodes are called by their numbers.
+    aliases
+        A second name for each name, such as the ids of a graph whose nodes have labels too.
+    removed
+        The names of the nodes that were removed from the graph. Other inputs may still list them.
+    listing
+        The names in the order of the user's networkx graph, if the nodes were sorted into another order.
+    is_given
+        Whether the nodes are those of a user's graph. The numbers of a built-in topology mean no particular machines.
+
+    Examples
+    --------
+    >>> names = NodeNames(3, ["oslo", "lima", "pune"], aliases={"oslo": 10, "lima": 20, "pune": 30})
+    >>> names.match(["pune", "oslo", "lima"], "label counts").rows, names.find(["30", "20"], "loss rates")
+    ([1, 2, 0], [2, 1])
+    >>> names.match(None, "label counts").note
+    'label counts: matched by position, because only one side has names: 0 is oslo, 1 is lima and 2 is pune'
+    """
+
+    nodes: int
+    labels: Sequence[Name] | None = None
+    aliases: Mapping[str, Name] = field(default_factory=dict)
+    removed: Sequence[Name] = ()
+    listing: Sequence[Name] = ()
+    is_given: bool = False
+
+    @classmethod
+    def of(cls, provenance: Mapping[str, Any], nodes: int) -> NodeNames:
+        """Read the names from a schedule's provenance, which may hold anything if it comes from a file."""
+
+        def entry(key: str, kind: type) -> Any:
+            return value if isinstance(value := provenance.get(key), kind) else kind()
+
+        labels = entry("labels", list)
+        is_built = "topology" not in provenance or "parameters" in provenance or "search" in provenance
+        is_given = "graph_links" in provenance or not is_built
+        others = entry("aliases", dict), entry("removed", list), entry("listing", list)
+        return cls(nodes, labels if len(labels) == nodes else None, *others, is_given)
+
+    @cached_property
+    def spellings(self) -> list[list[str]]:
+        """The complete lists of the nodes' names: the labels or numbers, and then the aliases if all have one."""
+        names = list(map(spelled, self.labels or range(self.nodes)))
+        aliases = {spelled(name): spelled(alias) for name, alias in self.aliases.items()}
+        others = [aliases[name] for name in names if name in aliases]
+        return [names, others] if len(set(others)) == self.nodes else [names]
+
+    @property
+    def has_names(self) -> bool:
+        """Whether the nodes are called anything other than their numbers."""
+        return bool(self.labels or self.aliases) and self.spellings != [list(map(str, range(self.nodes)))]
+
+    def find(self, names: Iterable[Name], what: str) -> list[int]:
+        """Return the node that each name stands for, or -1 for a removed one. `what` has these names.
+
+        Raises
+        ------
+        InputError
+            Unless all names are labels, or all are aliases that cannot be mistaken for labels.
+        """
+        given = list(map(spelled, names))
+        own = max(self.spellings, key=lambda each: len(set(each).intersection(given)))
+        gone = [name if own is self.spellings[0] else self.aliases.get(str(name), name) for name in self.removed]
+        number = dict.fromkeys(map(spelled, gone), -1) | {name: k for k, name in enumerate(own)}
+        if unknown := [name for name in dict.fromkeys(given) if name not in number]:
+            unused = [name for name in own if name not in set(given)] if len(unknown) == 1 else []
+            advice = did_you_mean(unknown[0], unused) if unknown[0][:1].isalpha() else ""
+            raise InputError(
+                f"{what}: no node is called {_shown(unknown)}; the nodes are {_shown(own)}; "
+                f"{advice or 'use the same names in both'}"
+            )
+        if own is not self.spellings[0] and _disagree(own, _without_stem(self.spellings[0])):
+            raise InputError(
+                f"{what}: the names could be the graph's ids, or the numbers in its labels, which differ; "
+                f"use the labels {_shown(self.spellings[0])}"
+            )
+        return [number[name] for name in given]
+
+    def match(self, names: Sequence[Name] | None, what: str) -> Match:
+        """Match the nodes with the rows of `what`. `names` are the rows' distinct names, or None for one row per node.
+
+        The names 0 to n - 1, and 1 to n, count as positions if the other side has other names.
+
+        Raises
+        ------
+        InputError
+            If a node has no row, if the names match in part, or if positions would give a row such as 7 to another
+            node than client_7.
+        """
+        if names is None:
+            return self._in_order(what)
+        rows = list(map(spelled, names))
+        if (by_position := self._by_position(rows, what)) is not None:
+            return by_position
+        row_of = {node: row for row, node in enumerate(self.find(rows, what))}
+        if missing := [name for node, name in enumerate(self.spellings[0]) if node not in row_of]:
+            raise InputError(f"{what}: there is no row for {_shown(missing)}; expected one for every node")
+        return Match([row_of[node] for node in range(self.nodes)])
+
+    def _in_order(self, what: str) -> Match:
+        rows = list(range(self.nodes))
+        if self.listing:
+            order = f"the sorted nodes, although the graph lists them as {_shown(self.listing)}"
+            return Match(rows, f"{what}: matched by position with {order}; name the rows to be sure")
+        return Match(rows, _note(what, rows, self.spellings[0 if self.labels else -1]) if self.has_names else "")
+
+    def _by_position(self, rows: list[str], what: str) -> Match | None:
+        """Match the rows if one side is only numbered, and no name contradicts the positions."""
+        own = self.spellings[0]
+        if len(rows) != self.nodes or any(set(each) == set(rows) for each in self.spellings):
+            return None
+        if not (_is_numbering(rows) or (_is_numbering(own) and len(self.spellings) == 1)):
+            return None
+        order = [row for _, row in sorted(zip(_ascending(own), _ascending(rows), strict=True))]
+        paired = [rows[row] for row in order]
+        if _disagree(_without_stem(paired) if self.is_given else paired, _without_stem(own)):
+            return None
+        return Match(order, _note(what, paired, own))
+
+
+def integer_of(name: object) -> int | None:
+    """Return the integer that a node's name stands for, such as 7 for "7" and for 7.0, or None."""
+    if isinstance(name, Integral):
+        return int(name)
+    if found := INTEGER.fullmatch(text := str(name)):
+        return int(found[1])
+    return int(float(text)) if SCIENTIFIC.fullmatch(text) and float(text).is_integer() else None
+
+
+def spelled(name: object) -> str:
+    """Spell a node's name as the readers of graphs do, for which 7 and "7.0" are the same node."""
+    number = integer_of(name)
+    return normalize("NFC", str(name)) if number is None else str(number)
+
+
+def _is_numbering(names: Sequence[str]) -> bool:
+    return any(set(names) == set(map(str, range(start, start + len(names)))) for start in (0, 1))
+
+
+def _ascending(names: Sequence[str]) -> list[int]:
+    """Return the places of the names: sorted if they only count, and otherwise in their own order."""
+    places = range(len(names))
+    return sorted(places, key=lambda k: int(names[k])) if _is_numbering(names) else list(places)
+
+
+def _without_stem(names: Sequence[str]) -> Sequence[str]:
+    """Return the numbers in names such as client_7, if all have the same stem. Other names stay as they are."""
+    parts = [found for name in names if (found := WITH_NUMBER.fullmatch(name))]
+    has_stem = len(parts) == len(names) and len({part[1] for part in parts}) == 1
+    return [str(int(part[2])) for part in parts] if has_stem else names
+
+
+def _disagree(one: Sequence[str], other: Sequence[str]) -> bool:
+    """Return whether two lists share names at different places, other than by counting from another start."""
+    if one == other or set(one).isdisjoint(other):
+        return False
+    if not all(name.isdecimal() and len(name) < 19 for name in (*one, *other)):
+        return True
+    return len({int(a) - int(b) for a, b in zip(one, other, strict=True)}) > 1
+
+
+def _note(what: str, rows: Sequence[Name], nodes: Sequence[Name]) -> str:
+    pairs = [f"{row} is {node}" for row, node in zip(rows, nodes, strict=True)]
+    return f"{what}: matched by position, because only one side has names: {listed(pairs, SHOWN)}"
+
+
+def _shown(names: Sequence[Name]) -> str:
+    return listed([str(name)[:40] for name in names], SHOWN)
