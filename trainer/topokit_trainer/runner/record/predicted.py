@@ -6,6 +6,7 @@ from copy import copy
 from dataclasses import replace
 
 from topokit.errors import InputError
+from topokit.kinds.failing import Failing, links_of
 from topokit.network import Network, allreduce_seconds, bytes_per_node, parse_seconds, parse_size, seconds_per_step
 from topokit.network.cost import network_of
 from topokit.network.steps import Waiting
@@ -19,6 +20,7 @@ from topokit_trainer.runner.record.runs import Record, Runs
 from topokit_trainer.runner.record.telemetry import Metrics
 
 DESIGNED = "--for-data stores its schedule in --out; predict the seconds of that folder with `topokit compare-runs`"
+COUNTED_ROUNDS = 500  # of a run with failures; the later ones are taken to lose the same share of their messages
 
 
 def with_predicted_seconds(
@@ -117,10 +119,18 @@ def _step_seconds(run: Record, network: Network, compute: float, size: float | N
         if "model_bytes" not in last:
             raise InputError(f"{run.name} has not recorded the size of its model; omit --model-size, or train it again")
         sent *= size / last["model_bytes"]
+    if isinstance(schedule.rule, Failing):  # a run counts only the bytes that arrive, but lost ones take as long
+        sent /= _share_delivered(schedule.rule, min(rounds, COUNTED_ROUNDS))
     exchanges = rounds * config.fragments * config.power_iterations  # each of them adds latency
     steps = last["step"] / exchanges
     seconds = _exchange_seconds(config, schedule, network, sent / exchanges, steps * compute, waiting)
     return float(compute + max(0.0, seconds - config.outer_overlap * compute) / steps)
+
+
+def _share_delivered(rule: Failing, rounds: int) -> float:
+    """Return the fraction of the messages of the first `rounds` rounds that arrive."""
+    arrived, sent = (sum(len(links_of(kind.round(t))[0]) for t in range(rounds)) for kind in (rule, rule.base))
+    return arrived / sent if arrived else 1.0
 
 
 def _exchange_seconds(

@@ -1,0 +1,32 @@
+"""Predicted seconds of runs with failures and with overlap, against closed forms."""
+
+import pytest
+
+from topokit.network import Network
+from topokit_trainer import sweep, with_predicted_seconds
+
+MESSAGE = 0.8  # seconds, for 10 MB at 100 Mbit/s
+
+
+def seconds_per_step(step_time, steps=20, **options):
+    runs = sweep("ring", nodes=8, problem="quadratic:dimension=2", steps=steps, **options)
+    timed = with_predicted_seconds(runs, Network.uniform(8, "100Mbit/s"), step_time, model_size="10MB")
+    return timed.records[0].last()["predicted_seconds"] / steps
+
+
+@pytest.mark.parametrize(
+    "failures", [{}, {"link_failures": 0.5}, {"link_failures": 0.8, "node_failures": 0.2}], ids=str
+)
+def test_lost_messages_take_as_long_as_those_that_arrive(failures):
+    assert seconds_per_step(0.01, **failures) == pytest.approx(0.01 + 2 * MESSAGE)
+
+
+def test_a_long_run_with_failures_is_judged_by_its_first_rounds(monkeypatch):
+    monkeypatch.setattr("topokit_trainer.runner.record.predicted.COUNTED_ROUNDS", 50)
+    assert seconds_per_step(0.01, steps=100, link_failures=0.5) == pytest.approx(0.01 + 2 * MESSAGE, rel=0.1)
+
+
+@pytest.mark.parametrize("step_time", [1.0, 3.0])
+def test_overlapped_messages_travel_during_the_step(step_time):
+    assert seconds_per_step(step_time, order="awc") == pytest.approx(max(step_time, 2 * MESSAGE), rel=0.01)
+    assert seconds_per_step(step_time, order="atc") == pytest.approx(step_time + 2 * MESSAGE)
