@@ -12,6 +12,8 @@ import topokit
 from topokit import InputError, Schedule, ScheduleError, analyze, design, with_failures
 from topokit.analysis.report import answer
 from topokit.convergence import failing_round, failures
+from topokit.kinds.failing import failure_words
+from topokit.kinds.link_losses import LinkLosses
 from topokit.network.losses import read_losses
 
 RATES = {("b", "a"): 0.07, ("a", "c"): 0.5, ("c", "b"): 0.0, ("c", "d"): 0.25}
@@ -102,6 +104,11 @@ def test_a_report_has_the_rates():
     stored = json.loads(json.dumps(report.to_dict()))["failures"]["link_failures"]
     assert stored == {"source": [0, 1], "target": [1, 2], "loss": [0.1, 0.3]}
     assert report.name == "path-3 (links with loss rates of 10 to 30% fail)"
+
+
+@pytest.mark.parametrize("other", [0.3, 1 - 0.7, 0.3001])
+def test_rates_that_print_alike_are_no_range(other):
+    assert failure_words(LinkLosses(3, [0, 1], [1, 2], [0.3, other]), 0) == "30% of the links"
 
 
 @pytest.mark.parametrize(

@@ -116,7 +116,8 @@ def failure_words(link_failures: float | LinkLosses, node_failures: float) -> st
     words = [f"{100 * node_failures:g}% of the nodes"] if node_failures else []
     if isinstance(link_failures, LinkLosses):
         rates = 100 * link_failures.loss
-        words.insert(0, f"links with loss rates of {rates.min():.3g} to {rates.max():.3g}%")
+        low, high = f"{rates.min():.3g}", f"{rates.max():.3g}"
+        words.insert(0, f"{low}% of the links" if low == high else f"links with loss rates of {low} to {high}%")
     elif link_failures:
         words.insert(0, f"{100 * link_failures:g}% of the links")
     return " and ".join(words) or "no links"
