@@ -104,7 +104,7 @@ def test_analyze_writes_a_page(run, tmp_path, monkeypatch):
 def test_design_ranks_takes_the_best_and_says_its_command(run, nodes):
     outcome = run("design", "--nodes", nodes)
     command = outcome.stderr.splitlines()[-1].partition(": topokit ")[2].split()
-    assert len(outcome.stdout.splitlines()) == 2 + sum(entry.ranked for entry in TOPOLOGIES.values()) + (nodes < 11)
+    assert len(outcome.stdout.splitlines()) == 4 + sum(entry.ranked for entry in TOPOLOGIES.values())
     assert "with the fewest messages" in outcome.stdout
     assert run(*command).status == 0
     run("design", "--nodes", nodes, "-o", "best.json")

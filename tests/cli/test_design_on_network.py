@@ -13,7 +13,7 @@ import pytest
 from topokit import InputError, Schedule, recommend
 from topokit.network import Link, Network, seconds_per_step
 from topokit.pictures import plot_steady_distance
-from topokit.request import below_delays
+from topokit.request import fast_links
 from topokit.skew import steady_distance
 
 # Six sites along a line, in milliseconds from the first. The file does not list them in that order.
@@ -25,8 +25,8 @@ DESIGN = "design --links links.csv --model-size 1MB --step-time 25ms --for train
 
 @pytest.fixture(autouse=True)
 def files(run, short_searches, monkeypatch):
-    monkeypatch.setattr(below_delays, "DELAYS", 3)
-    monkeypatch.setattr(below_delays, "PEERS", (1,))
+    monkeypatch.setattr(fast_links, "DELAYS", 3)
+    monkeypatch.setattr(fast_links, "PEERS", (1,))
     rows = [f"{u},{v},1Gbit/s,{abs(PLACES[u] - PLACES[v])}ms\n" for u, v in permutations(PLACES, 2)]
     Path("links.csv").write_text("from,to,bandwidth,latency\n" + "".join(rows))
     rows = [",".join(map(str, row)) for row in [["site", *range(10)], *([n, *c] for n, c in COUNTS.items())]]

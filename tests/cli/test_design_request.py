@@ -1,8 +1,11 @@
 """The parts of a request for a design combine, and the command gives the same schedule as Python."""
 
+import re
 import warnings
+from dataclasses import fields
 from itertools import product
 from pathlib import Path
+from textwrap import indent
 
 import networkx as nx
 import numpy as np
@@ -10,7 +13,7 @@ import pytest
 
 from topokit import InputError, Schedule, analyze, design, recommend
 from topokit.network import Network
-from topokit.request import Request, answer, sources
+from topokit.request import Request, answer, on_links, refusals, sources
 from topokit.skew import steady_distance
 
 from support.commands.quick_commands import solve_matcha_once
@@ -136,7 +139,7 @@ def test_the_goal_of_agreement_is_never_worse_than_the_default_weights(run, name
 
 
 def test_links_that_are_too_large_to_rank_keep_their_default_weights():
-    assert not Request.of("ring", 5001, goal="agreement").ranks
+    assert not Request.of("ring", 5001, goal="agreement").form.ranks
 
 
 def test_after_the_time_limit_the_simple_rules_are_not_tuned():
@@ -177,13 +180,33 @@ def test_one_way_links_get_a_reason():
     assert "links that go both ways" in recommend(chords, max_degree=1).sentence()
 
 
-def test_a_source_is_one_function_and_one_row(monkeypatch):
-    def mean(judge):
-        yield judge.tried("mean", {}, lambda: design("complete", 12))
+def test_the_architecture_shows_how_to_add_a_source_and_a_refusal(monkeypatch):
+    page = (Path(__file__).parents[2] / "docs" / "architecture.md").read_text(encoding="utf-8")
+    function, row, refusal = re.split(r"(?m)^# .*\n", page.split("```py\n")[1].split("```")[0])[1:]
+    names = dict(vars(on_links))
+    exec(f"{function}def _conflicts(r):\n{indent(refusal, '    ')}", names)
+    monkeypatch.setattr(on_links, "boyd", names["boyd"], raising=False)
+    monkeypatch.setattr(sources, "SOURCES", (*sources.SOURCES, *eval(row, vars(sources))))
+    monkeypatch.setattr(refusals, "_conflicts", names["_conflicts"])
+    boyd = next(c for c in recommend(SENSORS, goal="training", max_degree=1).candidates if c.name == "boyd")
+    assert (boyd.ranked, boyd.max_degree, boyd.schedule.labels) == (False, 4, tuple(NAMES))
+    with pytest.raises(InputError, match=r"^pin: omit undirected$"):
+        answer(Request.of("ring", 12, place=True, label_counts=COUNTS, pin=[1], undirected=True))
 
-    monkeypatch.setattr(sources, "SOURCES", (*sources.SOURCES, sources.Source(mean, lambda asked: asked.for_training)))
-    best = min(recommend(SENSORS, goal="training", max_degree=1).candidates, key=lambda each: each.name != "mean")
-    assert (best.name, best.ranked, best.schedule.labels) == ("mean", False, tuple(NAMES))
+
+def test_refusals_name_only_options_that_exist():
+    named = re.findall(r'(?:yield "|\{)([a-z_]+)["=}]', Path(refusals.__file__).read_text(encoding="utf-8"))
+    assert set(named) - {part.name for part in fields(Request)} == {"graph", "plot", "where"}  # the last is a variable
+
+
+def test_the_released_members_of_a_request_keep_their_values():
+    request = Request.of("grid", 9, weights="fmmc", place=True, time_limit=10, label_counts=np.eye(9))
+    old = {"ranks": False, "search": None, "is_free": False, "for_training": False, "busiest": 8, "avoids": False}
+    for name, value in (old | {"shares": pytest.approx((8, 2))}).items():
+        with pytest.warns(DeprecationWarning, match=f"Request.{name} is deprecated"):
+            assert getattr(request, name) == value
+    assert Request.of(6, learn=True, period=3).form.search == "sequence"
+    assert request.facts() & {"learn", "pin", "place", "weights=fmmc"} == {"place", "weights=fmmc"}
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ from training_runs import COMMON, DOCS, RESULTS_FOLDER, Table, rounded
 
 from topokit import recommend
 from topokit.network import Host, Link, Network, parse_rate, without_hosts
-from topokit.request.below_delays import COMPLETE, RING, TREE
+from topokit.request.fast_links import COMPLETE, RING, TREE
 from topokit_trainer import Data, TrainConfig, train
 
 PAGE = DOCS / "network.md"

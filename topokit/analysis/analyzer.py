@@ -27,7 +27,8 @@ from topokit.schedule.arguments import P, checks_positions, is_rule
 from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
 from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
 from topokit.skew.counts import unseen_notes
-from topokit.skew.steady import MEMORY, distance_cell, estimate_distance, memory_for
+from topokit.skew.memories import MEMORY
+from topokit.skew.steady import distance_cell, estimate_distance, memory_for
 from topokit.system.threads import few_threads
 from topokit.text.times import RoundLength
 from topokit.trees.proof import prove_trees

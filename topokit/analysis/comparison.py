@@ -13,7 +13,7 @@ from topokit.analysis.analyzer import analyze
 from topokit.analysis.baselines import all_reduce_rows
 from topokit.analysis.costs import SIMULATED_DIM
 from topokit.analysis.families import NamedRow, design_all, family_of, named_rows, read_items, sizes_for
-from topokit.analysis.figures import FACTOR, Column
+from topokit.analysis.figures import Column
 from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.goals import Goal, check_goal
 from topokit.analysis.rates import LOWER_BOUND, RATE
@@ -29,6 +29,7 @@ from topokit.analysis.table import (
     is_transient,
 )
 from topokit.analysis.winners import first_sentence
+from topokit.convergence import FACTOR
 from topokit.convergence.failures import UnderFailures, under_failures
 from topokit.convergence.transient import transient_iterations
 from topokit.errors import InputError, listed, located

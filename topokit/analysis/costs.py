@@ -6,8 +6,9 @@ from functools import cached_property
 
 from scipy import sparse
 
-from topokit.analysis.figures import FACTOR, Column, figure
+from topokit.analysis.figures import Column, figure
 from topokit.analysis.rates import Rates
+from topokit.convergence import FACTOR
 from topokit.convergence.acid import AcidConstants, Resistances, acid_constants_of, effective_resistances, natural_rates
 from topokit.convergence.averaging import simulated_rounds
 from topokit.convergence.consensus import MAX_SIMULATED
@@ -21,7 +22,8 @@ from topokit.kinds import Cyclic, Kind
 from topokit.matrix.trace import blocks_of, union_of
 from topokit.network import Prediction
 from topokit.skew import DataDisagreement, LabelCounts
-from topokit.skew.steady import MEMORY, Estimate, distance_cell, estimate_distance
+from topokit.skew.memories import MEMORY
+from topokit.skew.steady import Estimate, distance_cell, estimate_distance
 from topokit.spectral import DENSE_LIMIT, fiedler_value, is_symmetric
 from topokit.spectral.periods import squared_symbols
 from topokit.system.sizes import TRAINING_RANKING

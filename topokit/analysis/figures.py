@@ -14,8 +14,6 @@ from typing import Any, NamedTuple, TypeVar
 
 from topokit.text.tables import Mean, show
 
-FACTOR = 1000  # the factor by which the consensus error must be reduced
-
 Cell = str | int | float | bool | None
 MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 

@@ -9,8 +9,9 @@ from math import ceil, sqrt
 
 import numpy as np
 
-from topokit.analysis.figures import FACTOR, Column, figure
+from topokit.analysis.figures import Column, figure
 from topokit.analysis.structure import Structure
+from topokit.convergence import FACTOR
 from topokit.convergence.averaging import AveragingProof, prove_exact_averaging, worst_case_rounds
 from topokit.convergence.expectation import Expectation, expectation_or_reason
 from topokit.convergence.failures import UnderFailures, gap_under_failures, under_failures

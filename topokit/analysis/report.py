@@ -11,12 +11,13 @@ from math import inf
 from typing import Any, Self
 
 from topokit.analysis.costs import Costs
-from topokit.analysis.figures import FACTOR, FIGURES, Figure, columns
+from topokit.analysis.figures import FIGURES, Figure, columns
 from topokit.analysis.goals import AMPLIFY, Goal
 from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.rates import RoundReport
 from topokit.analysis.structure import Degree
 from topokit.analysis.timeline import Timeline
+from topokit.convergence import FACTOR
 from topokit.convergence.acid import AcidConstants, Resistances
 from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.expectation import Expectation

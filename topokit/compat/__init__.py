@@ -7,6 +7,7 @@ import warnings
 from collections.abc import Callable, Mapping
 from functools import wraps
 from importlib import import_module
+from operator import attrgetter
 from typing import Any, TypeVar
 
 Class = TypeVar("Class", bound=type)
@@ -27,6 +28,16 @@ def moved_names(module: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
         return getattr(import_module(homes[name]), name)
 
     return __getattr__
+
+
+def old_property(old: str, *new: str) -> property:
+    """Return a property that reads the attribute that replaced it, or a tuple of several."""
+
+    def read(self: object) -> Any:
+        warn(f"{type(self).__name__}.{old}", " and ".join(new))
+        return attrgetter(*new)(self)
+
+    return property(read)
 
 
 def old_keywords(convert: Callable[..., None], instead: str) -> Callable[[Class], Class]:

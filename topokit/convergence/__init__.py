@@ -1,1 +1,3 @@
 """How fast the nodes reach consensus: proofs of exact averaging, round counts, and metrics from the literature."""
+
+FACTOR = 1000  # rounds, messages and seconds to agree are counted until the consensus error is this many times smaller

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from topokit.convergence import FACTOR
 from topokit.convergence.consensus import MAX_PERIODS, first_true
 from topokit.convergence.failing_round import FailingRound
 from topokit.kinds.failing import Failing
@@ -20,7 +21,6 @@ from topokit.kinds.faults import first_fault
 from topokit.matrix import EPS, FloatArray
 from topokit.spectral.products import bounded_exp, log_of
 
-FACTOR = 1000  # the reduction of the error for which rounds are counted
 GOAL = (1 + 1e-9) / FACTOR**2
 SETTLED = 2e-4  # an extrapolation ends when twice the rounds change its result by less than this fraction
 UNSETTLED = 0.05  # and it is discarded if the last change was larger than this

@@ -16,8 +16,9 @@ from typing import Any, Literal
 
 import numpy as np
 
+from topokit.convergence import FACTOR
 from topokit.convergence.consensus import push_sum_error, worst_case_rounds
-from topokit.convergence.failing_products import FACTOR, GOAL, Products, Trend
+from topokit.convergence.failing_products import GOAL, Products, Trend
 from topokit.convergence.failing_round import FailingRound, work_of
 from topokit.errors import ConvergenceError
 from topokit.errors import count as counted

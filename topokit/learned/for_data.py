@@ -1,9 +1,9 @@
 """Search for the graph on which D-SGD disagrees least, given each node's label counts.
 
-With M = (I - MEMORY W)^-1 and the products G of the nodes' biases, the disagreement of `topokit.skew` is
-trace((M - I) G (M - I)') / (n MEMORY^2). A move changes W by a matrix U V' of rank one or two, so the Woodbury identity
-gives the exact change for thousands of candidate moves from a few entries of four matrices. The search anneals with
-these scores. It keeps the usual weights, because optimising them for this objective lowers the accuracy of training.
+With M = (I - DATA_MEMORY W)^-1 and the products G of the nodes' biases, the disagreement of `topokit.skew` is
+trace((M - I) G (M - I)') / (n DATA_MEMORY^2). A move changes W by a matrix U V' of rank one or two, so the Woodbury
+identity gives the exact change for thousands of candidate moves from a few entries of four matrices. The search anneals
+with these scores. It keeps the usual weights, because optimising them for this objective lowers the training accuracy.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from topokit.matrix import BoolArray, FloatArray, IntArray
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.skew import LabelCountsLike, as_label_counts
-from topokit.skew.disagreement import MEMORY, bias_products
+from topokit.skew.disagreement import bias_products
+from topokit.skew.memories import DATA_MEMORY
 from topokit.system.search import ENDINGS, News, Tell, deadline_of
 
 SEARCHES = ((12, 4), (24, 2), (math.inf, 1))  # pairs of (maximum number of nodes, number of restarts)
@@ -176,7 +177,7 @@ class _Annealing:
         degree = linked.sum(axis=1)
         away = _resolvent(linked / (1 + np.maximum(degree, degree[:, None]))) - np.eye(len(linked))
         away -= away.mean(axis=1, keepdims=True)  # the large response to a common bias would only add rounding errors
-        return float(np.vdot(away @ self.products, away)) / (len(linked) * MEMORY**2)
+        return float(np.vdot(away @ self.products, away)) / (len(linked) * DATA_MEMORY**2)
 
     def _proposals(self, linked: BoolArray, temperature: float, rng: np.random.Generator) -> Iterator[BoolArray]:
         """Yield graphs that are a few moves away, the most promising first. They may be disconnected."""
@@ -216,16 +217,16 @@ class _Annealing:
         M = _resolvent(weight * linked)
         U, V = _factors(moves, self.directed)
         # Woodbury: M changes by M U S V' M.
-        S = _inverses(np.eye(U.shape[1]) / (MEMORY * weight) - _between(V, M, U))
+        S = _inverses(np.eye(U.shape[1]) / (DATA_MEMORY * weight) - _between(V, M, U))
         MG, MM = M @ self.products, M.T @ M
         linear = _between(V, MG @ (MM - M), U)
         quadratic = _between(V, MG @ M.T, V) @ S.transpose(0, 2, 1) @ _between(U, MM, U)
-        return np.asarray(np.einsum("kij,kji->k", S, 2 * linear + quadratic) / (n * MEMORY**2))
+        return np.asarray(np.einsum("kij,kji->k", S, 2 * linear + quadratic) / (n * DATA_MEMORY**2))
 
 
 def _resolvent(weights: FloatArray) -> FloatArray:
-    """Return (I - MEMORY W)^-1, given the weights of W outside its diagonal."""
-    return np.asarray(np.linalg.inv(np.diag(1 - MEMORY * (1 - weights.sum(axis=1))) - MEMORY * weights))
+    """Return (I - DATA_MEMORY W)^-1, given the weights of W outside its diagonal."""
+    return np.asarray(np.linalg.inv(np.diag(1 - DATA_MEMORY * (1 - weights.sum(axis=1))) - DATA_MEMORY * weights))
 
 
 def _factors(moves: Moves, directed: bool) -> tuple[IntArray, IntArray]:

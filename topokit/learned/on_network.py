@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 from scipy.sparse.csgraph import minimum_spanning_tree
 
+from topokit.convergence import FACTOR
 from topokit.errors import GraphError, InputError
 from topokit.learned.graphs import LearnedGraph, learn
 from topokit.learned.limits import Limits
@@ -30,7 +31,6 @@ from topokit.weights import laplacian_weights
 from topokit.weights.optimal.on_network import rounds_to_shrink
 from topokit.weights.optimal.weights import optimal_weights
 
-FACTOR = 1000
 MESSAGES = (1, 2, 3, 4, 6, 8)  # limits to try on the number of messages that the slowest network card sends per round
 FAR = 2  # a link is far if it takes this many times as long as one message
 DELAYS = 4  # the number of limits to try on the seconds of far links

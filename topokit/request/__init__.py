@@ -1,9 +1,9 @@
 """One request for a design, and its answer. `topokit.recommend` and ``topokit design`` both use this package.
 
-`model` has the `Request`, and `refusals` the combinations that it cannot have. `recommender` answers it: with the
-schedule that the user chose (`chosen`, `searches`), or with the best of a `ranking`. `sources` lists where candidates
-come from (`families`, `on_links`, `for_data`, `below_delays`), and the `judge` of the goal measures them (`agreement`,
-`training`, `on_network`). Finally, `placing` assigns the nodes to machines.
+`model` has the `Request` and its `Form`, `options` its fields, and `refusals` the combinations that it cannot have.
+`recommender` answers it: with the schedule that the user chose (`chosen`, `searches`), or with the best of a `ranking`.
+`sources` lists where candidates come from (`families`, `on_links`, `for_data`, `fast_links`), and the `judge` of the
+task measures them (`agreement`, `training`, `on_network`). Finally, `placing` assigns the nodes to machines.
 """
 
 from typing import TYPE_CHECKING
@@ -16,5 +16,5 @@ if TYPE_CHECKING:
 
 __all__ = ["Answer", "Request", "answer"]
 
-# The command line imports `caller` and `refusals` without waiting for NumPy.
+# The command line imports `caller` without waiting for NumPy.
 __getattr__, _, _ = lazy_loader.attach(__name__, [], {"model": ["Request"], "recommender": ["Answer", "answer"]})

@@ -15,6 +15,7 @@ from dataclasses import replace
 from math import ceil, log
 from typing import Any
 
+from topokit.convergence import FACTOR
 from topokit.convergence.averaging import worst_case_rounds
 from topokit.convergence.consensus import MAX_APPLIED
 from topokit.convergence.failures import under_failures
@@ -29,7 +30,6 @@ from topokit.request.judge import Judge
 from topokit.request.model import Request
 from topokit.request.placing import placed_seconds
 from topokit.request.ranking import (
-    FACTOR,
     ONLY_A_BOUND,
     Candidate,
     Fewest,
@@ -75,17 +75,17 @@ class Agreement(Judge):
     def add(self, candidate: Candidate) -> None:
         """Let a candidate compete. Candidates are built one at a time, to save memory."""
         self.found.append(candidate)
-        self.found.sort(key=self.place)
-        if self.request.is_free and self.request.nodes > MAX_KEPT:
+        self.found.sort(key=self.sort_key)
+        if self.request.form.is_free and self.request.nodes > MAX_KEPT:
             for loser in self.found[1:]:
                 loser._release_schedule()
 
     def ranking(self) -> Recommendation:
         """Rank the candidates that were added."""
-        request, all_reduce = self.request, None
+        request, all_reduce, on_links = self.request, None, not self.request.form.is_free
         if request.network is not None and request.message_bytes is not None:
             all_reduce = linked_allreduce_seconds(request.network, request.message_bytes)
-        return Recommendation(request.nodes, tuple(self.found), all_reduce, self.fewest, on_links=not request.is_free)
+        return Recommendation(request.nodes, tuple(self.found), all_reduce, self.fewest, on_links)
 
     def measured(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule, with its costs on the network and with failures."""
@@ -100,7 +100,7 @@ class Agreement(Judge):
             ):
                 return replace(found, ranked=False, why=against)
         found = _measured(name, parameters, schedule)
-        if found.rounds is not None or self.request.is_free:
+        if found.rounds is not None or self.request.form.is_free:
             return self.judged(found)
         found = self.judged(_at_most(found, schedule))
         return replace(found, why=f"{found.why}; {ONLY_A_BOUND}") if found.ranked else found
@@ -110,7 +110,7 @@ class Agreement(Judge):
         variants = map(self.timed, variants)
         if any(self.request.failures):
             variants = (self.failing(each, self.leader) if each.ranked else each for each in variants)
-        return min(variants, key=self.place)
+        return min(variants, key=self.sort_key)
 
     def failing(self, found: Candidate, leader: Candidate | None) -> Candidate:
         """Return a candidate with the costs that it has if links and nodes fail."""
@@ -134,7 +134,7 @@ class Agreement(Judge):
         seconds = None if found.seconds is None else found.seconds * result.rounds / found.rounds
         return replace(found, why=why, failures=result, rounds=result.rounds, score=score, seconds=seconds)
 
-    def place(self, candidate: Candidate) -> tuple[object, ...]:
+    def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key of a candidate in the ranking; smaller is better."""
         return (
             not candidate.ranked,

@@ -7,8 +7,21 @@ import warnings
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from topokit.errors import InputError
+
 if TYPE_CHECKING:
     from topokit.system.search import Tell
+
+
+class RefusedError(InputError):
+    """An option of a request does not fit the others."""
+
+    def __init__(self, option: str, why: str) -> None:
+        super().__init__(option, why)
+        self.option, self.why = option, why
+
+    def __str__(self) -> str:
+        return f"{self.option}: {self.why}"
 
 
 @dataclass(eq=False)
@@ -48,6 +61,10 @@ class Caller:
     def advise(self, purpose: str, command: str) -> None:
         """Suggest a command to run next."""
         self.note(f"{purpose}: {command}")
+
+    def refusal(self, option: str, why: str) -> RefusedError:
+        """Return the error that refuses an option, with all options named as the caller writes them."""
+        return RefusedError(self.name(option), self.spelled(why))
 
     def spelled(self, text: str) -> str:
         """Replace each option in braces by its name.

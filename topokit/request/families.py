@@ -7,6 +7,7 @@ from dataclasses import replace
 from math import inf
 from typing import Any
 
+from topokit.convergence import FACTOR
 from topokit.convergence.lower_bounds import least_mean_degree
 from topokit.convergence.messages import expected_rounds
 from topokit.designer import design
@@ -16,15 +17,14 @@ from topokit.learned.sequences.sequences import learn_sequence
 from topokit.registry import TOPOLOGIES, Topology
 from topokit.request.agreement import MAX_PEERS, Agreement
 from topokit.request.judge import Judge
-from topokit.request.ranking import FACTOR, LEARNED, Candidate, cost_of
-from topokit.request.training import Training, place
+from topokit.request.ranking import LEARNED, Candidate, cost_of
+from topokit.request.training import Training, sort_key
 from topokit.spectral import DENSE_LIMIT
 from topokit.system.sizes import RANKED_PERIOD
 from topokit.topologies.tree_packing import TREE_PACKING
 
 MAX_PERIOD = 200  # topologies with a longer period, in rounds, are not ranked
-SEARCHED = 10  # sequences are searched only up to this many nodes, where a search takes about a second
-STEPS = 50  # number of moves in each chain of that sequence search
+STEPS = 50  # number of moves in each chain of the search for exact sequences
 MAX_COMPLETE = 300  # above this many nodes, the complete graph is not built, because all its metrics are known
 # The parameters that set a static graph's degree, and their smallest useful values. Degree 2 would be a ring.
 LEAST_VALUES = {"degree": 3, "base": 2, "shifts": 1}
@@ -127,7 +127,7 @@ def _candidate(judge: Agreement, entry: Topology, parameters: dict[str, Any]) ->
 def exact_sequence(judge: Agreement) -> Iterator[Candidate]:
     """Yield the best result of a short search for exact sequences, which `topokit design --learn` reproduces."""
     nodes, seed, found = judge.request.nodes, judge.request.seed, []
-    for degree in judge.peer_counts if nodes <= SEARCHED else ():
+    for degree in judge.peer_counts:
         judge.say(f"searching for an exact sequence of degree {degree}")
         short = learn_sequence(nodes, degree=degree, seed=seed, steps=STEPS)
         if short.method == "search" and short.exact:
@@ -159,7 +159,7 @@ def closest_of_each(judge: Training) -> Iterator[Candidate]:
         variants = [
             {name: k} for name in entry.parameters if name in least for k in judge.peer_counts if k >= least[name]
         ]
-        tried = sorted((_for_training(judge, entry, variant | fixed) for variant in variants or [{}]), key=place)
+        tried = sorted((_for_training(judge, entry, variant | fixed) for variant in variants or [{}]), key=sort_key)
         yield from {c.max_degree: c for c in reversed(tried) if c.ranked}.values() or tried[:1]
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from topokit.learned import Limits, learn_for_data, place_for_data
 from topokit.learned.rounds.search import LEARNED_ROUNDS
 from topokit.request.ranking import Candidate
-from topokit.request.training import Training, place
+from topokit.request.training import Training, sort_key
 from topokit.schedule import Schedule
 
 ALL_EXACT_NODES = 64  # up to this many nodes, a placement is so fast that every exact sequence gets one
@@ -28,12 +28,13 @@ def placed_and_learned(judge: Training) -> Iterator[Candidate]:
             jobs.append(("learned", {"degree": peers}, learn))
     for done, (name, parameters, find) in enumerate(jobs):
         seconds = judge.seconds(1 / (len(jobs) - done))
-        yield judge.tried(name, parameters, partial(find, request.label_counts, seed=request.seed, time_limit=seconds))
+        build = partial(find, request.label_counts, seed=request.seed, time_limit=seconds)
+        yield judge.try_build(name, parameters, build)
 
 
 def _worth_placing(judge: Training, peers: int) -> list[Candidate]:
     """Return the best named periodic schedule, and the exact ones, whose distance depends most on the rows' order."""
     named = (c for c in judge.found if c.ranked and c.period and c.max_degree == peers and c.name != LEARNED_ROUNDS)
-    periodic = sorted(named, key=place)
+    periodic = sorted(named, key=sort_key)
     exact = [c for c in periodic[1:] if c.exact and judge.request.nodes <= ALL_EXACT_NODES]
     return [c for c in periodic[:1] + exact if c.steady_distance]

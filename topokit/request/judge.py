@@ -45,7 +45,7 @@ class Judge(ABC):
         """Return the candidate of a schedule. It is not ranked if it breaks a limit or cannot be measured."""
 
     @abstractmethod
-    def place(self, candidate: Candidate) -> tuple[object, ...]:
+    def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key of a candidate; smaller is better."""
 
     @abstractmethod
@@ -56,7 +56,7 @@ class Judge(ABC):
         """Let a candidate compete."""
         self.found.append(candidate)
 
-    def tried(self, name: str, parameters: Mapping[str, Any], build: Callable[[], Schedule]) -> Candidate:
+    def try_build(self, name: str, parameters: Mapping[str, Any], build: Callable[[], Schedule]) -> Candidate:
         """Build a schedule and measure it, or return a candidate that says why it cannot be built.
 
         On the user's links, the schedule keeps the graph's names and positions. Ctrl-C ends the ranking.
@@ -72,14 +72,14 @@ class Judge(ABC):
         stops = (schedule.provenance.get(part, {}).get("stopped") for part in ("optimality", "search"))
         return replace(found, why=found.why + ENDINGS["time"]) if "time" in stops else found
 
-    def searched(
+    def try_search(
         self, name: str, parameters: Mapping[str, Any], search: Callable[[float], Schedule], share: float
     ) -> Candidate:
-        """Like `tried`, for a search that takes a time limit. It does not start if no time is left."""
+        """Like `try_build`, for a search that takes a time limit. It does not start if no time is left."""
         seconds = self.seconds(share)
         if seconds == FEWEST_SECONDS:
             return Candidate(name, parameters, False, "not searched" + ENDINGS["time"])
-        return self.tried(name, parameters, partial(search, seconds))
+        return self.try_build(name, parameters, partial(search, seconds))
 
     def seconds(self, share: float) -> float:
         """Return a time limit for one search: this share of the time that is left for all searches."""
@@ -88,7 +88,7 @@ class Judge(ABC):
     @cached_property
     def _deadline(self) -> float:
         """The clock starts with the first search."""
-        limit = self.request.shares[0]
+        limit = self.request.design_time_limit
         return deadline_of(SEARCH_SECONDS if limit is None else limit)
 
     @cached_property

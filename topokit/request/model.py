@@ -1,44 +1,44 @@
-"""The request for a design: the nodes or the links that exist, the goal, the limits, and what is known."""
+"""The request for a design, and its form: the kind of request that its options amount to."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
+from enum import Flag, StrEnum, auto
 from functools import cached_property
 from numbers import Integral
-from typing import Any, Literal, get_args
+from typing import Any, get_args
 
 import networkx as nx
 
+from topokit.compat import old_property
 from topokit.designer import design, design_links
 from topokit.errors import InputError
 from topokit.graphs.links import Links
 from topokit.kinds.failing import check_probability
-from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import Graph
 from topokit.names import LEARNED, ScheduleLike, as_schedule, is_name
-from topokit.network import Network, parse_seconds
+from topokit.network import parse_seconds
 from topokit.network.losses import LinkFailuresLike, as_link_failures, has_own_rates
 from topokit.network.names import are_unnamed, graph_by_name, node_names
 from topokit.network.steps import Waiting
-from topokit.registry import WEIGHTS, Topology
+from topokit.registry import Topology
 from topokit.request.caller import Caller
 from topokit.request.links import as_links, graph_of, without_values
+from topokit.request.options import Choice, Goal, Learn, Place, Problem, passed
 from topokit.request.ranking import Fewest, most_peers
 from topokit.schedule import Schedule
-from topokit.skew import LabelCounts, LabelCountsLike, as_label_counts
+from topokit.skew import LabelCountsLike, as_label_counts
 from topokit.system import sizes
 from topokit.topologies.own import find_topology, own_path
 from topokit.topologies.tree_packing import TREE_PACKING
 
-Goal = Literal["agreement", "training"]
-
-SEARCH_SHARE = 0.8  # share of the time limit for a search, if optimal weights or a placement follow
+FIRST_SHARE = 0.8  # share of the time limit for a search, if optimal weights or a placement follow
 SEQUENCE_WEIGHTS = ("fmmc", "fdla")  # nonnegative weights, and weights of any sign
 
 
 @dataclass(frozen=True, eq=False)
-class Request:
+class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of the last base first
     """What to design. Create it with `of`, and pass it to `topokit.request.answer`.
 
     The attributes are the arguments of `topokit.recommend`, and the options of ``topokit design`` under their names.
@@ -56,53 +56,9 @@ class Request:
     Examples
     --------
     >>> request = Request.of("grid", 9, max_degree=1)
-    >>> request.ranks, request.graph.number_of_edges()
+    >>> request.form.ranks, request.graph.number_of_edges()
     (True, 12)
     """
-
-    nodes: int
-    links: Links | None = None
-    topology: str | None = None
-    parameters: Sequence[str] = ()
-    goal: Goal | None = None
-    fewest: Fewest | None = None
-    seed: int = 0
-    time_limit: float | None = None
-    # The limits.
-    max_degree: int | None = None
-    undirected: bool = False
-    trees: bool = True
-    # What is known.
-    label_counts: LabelCounts | None = None
-    link_failures: float | LinkLosses = 0.0
-    node_failures: float = 0.0
-    network: Network | None = None
-    message_bytes: str | float | None = None
-    step_seconds: str | float | None = None
-    waiting: Waiting = "mixer"
-    round_time: Callable[[Schedule], float] | None = None
-    # The user's own choice of weights, or of TELEPORTATION's active nodes.
-    weights: str | None = None
-    method: str | None = None
-    width: float | None = None
-    max_weight: float | None = None
-    no_self_loops: bool = False
-    active: int | str | None = None
-    iterations: int | None = None
-    # The user's own search.
-    learn: bool = False
-    objective: str | None = None
-    period: int | str | None = None
-    edges: int | None = None
-    min_edges: int | None = None
-    host_edges: int | None = None
-    nodes_per_host: int | None = None
-    workers: int | None = None
-    # Which machine gets which node.
-    place: bool = False
-    keep: Schedule | None = None
-    pin: Sequence[int | str] = ()
-    all_hosts: Network | None = None
 
     caller: Caller = field(default_factory=Caller)
 
@@ -157,7 +113,7 @@ class Request:
             raise InputError(f"waiting is {self.waiting!r}; expected one of {', '.join(get_args(Waiting))}")
         parse_seconds(self.step_seconds or 0, "the time of a step")
         check_probability(self.node_failures, "node")
-        self._size_limit.check(self.nodes)
+        self.form.size_limit.check(self.nodes)
 
     def _prepared_links(self) -> Links | None:
         """Give the links the numbers of the network's hosts. A search or a topology uses those of all rounds."""
@@ -174,15 +130,10 @@ class Request:
             return links
         return replace(links, graph=graph_by_name(graph, self.network))
 
-    @property
-    def _size_limit(self) -> sizes.SizeLimit:
-        if self.learn:
-            return sizes.SEARCH
-        if self.place:
-            return sizes.PLACEMENT
-        if self.for_training:
-            return sizes.TRAINING_RANKING if self.network is None else sizes.TRAINING_ON_NETWORK
-        return sizes.RANKING if self.is_free else sizes.SCHEDULE
+    @cached_property
+    def form(self) -> Form:
+        """The kind of this request."""
+        return Form(self)
 
     @property
     def names(self) -> Sequence[int | str] | None:
@@ -195,11 +146,6 @@ class Request:
         if self.network is not None and not are_unnamed(self.network):
             return node_names(self.network)
         return None if self.label_counts is None else self.label_counts.names
-
-    @property
-    def is_free(self) -> bool:
-        """Whether any node may talk to any other, and the user has chosen no topology and no search."""
-        return self.links is None and self.topology is None and not self.learn
 
     @property
     def entry(self) -> Topology | None:
@@ -240,39 +186,13 @@ class Request:
         return without_values(graph, str(self.plain.provenance["topology"]))
 
     @cached_property
-    def busiest(self) -> int:
-        """The most peers that a node can have."""
+    def possible_peers(self) -> int:
+        """The most peers that a node can have, if it uses all its links."""
         graph = self.graph
         if graph is None:
             return self.nodes - 1
         views = (graph.in_degree, graph.out_degree) if isinstance(graph, nx.DiGraph) else (graph.degree,)
         return int(max(degree for view in views for _, degree in view))
-
-    @cached_property
-    def ranks(self) -> bool:
-        """Whether the answer is the best of a ranking, and not the schedule that the user chose."""
-        if self.learn:
-            return False
-        if self.is_free or self.for_training or self.fewest is not None:
-            return True
-        if self.network is not None and not (self.optimises or self.renumbers or self.packs_trees or self.avoids):
-            return True  # nothing else would use the network
-        if self.goal is not None:
-            return self.nodes <= sizes.RANKING_ON_LINKS.most and self.graph is not None
-        if self.max_degree is None or self.plain is None:
-            return False
-        return most_peers(self.plain) > self.max_degree and self.graph is not None
-
-    @property
-    def for_training(self) -> bool:
-        """Whether the goal is training."""
-        has_data = self.label_counts is not None and not (self.learn or self.place)
-        return self.goal == "training" or (self.goal is None and has_data)
-
-    @property
-    def failures(self) -> tuple[float | LinkLosses, float]:
-        """How often links and nodes fail."""
-        return self.link_failures, self.node_failures
 
     @property
     def packs_trees(self) -> bool:
@@ -280,39 +200,22 @@ class Request:
         return self.topology == TREE_PACKING
 
     @property
-    def optimises(self) -> bool:
-        """Whether the user chose optimal weights."""
-        return self.weights is not None and WEIGHTS[self.weights].optimise is not None
-
-    @property
-    def renumbers(self) -> bool:
-        """Whether the nodes get other numbers after the design."""
-        return self.place or self.keep is not None
-
-    @property
-    def avoids(self) -> bool:
+    def omits_hosts(self) -> bool:
         """Whether hosts of the network were left out."""
         return self.all_hosts is not None and self.all_hosts.nodes > self.nodes
 
     @property
-    def search(self) -> Literal["sequence", "for-seconds", "for-data", "for-gap"] | None:
-        """Which search `learn` stands for."""
-        if not self.learn:
-            return None
-        is_timed = self.network is not None and self.objective in (None, "seconds")
-        # With one peer per node, a single graph is disconnected.
-        if self.period is not None or (is_timed and self.max_degree == 1):
-            return "sequence"
-        if is_timed:
-            return "for-seconds"
-        return "for-data" if self.label_counts is not None and self.objective in (None, "disagreement") else "for-gap"
+    def design_time_limit(self) -> float | None:
+        """The seconds for the design. If it searches, it leaves a share of the time limit to a placement."""
+        if self.time_limit is not None and self.place and (self.learn or self.form.ranks or self.optimises):
+            return FIRST_SHARE * self.time_limit
+        return self.time_limit
 
     @property
-    def shares(self) -> tuple[float | None, float | None]:
-        """The split of the time limit: the seconds for the design, and the seconds for the placement after it."""
-        if self.time_limit is not None and self.place and (self.learn or self.ranks or self.optimises):
-            return SEARCH_SHARE * self.time_limit, (1 - SEARCH_SHARE) * self.time_limit
-        return self.time_limit, self.time_limit
+    def placement_time_limit(self) -> float | None:
+        """The seconds for the placement after the design."""
+        limit = self.time_limit
+        return limit if limit is None or limit == self.design_time_limit else (1 - FIRST_SHARE) * limit
 
     @property
     def weight_options(self) -> dict[str, Any]:
@@ -321,7 +224,7 @@ class Request:
             return {}
         options = {
             "progress": self.caller.progress,
-            "time_limit": None if self.learn else self.shares[0],
+            "time_limit": None if self.learn else self.design_time_limit,
             "width": self.width,
             "upper": self.max_weight,
             "self_loops": False if self.no_self_loops else None,
@@ -330,21 +233,101 @@ class Request:
         return {name: value for name, value in options.items() if value is not None}
 
     def facts(self) -> set[str]:
-        """Return what `REFUSALS` asks about: the options that are set, also as ``name=value``, and what follows."""
-        facts = set()
-        for part in fields(self):
-            value = getattr(self, part.name)
-            if not (value is None or value is False or (isinstance(value, list | tuple) and not value)):
-                facts |= {part.name, f"{part.name}={value}"} if isinstance(value, str) else {part.name}
-        derived = {
-            "topology": self.entry is not None,
-            "graph": self.links is not None,
-            "changing-links": self.links is not None and bool(self.links.rounds),
-            "own-links": self.entry is not None and not self.entry.takes_graph,
-            "goal=training": self.for_training,
-            "own-rates": isinstance(self.link_failures, LinkLosses),
-            "optimal": self.optimises,
-            "other-weights": self.weights not in SEQUENCE_WEIGHTS,
-            str(self.search): self.learn,
-        }
-        return facts - derived.keys() | {fact for fact, holds in derived.items() if holds}
+        """Return the names of the options that are set, and texts also as ``name=value``."""
+        values = {part.name: getattr(self, part.name) for part in fields(self)}
+        values |= {"parameters": self.parameters or None, "pin": self.pin or None}
+        return {*passed(**values), *(f"{name}={value}" for name, value in values.items() if isinstance(value, str))}
+
+    ranks = old_property("ranks", "form.ranks")
+    search = old_property("search", "form.search")
+    is_free = old_property("is_free", "form.is_free")
+    for_training = old_property("for_training", "form.for_training")
+    busiest = old_property("busiest", "possible_peers")
+    avoids = old_property("avoids", "omits_hosts")
+    shares = old_property("shares", "design_time_limit", "placement_time_limit")
+
+
+class Task(Flag):
+    """What a request optimizes."""
+
+    AGREEMENT = auto()
+    TRAINING = auto()
+    TRAINING_ON_NETWORK = auto()
+    LEARN = auto()
+
+
+class Scope(Flag):
+    """What the candidates of a ranking may use."""
+
+    ANY_LINKS = auto()  # any node may talk to any other
+    GIVEN_LINKS = auto()  # any rounds on `Request.graph`
+    OWN_CHOICE = auto()  # only the schedule that the user chose
+
+
+class Search(StrEnum):
+    """What `learn` searches for: a sequence of rounds, or one graph for one of three objectives."""
+
+    SEQUENCE = "sequence"
+    FOR_SECONDS = "for-seconds"
+    FOR_DATA = "for-data"
+    FOR_GAP = "for-gap"
+
+
+class Form:
+    """The kind of a request. Refusals, sources and judges ask this class, and do not work it out from the options.
+
+    The attributes follow from the options alone. `scope` and `ranks` may design the user's graph, so they are computed
+    on first use, after the request was checked.
+    """
+
+    def __init__(self, request: Request) -> None:
+        self._request = request
+        # Whether any node may talk to any other, and the user has chosen no topology and no search.
+        self.is_free = request.links is None and request.topology is None and not request.learn
+        has_data = request.label_counts is not None and not (request.learn or request.place)
+        self.for_training = request.goal == "training" or (request.goal is None and has_data)
+        self.search = self._search() if request.learn else None
+        if request.learn:
+            self.task, self.size_limit = Task.LEARN, sizes.SEARCH
+        elif self.for_training and request.network is not None:
+            self.task, self.size_limit = Task.TRAINING_ON_NETWORK, sizes.TRAINING_ON_NETWORK
+        elif self.for_training:
+            self.task, self.size_limit = Task.TRAINING, sizes.TRAINING_RANKING
+        else:
+            self.task = Task.AGREEMENT
+            self.size_limit = sizes.PLACEMENT if request.place else sizes.RANKING if self.is_free else sizes.SCHEDULE
+
+    def _search(self) -> Search:
+        request = self._request
+        is_timed = request.network is not None and request.objective in (None, "seconds")
+        # With one peer per node, a single graph is disconnected.
+        if request.period is not None or (is_timed and request.max_degree == 1):
+            return Search.SEQUENCE
+        if is_timed:
+            return Search.FOR_SECONDS
+        uses_data = request.label_counts is not None and request.objective in (None, "disagreement")
+        return Search.FOR_DATA if uses_data else Search.FOR_GAP
+
+    @cached_property
+    def scope(self) -> Scope:
+        """What the candidates of a ranking may use."""
+        if self.is_free:
+            return Scope.ANY_LINKS
+        return Scope.OWN_CHOICE if self._request.graph is None else Scope.GIVEN_LINKS
+
+    @cached_property
+    def ranks(self) -> bool:
+        """Whether the answer is the best of a ranking, and not the schedule that the user chose."""
+        request = self._request
+        if self.task is Task.LEARN:
+            return False
+        if self.is_free or self.for_training or request.fewest is not None:
+            return True
+        uses_network = request.optimises or request.renumbers or request.packs_trees or request.omits_hosts
+        if request.network is not None and not uses_network:
+            return True  # only a ranking would use the network
+        if request.goal is not None:
+            return request.nodes <= sizes.RANKING_ON_LINKS.most and self.scope is Scope.GIVEN_LINKS
+        if request.max_degree is None or request.plain is None:
+            return False
+        return most_peers(request.plain) > request.max_degree and self.scope is Scope.GIVEN_LINKS

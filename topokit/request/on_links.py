@@ -21,32 +21,33 @@ from topokit.request.judge import FEWEST_SECONDS, Judge
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, misfit
 from topokit.schedule import Schedule
+from topokit.skew.memories import AGREEMENT_MEMORY, MEMORY
 
 ALL_LINKS, MATCHA = "all-links", "matcha"
 COLOURING, RANDOM_PAIRS = "edge-colouring", "random-pairs"
 RULES = ("metropolis-hastings", "max-degree-plus-one", "fmmc")
 SIGNED_RULES = ("laplacian", "fdla")  # these may have negative weights, which training does not tolerate as well
 AGREEING_NODES = 300
-# With a long memory, the slowest modes dominate the distance, as they do the rounds to agree. At 0.999, they dominate
-# so much that the search ends in worse local minima.
-AGREEMENT_MEMORY = 0.98
 MATCHA_NODES = 500  # its solver has no time limit, and takes 20 s for 1,000 nodes
 SOLVER_SHARE = 0.4  # of the time that is left, for each optimal weighting
-SEARCH_SHARE = 0.75  # of the time that is left, for each search for rounds
+ROUNDS_SHARE = 0.75  # of the time that is left, for each search for rounds
 PASSED_ON = (0, 0.3, 0.6, 0.8)  # the share of its own weight in the plain mean that a node gives to its peers instead
 
 
 def measures_quickly(request: Request) -> bool:
     """Return whether many irregular periods can be measured. Their rounds to agree take minutes on large graphs."""
-    return request.for_training or request.nodes <= AGREEING_NODES
+    return request.form.for_training or request.nodes <= AGREEING_NODES
 
 
 def searched_rounds(judge: Judge) -> Iterator[Candidate]:
     """Yield the result of the search for each number of peers. With a limit on the peers, that limit comes first."""
     request = judge.request
     counts = _fewer_than_all(judge)
+    if not measures_quickly(request):
+        return
     for peers in counts if request.max_degree is None else counts[-1:] + counts[:-1]:
-        yield judge.searched(LEARNED_ROUNDS, {"peers": peers}, partial(_learned, request, peers), SEARCH_SHARE)
+        search = partial(learned_rounds, request, peers)
+        yield judge.try_search(LEARNED_ROUNDS, {"peers": peers}, search, ROUNDS_SHARE)
 
 
 def simple_rules(judge: Judge) -> Iterator[Candidate]:
@@ -75,10 +76,10 @@ def _with_best_weight(judge: Judge, name: str, peers: int, rounds: list[IntArray
     for share in PASSED_ON:
         weight = int(1e4 * (peers + share) / (peers * (peers + 1))) / 1e4
         build = partial(with_common_weight, name, judge.request.nodes, rounds, weight)
-        tried.append(judge.tried(name, {"peers": peers, "weight": weight}, build))
-        if min(tried, key=judge.place) is not tried[-1] or not _may_try_more(judge):
+        tried.append(judge.try_build(name, {"peers": peers, "weight": weight}, build))
+        if min(tried, key=judge.sort_key) is not tried[-1] or not _may_try_more(judge):
             break
-    return min(tried, key=judge.place)
+    return min(tried, key=judge.sort_key)
 
 
 def weightings(judge: Judge) -> Iterator[Candidate]:
@@ -88,21 +89,21 @@ def weightings(judge: Judge) -> Iterator[Candidate]:
     """
     request, graph = judge.request, _graph(judge)
     too_many = _over_the_limit(judge, ALL_LINKS)
-    if request.for_training and not graph.is_directed():
-        yield judge.searched(
-            ALL_LINKS, {"weights": "learned"}, partial(_learned, request, request.busiest), SOLVER_SHARE
+    if request.form.for_training and not graph.is_directed():
+        yield judge.try_search(
+            ALL_LINKS, {"weights": "learned"}, partial(learned_rounds, request, request.possible_peers), SOLVER_SHARE
         )
     elif too_many is not None:
         yield too_many
     if too_many is not None:
         return
-    rules: tuple[str, ...] = RULES if request.for_training else (*RULES, *SIGNED_RULES)
+    rules: tuple[str, ...] = RULES if request.form.for_training else (*RULES, *SIGNED_RULES)
     rules = ("balanced",) if graph.is_directed() else rules
     if (plain := request.plain) is not None and (own := plain.provenance.get("weights", "own")) not in rules:
-        yield judge.tried(ALL_LINKS, {"weights": own}, lambda: plain)  # as those of de-bruijn, which no rule finds
+        yield judge.try_build(ALL_LINKS, {"weights": own}, lambda: plain)  # as those of de-bruijn, which no rule finds
     for rule in rules:
         options = {} if WEIGHTS[rule].optimise is None else {"time_limit": judge.seconds(SOLVER_SHARE)}
-        yield judge.tried(ALL_LINKS, {"weights": rule}, partial(design_graph, graph, rule, weight_options=options))
+        yield judge.try_build(ALL_LINKS, {"weights": rule}, partial(design_graph, graph, rule, weight_options=options))
 
 
 def topologies(judge: Judge) -> Iterator[Candidate]:
@@ -114,7 +115,7 @@ def topologies(judge: Judge) -> Iterator[Candidate]:
     for entry in TOPOLOGIES.values():
         if not entry.takes_graph or "rate" in entry.parameters:  # asynchronous pairs have a rate, and no common rounds
             continue
-        if entry.name == "chebyshev" and request.for_training:
+        if entry.name == "chebyshev" and request.form.for_training:
             yield Candidate(entry.name, {}, False, AMPLIFY)
             continue
         if entry.name == MATCHA and request.nodes > MATCHA_NODES:
@@ -123,20 +124,21 @@ def topologies(judge: Judge) -> Iterator[Candidate]:
         build = partial(design, entry.name, request.nodes, graph=_graph(judge), seed=request.seed)
         too_many = _over_the_limit(judge, entry.name)
         if too_many is None:
-            yield replace(judge.tried(entry.name, {}, build), max_degree=request.busiest)
-        elif request.for_training and entry.name == MATCHA:
-            budget = float(f"{judge.peer_counts[-1] / request.busiest:.2g}")
-            baseline = judge.tried(MATCHA, {"budget": budget}, partial(build, budget=budget))
-            yield replace(baseline, max_degree=request.busiest, ranked=False, why=too_many.why)
+            yield replace(judge.try_build(entry.name, {}, build), max_degree=request.possible_peers)
+        elif request.form.for_training and entry.name == MATCHA:
+            budget = float(f"{judge.peer_counts[-1] / request.possible_peers:.2g}")
+            baseline = judge.try_build(MATCHA, {"budget": budget}, partial(build, budget=budget))
+            yield replace(baseline, max_degree=request.possible_peers, ranked=False, why=too_many.why)
         else:
             yield too_many
 
 
-def _learned(request: Request, peers: int, time_limit: float) -> Schedule:
-    counts = request.label_counts if request.for_training else None
-    objective = objective_of(request.nodes, two_way_edges(request), counts, request.failures)
-    if not request.for_training:
-        objective = replace(objective, memory=AGREEMENT_MEMORY)
+def learned_rounds(request: Request, peers: int, time_limit: float, *, edges: IntArray | None = None) -> Schedule:
+    """Search for rounds on `edges`, or on all links that go both ways, with all that the request knows."""
+    counts = request.label_counts if request.form.for_training else None
+    memory = MEMORY if request.form.for_training else AGREEMENT_MEMORY
+    edges = two_way_edges(request) if edges is None else edges
+    objective = replace(objective_of(request.nodes, edges, counts, request.failures), memory=memory)
     return learn_rounds(objective, peers, seed=request.seed, time_limit=time_limit, progress=request.caller.status)
 
 
@@ -152,7 +154,7 @@ def two_way_edges(request: Request) -> IntArray:
 
 
 def _fewer_than_all(judge: Judge) -> list[int]:
-    return [peers for peers in judge.peer_counts if peers < judge.request.busiest]
+    return [peers for peers in judge.peer_counts if peers < judge.request.possible_peers]
 
 
 def _graph(judge: Judge) -> Graph:
@@ -162,6 +164,6 @@ def _graph(judge: Judge) -> Graph:
 
 def _over_the_limit(judge: Judge, name: str) -> Candidate | None:
     """Return a candidate that is out if a round on all links has too many peers. It is then not worth building."""
-    found = Candidate(name, {}, False, "", max_degree=judge.request.busiest)
+    found = Candidate(name, {}, False, "", max_degree=judge.request.possible_peers)
     why = misfit(found, judge.request.max_degree, undirected=False)
     return None if why is None else replace(found, why=why)

@@ -14,14 +14,14 @@ import numpy as np
 
 from topokit.errors import InputError
 from topokit.network import seconds_per_step
-from topokit.request.below_delays import BASELINES
+from topokit.request.fast_links import BASELINES
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate
 from topokit.request.training import Training, TrainingRecommendation
 from topokit.schedule import Schedule
+from topokit.skew.memories import MEMORY
 
 # These were fitted to eight cases with two small models; `make reproduce NAME=links` tests them on other cases.
-MEMORY = 0.9
 NOISE_COST, SKEW_COST = 3, 2000  # c = NOISE_COST + SKEW_COST * heterogeneity^2
 UNKNOWN_COST = 15  # c without label counts, where D is that of the worst bias
 SHOWN = 5  # candidates of the front
@@ -88,7 +88,7 @@ class TrainingOnNetwork(Training):
         is_known = self.request.label_counts is not None
         return NOISE_COST + SKEW_COST * heterogeneity(self.request) ** 2 if is_known else UNKNOWN_COST
 
-    def place(self, candidate: Candidate) -> tuple[object, ...]:
+    def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key. It is rounded, so that all machines let a baseline win against an equal schedule."""
         return not candidate.ranked, float(f"{candidate.score or np.inf:.5g}"), candidate.name not in BASELINES
 
@@ -107,7 +107,7 @@ class TrainingOnNetwork(Training):
         """Rank the candidates that were added."""
         return NetworkRecommendation(
             self.request.nodes,
-            tuple(sorted(self.found, key=self.place)),
+            tuple(sorted(self.found, key=self.sort_key)),
             on_links=True,
             peers_tried=self.peer_counts,
             failures=self.request.failures,
@@ -135,7 +135,7 @@ def outer_speedup(request: Request, best: Candidate) -> float | None:
     """
     from topokit.planner import plan  # slow to import
 
-    if not request.is_free or request.max_degree or any(request.failures):
+    if not request.form.is_free or request.max_degree or any(request.failures):
         return None
     network, size, step = _timing(request)
     with suppress(InputError):  # the planner refuses steps without computation, for example

@@ -11,8 +11,8 @@ from topokit.learned import Placement, keep_links, place, place_for_data
 from topokit.learned.placement.kept_links import machines_of
 from topokit.network import Network, round_seconds
 from topokit.network.names import are_unnamed, node_names
+from topokit.request.caller import RefusedError
 from topokit.request.model import Request
-from topokit.request.refusals import RefusedError
 from topokit.schedule import Schedule
 from topokit.system.search import deadline_of
 
@@ -43,7 +43,7 @@ def _network_and_size(request: Request) -> tuple[Network, str | float]:
 def placed_seconds(request: Request) -> Callable[[Schedule], float]:
     """Return a function that predicts the seconds of a schedule's round after a short search for its placement."""
     network, size = _network_and_size(request)
-    deadline, pinned = deadline_of(request.shares[0]), pinned_nodes(request)
+    deadline, pinned = deadline_of(request.design_time_limit), pinned_nodes(request)
 
     def seconds(schedule: Schedule) -> float:
         with suppress(InputError):  # rounds that are drawn by node number cannot be placed
@@ -59,7 +59,7 @@ def placed_seconds(request: Request) -> Callable[[Schedule], float]:
 def placed(schedule: Schedule, request: Request) -> tuple[Schedule, Placement]:
     """Renumber the nodes so that rounds take the least time. Also return the result of the search."""
     (network, size), caller = _network_and_size(request), request.caller
-    deadline, pinned = deadline_of(request.shares[1]), pinned_nodes(request)
+    deadline, pinned = deadline_of(request.placement_time_limit), pinned_nodes(request)
     found = place(schedule, network, size, seed=request.seed, deadline=deadline, tell=caller.progress, pinned=pinned)
     caller.note(found.sentence())
     hosts, moved = {host.name for host in network.hosts}, found.permutation.tolist() != list(range(schedule.nodes))
@@ -78,7 +78,7 @@ def on_machines(schedule: Schedule, request: Request) -> Schedule:
     old, network, hosts = request.keep, request.network, request.all_hosts
     if hosts is None and network is not None and not are_unnamed(network):
         hosts = network
-    if network is not None and hosts is not None and (old or request.avoids):
+    if network is not None and hosts is not None and (old or request.omits_hosts):
         if schedule.labels is None:
             schedule = _named(schedule, node_names(network))
         if old is not None and machines_of(old) is None:
@@ -116,7 +116,7 @@ def placed_for_data(schedule: Schedule, request: Request) -> Schedule:
     """Renumber the nodes so that they disagree least."""
     counts, caller, pinned = request.label_counts, request.caller, pinned_nodes(request)
     assert counts is not None
-    limit = request.shares[1]
+    limit = request.placement_time_limit
     moved = place_for_data(
         schedule, counts, seed=request.seed, time_limit=limit, progress=caller.progress, pinned=pinned
     )

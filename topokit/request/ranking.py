@@ -8,6 +8,7 @@ from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any, Literal
 
+from topokit.convergence import FACTOR
 from topokit.convergence.failures import UnderFailures
 from topokit.designer import design
 from topokit.errors import count
@@ -20,7 +21,6 @@ from topokit.topologies.tree_packing import TREE_PACKING
 Fewest = Literal["rounds", "messages", "seconds"]
 
 LEARNED = "learned-sequence"
-FACTOR = 1000
 ONLY_A_BOUND = "the rounds are too many to follow, so their number is an upper bound"
 DRAWN = 20  # number of rounds that are sampled to measure a random schedule
 SHOWN = 8  # number of candidates that a notebook displays

@@ -24,9 +24,11 @@ from topokit.network.steps import Waiting
 from topokit.request.agreement import Agreement
 from topokit.request.caller import Caller
 from topokit.request.chosen import chosen, require_limits
+from topokit.request.judge import Judge
 from topokit.request.links import reading_notes, without_values
-from topokit.request.model import Goal, Request
+from topokit.request.model import Request, Task
 from topokit.request.on_network import TrainingOnNetwork
+from topokit.request.options import Goal
 from topokit.request.placing import on_machines, pinned_nodes, placed, placed_for_data
 from topokit.request.ranking import Candidate, Fewest, Recommendation
 from topokit.request.refusals import refuse_misfits
@@ -42,6 +44,12 @@ from topokit.system.threads import few_threads
 __all__ = ["Answer", "Candidate", "Fewest", "NothingFitsError", "Recommendation", "answer", "recommend"]
 
 P = ParamSpec("P")
+
+JUDGES: dict[Task, Callable[[Request], Judge]] = {
+    Task.AGREEMENT: Agreement,
+    Task.TRAINING: Training,
+    Task.TRAINING_ON_NETWORK: TrainingOnNetwork,
+}
 
 
 def _size_as_nodes(function: Callable[P, Recommendation]) -> Callable[P, Recommendation]:
@@ -163,7 +171,7 @@ def recommend(
         time_limit=time_limit,
         caller=Caller(status=progress),
     )
-    if not request.for_training:
+    if not request.form.for_training:
         request = replace(request, goal="agreement")  # without a goal, links that fit the limits would not be ranked
     if (links := request.links) is not None and not links.rounds and is_weighted(links.graph):
         warn_if_weighted(links.graph, "recommend")
@@ -224,14 +232,9 @@ def answer(request: Request, other_options: Set[str] = frozenset()) -> Answer:
 
 def check(request: Request, other_options: Set[str] = frozenset()) -> None:
     """Refuse options that do not combine, before any time is spent on a search."""
-    facts = request.facts() | other_options
-    # Whether a source uses the time limit depends on the links, which only a valid request may design.
-    refuse_misfits(facts - {"time_limit"}, request.caller)
-    if request.time_limit is not None:
-        is_searching = request.ranks and any(source.searches for source in sources_for(request))
-        refuse_misfits(facts | {"searching"} if is_searching else facts, request.caller)
+    refuse_misfits(request, plots="plot" in other_options)
     pinned_nodes(request)
-    if request.label_counts is not None and not (request.for_training or request.learn or request.place):
+    if request.label_counts is not None and not (request.form.for_training or request.learn or request.place):
         why = "agreement does not depend on {label_counts}; to use them, pass {goal=training}"
         request.caller.warn(request.caller.spelled(why))
 
@@ -239,11 +242,11 @@ def check(request: Request, other_options: Set[str] = frozenset()) -> None:
 def rank(request: Request) -> Recommendation:
     """Rank the candidates of all sources that serve a request, by the measure of its goal."""
     _require_loss_rates(request)
-    training = Training if request.network is None else TrainingOnNetwork
-    judge = training(request) if request.for_training else Agreement(request)
-    with few_threads(request.nodes) if request.for_training else nullcontext():
+    judge = JUDGES[request.form.task](request)
+    with few_threads(request.nodes) if request.form.for_training else nullcontext():
         for source in sources_for(request):
-            for candidate in source.candidates(judge):
+            why = source.obstacle(request)
+            for candidate in [Candidate(source.name, {}, False, why)] if why else source.candidates(judge):
                 judge.add(candidate)
     return judge.ranking()
 
@@ -253,7 +256,7 @@ def _require_loss_rates(request: Request) -> None:
     losses = request.link_failures
     if isinstance(losses, LinkLosses) and request.graph is not None:
         losses.rates(*np.array(request.graph.edges).T)
-    elif isinstance(losses, LinkLosses) and request.is_free:
+    elif isinstance(losses, LinkLosses) and request.form.is_free:
         with located("without a graph, any two nodes may be linked"):
             losses.rates(*np.triu_indices(request.nodes, 1))
 
@@ -263,7 +266,7 @@ def _designed(request: Request) -> Answer:
     if request.learn:
         schedule, search = learned(request)
         return Answer(schedule, search=search)
-    if not request.ranks:
+    if not request.form.ranks:
         return Answer(chosen(request))
     if request.graph is not None and request.links is not None:
         for note in reading_notes(request.links):

@@ -1,155 +1,159 @@
-"""The combinations of options that a request cannot have. All others combine."""
+"""The combinations of options that a request cannot have. All others combine.
+
+A refusal is a condition that yields the option to blame, and the reason. The user sees the first one. In a reason,
+``{max_degree}`` or ``{goal=training}`` becomes the command's flag or the argument in Python.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Set
-from typing import NamedTuple
+from collections.abc import Iterator
+from itertools import chain
 
-from topokit.errors import InputError
-from topokit.request.caller import Caller
+from topokit.kinds.link_losses import LinkLosses
+from topokit.request.model import SEQUENCE_WEIGHTS, Request, Search, Task
+from topokit.request.options import passed
+from topokit.request.sources import sources_for
 
+Refusals = Iterator[tuple[str, str]]
 
-class RefusedError(InputError):
-    """An option of a request does not fit the others."""
-
-    def __init__(self, option: str, why: str) -> None:
-        super().__init__(option, why)
-        self.option, self.why = option, why
-
-    def __str__(self) -> str:
-        return f"{self.option}: {self.why}"
-
-
-class Refusal(NamedTuple):
-    """A request is refused if it has one of the `cases`, and none of the cases in `unless`.
-
-    Commas separate the cases, and each case lists facts that all hold; see `Request.facts`. The message begins with the
-    first fact of the case, and ``{other}`` stands for the second.
-    """
-
-    cases: str
-    unless: str
-    why: str
-
-
-NETWORK = "network message_bytes"
+ONLY_OPTIMAL = "it only applies to optimal weights ({weights} sdp, fdla, fmmc or auto)"
 NO_NETWORK = "predicting seconds requires a network: pass {message_bytes}, and {network}"
-ONE_WAY_TO_NUMBER = (
-    "keep place, keep graph, keep label_counts, keep topology=tree-packing, keep learn network, "
-    "place topology=tree-packing, place learn for-data, "
-    "keep step_seconds, keep link_failures own-rates, place link_failures own-rates"
-)
-NOT_IN_THIS_SEARCH = (
-    "max_weight learn, no_self_loops learn, width sequence, method sequence, width for-seconds, method for-seconds, "
-    "objective period, edges sequence, min_edges sequence, host_edges sequence, workers sequence"
-)
-REFUSALS = (
-    # An option has no effect without another.
-    Refusal(
-        "objective, period, edges, min_edges, host_edges, workers", "learn", "it only applies with {learn}: add {learn}"
-    ),
-    Refusal("parameters, active", "topology", "parameters require a topology: pass {topology}"),
-    Refusal(
-        "iterations, active=auto",
-        "iterations active=auto",
-        "pass {active=auto} and {iterations}, the length of the run, together",
-    ),
-    Refusal("weights", "topology, graph, learn", "weights require a graph: pass {topology} or {graph}"),
-    Refusal(
-        "width, max_weight, no_self_loops, method",
-        "optimal",
-        "it only applies to optimal weights ({weights} sdp, fdla, fmmc or auto)",
-    ),
-    Refusal(
-        "time_limit",
-        "optimal, learn, place, searching",
-        "it only applies to optimal weights ({weights} sdp, fdla, fmmc or auto), or to searches: with {learn} or "
-        "{place}, and in a ranking for {graph} or {label_counts}",
-    ),
-    Refusal("pin", "keep, place", "it only applies when nodes are renumbered: pass {keep} or {place}"),
-    Refusal(
-        "host_edges, nodes_per_host",
-        "host_edges nodes_per_host, network",
-        "without a network, pass {host_edges} and {nodes_per_host} together",
-    ),
-    Refusal(
-        "objective=disagreement", "label_counts", "the disagreement depends on the nodes' data: pass {label_counts}"
-    ),
-    Refusal("plot", "goal=training", "it only applies with {goal=training}; to draw a schedule, run `topokit plot`"),
-    # Two options ask for different things.
-    Refusal(
-        "label_counts network learn, label_counts network place, round_time goal=training",
-        "",
-        "this search is either for the data or for a network: omit {other}; for both, pass {goal=training} and "
-        "{step_seconds}",
-    ),
-    Refusal("fewest=seconds, objective=seconds, message_bytes, network, round_time", NETWORK, NO_NETWORK),
-    Refusal(
-        "step_seconds, waiting=warm, waiting=published, network goal=training",
-        "goal=training network step_seconds",
-        "to predict the time to a target loss, pass {goal=training}, {network} and {step_seconds} together",
-    ),
-    Refusal("place", "network, label_counts", NO_NETWORK + "; to place the nodes for their data, pass {label_counts}"),
-    Refusal(
-        "fewest goal=training, place goal=training, learn goal=training, fewest learn",
-        "",
-        "{other} already searches by a measure of its own: omit this option",
-    ),
-    Refusal(
-        "learn topology, graph topology own-links",
-        "",
-        "{other} already chooses the links: pass only one of them; only topologies such as matcha can be designed on "
-        "a graph",
-    ),
-    Refusal(ONE_WAY_TO_NUMBER, "", "{other} already decides which nodes are linked: pass only one of them"),
-    Refusal("network changing-links", "", "designing for a network needs one graph, but these links change by round"),
-    # The searches of `learn` support different options.
-    Refusal(
-        NOT_IN_THIS_SEARCH,
-        "",
-        "this search does not support it, so omit it: no search limits the weights, a sequence of rounds has only the "
-        "limit {max_degree}, and the solver's options apply only when minimizing the SLEM of one graph",
-    ),
-    Refusal(
-        "weights=given learn, weights other-weights sequence, weights for-data",
-        "",
-        "omit {weights}: a sequence supports only fmmc (nonnegative weights, the default) and fdla "
-        "(weights of any sign), a graph for the data has its own, and 'given' reads weights from a file",
-    ),
-    Refusal(
-        "label_counts learn",
-        "for-data, place",
-        "only the search for one graph with the least disagreement uses them: omit {period} and {objective}, or add "
-        "{place}",
-    ),
-    Refusal("period network", "period=auto", "on a network the search chooses the period: pass auto"),
-    # With --step-time, but not for training, the command is `topokit plan`.
-    # It names the first option of only one of them `design` or `task`.
-    Refusal(
-        "step_time design",
-        "",
-        "it ranks complete training plans, so omit {other}; you can then pass it with the plan's {topology}",
-    ),
-    Refusal("task", "step_time", "it only applies to training plans: run `topokit plan`"),
-)
 
 
-def refuse_misfits(facts: Set[str], caller: Caller) -> None:
-    """Raise `RefusedError` for the first refusal that applies.
+def refuse_misfits(request: Request, *, plots: bool = False) -> None:
+    """Raise `RefusedError` for the first refusal that applies. `plots` says whether the ranking is to be plotted.
 
     Examples
     --------
-    >>> refuse_misfits({"edges"}, Caller())
+    >>> refuse_misfits(Request.of(8, edges=9))
     Traceback (most recent call last):
-    topokit.request.refusals.RefusedError: edges: it only applies with learn: add learn
+    topokit.request.caller.RefusedError: edges: it only applies with learn: add learn
     """
-    for cases, unless, why in REFUSALS:
-        case = _holding(cases, facts)
-        if case and not _holding(unless, facts):
-            other = "{" + case[1] + "}" if case[1:] else ""
-            raise RefusedError(caller.name(case[0].partition("=")[0]), caller.spelled(why.replace("{other}", other)))
+    groups = _without_effect(request, plots), _conflicts(request), _seconds(request), _renumbering(request)
+    # The time limit comes last. Its use depends on the links, which only a valid request may design.
+    for option, why in chain(*groups, _learning(request), _time_limit(request)):
+        raise request.caller.refusal(option, why)
 
 
-def _holding(cases: str, facts: Set[str]) -> list[str]:
-    """Return the first case whose facts all hold, or an empty list."""
-    return next((case for case in map(str.split, cases.split(",")) if facts >= set(case)), [])
+def _without_effect(r: Request, plots: bool) -> Refusals:
+    """Refuse an option that has no effect without another."""
+    is_named, is_optimal = r.entry is not None, r.optimises  # unknown names raise an error here
+    if not r.learn:
+        for option in passed(objective=r.objective, period=r.period, **r.edge_limits, workers=r.workers):
+            yield option, "it only applies with {learn}: add {learn}"
+    if r.parameters and not is_named:
+        yield "parameters", "parameters require a topology: pass {topology}"
+    if r.active is not None and not is_named:
+        yield "active", "only a topology has active nodes: pass {topology=teleportation}"
+    if r.iterations is not None and r.active != "auto":
+        yield "iterations", "it only serves to guess the active nodes: pass {active=auto} and {iterations} together"
+    if r.active == "auto" and r.iterations is None:
+        yield "active", "the guess depends on the length of the run: pass {active=auto} and {iterations} together"
+    if r.weights is not None and not (is_named or r.links is not None or r.learn):
+        yield "weights", "weights require a graph: pass {topology} or {graph}"
+    if not is_optimal:
+        for option in passed(width=r.width, max_weight=r.max_weight, no_self_loops=r.no_self_loops, method=r.method):
+            yield option, ONLY_OPTIMAL
+    if r.pin and not r.renumbers:
+        yield "pin", "it only applies when nodes are renumbered: pass {keep} or {place}"
+    if r.network is None and len(hosts := passed(host_edges=r.host_edges, nodes_per_host=r.nodes_per_host)) == 1:
+        yield hosts[0], "without a network, pass {host_edges} and {nodes_per_host} together"
+    if plots and not r.form.for_training:
+        yield "plot", "it only applies with {goal=training}; to draw a schedule, run `topokit plot`"
+
+
+def _conflicts(r: Request) -> Refusals:
+    """Refuse two options that ask for different things."""
+    if r.label_counts is not None and r.network is not None and (r.learn or r.place):
+        why = "this search is either for the data or for a network: omit {network}"
+        yield "label_counts", why + "; for both, pass {goal=training} and {step_seconds}"
+    if r.form.for_training:
+        for option in passed(fewest=r.fewest, place=r.place, learn=r.learn):
+            yield option, "{goal=training} already searches by a measure of its own: omit this option"
+        if r.round_time is not None:
+            yield "round_time", "{goal=training} predicts the seconds of whole steps: omit it, and pass {step_seconds}"
+    if r.fewest is not None and r.learn:
+        yield "fewest", "{learn} already searches by a measure of its own: omit this option"
+    if r.entry is not None and r.learn:
+        yield "learn", "{topology} already chooses the links: pass only one of them"
+    if r.entry is not None and r.links is not None and not r.entry.takes_graph:
+        yield (
+            "graph",
+            "only topologies such as matcha can be designed on a graph: omit {topology} or {graph}",
+        )
+
+
+def _seconds(r: Request) -> Refusals:
+    """Refuse a prediction of seconds that lacks one of its inputs."""
+    if r.network is None:
+        by_seconds = passed(fewest=r.fewest == "seconds", objective=r.objective == "seconds")
+        for option in by_seconds + passed(message_bytes=r.message_bytes, round_time=r.round_time):
+            yield option, NO_NETWORK
+        if r.place and r.label_counts is None:
+            yield "place", NO_NETWORK + "; to place the nodes for their data, pass {label_counts}"
+    elif r.message_bytes is None:
+        yield "network", "predicting seconds requires the size of the model: pass {message_bytes}"
+    elif r.links is not None and r.links.rounds:
+        yield "network", "designing for a network needs one graph, but these links change by round"
+    if r.form.task is not Task.TRAINING_ON_NETWORK:
+        for option in passed(step_seconds=r.step_seconds, waiting=r.waiting != "mixer"):
+            yield option, "to predict the time to a target loss, pass {goal=training}, {network} and {step_seconds}"
+    elif r.step_seconds is None:
+        yield "network", "to predict the time to a target loss, pass the time of a step as {step_seconds}"
+
+
+def _renumbering(r: Request) -> Refusals:
+    """Refuse to renumber the nodes if something else depends on their numbers."""
+    if r.keep is not None and r.place:
+        yield "keep", "{place} also chooses the nodes' numbers: pass only one of them"
+    if r.keep is not None and r.links is not None:
+        yield "keep", "{graph} already decides which nodes are linked: pass only one of them"
+    if r.keep is not None and r.label_counts is not None:
+        yield "keep", "{label_counts} already ties the nodes to their data: pass only one of them"
+    if r.keep is not None and r.network is not None and (r.learn or r.step_seconds is not None):
+        yield "keep", "a search on a network designs links for specific hosts: omit {keep}"
+    if r.place and r.form.search is Search.FOR_DATA:
+        yield "place", "{learn} already chooses each node's links for its data: pass only one of them"
+    for option in passed(keep=r.keep, place=r.place):
+        if r.packs_trees:
+            yield option, "tree-packing is designed for specific hosts, so it cannot be renumbered: omit this option"
+        if isinstance(r.link_failures, LinkLosses):
+            yield option, "the loss rates of {link_failures} belong to specific links: pass only one of them"
+
+
+def _learning(r: Request) -> Refusals:
+    """Refuse what the search of `learn` does not support."""
+    if (search := r.form.search) is None:
+        return
+    if r.objective == "disagreement" and r.label_counts is None:
+        yield "objective", "the disagreement depends on the nodes' data: pass {label_counts}"
+    for option in passed(max_weight=r.max_weight, no_self_loops=r.no_self_loops):
+        yield option, "no search limits the weights: omit this option"
+    if search in (Search.SEQUENCE, Search.FOR_SECONDS):
+        for option in passed(width=r.width, method=r.method):
+            yield option, "it only applies when minimizing the SLEM of one graph: omit this option"
+    if r.objective is not None and r.period is not None:
+        yield "objective", "it only applies to one graph, but {period} asks for a sequence: pass only one of them"
+    if search is Search.SEQUENCE:
+        for option in passed(**r.edge_limits, workers=r.workers):
+            yield option, "a sequence of rounds has only the limit {max_degree}, and one worker: omit this option"
+        if r.weights not in (None, *SEQUENCE_WEIGHTS):
+            yield "weights", "a sequence supports only fmmc (nonnegative, the default) and fdla (weights of any sign)"
+    if r.weights == "given":
+        yield "weights", "'given' reads weights from a file, but a search finds new links: omit {weights}"
+    if r.weights is not None and search is Search.FOR_DATA:
+        yield "weights", "a graph for the data has its own weights: omit {weights}"
+    if r.label_counts is not None and search is not Search.FOR_DATA and not r.place:
+        why = "only the search for one graph with the least disagreement uses them"
+        yield "label_counts", why + ": omit {period} and {objective}, or add {place}"
+    if r.network is not None and r.period not in (None, "auto"):
+        yield "period", "on a network the search chooses the period: pass auto"
+
+
+def _time_limit(r: Request) -> Refusals:
+    """Refuse a time limit if nothing would use it."""
+    if r.time_limit is None or r.optimises or r.learn or r.place:
+        return
+    if not (r.form.ranks and any(source.searches and not source.obstacle(r) for source in sources_for(r))):
+        where = "with {learn} or {place}, and in a ranking for {graph} or {label_counts}"
+        yield "time_limit", f"{ONLY_OPTIMAL}, or to searches: {where}"

@@ -27,9 +27,10 @@ from topokit.learned import (
 from topokit.learned.schedules import graph_schedule, sequence_schedule
 from topokit.network import Network, allreduce_seconds, consensus_seconds
 from topokit.registry import WEIGHTS
+from topokit.request.caller import RefusedError
 from topokit.request.links import IGNORED
-from topokit.request.model import SEARCH_SHARE, SEQUENCE_WEIGHTS, Request
-from topokit.request.refusals import RefusedError
+from topokit.request.model import FIRST_SHARE, SEQUENCE_WEIGHTS, Request, Search
+from topokit.request.options import passed
 from topokit.schedule import Schedule
 from topokit.system.search import deadline_of
 from topokit.system.threads import usable_cores
@@ -58,11 +59,11 @@ def learned(request: Request) -> tuple[Schedule, LearnedGraph | None]:
     if request.weights == "uniform" and limits.regular is None:
         why = "uniform weights need a regular graph, which these limits do not guarantee: choose other {weights}"
         raise InputError(request.caller.spelled(why))
-    if request.search == "sequence":
-        schedule = sequence_schedule(_sequence(limits, request, request.shares[0]))
-    elif request.search == "for-seconds" and request.network is not None:
+    if request.form.search is Search.SEQUENCE:
+        schedule = sequence_schedule(_sequence(limits, request, request.design_time_limit))
+    elif request.form.search is Search.FOR_SECONDS and request.network is not None:
         schedule = _on_network(limits, request, request.network)
-    elif request.search == "for-data":
+    elif request.form.search is Search.FOR_DATA:
         schedule = _for_data(limits, request)
     else:
         schedule, found = _one_graph(limits, request)
@@ -92,15 +93,13 @@ def _limits(request: Request) -> Limits:
         if is_weighted(graph):
             caller.note(f"{caller.origin('graph')}: {IGNORED}")
         allowed = [(min(pair), max(pair)) for pair in graph.edges if pair[0] != pair[1]]
-    spellings = {limit: caller.name(limit) for limit in ("max_degree", "edges", "min_edges", "host_edges")}
+    spellings = {limit: caller.name(limit) for limit in ("max_degree", *request.edge_limits)}
     given: dict[str, Any] = {
         "spellings": spellings | {"allowed": caller.name("graph")},
         "allowed": allowed,
         # For a sequence, the degree limits each round, not the union of the rounds.
-        "max_degree": None if request.search == "sequence" else request.max_degree,
-        "edges": request.edges,
-        "min_edges": request.min_edges,
-        "host_edges": request.host_edges,
+        "max_degree": None if request.form.search is Search.SEQUENCE else request.max_degree,
+        **request.edge_limits,
     }
     if network is not None:
         limits = NamedLimits.of_network(network, **given)
@@ -117,9 +116,9 @@ def _one_graph(limits: Limits, request: Request) -> tuple[Schedule, LearnedGraph
     """Search for the single graph that minimizes the objective."""
     # On regular graphs, uniform weights equal Metropolis-Hastings weights.
     suits = {name: name for name in OBJECTIVES} | {"auto": "fmmc", "sdp": "fdla", "uniform": "metropolis-hastings"}
-    limit, weighted = request.shares[0], dict(request.weight_options)
+    limit, weighted = request.design_time_limit, dict(request.weight_options)
     if request.optimises and limit is not None:  # reserve time to optimize the weights of the resulting graph
-        limit, weighted["time_limit"] = SEARCH_SHARE * limit, (1 - SEARCH_SHARE) * limit
+        limit, weighted["time_limit"] = FIRST_SHARE * limit, (1 - FIRST_SHARE) * limit
     named = request.topology is not None  # learned:degree=3 is the same graph here as in every other command
     rule = "" if named or request.weights is None else WEIGHTS[request.weights].name
     found = learn(
@@ -144,14 +143,14 @@ def _for_data(limits: Limits, request: Request) -> Schedule:
         request.label_counts,
         undirected=request.undirected,
         seed=request.seed,
-        time_limit=request.shares[0],
+        time_limit=request.design_time_limit,
         workers=_workers(limits.nodes, request),
         progress=request.caller.progress,
     )
 
 
 def _workers(nodes: int, request: Request) -> int:
-    brief = request.shares[0] is not None and request.shares[0] < BRIEF
+    brief = request.design_time_limit is not None and request.design_time_limit < BRIEF
     return request.workers or (1 if nodes <= FEW or brief else usable_cores())
 
 
@@ -172,11 +171,9 @@ def _sequence(limits: Limits, request: Request, time_limit: float | None) -> Lea
 
 def _on_network(limits: Limits, request: Request, network: Network) -> Schedule:
     """Search for both a sequence of rounds and one graph, and return the one that reaches consensus sooner."""
-    size, limit = request.message_bytes or "", request.shares[0]
-    # Edge limits and most weightings only apply to one graph, not to a sequence.
-    fixed = any(value is not None for value in (request.edges, request.min_edges, request.host_edges))
+    size, limit = request.message_bytes or "", request.design_time_limit
     begin, sequence = time.monotonic(), None
-    if fixed or request.weights not in (None, *SEQUENCE_WEIGHTS):
+    if passed(**request.edge_limits) or request.weights not in (None, *SEQUENCE_WEIGHTS):
         request.caller.note(
             "the edge limits or weights that you passed only apply to one graph, so no sequence of rounds is tried"
         )

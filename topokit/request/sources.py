@@ -6,12 +6,15 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from topokit.kinds.link_losses import LinkLosses
-from topokit.request import below_delays, families, for_data, on_links
+from topokit.learned.rounds.search import LEARNED_ROUNDS
+from topokit.request import families, fast_links, for_data, on_links
 from topokit.request.chosen import chosen_candidate
-from topokit.request.model import Request
-from topokit.request.ranking import Candidate
+from topokit.request.model import Request, Scope, Task
+from topokit.request.ranking import LEARNED, Candidate
+from topokit.topologies.tree_packing import TREE_PACKING
 
 MOST_FREE_NODES = 200  # if any node can talk to any other, the search for rounds is tried up to this size
+MOST_SEQUENCE_NODES = 10  # up to this size, the search for an exact sequence takes about a second
 
 
 class Source(NamedTuple):
@@ -20,78 +23,65 @@ class Source(NamedTuple):
     Attributes
     ----------
     candidates : callable
-        Takes the `Judge` of the goal, and yields candidates, usually from `Judge.tried`. `Judge.found` has those of the
-        rows above.
-    serves : callable
-        Whether the source has candidates for a request.
+        Takes the `Judge` of the task, and yields candidates, usually from `Judge.try_build`. `Judge.found` has
+        those of the rows above.
+    tasks, scopes
+        The forms of the requests that it serves.
+    name, obstacle
+        If ``obstacle(request)`` returns a reason, the source is left out, and the ranking lists it by this name.
     searches : bool
         Whether it takes a share of the time limit, with `Judge.seconds`.
     """
 
     candidates: Callable[[Any], Iterable[Candidate]]
-    serves: Callable[[Request], bool]
+    tasks: Task
+    scopes: Scope
+    name: str = ""
+    obstacle: Callable[[Request], str | None] = lambda request: None
     searches: bool = False
 
 
-def _any_links_to_agree(request: Request) -> bool:
-    return request.is_free and not request.for_training
+def _no_sequence(request: Request) -> str | None:
+    return f"not searched above {MOST_SEQUENCE_NODES} nodes" if request.nodes > MOST_SEQUENCE_NODES else None
 
 
-def _any_links_to_train(request: Request) -> bool:
-    return request.is_free and request.for_training
+def _no_trees(request: Request) -> str | None:
+    if request.network is None or request.fewest not in (None, "seconds"):
+        return "only tried in a ranking by seconds on a network"
+    if request.renumbers:
+        return "not tried: trees are designed for specific hosts, so they cannot be renumbered"
+    if any(request.failures):
+        return "not tried with failures"
+    return None if request.trees else "not tried: only gossip topologies were requested"
 
 
-def _any_links_and_data(request: Request) -> bool:
-    return _any_links_to_train(request) and request.label_counts is not None
+def _no_rounds(request: Request) -> str | None:
+    if request.label_counts is None and not isinstance(request.link_failures, LinkLosses):
+        return "not searched without label counts or each link's loss rate, where new random peers are closer"
+    return f"not searched above {MOST_FREE_NODES} nodes" if request.nodes > MOST_FREE_NODES else None
 
 
-def _trees_may_win(request: Request) -> bool:
-    by_seconds = request.network is not None and request.fewest in (None, "seconds")
-    # Trees are designed for specific hosts, so they cannot be renumbered.
-    is_allowed = request.trees and not request.renumbers and not any(request.failures)
-    return _any_links_to_agree(request) and by_seconds and is_allowed
-
-
-def _given_links(request: Request) -> bool:
-    return request.graph is not None
-
-
-def _rounds_may_win(request: Request) -> bool:
-    # If all nodes and links are alike, new random peers in every round have a smaller distance than a short period.
-    knows_differences = request.label_counts is not None or isinstance(request.link_failures, LinkLosses)
-    is_worth_it = _any_links_to_train(request) and knows_differences and request.nodes <= MOST_FREE_NODES
-    return is_worth_it or (_given_links(request) and on_links.measures_quickly(request))
-
-
-def _own_choice(request: Request) -> bool:
-    return not request.is_free and request.graph is None
-
-
-def _left_open(request: Request) -> bool:
-    return not _own_choice(request)
+def _no_data(request: Request) -> str | None:
+    return "not searched without label counts" if request.label_counts is None else None
 
 
 SOURCES = (
-    Source(families.fastest_of_each, _any_links_to_agree),
-    Source(families.exact_sequence, _any_links_to_agree),
-    Source(families.packed_trees, _trees_may_win),
-    Source(families.closest_of_each, _any_links_to_train),
-    Source(on_links.searched_rounds, _rounds_may_win, searches=True),
-    Source(for_data.placed_and_learned, _any_links_and_data, searches=True),
-    Source(on_links.weightings, _given_links, searches=True),
-    Source(on_links.topologies, _given_links),
-    Source(on_links.simple_rules, _given_links),
-    Source(chosen_candidate, _own_choice),
-)
-# Seconds on a network decide between other candidates than the steady distance alone.
-ON_NETWORK = (
-    Source(below_delays.baselines, _left_open),
-    Source(below_delays.searched_below_delays, _left_open, searches=True),
-    Source(chosen_candidate, _own_choice),
+    Source(families.fastest_of_each, Task.AGREEMENT, Scope.ANY_LINKS),
+    Source(families.exact_sequence, Task.AGREEMENT, Scope.ANY_LINKS, LEARNED, _no_sequence),
+    Source(families.packed_trees, Task.AGREEMENT, Scope.ANY_LINKS, TREE_PACKING, _no_trees),
+    Source(families.closest_of_each, Task.TRAINING, Scope.ANY_LINKS),
+    Source(on_links.searched_rounds, Task.TRAINING, Scope.ANY_LINKS, LEARNED_ROUNDS, _no_rounds, searches=True),
+    Source(for_data.placed_and_learned, Task.TRAINING, Scope.ANY_LINKS, "learned", _no_data, searches=True),
+    Source(on_links.searched_rounds, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS, searches=True),
+    Source(on_links.weightings, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS, searches=True),
+    Source(on_links.topologies, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),
+    Source(on_links.simple_rules, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),
+    Source(fast_links.baselines, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS),
+    Source(fast_links.searched_rounds, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS, searches=True),
+    Source(chosen_candidate, ~Task.LEARN, Scope.OWN_CHOICE),
 )
 
 
 def sources_for(request: Request) -> list[Source]:
-    """Return the sources that serve a request."""
-    table = ON_NETWORK if request.for_training and request.network is not None else SOURCES
-    return [source for source in table if source.serves(request)]
+    """Return the sources that serve the form of a request."""
+    return [source for source in SOURCES if request.form.task in source.tasks and request.form.scope in source.scopes]

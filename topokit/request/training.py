@@ -17,12 +17,11 @@ from topokit.request.judge import Judge
 from topokit.request.on_links import ALL_LINKS, MATCHA
 from topokit.request.ranking import Candidate, Recommendation, described, misfit
 from topokit.schedule import Schedule
-from topokit.skew.steady import EQUAL, MEMORY, estimate_distance
+from topokit.skew.memories import LINKS_MEMORY, MEMORY
+from topokit.skew.steady import EQUAL, estimate_distance
 
 WORTH_A_PEER = 0.05  # each further peer should remove this share of the distance that the fewest peers leave
 MOST_PEERS = 32
-# Given links mix slowly. With the default memory, the distance then overrates one round on all links.
-LINKS_MEMORY = 0.98
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +50,7 @@ class TrainingRecommendation(Recommendation):
     @property
     def by_peers(self) -> list[Candidate]:
         """The best candidate for each number of peers that was tried, if it beats all with fewer peers."""
-        ranked = sorted((c for c in self.candidates if c.ranked), key=place)
+        ranked = sorted((c for c in self.candidates if c.ranked), key=sort_key)
         best = (next((c for c in ranked if _peers(c) <= peers), None) for peers in self.peers_tried)
         return list({c.label: c for c in best if c is not None}.values())
 
@@ -97,7 +96,7 @@ def _peers(candidate: Candidate) -> int:
     return candidate.max_degree or 0
 
 
-def place(c: Candidate) -> tuple[object, ...]:
+def sort_key(c: Candidate) -> tuple[object, ...]:
     """Return the sort key. Symmetric rounds win ties, because they preserve the mean if links fail."""
     return not c.ranked, _distance(c), _peers(c), not c.symmetric, len(c.parameters), c.name != "complete"
 
@@ -109,8 +108,8 @@ class Training(Judge):
     def most_peers(self) -> int:
         """The limit on the peers. On given links, it is by default the most that a node has."""
         request = self.request
-        if not request.is_free:
-            return min(request.max_degree or request.busiest, request.busiest)
+        if not request.form.is_free:
+            return min(request.max_degree or request.possible_peers, request.possible_peers)
         return min(request.max_degree or self._usual_peers, request.nodes - 1, MOST_PEERS)
 
     @property
@@ -128,9 +127,9 @@ class Training(Judge):
         """The memory of the steady distance."""
         return MEMORY if self.request.graph is None else LINKS_MEMORY
 
-    def place(self, candidate: Candidate) -> tuple[object, ...]:
+    def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key of a candidate; smaller is better."""
-        return place(candidate)
+        return sort_key(candidate)
 
     def measured(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule, with its steady distance for the label counts and the failures."""
@@ -140,7 +139,7 @@ class Training(Judge):
         against = misfit(found, self.most_peers, request.undirected)
         if against is not None and request.graph is None:  # on given links, the baselines may break the limits
             return replace(found, ranked=False, why=against)
-        if not request.is_free and amplifies(rule):
+        if not request.form.is_free and amplifies(rule):
             return replace(found, ranked=False, why=AMPLIFY)
         try:
             failing = Failing(rule, *request.failures, request.seed) if any(request.failures) else rule
@@ -157,11 +156,11 @@ class Training(Judge):
 
     def ranking(self) -> TrainingRecommendation:
         """Rank the candidates that were added."""
-        request, found = self.request, sorted(self.found, key=place)
+        request, found = self.request, sorted(self.found, key=sort_key)
         ranking = TrainingRecommendation(
             request.nodes,
             tuple(found),
-            on_links=not request.is_free,
+            on_links=not request.form.is_free,
             peers_tried=self.peer_counts,
             failures=request.failures,
             memory=self.memory,

@@ -1,11 +1,11 @@
 """The disagreement at which D-SGD settles, as a quadratic form of the nodes' label shares.
 
 Node i has the loss h/2 |x|^2 + b_i x, where the bias b_i is its label shares minus the mean shares. With the learning
-rate lr, a step shrinks a deviation from the mean by the factor MEMORY = 1 - lr h, so the deviations follow
+rate lr, a step shrinks a deviation from the mean by the factor DATA_MEMORY = 1 - lr h, so the deviations follow
 
-    e <- W (MEMORY e - lr b).
+    e <- W (DATA_MEMORY e - lr b).
 
-They settle at e = -lr A b, where A = (I - MEMORY W)^-1 W for a single matrix. The disagreement is the mean of
+They settle at e = -lr A b, where A = (I - DATA_MEMORY W)^-1 W for a single matrix. The disagreement is the mean of
 |e_i / lr|^2 over the nodes and the rounds, which is trace(b' Q b) with Q = mean(A' A) / n.
 
 Labels do not explain all differences between gradients: the samples differ too, and momentum makes their noise persist.
@@ -25,12 +25,12 @@ from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
+from topokit.skew.memories import DATA_MEMORY
 from topokit.system.threads import few_threads
 
-MEMORY = 0.99
 OWN_BIAS = 0.02  # the squared length of a node's own bias; the label bias of a node with one class has nearly 1
 SETTLING, MEASURED, EVERY = 500, 1000, 7  # random schedules: rounds to settle, rounds to measure, and their stride
-DOUBLINGS = 14  # MEMORY^(2^14) is 0 in float64
+DOUBLINGS = 14  # DATA_MEMORY^(2^14) is 0 in float64
 NEGLIGIBLE = 1e-15
 
 
@@ -131,14 +131,14 @@ def _responses(schedule: Schedule) -> Iterator[FloatArray]:
     response = np.zeros_like(centring)
     if schedule.period is None:
         for t in range(SETTLING + MEASURED):
-            response = schedule.round(t) @ (MEMORY * response + centring)
+            response = schedule.round(t) @ (DATA_MEMORY * response + centring)
             if t >= SETTLING and t % EVERY == 0:
                 yield response
         return
     carried = centring  # maps the deviations before a period to what is left of them after the period
     for t in range(schedule.period):
-        response = schedule.round(t) @ (MEMORY * response + centring)
-        carried = schedule.round(t) @ (MEMORY * carried)
+        response = schedule.round(t) @ (DATA_MEMORY * response + centring)
+        carried = schedule.round(t) @ (DATA_MEMORY * carried)
     for _ in range(DOUBLINGS):  # each pass doubles the number of periods
         if np.abs(carried).max() < NEGLIGIBLE:
             break
@@ -147,5 +147,5 @@ def _responses(schedule: Schedule) -> Iterator[FloatArray]:
     else:
         response = np.full_like(response, np.inf)
     for t in range(schedule.period):
-        response = schedule.round(t) @ (MEMORY * response + centring)
+        response = schedule.round(t) @ (DATA_MEMORY * response + centring)
         yield response

@@ -23,11 +23,11 @@ from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.skew.disagreement import OWN_BIAS
+from topokit.skew.memories import MEMORY, MOST_MEMORY
 from topokit.skew.responses import Loop, direction_count, directions
 from topokit.text.tables import Mean
 
 # These were chosen on three training settings; `make reproduce NAME=topologies` tests them on others.
-MEMORY = 0.9
 WORST_SHARE, KNOWN_SHARE = 0.25, 0.5  # the exponents of the worst bias, which may not occur, and of the labels' bias
 
 EQUAL = 1.1  # distances within this factor do not predict which schedule trains better
@@ -38,7 +38,6 @@ OWN_DIRECTIONS = 16  # the fewest random directions for the nodes' own biases
 FORGOTTEN = 1e-4  # the share of the start that may be left when the measurement begins
 EXACT = 1e-14  # a smaller response consists of rounding errors
 
-MOST_MEMORY = 0.99  # the work grows as 1 / (1 - memory)
 MOST_ROUNDS = 500  # limit on a period, and on the rounds that forget the start
 MOST_WEIGHTS = 1e7  # limit on the weights in all those rounds, which then take about a second
 MOST_WORK = 1e9  # limit on the multiplications that reduce an error, which also take about a second
@@ -149,7 +148,7 @@ def check_memory(memory: float) -> None:
 
 
 def memory_for(schedules: Iterable[Schedule], memory: float | None) -> tuple[float, list[str]]:
-    """Return `memory`, or else the longest that one of the schedules was designed for, with a note if that matters.
+    """Return `memory`, or else the longest that one of the schedules was ranked with, with a note if that matters.
 
     Examples
     --------
@@ -164,7 +163,7 @@ def memory_for(schedules: Iterable[Schedule], memory: float | None) -> tuple[flo
     longest = max((each for each in stored if isinstance(each, float) and MEMORY < each <= MOST_MEMORY), default=None)
     if longest is None:
         return MEMORY, []
-    return longest, [f"the steady distance has the memory {longest}, as in the design; --memory changes it"]
+    return longest, [f"the steady distance has the memory {longest}, as in the design's ranking; --memory changes it"]
 
 
 def distance_cell(value: float | None, error: float | None) -> float | Mean | None:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy import sparse
 
+from topokit.convergence import FACTOR
 from topokit.errors import ConvergenceError, GraphError
 from topokit.graphs.adjacency import weighted_laplacian
 from topokit.graphs.messages import messages_of
@@ -23,7 +24,6 @@ from topokit.system.sizes import CHEBYSHEV, CHEBYSHEV_PERIOD
 from topokit.topologies.underlying import graph_obstacle, underlying_graph
 from topokit.weights.optimal import optimal_weights
 
-FACTOR = 1000  # by which the default period reduces the error
 SAME = 1e-11  # eigenvalues that are closer than this share of the largest one count as one
 OPTIMAL_NODES, OPTIMAL_EDGES = 100, 600  # up to here, optimal weights take about a second
 PROBES = 16  # random vectors with which a period is tried

@@ -27,9 +27,9 @@ def rank_once(monkeypatch):
     rank = recommender.rank
 
     def remembered(request):
-        if not request.is_free or request.label_counts is not None or request.renumbers or request.caller.status:
+        if not request.form.is_free or request.label_counts is not None or request.renumbers or request.caller.status:
             return rank(request)
-        limits = (request.nodes, request.max_degree, request.undirected, request.for_training, request.fewest)
+        limits = (request.nodes, request.max_degree, request.undirected, request.form.for_training, request.fewest)
         key = (*limits, request.trees, request.seed, request.failures, request.network, request.message_bytes)
         key += (search.MOVES,)  # which the fixture short_searches lowers
         if key not in RANKINGS:

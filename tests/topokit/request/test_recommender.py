@@ -12,7 +12,7 @@ from topokit.errors import GraphError, InputError
 from topokit.kinds import Drawn
 from topokit.network import Host, Link, Network, allreduce_seconds, round_seconds
 from topokit.registry import TOPOLOGIES, TopologyRegistry
-from topokit.request import agreement, families
+from topokit.request import agreement, families, sources
 from topokit.request.recommender import Candidate, Recommendation, recommend
 from topokit.schedule import Schedule
 
@@ -28,7 +28,7 @@ def periodic(monkeypatch):
         if entry.kind != "random":
             chosen.add(entry)
     monkeypatch.setattr(families, "TOPOLOGIES", chosen)
-    monkeypatch.setattr(families, "SEARCHED", 0)
+    monkeypatch.setattr(sources, "MOST_SEQUENCE_NODES", 0)
     monkeypatch.setattr(families, "design", designed)
 
 
@@ -121,7 +121,7 @@ def test_refusals(arguments, message):
 
 @pytest.mark.slow
 def test_a_short_search_beats_what_has_a_name(periodic, monkeypatch):
-    monkeypatch.setattr(families, "SEARCHED", 7)
+    monkeypatch.setattr(sources, "MOST_SEQUENCE_NODES", 7)
     best = recommend(7, max_degree=2).best
     assert (best.name, best.parameters) == ("learned-sequence", {"period": 3, "max_degree": 2, "seed": 0})
     assert (best.score, best.exact) == (count_by_brute_force(best.schedule), True) == (4, True)
@@ -129,7 +129,7 @@ def test_a_short_search_beats_what_has_a_name(periodic, monkeypatch):
 
 @pytest.mark.parametrize("nodes", [2, 12])
 def test_every_topology_is_named_once_and_those_that_are_out_say_why(nodes):
-    candidates = recommended(nodes).candidates
+    candidates = [c for c in recommended(nodes).candidates if c.name not in ("learned-sequence", "tree-packing")]
     names = [TOPOLOGIES.resolve(c.name)[0].name for c in candidates]
     assert sorted(names) == sorted(entry.name for entry in TOPOLOGIES.values() if entry.ranked)
     for candidate in candidates:
@@ -287,6 +287,6 @@ def test_a_sequence_that_is_too_large_to_prove_still_wins(monkeypatch):
         chosen.add(TOPOLOGIES[name])
     monkeypatch.setattr(families, "TOPOLOGIES", chosen)
     monkeypatch.setattr("topokit.schedule.claims.MAX_PROOF_WORK", 1e6)  # give up the proof sooner
-    euclid, ring = recommend(10_007, max_degree=2).candidates
+    euclid, ring = (c for c in recommend(10_007, max_degree=2).candidates if c.name in chosen)
     assert (euclid.name, euclid.exact, euclid.rounds) == ("euclid", None, TOPOLOGIES["euclid"].promise(10_007).period)
     assert ring.why.startswith("not measured: it is a ring")

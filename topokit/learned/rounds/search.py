@@ -25,7 +25,7 @@ from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
 from topokit.skew import LabelCounts
 from topokit.skew.disagreement import OWN_BIAS
-from topokit.skew.steady import MEMORY
+from topokit.skew.memories import MEMORY
 from topokit.system.search import Search, Tell, deadline_of
 from topokit.system.sizes import SEARCHED_ROUNDS
 

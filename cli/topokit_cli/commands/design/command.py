@@ -8,7 +8,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from topokit.request.refusals import RefusedError
+from topokit.request.caller import RefusedError
 from topokit_cli.commands.design.on_network import NetworkResult, save_race
 from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.commands.design.ranking import RankingResult
@@ -121,7 +121,7 @@ def _save_and_show(found: Answer, request: Request, options: DesignOptions) -> N
         form.show(ScheduleResult(schedule, form.out, found.search))
     elif timed is not None:
         form.show(NetworkResult(schedule, timed, form.out, request))
-    elif request.for_training:
+    elif request.form.for_training:
         form.show(TrainingResult(schedule, cast("TrainingRecommendation", ranking), form.out, request))
     else:
         form.show(RankingResult(schedule, ranking, options))

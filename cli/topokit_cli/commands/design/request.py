@@ -7,7 +7,6 @@ from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any
 
 from topokit.request.caller import Caller
-from topokit.request.refusals import refuse_misfits
 from topokit.text.tables import is_terminal
 from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.commands.plan.options import PlanOptions, TaskOptions
@@ -61,13 +60,13 @@ def check_plan_or_design(options: DesignOptions) -> None:
     shared |= {"header"} if header_for("links", options.header) else set()
     shared |= {"goal"} if options.goal == "agreement" else set()
     own = [name for name in _passed(options) if name not in shared]
-    caller, facts = CommandLine(options), {"step_time"} if options.plans else set()
     task = [name for name in _passed(options.task) if name != "step_time"]
-    for group, names in (("design", own), ("task", task)):
-        if names:
-            caller.flags[group] = caller.name(names[0])
-            facts.add(group)
-    refuse_misfits(facts, caller)
+    caller = CommandLine(options)
+    if options.plans and own:
+        why = f"it ranks complete training plans, so omit {caller.name(own[0])}"
+        refuse("--step-time", f"{why}; you can then pass it with the plan's --topology")
+    if task and not options.plans:
+        refuse(caller.name(task[0]), "it only applies to training plans: run `topokit plan`")
 
 
 def _passed(options: DesignOptions | TaskOptions) -> list[str]:

@@ -93,7 +93,7 @@ class TrainingResult(Result):
         most = ranking.peers_tried[-1]
         if enough < most:
             out.text(f"More than {count(enough, 'peer')} per round would hardly help (tried up to {most}).")
-        elif enough < self.request.busiest:
+        elif enough < self.request.possible_peers:
             out.text(f"More than {count(enough, 'peer')} per round may still help; raise --max-degree to see.")
         self._print_if_cut_short()
         if best.steady_distance == 0 and ranking.nodes > 3:

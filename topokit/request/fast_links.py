@@ -1,4 +1,4 @@
-"""The candidates for training on a network: rounds on the links below several delays, and the usual baselines."""
+"""The candidates for training on a network: rounds on the links that are faster than a delay, and baselines."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import numpy as np
 
 from topokit.designer import design, design_graph
 from topokit.errors import GraphError
-from topokit.learned.rounds.search import LEARNED_ROUNDS, learn_rounds, objective_of
-from topokit.matrix import FloatArray, Graph, IntArray
+from topokit.learned.rounds.search import LEARNED_ROUNDS
+from topokit.matrix import FloatArray, Graph
 from topokit.network import parse_size
 from topokit.network.cost import exchange_seconds
 from topokit.request.judge import Judge
 from topokit.request.links import without_values
 from topokit.request.model import Request
-from topokit.request.on_links import ALL_LINKS
+from topokit.request.on_links import ALL_LINKS, learned_rounds
 from topokit.request.ranking import Candidate
 from topokit.schedule import Schedule
 
@@ -29,13 +29,13 @@ PEERS = (1, 2, 4)
 def baselines(judge: Judge) -> Iterator[Candidate]:
     """Yield RING and MST of Marfoq et al. (2020), and the complete graph."""
     request, delays = judge.request, _delays(judge.request)
-    yield judge.tried(RING, {}, partial(_ring, delays, request.undirected))
-    yield judge.tried(TREE, {}, lambda: design_graph(without_values(_tree(delays), TREE), "metropolis", name=TREE))
+    yield judge.try_build(RING, {}, partial(_ring, delays, request.undirected))
+    yield judge.try_build(TREE, {}, lambda: design_graph(without_values(_tree(delays), TREE), "metropolis", name=TREE))
     if np.isfinite(delays).sum() == request.nodes * (request.nodes - 1):
-        yield judge.tried(COMPLETE, {}, partial(design, COMPLETE, request.nodes))
+        yield judge.try_build(COMPLETE, {}, partial(design, COMPLETE, request.nodes))
 
 
-def searched_below_delays(judge: Judge) -> Iterator[Candidate]:
+def searched_rounds(judge: Judge) -> Iterator[Candidate]:
     """Yield for each delay the learned weights of all faster links, and rounds with few peers on those links."""
     request, delays = judge.request, _delays(judge.request)
     try:
@@ -46,15 +46,16 @@ def searched_below_delays(judge: Judge) -> Iterator[Candidate]:
     limits = np.geomspace(least, known[-1], DELAYS) * (1 + 1e-9)
     for limit in np.unique(known[known.searchsorted(limits) - 1]):
         edges = np.argwhere(np.triu(delays <= limit))
-        busiest = int(np.bincount(edges.ravel()).max())
-        most = min(request.max_degree or busiest, busiest)
+        possible = int(np.bincount(edges.ravel()).max())
+        most = min(request.max_degree or possible, possible)
         wanted = {*(peers for peers in PEERS if peers < most), most}
-        searches += [(peers < busiest, peers, limit, edges) for peers in wanted]
+        searches += [(peers < possible, peers, limit, edges) for peers in wanted]
     # Weights for all links are found quickly and often win, so they come first, in case that the time runs out.
     for has_rounds, peers, limit, edges in sorted(searches, key=lambda search: search[:3]):
         name, parameters = (LEARNED_ROUNDS, {"peers": peers}) if has_rounds else (ALL_LINKS, {})
         delay = np.format_float_positional(1000 * limit, precision=4, fractional=False, trim="-")
-        yield judge.searched(name, {**parameters, "delay": f"{delay}ms"}, partial(_learned, request, edges, peers), 0.5)
+        search = partial(learned_rounds, request, peers, edges=edges)
+        yield judge.try_search(name, {**parameters, "delay": f"{delay}ms"}, search, 0.5)
 
 
 def _delays(request: Request) -> FloatArray:
@@ -86,8 +87,3 @@ def _ring(delays: FloatArray, undirected: bool) -> Schedule:
     ring: Graph = nx.empty_graph(nodes, nx.Graph if undirected else nx.DiGraph)
     nx.add_path(ring, tour)
     return design_graph(ring, "uniform", name=RING)
-
-
-def _learned(request: Request, edges: IntArray, peers: int, time_limit: float) -> Schedule:
-    objective = objective_of(request.nodes, edges, request.label_counts, request.failures)
-    return learn_rounds(objective, peers, seed=request.seed, time_limit=time_limit)

@@ -1,0 +1,107 @@
+"""The options of a `Request`, in groups: the problem, the user's own choice, `learn` and `place`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from topokit.graphs.links import Links
+from topokit.kinds.link_losses import LinkLosses
+from topokit.network import Network
+from topokit.network.steps import Waiting
+from topokit.registry import WEIGHTS
+from topokit.request.ranking import Fewest
+from topokit.schedule import Schedule
+from topokit.skew import LabelCounts
+
+Goal = Literal["agreement", "training"]
+
+
+@dataclass(frozen=True, eq=False)
+class Problem:
+    """The nodes or the links that exist, the goal, the limits, and what is known."""
+
+    nodes: int
+    links: Links | None = None
+    topology: str | None = None
+    parameters: Sequence[str] = ()
+    goal: Goal | None = None
+    fewest: Fewest | None = None
+    seed: int = 0
+    time_limit: float | None = None
+    # The limits.
+    max_degree: int | None = None
+    undirected: bool = False
+    trees: bool = True
+    # What is known.
+    label_counts: LabelCounts | None = None
+    link_failures: float | LinkLosses = 0.0
+    node_failures: float = 0.0
+    network: Network | None = None
+    message_bytes: str | float | None = None
+    step_seconds: str | float | None = None
+    waiting: Waiting = "mixer"
+    round_time: Callable[[Schedule], float] | None = None
+
+    @property
+    def failures(self) -> tuple[float | LinkLosses, float]:
+        """How often links and nodes fail."""
+        return self.link_failures, self.node_failures
+
+
+@dataclass(frozen=True, eq=False)
+class Choice:
+    """The user's own choice of weights, or of TELEPORTATION's active nodes."""
+
+    weights: str | None = None
+    method: str | None = None
+    width: float | None = None
+    max_weight: float | None = None
+    no_self_loops: bool = False
+    active: int | str | None = None
+    iterations: int | None = None
+
+    @property
+    def optimises(self) -> bool:
+        """Whether the user chose optimal weights."""
+        return self.weights is not None and WEIGHTS[self.weights].optimise is not None
+
+
+@dataclass(frozen=True, eq=False)
+class Learn:
+    """The user's own search for one graph, or for a sequence of rounds. `searches` runs it."""
+
+    learn: bool = False
+    objective: str | None = None
+    period: int | str | None = None
+    edges: int | None = None
+    min_edges: int | None = None
+    host_edges: int | None = None
+    nodes_per_host: int | None = None
+    workers: int | None = None
+
+    @property
+    def edge_limits(self) -> dict[str, int | None]:
+        """The limits on the edges, which only apply to one graph."""
+        return {"edges": self.edges, "min_edges": self.min_edges, "host_edges": self.host_edges}
+
+
+@dataclass(frozen=True, eq=False)
+class Place:
+    """Which machine gets which node. `placing` decides that after the design."""
+
+    place: bool = False
+    keep: Schedule | None = None
+    pin: Sequence[int | str] = ()
+    all_hosts: Network | None = None
+
+    @property
+    def renumbers(self) -> bool:
+        """Whether the nodes get other numbers after the design."""
+        return self.place or self.keep is not None
+
+
+def passed(**options: object) -> list[str]:
+    """Return the names of the options that are set. The number 0 counts as set."""
+    return [name for name, value in options.items() if value is not None and value is not False]

@@ -1,0 +1,16 @@
+"""The memories of the measures of training: the share of a deviation from the mean that survives a step.
+
+A longer memory stands for a lower learning rate, and gives more weight to the modes that mix slowly.
+"""
+
+# The default of the steady distance, chosen on three training settings; `make reproduce NAME=topologies` tests it on
+# others. The search for rounds minimizes this distance for training, and the costs on a network were fitted with it.
+MEMORY = 0.9
+# Ranks for training on given links. They mix slowly, so the default overrates one round on all links.
+LINKS_MEMORY = 0.98
+# The search for rounds uses this for agreement: the slowest modes then dominate the distance, as they do the rounds to
+# agree. At 0.999, they dominate so much that the search ends in worse local minima.
+AGREEMENT_MEMORY = 0.98
+# The disagreement of the data, which `learn` and `place` minimize, counts a bias that persists for about 100 steps.
+DATA_MEMORY = 0.99
+MOST_MEMORY = 0.99  # the work of measuring a steady distance grows as 1 / (1 - memory)
