@@ -299,7 +299,7 @@ def steady_distance(
     counts = None if label_counts is None else as_label_counts(label_counts)
     schedule = _schedule_for_number(what, _nodes_for(what, nodes, counts), weights)
     with located(schedule.name):
-        if diverges(schedule.rule):
+        if diverges(schedule.rule, thorough=True):
             raise InputError(DIVERGES)
         found = estimate_distance(schedule, counts, memory=memory)
     if found.is_rough:

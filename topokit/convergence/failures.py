@@ -32,6 +32,7 @@ DIVERGED = 1e30
 DIVERGES = "with these failures, the negative weights make gossip diverge; the weights fmmc are never negative"
 MAX_WORK = 3e9  # operations that each method may use, which take a few seconds
 LEAST_ROUNDS = 100  # the exact method is skipped if it cannot afford these rounds, and a simulation always may
+HASTE = 30  # a check for a note does this many times less work
 GROUPS = 8  # independent groups of simulated runs; their spread gives the error
 ROUGH_RUNS = 4  # in each group of a rough simulation
 STUDENT = 2.365  # the half-width of a 95% interval from that many groups, in standard errors
@@ -145,11 +146,18 @@ def under_failures(rule: Failing, *, rough: bool = False) -> UnderFailures:
 
 
 @lru_cache(maxsize=8)  # the runs of a sweep share their schedules
-def diverges(rule: Kind) -> bool:
-    """Return whether failures are known to make the expected error grow. Only negative weights can do that."""
+def diverges(rule: Kind, *, thorough: bool = False) -> bool:
+    """Return whether failures are known to make the expected error grow. Only negative weights can do that.
+
+    A `thorough` check takes seconds. The other follows few rounds, which suits a note, and may miss a slow growth.
+    """
     if not isinstance(rule, Failing) or first_fault(rule.connections() or (), "nonnegative") is None:
         return False
-    return under_failures(rule, rough=True).diverges
+    if thorough:
+        return under_failures(rule, rough=True).diverges
+    if exact := exact_limit(rule):
+        return _computed(rule, max(LEAST_ROUNDS, exact // HASTE)).diverges
+    return any(error > DIVERGED for error in islice(_group_errors(rule, 0, 1), LEAST_ROUNDS))
 
 
 def with_worst_case(rule: Failing, found: UnderFailures) -> UnderFailures:
