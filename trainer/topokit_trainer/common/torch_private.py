@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
+from itertools import chain
 from typing import Any
 
 import torch
@@ -139,6 +140,17 @@ def names_ignored_by_ddp(module: nn.Module) -> list[str]:
     _check_marks_of_ddp()
     # Avoid getattr: a wrapper would forward it to the inner module, and return names relative to that module.
     return list(vars(module).get(IGNORED_NAMES) or getattr(type(module), IGNORED_NAMES, None) or ())
+
+
+def tensors_ignored_by_ddp(model: nn.Module) -> set[Tensor]:
+    """Return the tensors that the model, or any of its submodules, tells DistributedDataParallel to ignore."""
+    found: set[Tensor] = set()
+    for module in model.modules():
+        names = {name.removeprefix(".") for name in names_ignored_by_ddp(module)}
+        if names:
+            named = chain(module.named_parameters(remove_duplicate=False), module.named_buffers(remove_duplicate=False))
+            found.update(tensor for name, tensor in named if name in names)
+    return found
 
 
 def set_names_ignored_by_ddp(module: Any, names: list[str]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from inspect import getgeneratorlocals, isgenerator
-from itertools import chain, zip_longest
+from itertools import zip_longest
 from typing import Any
 
 import torch
@@ -56,7 +56,7 @@ class ModelTensors:
         self.device = local_part(self.parameters[0]).device if self.parameters else torch.device("cpu")
 
     def _common(self, tensors: Iterable[Any]) -> list[Any]:
-        own = set() if self.owner is None else _ignored_tensors(self.owner)
+        own = set() if self.owner is None else torch_private.tensors_ignored_by_ddp(self.owner)
         return [x for x in dict.fromkeys(tensors) if x not in own and not torch_private.is_ignored_by_ddp(x)]
 
     def shard(self) -> list[int]:
@@ -175,14 +175,3 @@ def _parameters_of(given: Any) -> list[nn.Parameter]:
                 f"the first argument must be the model, or its parameters(); got {type(parameter).__name__}"
             )
     return parameters
-
-
-def _ignored_tensors(model: nn.Module) -> set[Tensor]:
-    """Return the tensors that the model, or any of its submodules, tells DistributedDataParallel to ignore."""
-    found: set[Tensor] = set()
-    for module in model.modules():
-        names = {name.removeprefix(".") for name in torch_private.names_ignored_by_ddp(module)}
-        if names:
-            named = chain(module.named_parameters(remove_duplicate=False), module.named_buffers(remove_duplicate=False))
-            found.update(tensor for name, tensor in named if name in names)
-    return found

@@ -52,6 +52,7 @@ from topokit_trainer.runner.problem_specs import OWN
 from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
 from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, ProblemGradients
 from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
+from topokit_trainer.runner.rank_local import keeping_local
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
 from topokit_trainer.runner.record.telemetry import Observer
 
@@ -183,7 +184,8 @@ def assemble(
     make_optimizer = given.optimizer or configured_optimizer(config, schedule.nodes)
     template = make_optimizer(model)
     groups, copies = group_names(model, template), algorithm.copies(schedule)
-    stacks = NodeStacks(model, rows, groups, traits.changing_buffers, copies, copier)
+    stacks_without = partial(NodeStacks, model, rows, groups, traits.changing_buffers, copies, copier)
+    stacks, notes_on_local = keeping_local(stacks_without, model, config, world.size)
     optimizer = _node_optimizer(stacks, template, make_optimizer, config, given)
     algorithm.check(schedule, optimizer)
 
@@ -203,7 +205,7 @@ def assemble(
     evaluator.is_random = traits.random
     evaluator.split_eval = config.split_eval
     evaluator.validation = split.test if config.validate else None
-    notes += _notes(schedule, config, stacks) + notes_on_reading(readable, config)
+    notes += notes_on_local + _notes(schedule, config, stacks) + notes_on_reading(readable, config)
     names = _given_names(given, data=data.train, model=model, optimizer=template)
     checksums = fingerprint(readable) if config.out or world.size > 1 else {}
     return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name)

@@ -32,7 +32,7 @@ class AdPsgd(AsyncGossip):
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Register the pending gradients as state."""
         super().prepare(nodes, step)
-        nodes.keep("gradient under way", nodes.stacks.gradients)
+        nodes.keep("gradient under way", nodes.stacks.all_gradients)
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Simulate one unit of time. At step 0, first compute each node's initial gradient."""

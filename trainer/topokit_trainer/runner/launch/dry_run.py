@@ -15,6 +15,7 @@ from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.launch.launcher import check_launch
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_as_saved
 from topokit_trainer.runner.local.pace import pace_of
+from topokit_trainer.runner.rank_local import STORED_AVERAGED
 from topokit_trainer.runner.record.code_hashes import RunCode
 from topokit_trainer.runner.record.telemetry import FINGERPRINT, observers, read_json
 
@@ -33,6 +34,8 @@ def check_run(
         assembly = assemble(schedule, config, World(), Overrides(**parts), make_algorithm(config), engine="loop")
         assembly.close()
     if out := folder_to_resume(config):
+        if STORED_AVERAGED in assembly.notes:  # a sweep does not start a finished run, which would say so
+            warn(STORED_AVERAGED)
         saved = _saved_data(out)
         require_same_as_saved(assembly.fingerprint, saved, out)
         if not saved and config.data_path:

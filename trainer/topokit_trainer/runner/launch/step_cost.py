@@ -74,7 +74,7 @@ def measure_step(config: TrainConfig, world: World, noise_seconds: float = 0.0) 
 
 def _frozen_bytes(nodes: Nodes) -> int:
     """Return the size of the parameters that are not trained."""
-    trained = {slot.name for slot in nodes.stacks.slots}
+    trained = {slot.name for slot in nodes.stacks.all_slots}
     return sum(value.nbytes for name, value in nodes.stacks.template.named_parameters() if name not in trained)
 
 

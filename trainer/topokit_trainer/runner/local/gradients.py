@@ -63,7 +63,7 @@ class LoopGradients:
     def compute(self, row: int, x: Any, y: Tensor, step: int) -> Tensor:
         """Return the loss of one row, and store its gradient in the stacks."""
         module = self.wrapper or self.stacks.modules[row]
-        for gradient in self.stacks.gradients:
+        for gradient in self.stacks.all_gradients:
             gradient[row].zero_()  # the module's gradients are views of these, and backward accumulates
         device = self.stacks.stacks[0].device
         seeding = nullcontext() if self.random_key is None else seeded(self.random_key(row, step), device)
@@ -115,7 +115,7 @@ class VmapGradients:
         warnings.filterwarnings("ignore", "There is a performance drop because we have not yet implemented")
 
         device = stacks.stacks[0].device
-        set_parameters = parameter_setter(model, [slot.name for slot in stacks.slots])
+        set_parameters = parameter_setter(model, [slot.name for slot in stacks.all_slots])
         self._memory: list[tuple[int, int]] = []  # of the stacks that `_views` has split
 
         def node_loss(x: Any, y: Tensor, *parameters: Tensor) -> Tensor:
@@ -130,7 +130,7 @@ class VmapGradients:
             return of_nodes(outputs_of(partial(dense_forward, model), inputs, device, autocast), y)
 
         of_nodes = getattr(loss, "of_nodes", None) or vmap(loss)
-        trains_all = len(stacks.slots) == len(list(model.parameters()))
+        trains_all = len(stacks.all_slots) == len(list(model.parameters()))
         self._vmapped_losses = vmap(node_loss)
         self._losses = dense_losses if trains_all and is_dense(model) else self._vmapped_losses
 
@@ -169,11 +169,11 @@ class VmapGradients:
     def _views(self) -> tuple[list[Tensor], list[Tensor]]:
         """Return each parameter and its gradient for all rows. They are reused until the stacks move or change size."""
         stacks = self.stacks
-        memory = [(x.data_ptr(), x.shape[0]) for x in (*stacks.stacks, *stacks.gradients)]
+        memory = [(x.data_ptr(), x.shape[0]) for x in (*stacks.all_stacks, *stacks.all_gradients)]
         if memory != self._memory:
             self._memory = memory
-            self._leaves = [x.detach().requires_grad_() for x in stacks.views(stacks.stacks).values()]
-            self._places = list(stacks.views(stacks.gradients).values())
+            self._leaves = [x.detach().requires_grad_() for x in stacks.views(stacks.all_stacks).values()]
+            self._places = list(stacks.views(stacks.all_gradients).values())
         return self._leaves, self._places
 
     def _forward(self, leaves: list[Tensor], inputs: Any, targets: Tensor) -> Tensor:
@@ -247,7 +247,7 @@ def choose_engine(
     if wanted != "auto":
         return vmapped, "asked for"
     seconds = _measure((vmapped, loop), batch)
-    for gradient in stacks.gradients:
+    for gradient in stacks.all_gradients:
         gradient.zero_()
     fastest: GradientEngine = vmapped if seconds["vmap"] < seconds["loop"] else loop
     return fastest, f"measured: vmap {1e3 * seconds['vmap']:.1f} ms, loop {1e3 * seconds['loop']:.1f} ms per step"

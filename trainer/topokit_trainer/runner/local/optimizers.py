@@ -197,7 +197,7 @@ def is_elementwise(stacks: NodeStacks, factory: OptimizerFactory) -> bool:
 
 def _require_in_place(stacks: NodeStacks, name: str) -> None:
     """Reject an optimizer whose steps detach the parameters from the stacks."""
-    for parameter, rows in stacks.views(stacks.stacks).items():
+    for parameter, rows in stacks.views(stacks.all_stacks).items():
         for row, module in zip(rows, stacks.modules, strict=True):
             if attrgetter(parameter)(module).data_ptr() != row.data_ptr():
                 raise InputError(
@@ -213,9 +213,9 @@ class StackedOptimizer(NodeOptimizer):
     """
 
     def __init__(self, stacks: NodeStacks, template: Optimizer, scheduler: SchedulerFactory | None) -> None:
-        self.stacks = stacks.stacks
+        self.stacks = stacks.all_stacks
         for index, group in enumerate(template.param_groups):
-            group["params"] = [s for s, g in zip(self.stacks, stacks.group_of, strict=True) if g == index]
+            group["params"] = [s for s, g in zip(self.stacks, stacks.all_group_of, strict=True) if g == index]
         super().__init__([template], scheduler)
         self.kind = f"stacked {type(template).__name__}"
 

@@ -8,8 +8,8 @@ have one row per node; `common.parameters.untrained` has their rule.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from itertools import chain
+from collections.abc import Callable, Collection, Sequence
+from itertools import chain, product
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -95,6 +95,10 @@ class NodeStacks:
 
     Attributes
     ----------
+    stacks, slots, group_of, wide : list
+        These cover the parameters that nodes share, which is all that algorithms see.
+    all_stacks, all_slots, all_group_of : list
+        The same, followed by the rank-local parameters. Gradient engines, optimizers and checkpoints use these.
     buffers : dict
         The rows of each buffer or frozen parameter that the forward pass changes.
     kinds : dict
@@ -111,45 +115,53 @@ class NodeStacks:
         changing_buffers: Sequence[str] = (),
         copies: int = 1,
         copier: ModelCopier | None = None,  # of `model`; the default makes deep copies
+        local: Collection[str] = (),  # the names of the parameters and buffers that each node keeps to itself
     ) -> None:
         self.template, self.rows, self.groups = model, rows, groups
         self.copier = copier or ModelCopier(model)
         parameters = dict(model.named_parameters())
-        self.slots: list[StackSlot] = []
-        self.stacks: list[nn.Parameter] = []  # each of shape (rows, columns), with its `grad`
-        self.group_of: list[int] = []  # the optimizer group of each stack
-        # Each of shape (copies * rows, columns): a stack's rows, followed by the rows of the nodes' other model copies.
-        self.wide: list[Tensor] = []
-        self._all_gradients: list[Tensor] = []
-        for group, names in enumerate(groups):
-            if empty := [name for name in names if not parameters[name].numel()]:
-                raise InputError(f"parameter {empty[0]} has no elements; remove it, or freeze it")
-            for alike in grouped(names, lambda name: (parameters[name].dtype, parameters[name].device)):
-                members = {name: real_values(parameters[name]) for name in alike}
-                offset = 0
-                for name, p in members.items():
-                    self.slots.append(StackSlot(name, p.shape, len(self.stacks), slice(offset, offset + p.numel())))
-                    offset += p.numel()
-                wide = torch.cat([p.reshape(-1) for p in members.values()]).repeat(copies * rows, 1)
-                stack = nn.Parameter(wide[:rows])
-                stack.grad = torch.zeros_like(stack)
-                self.stacks.append(stack)
-                self.wide.append(wide)
-                self._all_gradients.append(stack.grad)
-                self.group_of.append(group)
-        if not self.stacks:
+        self.all_slots: list[StackSlot] = []
+        self.all_stacks: list[nn.Parameter] = []  # each of shape (rows, columns), with its `grad`
+        self.all_group_of: list[int] = []  # the optimizer group of each stack
+        self._all_wide: list[Tensor] = []
+        self._full_gradients: list[Tensor] = []
+        if empty := [name for name in chain(*groups) if not parameters[name].numel()]:
+            raise InputError(f"parameter {empty[0]} has no elements; remove it, or freeze it")
+        for is_local, (group, names) in product((False, True), enumerate(groups)):
+            chosen = [name for name in names if (name in local) == is_local]
+            for alike in grouped(chosen, lambda name: (parameters[name].dtype, parameters[name].device)):
+                self._add_stack({name: real_values(parameters[name]) for name in alike}, group, copies)
+        if not self.all_stacks:
             raise InputError("the model has no parameters to train")
-        self._add_buffers(changing_buffers)
+        self.slots = [slot for slot in self.all_slots if slot.name not in local]
+        shared = slice(len({slot.stack for slot in self.slots}))
+        self.stacks, self.group_of = self.all_stacks[shared], self.all_group_of[shared]
+        # Each of shape (copies * rows, columns): a stack's rows, followed by the rows of the nodes' other model copies.
+        self.wide = self._all_wide[shared]
+        self._add_buffers(changing_buffers, local)
         self._modules: list[nn.Module] = []
         # Each module's parameters, and their views of the stacks.
         self._bindings: list[list[tuple[Tensor, Tensor]]] = []
         self._changed_late: set[str] = set()
 
-    def _add_buffers(self, names: Sequence[str]) -> None:
+    def _add_stack(self, members: dict[str, Tensor], group: int, copies: int) -> None:
+        offset = 0
+        for name, p in members.items():
+            self.all_slots.append(StackSlot(name, p.shape, len(self.all_stacks), slice(offset, offset + p.numel())))
+            offset += p.numel()
+        wide = torch.cat([p.reshape(-1) for p in members.values()]).repeat(copies * self.rows, 1)
+        stack = nn.Parameter(wide[: self.rows])
+        stack.grad = torch.zeros_like(stack)
+        self.all_stacks.append(stack)
+        self._all_wide.append(wide)
+        self._full_gradients.append(stack.grad)
+        self.all_group_of.append(group)
+
+    def _add_buffers(self, names: Sequence[str], local: Collection[str]) -> None:
         model = self.template
         own = _untrained_tensors(model)
-        kinds = kinds_of(model, {attrgetter(slot.name)(model) for slot in self.slots})
-        saved = _saved_untrained_tensors(model)
+        kinds = kinds_of(model, {attrgetter(slot.name)(model) for slot in self.all_slots})
+        saved = _saved_untrained_tensors(model).keys() - local
         self.buffers = {name: torch.stack([own[name].detach()] * self.rows) for name in names}
         self.kinds = {name: kinds[own[name]] for name in names}
         self.followed = [name for name in names if self.kinds[name] is Kind.FOLLOWED and name in saved]
@@ -159,10 +171,15 @@ class NodeStacks:
         """The gradient stacks, in the order of `stacks`."""
         return [stack.grad for stack in self.stacks if stack.grad is not None]
 
+    @property
+    def all_gradients(self) -> list[Tensor]:
+        """The gradient stacks, in the order of `all_stacks`."""
+        return [stack.grad for stack in self.all_stacks if stack.grad is not None]
+
     def occupy(self, rows: int) -> None:
         """Use only the first `rows` rows, at most the initial number. The unused rows stay allocated."""
         self.rows = rows
-        for stack, wide, gradients in zip(self.stacks, self.wide, self._all_gradients, strict=True):
+        for stack, wide, gradients in zip(self.all_stacks, self._all_wide, self._full_gradients, strict=True):
             stack.grad = None
             stack.data = wide[:rows]
             stack.grad = gradients[:rows]
@@ -191,7 +208,8 @@ class NodeStacks:
 
     def views(self, tensors: Sequence[Tensor]) -> dict[str, Tensor]:
         """Split stack-shaped tensors into one view per parameter name, of shape (rows, *parameter shape)."""
-        return {s.name: tensors[s.stack].detach()[:, s.columns].view(-1, *s.shape) for s in self.slots}
+        slots = self.all_slots if len(tensors) > len(self.stacks) else self.slots
+        return {s.name: tensors[s.stack].detach()[:, s.columns].view(-1, *s.shape) for s in slots}
 
     @property
     def modules(self) -> list[nn.Module]:
@@ -201,10 +219,10 @@ class NodeStacks:
         return self._modules[: self.rows]
 
     def _add_module(self, row: int) -> None:
-        values = self._of_row(self.stacks, row)
+        values = self._of_row(self.all_stacks, row)
         module = self.copier.sharing(values | {name: rows[row] for name, rows in self.buffers.items()})
         parameters = dict(module.named_parameters())
-        for name, gradient in self._of_row(self.gradients, row).items():
+        for name, gradient in self._of_row(self.all_gradients, row).items():
             parameters[name].grad = gradient
         self._modules.append(module)
         self._bindings.append([(parameters[name], view) for name, view in values.items()])
@@ -238,7 +256,7 @@ class NodeStacks:
     def load_average(self, module: nn.Module, means: Sequence[Tensor], buffers: dict[str, Tensor]) -> None:
         """Write averaged parameters (one flat tensor per stack) and buffers into a copy of the template model."""
         parameters, own = dict(module.named_parameters()), _untrained_tensors(module)
-        for slot in self.slots:
+        for slot in self.all_slots:
             real_values(parameters[slot.name]).copy_(means[slot.stack][slot.columns].view(slot.shape))
         for name, value in buffers.items():
             own[name].copy_(value)

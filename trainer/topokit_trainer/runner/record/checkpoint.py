@@ -248,7 +248,7 @@ def _mean(values: list[Any]) -> Any:
 def state_of_node(nodes: Nodes, row: int) -> dict[str, Any]:
     """Return the state to save for one local node."""
     return {
-        "parameters": [stack.detach()[row].cpu() for stack in nodes.stacks.stacks],
+        "parameters": [stack.detach()[row].cpu() for stack in nodes.stacks.all_stacks],
         "buffers": {name: stack[row].cpu() for name, stack in nodes.stacks.buffers.items()},
         "kind": nodes.optimizer.kind,
         "optimizer": nodes.optimizer.state_of(row),
@@ -260,7 +260,7 @@ def state_of_node(nodes: Nodes, row: int) -> dict[str, Any]:
 def load_node_states(nodes: Nodes, states: list[dict[str, Any]], example: dict[str, Any] | None = None) -> None:
     """Load the states of all local nodes. State that all nodes share is read from `example`."""
     # A model or optimizer that is passed from Python is not in the stored settings, so compare the saved state itself.
-    here = [stack.shape[1] for stack in nodes.stacks.stacks], nodes.optimizer.kind
+    here = [stack.shape[1] for stack in nodes.stacks.all_stacks], nodes.optimizer.kind
     for row, state in enumerate(states):
         # Released versions found fewer of the buffers that change, and no frozen parameters.
         has_buffers = state["buffers"].keys() <= nodes.stacks.buffers.keys()
@@ -269,7 +269,7 @@ def load_node_states(nodes: Nodes, states: list[dict[str, Any]], example: dict[s
                 f"the checkpoint is for a different model or optimizer ({state['kind']}, not {here[1]}); pass the "
                 "original ones, a different --out, or --overwrite"
             )
-        for stack, values in zip(nodes.stacks.stacks, state["parameters"], strict=True):
+        for stack, values in zip(nodes.stacks.all_stacks, state["parameters"], strict=True):
             stack[row].copy_(values)
         for name, value in state["buffers"].items():
             nodes.stacks.buffers[name][row].copy_(value)

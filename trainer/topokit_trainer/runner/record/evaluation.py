@@ -192,8 +192,8 @@ class Evaluator:
         return [] if self.average_only else self.stacks.modules
 
     def load_average(self, weights: Tensor, model: nn.Module | None = None) -> list[Tensor]:
-        """Load the weighted mean of all nodes into `model` (default: the averaged model). Return the stacks' means."""
-        means = node_mean(self.stacks.stacks, weights, self.world)
+        """Load the weighted mean of all nodes into `model` (default: the averaged model). Return the shared means."""
+        means = node_mean(self.stacks.all_stacks, weights, self.world)
         buffers = {}
         for name, every in self.stacks.buffers.items():
             stack = every[: self.stacks.rows]
@@ -203,7 +203,7 @@ class Evaluator:
             else:
                 buffers[name] = torch.cat(self.world.gather(stack[:1].to("cpu", copy=True)))[0].to(stack.device)
         self.stacks.load_average(model or self.average, means, buffers)
-        return means
+        return means[: len(self.stacks.stacks)]
 
     @torch.no_grad()
     def own_figures(self, taken: Collection[str], sizes: SampleSizes = EXACT) -> dict[str, float]:

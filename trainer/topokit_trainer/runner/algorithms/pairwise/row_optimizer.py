@@ -27,10 +27,10 @@ class ElementwiseRows(NodeOptimizer):
         self.optimizers, self.schedulers, self.made_with = stacked.optimizers, stacked.schedulers, stacked.made_with
         self.kind = f"{type(self.optimizer).__name__}, row by row"
         # By stack and row; the same memory as the stacks.
-        self.parameters = [[nn.Parameter(row) for row in stack.detach()] for stack in stacks.stacks]
-        self.gradients = [list(gradient) for gradient in stacks.gradients]
+        self.parameters = [[nn.Parameter(row) for row in stack.detach()] for stack in stacks.all_stacks]
+        self.gradients = [list(gradient) for gradient in stacks.all_gradients]
         for index, group in enumerate(self.optimizer.param_groups):
-            members = [rows for rows, g in zip(self.parameters, stacks.group_of, strict=True) if g == index]
+            members = [rows for rows, g in zip(self.parameters, stacks.all_group_of, strict=True) if g == index]
             group["params"] = [row for rows in members for row in rows]
 
     def step_rows(self, rows: Sequence[int]) -> None:
