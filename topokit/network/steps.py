@@ -31,6 +31,8 @@ SIMULATED = 300  # rounds that are timed, after as many in which the clocks sett
 FIRST_WINDOW = 14_480  # bytes: TCP starts with ten segments
 LONG_LINK = 0.005  # seconds of latency; below that, a connection is rarely idle for long enough to matter
 LEAST_TIMEOUT = 0.2  # the seconds by which TCP's timeout exceeds a round trip
+EARLY_ROUNDS = 4  # plain gossip asks for its messages this many rounds before it needs them,
+EARLY_BYTES = 1 << 26  # as far as their buffers fit into this many bytes
 
 
 @checks_positions

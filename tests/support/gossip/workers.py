@@ -354,9 +354,10 @@ def beside_other_groups(kind: str) -> tuple[list[str], bool]:
     x = nn.Parameter(torch.ones(3, device=join(kind)))
     mixer = GossipMixer([x], "ring", broadcast=False)
     mixer._group.exchange.timeout = None  # GPUs share no memory
-    with mock.patch.object(World, "crowded", new=True):
+    without_tags = mock.patch("topokit_trainer.common.transport.exchange.mailbox_of", return_value=None)
+    with mock.patch.object(World, "crowded", new=True), without_tags:
         told = said(mixer.start)
-        under_way = bool(mixer._group.under_way._messages._transfers._works)
+        under_way = bool(mixer._group.under_way._messages._wait.__self__._works)
         mixer.finish()
     return told, under_way
 

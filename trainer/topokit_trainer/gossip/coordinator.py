@@ -28,6 +28,8 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.waits import name_ranks, note_progress, waiting
 from topokit_trainer.common.ranks.world import PeerLostError, World, collective
 from topokit_trainer.common.timing import Span
+from topokit_trainer.common.transport.delivery import wait_until_delivered
+from topokit_trainer.common.transport.mailbox import begin_anew, mailbox_of
 
 STALL = 1.0  # seconds that a GPU waits for a message before the watchdog checks whether the peer has ended
 # The reasons for which a rank can wait for all other ranks
@@ -170,13 +172,15 @@ class Coordinator:
                 torch_private.abort_process_group(self.world.group)
 
     def close(self) -> None:
-        """Stop the watchdog, and publish the last round of this rank."""
+        """Stop the watchdog, publish the last round of this rank, and let its last messages arrive."""
         self._closed.set()
         if self._watchdog is not None and self._watchdog is not current_thread():
             # A thread that is still inside a store call when Python exits would abort the process.
             self._watchdog.join(STALL)
         with suppress(dist.DistError, RuntimeError):  # the process that hosted the store has exited
             self._store.set(f"ended {self.world.rank}", str(self._round))
+        if (mailbox := mailbox_of(self.world)) is not None and mailbox.sent:
+            wait_until_delivered()
 
     # Leaving a loop
 
@@ -290,7 +294,7 @@ class Coordinator:
         if self._compared:
             return
         self._compared = True
-        steps = self.world.gather(self._own.steps)
+        steps = begin_anew(self.world, self._own.steps)
         if len(set(steps)) > 1:
             raise InputError(
                 f"ranks resume from the states of different steps ({_by_steps(steps)}); on every rank, load the model, "

@@ -24,6 +24,7 @@ from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import version_of
 from topokit_trainer.common.transport.exchange import CROWDED
+from topokit_trainer.common.transport.mailbox import begin_anew
 from topokit_trainer.gossip import initial_sync
 from topokit_trainer.gossip.advice import LongWaits
 from topokit_trainer.gossip.averaged import averaged
@@ -144,9 +145,12 @@ class GossipGroup(FixedGroup):
         with self.coordinator.waiting(self.rounds + 1):
             if keep and self._saved_messages:
                 messages = [x.to(self._replica.device) for x in self._saved_messages]
-                under_way = self._engine.start_encoded(plan, messages, roundings or [EXACT] * len(messages), mark=True)
+                roundings = roundings or [EXACT] * len(messages)
+                under_way = self._engine.start_encoded(plan, messages, roundings, mark=True, number=self.rounds)
             else:
-                under_way = self._engine.start_rounded(plan, stacks, roundings, keep=keep, mark=True)
+                under_way = self._engine.start_rounded(
+                    plan, stacks, roundings, keep=keep, mark=True, number=self.rounds
+                )
         self._finite.begin(under_way.fine, self.rounds + 1)
         if self._finite.is_failing:
             self._scaled.explain_divergence()
@@ -323,6 +327,7 @@ class GossipGroup(FixedGroup):
             self._end_round()
         has_exploded = outer is not None and bool(self._judge_update(self._replica.stacks())[1])
         self._replica.unfreeze(trained)
+        begin_anew(self.world)  # the early buffers have the old size
         initial_sync.verify_across_ranks(self.world, self.schedule, self._replica, {})
         if self._settings.needs_state:
             self._memory.extend(left_out=has_exploded)
@@ -478,8 +483,8 @@ class GossipGroup(FixedGroup):
         if self._overwritten is not None:
             self._overwritten.require_not_lost(self._replica, state)
         if isinstance(self.under_way, RoundUnderWay):
-            with self.coordinator.waiting(self.rounds + 1), self.under_way:
-                pass  # the round is discarded, but the peers still need its messages
+            with self.coordinator.waiting(self.rounds + 1):
+                self.under_way.discard()
         self.under_way = None
         self._started_step = -1
         self._memory.load_state_dict(state)

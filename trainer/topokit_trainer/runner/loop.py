@@ -24,6 +24,7 @@ from topokit_trainer.common.parameters.state_dicts import full_state_dict, write
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import seconds_when_done
+from topokit_trainer.common.transport.mailbox import begin_anew
 from topokit_trainer.runner.advice import notes_on_divergence, notes_on_schedule, notes_on_traffic
 from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb, read_keywords, with_problem
@@ -171,6 +172,7 @@ class Trainer:
                 require_recoverable(config, self.world)
             self.observers = telemetry.observers(config, on_evaluation)
             self._set_up(Overrides(data, model, optimizer, scheduler, loss, evaluate, problem=problem))
+        begin_anew(self.world)  # an earlier run in this process group may have left messages
         with self.world.agreed():  # a separate block, because algorithms may communicate while they prepare
             self._prepare(self._assembly.notes)
         with self.world.agreed():

@@ -259,7 +259,8 @@ class Nodes(RoundEngine):
             return
 
         def act() -> None:
-            with self.measured(), self.start_rounded(self.plans(round_number), tensors, self.roundings) as under_way:
+            plan = self.plans(round_number)
+            with self.measured(), self.start_rounded(plan, tensors, self.roundings, number=round_number) as under_way:
                 under_way.add_to(tensors)
 
         self.run_round(act, tensors)
@@ -423,7 +424,8 @@ class Overlap:
 
     def _send(self, keep: bool = False) -> None:
         nodes = self.nodes
-        self._under_way = nodes.start_rounded(nodes.plans(self.round_number), self.start, nodes.roundings, keep=keep)
+        plan = nodes.plans(self.round_number)
+        self._under_way = nodes.start_rounded(plan, self.start, nodes.roundings, keep=keep, number=self.round_number)
         self.world = nodes.world
 
     def finish(self) -> None:

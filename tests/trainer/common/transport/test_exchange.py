@@ -62,11 +62,11 @@ def test_ranks_compute_the_product_from_what_they_send(size, dtype):
         assert np.abs(mixed.double().numpy() - expected).max() <= 8 * torch.finfo(dtype).eps * scale
 
 
-@pytest.mark.parametrize(("period", "asked"), [(3, [0, 1, 2]), (None, [0, 4, 3, 4])])
+@pytest.mark.parametrize(("period", "asked"), [(3, [0, 1, 2]), (None, [0, 4, 3, 5, 6, 7, 0])])
 def test_plans_are_kept_where_rounds_come_back(period, asked):
     found = []
     plans = RoundPlans(lambda t: found.append(t) or design("ring", 4).rounds[0], period, World())
-    for t in (0, 4, 3, 3, 4) if period is None else (0, 1, 5, 3, 4):
+    for t in (0, 4, 3, 3, 5, 6, 7, 4, 0) if period is None else (0, 1, 5, 3, 4):
         plans(t)
     assert found == asked
 

@@ -51,6 +51,12 @@ class RoundUnderWay:
     def __exit__(self, *_: object) -> None:
         self._messages.done()
 
+    def discard(self) -> None:
+        """Give up the round. The peers still get its messages."""
+        if not self._messages.can_be_dropped:
+            with self:
+                pass
+
     def add_to(self, targets: Sequence[Tensor], finite: FiniteOnly | None = None) -> None:
         """Add the round's change to the tensors, which may have been updated since the round began.
 
@@ -120,18 +126,25 @@ class RoundEngine:
             self.take_over(self.rounds, self.exchange)
 
     def start(
-        self, *parts: tuple[RoundPlan, Sequence[Tensor]], keep: bool = False, mark: bool = False
+        self,
+        *parts: tuple[RoundPlan, Sequence[Tensor]],
+        keep: bool = False,
+        mark: bool = False,
+        number: int | None = None,
     ) -> RoundUnderWay:
         """Start sending tensors without waiting. Each part pairs a round's plan with the tensors to mix by that plan.
 
-        `keep` and `mark` are passed to `Exchange.start`.
+        `keep` and `mark` are passed to `Exchange.start`. If the plan is that of the schedule's round `number`, the
+        receives of the following rounds are posted early. Either all ranks pass `number`, or none.
         """
         plans = [plan for plan, tensors in parts for _ in tensors]
         for plan, tensors in parts:
             self.count_messages(plan.messages, tensors)
         routes = [(plan.route, tensors) for plan, tensors in parts]
         lockstep = self.world.size == self.living > 1  # one node on each rank
-        return RoundUnderWay(plans, self.exchange.start(routes, lockstep=lockstep, keep=keep, mark=mark))
+        upcoming = self.plans.upcoming(number)
+        messages = self.exchange.start(routes, lockstep=lockstep, keep=keep, mark=mark, upcoming=upcoming)
+        return RoundUnderWay(plans, messages)
 
     def start_rounded(
         self,
@@ -141,6 +154,7 @@ class RoundEngine:
         *,
         keep: bool = False,
         mark: bool = False,
+        number: int | None = None,
     ) -> RoundUnderWay:
         """Like `start`, but send each tensor with its rounding, if there are any. Finish the round with `add_to`.
 
@@ -148,20 +162,26 @@ class RoundEngine:
         are rounded like those.
         """
         if roundings is None:
-            return self.start((plan, tensors), keep=keep, mark=mark)
+            return self.start((plan, tensors), keep=keep, mark=mark, number=number)
         roundings = list(roundings) * (len(tensors) // len(roundings))
         messages = [rounding.encode(x.detach()) for rounding, x in zip(roundings, tensors, strict=True)]
         if keep:
             messages = [x.clone() if rounding is EXACT else x for rounding, x in zip(roundings, messages, strict=True)]
-        return self.start_encoded(plan, messages, roundings, mark=mark)
+        return self.start_encoded(plan, messages, roundings, mark=mark, number=number)
 
     def start_encoded(
-        self, plan: RoundPlan, messages: Sequence[Tensor], roundings: Sequence[Rounding], *, mark: bool
+        self,
+        plan: RoundPlan,
+        messages: Sequence[Tensor],
+        roundings: Sequence[Rounding],
+        *,
+        mark: bool,
+        number: int | None = None,
     ) -> RoundUnderWay:
         """Like `start_rounded`, for messages that are encoded already, such as the `RoundUnderWay.start` of a round."""
         checked = [rounding.checked(message) for rounding, message in zip(roundings, messages, strict=True)]
         fine = mark_(checked, (), known=False) if mark else None
-        under_way = self.start((plan, messages))  # the messages need no further copy
+        under_way = self.start((plan, messages), number=number)  # the messages need no further copy
         under_way.roundings = roundings
         under_way.fine = fine
         return under_way

@@ -5,7 +5,7 @@ Each rank computes its plan from the schedule alone, without any communication.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
@@ -15,6 +15,7 @@ from torch import Tensor
 
 from topokit.matrix import FloatArray, IntArray, MixingMatrix
 from topokit.matrix.traffic import traffic
+from topokit.network.steps import EARLY_ROUNDS
 from topokit_trainer.common.mixing.operators import MixingOperator
 from topokit_trainer.common.ranks.world import World
 
@@ -150,12 +151,18 @@ class RoundPlans:
         self, matrix: Callable[[int], MixingMatrix], period: int | None, world: World, copies: int = 1
     ) -> None:
         self._matrix, self._period, self._world, self._copies = matrix, period, world, copies
-        # Random rounds do not repeat, so cache only the latest.
-        self._kept = lru_cache(1 if period is None else None)(self._make)
+        # Random rounds do not repeat, so cache only the latest and the upcoming ones.
+        self._kept = lru_cache(1 + EARLY_ROUNDS if period is None else None)(self._make)
 
     def __call__(self, round_number: int) -> RoundPlan:
         """Return the plan of a round."""
         return self._kept(round_number if self._period is None else round_number % self._period)
+
+    def upcoming(self, round_number: int | None) -> Iterator[Route] | None:
+        """Return the routes of the rounds after `round_number` whose receives may be posted early, planned lazily."""
+        if round_number is None:
+            return None
+        return (self(round_number + ahead).route for ahead in range(1, 1 + EARLY_ROUNDS))
 
     def _make(self, place: int) -> RoundPlan:
         plan = plan_round(self._matrix(place), self._world.rank, self._world.size, self._copies)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -14,6 +14,7 @@ from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.world import World, collective
 from topokit_trainer.common.transport.interface import Receive, Send
 
+Messages: TypeAlias = Sequence[tuple[int, Tensor]]  # tensors to send or to receive into, each with its peer
 SMALL = 1 << 16  # bytes; messages up to this size for the same rank are concatenated
 AHEAD = 1 << 24  # the number of bytes of announced receives to post in advance
 
@@ -152,13 +153,8 @@ def _aligned(data: Tensor) -> Tensor:
 class Transfers:
     """Point-to-point operations of torch.distributed that are in progress."""
 
-    def __init__(
-        self, world: World, sends: Sequence[tuple[int, Tensor]], inboxes: Sequence[tuple[int, Tensor]], tag: int = 0
-    ) -> None:
-        if world.staged and (sends or inboxes):
-            sends = [(peer, _on_host(tensor)) for peer, tensor in sends]
-            # Wait for the copies of the outgoing data, and for earlier copies out of the inboxes.
-            torch.cuda.current_stream(world.device).synchronize()
+    def __init__(self, world: World, sends: Messages, inboxes: Messages, tag: int = 0) -> None:
+        sends = for_backend(world, sends) if sends or inboxes else []
         # Receives come first: gloo accepts a message at once if its receive is already posted.
         posts: list[tuple[Any, int, Tensor]] = [(dist.irecv, peer, x) for peer, x in inboxes if x.numel()]
         posts += [(dist.isend, peer, tensor) for peer, tensor in sends if tensor.numel()]
@@ -192,6 +188,15 @@ def empty_inbox(world: World, shape: Sequence[int], dtype: torch.dtype, device: 
     if world.staged:
         return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=True)
     return torch.empty(shape, dtype=dtype, device=device or world.device)
+
+
+def for_backend(world: World, sends: Messages) -> Messages:
+    """Return the messages in memory that the backend can send from."""
+    if world.staged:
+        sends = [(peer, _on_host(tensor)) for peer, tensor in sends]
+        # Wait for the copies of the outgoing data, and for earlier copies out of the inboxes.
+        torch.cuda.current_stream(world.device).synchronize()
+    return sends
 
 
 def _on_host(tensor: Tensor) -> Tensor:

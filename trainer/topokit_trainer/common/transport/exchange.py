@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TypeAlias
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
@@ -12,11 +12,15 @@ from topokit.matrix import IntArray
 from topokit_trainer.common.batches import to_device
 from topokit_trainer.common.mixing.finite import copy_finite_, mark_
 from topokit_trainer.common.mixing.rounds import Route
+from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.distributed import RankTransport, Transfers, empty_inbox
+from topokit_trainer.common.transport.interface import Receive
+from topokit_trainer.common.transport.mailbox import mailbox_of
 from topokit_trainer.common.transport.shared_memory import SharedMemory
 
 Parts: TypeAlias = Sequence[tuple[Route, Sequence[Tensor]]]  # tensors whose rows travel, and by which route
+Routes: TypeAlias = Iterable[Route] | None
 
 CROWDED = (
     "start() waits for the messages of gossip instead of overlapping them with computation, because NCCL also carries "
@@ -40,7 +44,9 @@ class Exchange:
         self._room = -1  # the size in bytes of the last request for shared memory
         self._inboxes: dict[tuple[int, torch.Size, torch.dtype], Tensor] = {}
 
-    def start(self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False) -> PendingMessages:
+    def start(
+        self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False, upcoming: Routes = None
+    ) -> PendingMessages:
         """Start all sends and receives of one round, without waiting for them.
 
         Parameters
@@ -56,6 +62,8 @@ class Exchange:
         mark : bool
             Whether to set the first value of each non-finite row to NaN. `PendingMessages.fine`, of shape (rows, 1),
             is then true for the finite rows.
+        upcoming : iterable of Route, optional
+            The likely routes of the next rounds, whose receives gloo then posts early. All ranks pass this, or none.
         """
         routes = [route for route, several in parts for _ in several]
         values = [tensor.detach() for _, several in parts for tensor in several]
@@ -74,7 +82,7 @@ class Exchange:
             size = sum(map(len, route.sends.values())) * tensor.shape[1:].numel() * tensor.element_size()
             self.bytes_sent += size
             self.world.traffic.bytes += size
-        messages = PendingMessages(self, routes, values, shared, fine)
+        messages = PendingMessages(self, routes, values, shared, fine, upcoming)
         if self.world.crowded:  # another NCCL group must not start before these messages are done
             messages.wait()
         return messages
@@ -109,6 +117,8 @@ class Exchange:
 class PendingMessages:
     """The messages of a round in progress. `wait` returns the received rows of each tensor."""
 
+    can_be_dropped = False  # whether the messages need no `wait`, because the group's `Mailbox` has all of them
+
     def __init__(
         self,
         exchange: Exchange,
@@ -116,22 +126,32 @@ class PendingMessages:
         values: Sequence[Tensor],
         shared: SharedMemory | None,
         fine: Tensor | None,
+        upcoming: Routes,
     ) -> None:
         self.start, self.fine = values, fine
         self._exchange, self._routes, self._shared = exchange, routes, shared
         self._near = frozenset() if shared is None else shared.peers
         # Every rank posts in the same order, by tensor and then by peer, so that messages between two ranks match.
-        inboxes = [
-            (peer, self._place(number, peer))
-            for number, route in enumerate(routes)
-            for peer in sorted(route.receives.keys() - self._near)
-        ]
+        self._remote = [(k, peer) for k, route in enumerate(routes) for peer, _ in self._receives(k, route)]
+        inboxes = [(peer, self._place(number, peer)) for number, peer in self._remote]
         sends = [
             (peer, selected_rows(tensor, route.sends[peer]))
             for route, tensor in zip(routes, values, strict=True)
             for peer in sorted(route.sends.keys() - self._near)
+            if tensor.numel()
         ]
-        self._transfers = Transfers(exchange.world, sends, inboxes)
+        world = exchange.world
+        if upcoming is None or len(self._near) == world.size - 1 or (mailbox := mailbox_of(world)) is None:
+            self._wait: Callable[[], list[Tensor | None] | None] = Transfers(world, sends, inboxes).wait
+        else:
+            receives = (self._receives(number, route) for route in upcoming for number in range(len(values)))
+            self._wait = mailbox.start(world, sends, inboxes, receives)
+            self.can_be_dropped = shared is None
+
+    def _receives(self, number: int, route: Route) -> list[Receive]:
+        """Return the ranks whose rows of the tensor with index `number` come through the backend, with their bytes."""
+        row = self.start[number].shape[1:].numel() * self.start[number].element_size()
+        return [(peer, len(route.receives[peer]) * row) for peer in sorted(route.receives.keys() - self._near) if row]
 
     def _place(self, number: int, peer: int) -> Tensor:
         """Return the part of an inbox that receives the rows from `peer`. An inbox's rows are sorted by sender."""
@@ -145,12 +165,12 @@ class PendingMessages:
 
     def wait(self) -> list[Tensor | None]:
         """Wait for all sends and receives, and return the received rows. They stay valid until `done` is called."""
-        self._transfers.wait()
+        early = {key: data for key, data in zip(self._remote, self._wait() or (), strict=False) if data is not None}
         senders = {peer for route in self._routes for peer in route.receives} & self._near
         shared = {peer: self._shared.get(peer, self.start) for peer in senders} if self._shared is not None else {}
-        return [self._received(number, shared) for number in range(len(self._routes))]
+        return [self._received(number, shared, early) for number in range(len(self._routes))]
 
-    def _received(self, number: int, shared: dict[int, list[Tensor]]) -> Tensor | None:
+    def _received(self, number: int, shared: dict[int, list[Tensor]], early: dict[Any, Tensor]) -> Tensor | None:
         receives = self._routes[number].receives
         if not receives:
             return None
@@ -159,7 +179,15 @@ class PendingMessages:
             return next(iter(near.values()))
         for peer, rows in near.items():
             self._place(number, peer).copy_(rows)
-        return self._inbox(number).to(self.start[number].device, non_blocking=True)
+        inbox = self._inbox(number)
+        parts = {peer: early[number, peer] for peer in receives if (number, peer) in early}
+        blocks = {(x.untyped_storage().data_ptr(), x.untyped_storage().nbytes()) for x in parts.values()}
+        if len(parts) == len(receives) and [size for _, size in blocks] == [inbox.nbytes]:  # as was expected
+            inbox = parts[min(parts)].as_strided((inbox.nbytes,), (1,)).view(inbox.dtype).view(inbox.shape)
+        else:
+            for peer, data in parts.items():
+                as_bytes(self._place(number, peer)).copy_(data)
+        return inbox.to(self.start[number].device, non_blocking=True)
 
     def done(self) -> None:
         """Release the received rows. Other ranks may then overwrite the rows that are in shared memory."""

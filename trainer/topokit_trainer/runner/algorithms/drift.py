@@ -89,7 +89,7 @@ class Corrected(Configured):
         moments = self._moments(nodes)
         roundings = with_second_moments(nodes.roundings, moments)
         overlaps = self.config.order == "awc"
-        return nodes.start_rounded(nodes.plans(step), nodes.parameters + moments, roundings, keep=overlaps)
+        return nodes.start_rounded(nodes.plans(step), nodes.parameters + moments, roundings, keep=overlaps, number=step)
 
     def _finish_round(self, nodes: Nodes, under_way: RoundUnderWay) -> None:
         with under_way, nodes.measured():

@@ -1,0 +1,340 @@
+"""Ranks that leave their loops in many ways, with receives posted early. All messages go through sockets."""
+
+import gc
+import os
+import signal
+import sys
+import time
+import warnings
+from collections import Counter
+from contextlib import contextmanager, nullcontext, suppress
+from itertools import count
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from topokit import design, with_failures
+from topokit.errors import TopokitError
+from topokit_trainer import train
+from topokit_trainer.common import torch_private
+from topokit_trainer.common.transport import exchange, mailbox
+from topokit_trainer.gossip import GossipMixer, init_process_group
+from topokit_trainer.gossip.ranks import world_of
+from topokit_trainer.runner.nodes import Nodes
+
+from support.processes.blocked_pairs import pretended_firewall
+from support.processes.ranks import in_turn
+from support.processes.socket_bytes import without_shared_memory
+
+RANKS = 4
+TIMEOUT = 30
+WIDTH = 48  # parameters are padded to multiples of 64 bytes
+
+
+def through_sockets(calls, blocked=()):
+    """Make the calls in one process group, in which some pairs may be `blocked`."""
+    warnings.filterwarnings("ignore", ".* is not the one that was saved")  # `Loop` sets the weights in each round
+    with without_shared_memory(), pretended_firewall(blocked) if blocked else nullcontext():
+        init_process_group("gloo", timeout=TIMEOUT)
+        return in_turn(calls)
+
+
+def box():
+    return mailbox._mailboxes[dist.group.WORLD]
+
+
+def early():
+    """Return the number of early receives of each size."""
+    return Counter(size for (_, size), receives in box()._early.items() for _ in receives)
+
+
+def schedule_of(name):
+    if name == "failures":
+        return with_failures(design("complete", RANKS), link_failures=0.4, seed=1)
+    return design(name, RANKS)
+
+
+class Loop:
+    """A mixer whose every round is compared with the product of its matrix and all ranks' values."""
+
+    numbers = count()
+
+    def __init__(self, name, width=WIDTH, overlaps=False):
+        self.schedule, self.overlaps = schedule_of(name), overlaps
+        self.weight = nn.Parameter(torch.zeros(width))
+        self.frozen = nn.Parameter(torch.zeros(16), requires_grad=False)
+        self.mixer = GossipMixer([self.weight, self.frozen], self.schedule, broadcast=False, scale_weights=False)
+        self.begin_anew()
+
+    def begin_anew(self):
+        """Draw other values from now on, so that an old message cannot pass for a new one."""
+        self.number = next(self.numbers)
+
+    def start(self):
+        t = self.mixer.rounds
+        values = np.random.default_rng([self.number, t]).random((RANKS, len(self.weight)), dtype=np.float32)
+        self.weight.data.copy_(torch.from_numpy(values[dist.get_rank()]))
+        self.expected = (self.schedule.round(t).to_dense() @ values)[dist.get_rank()]
+        if self.overlaps:
+            self.mixer.start()
+
+    def finish(self):
+        self.mixer.finish() if self.overlaps else self.mixer.mix()
+        np.testing.assert_allclose(self.weight.detach().numpy(), self.expected, atol=1e-6)
+
+    def run(self, rounds=7):
+        for _ in range(rounds):
+            self.start()
+            self.finish()
+        return self
+
+
+def require_usable_group():
+    total = torch.ones(1)
+    dist.all_reduce(total)
+    assert total == RANKS
+    value, rank = torch.tensor([dist.get_rank()]), dist.get_rank()
+    if rank < 2:
+        dist.send(value, 1) if rank == 0 else dist.recv(value, 0)
+        assert value == 0
+
+
+def plain(name, overlaps):
+    Loop(name, overlaps=overlaps).run(12)
+    return early()
+
+
+def new_schedules(names):
+    """Replace the mixer by one with another schedule or size. Only one rank collects the old mixer."""
+    kept = []
+    for name, width in names:
+        kept.append(Loop(name, width).run())
+        if dist.get_rank() == 1:
+            kept.clear()
+            gc.collect(1)
+        require_usable_group()
+    return early()
+
+
+def loading(overlaps):
+    loop = Loop("one-peer-exponential", overlaps=overlaps).run(3)
+    state = loop.mixer.state_dict()
+    loop.run(4).start()
+    loop.mixer.load_state_dict(state)
+    loop.begin_anew()
+    return loop.run().mixer.rounds
+
+
+def two_mixers(width):
+    """Let a second mixer begin during a round of the first, and then take turns."""
+    first = Loop("one-peer-exponential", overlaps=True).run(3)
+    first.start()
+    second = Loop("ring", width).run(2)
+    first.finish()
+    for _ in range(6):
+        first.start()
+        second.run(1)
+        first.finish()
+    return first.mixer.rounds, second.mixer.rounds
+
+
+def freezing():
+    loop = Loop("ring").run()
+    loop.frozen.data.fill_(dist.get_rank())
+    loop.frozen.requires_grad_(True)
+    loop.run()
+    loop.weight.requires_grad_(False)
+    loop.run()
+    return early(), loop.frozen[0].item()
+
+
+def unequal_budgets():
+    """Let the ranks post 0, 1, 2 and 4 rounds ahead."""
+    rounds = [0, 1, 2, 9][dist.get_rank()]
+    with mock.patch.object(mailbox.Mailbox, "_post_early", _limited(rounds)):
+        Loop("directed-ring").run()
+        return sum(early().values())
+
+
+def _limited(rounds, post=mailbox.Mailbox._post_early):
+    return lambda self, world, upcoming: post(self, world, list(upcoming)[:rounds])
+
+
+def with_budget(budget):
+    """Return the early receives of a ring, if their buffers may have `budget` bytes."""
+    world = world_of(dist.group.WORLD, torch.device("cpu"))
+    mailbox.begin_anew(world)  # the tags depend on the budget
+    with mock.patch.object(mailbox, "EARLY_BYTES", budget):
+        Loop("ring").run()
+        found = early()
+        exception("load")
+        mailbox.begin_anew(world)
+    return found
+
+
+def exception(way_on):
+    """Rank 1 fails before a round, which the others have begun when they hear of it. Then all continue."""
+    loop = Loop("ring", overlaps=True).run(3)
+    state = loop.mixer.state_dict()
+    loop.run(3)
+    if dist.get_rank() != 1:
+        loop.start()
+    require_usable_group()
+    if way_on == "load":
+        loop.mixer.load_state_dict(state)
+        loop.begin_anew()
+        return loop.run().mixer.rounds
+    rounds = Loop("ring").run().mixer.rounds
+    if dist.get_rank() in (0, 2):  # their round has no message from rank 1
+        with pytest.raises(TopokitError, match="a round of gossip was interrupted"):
+            loop.finish()
+    return rounds
+
+
+@contextmanager
+def interrupted_at(event):
+    """Raise KeyboardInterrupt at one of the places in the mailbox's file at which Python handles signals."""
+    events = count()
+
+    def profile(frame, kind, _):
+        if frame.f_code.co_filename == mailbox.__file__ and kind in ("call", "c_return") and next(events) == event:
+            raise KeyboardInterrupt
+
+    sys.setprofile(profile)
+    try:
+        yield
+    finally:
+        sys.setprofile(None)
+
+
+def interrupted_everywhere():
+    """Interrupt rank 0 at each place of a round in turn, and resume. Return the number of interruptions."""
+    loop = Loop("ring", overlaps=True).run(1)
+    state = loop.mixer.state_dict()
+    for done in count():
+        loop.run(4)
+        has_passed = torch.zeros(1)
+        if dist.get_rank() == 0:
+            with suppress(KeyboardInterrupt), interrupted_at(done):
+                loop.run(1)
+                has_passed += 1
+        else:
+            loop.start()
+        dist.all_reduce(has_passed)
+        loop.mixer.load_state_dict(state)
+        loop.begin_anew()
+        if has_passed:
+            loop.run()
+            return done
+    return None
+
+
+def continued_after_interruption():
+    """Return the error of a rank that continues its loop after Ctrl-C has hit the posting of a round."""
+    loop = Loop("ring").run()
+    with pytest.raises(KeyboardInterrupt), interrupted_at(6):
+        loop.run(1)
+    with pytest.raises(TopokitError) as error:
+        loop.run(1)
+    Loop("ring").run()
+    return str(error.value)
+
+
+def ctrl_c_while_waiting():
+    """Send a real SIGINT to rank 0 while it waits for a message."""
+    loop = Loop("complete", overlaps=True).run(5)  # after rounds 4 and 8, rank 0 also reports on the frozen layer
+    store = torch_private.default_store()
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+
+    def wait_for_ctrl_c():
+        store.set("waits", str(os.getpid()))
+        loop.finish()
+        time.sleep(TIMEOUT)
+
+    if dist.get_rank() == 0:
+        loop.start()
+        with pytest.raises(KeyboardInterrupt):
+            wait_for_ctrl_c()
+    else:
+        if dist.get_rank() == 1:
+            store.wait(["waits"])
+            time.sleep(0.05)
+            os.kill(int(store.get("waits")), signal.SIGINT)
+        loop.run(1)
+    signal.signal(signal.SIGINT, previous)
+    require_usable_group()
+    return Loop("complete").run().mixer.rounds
+
+
+def both_ways(function, *arguments):
+    """Return the results of a function with early receives, and without. Also return the number of early receives."""
+    found = function(*arguments)
+    posted = sum(early().values())
+    with mock.patch.object(exchange, "mailbox_of", return_value=None):
+        return found, function(*arguments), posted
+
+
+def trained(overlaps, options):
+    torch.manual_seed(dist.get_rank())
+    model = nn.Sequential(nn.Linear(5, 3).bfloat16(), nn.Linear(3, 3))
+    if options.get("correct_drift"):
+        optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    else:
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    mixer = GossipMixer(model, "base-2" if options else "exponential", optimizer=optimizer, **options)
+    for _ in range(9):
+        if overlaps:
+            mixer.start()
+        optimizer.zero_grad()
+        model[1](model[0](torch.randn(4, 5).bfloat16()).float()).square().sum().backward()
+        if overlaps:
+            mixer.finish()
+        optimizer.step()
+        if not overlaps:
+            mixer.mix()
+    return [x.tolist() for x in model.parameters()]
+
+
+def run_of(name, nodes, options):
+    final = train(name, nodes=nodes, problem="quadratic", steps=12, lr=0.05, **options).final
+    return {key: value for key, value in final.items() if key != "seconds"}
+
+
+def failed_run():
+    """Let a run of the trainer fail on all ranks, rank 1 one round before the others. Then run it again."""
+
+    def fails(nodes, step, compute=Nodes.compute_gradients):
+        if step == (4 if dist.get_rank() == 1 else 5):
+            raise ZeroDivisionError
+        compute(nodes, step)
+
+    options = {"order": "awc"}
+    before = run_of("directed-ring", RANKS, options)
+    with mock.patch.object(Nodes, "compute_gradients", fails), pytest.raises(ZeroDivisionError):
+        run_of("directed-ring", RANKS, options | {"seed": 1})
+    return before, run_of("directed-ring", RANKS, options)
+
+
+def with_lost_rank(name):
+    """Return the error of a rank whose peer is killed."""
+    loop = Loop(name).run()
+    dist.barrier()
+    if dist.get_rank() == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    with pytest.raises(TopokitError) as error:
+        loop.run(100)
+    return str(error.value)
+
+
+def ending_at_once(width):
+    """Run a directed ring whose rank 1 is slow, and return without any collective operation."""
+    init_process_group("gloo", timeout=TIMEOUT)
+    loop = Loop("directed-ring", width)
+    for _ in range(8):
+        loop.run(1)
+        time.sleep(0.15 * (dist.get_rank() == 1))
+    return loop.mixer.rounds

@@ -1,0 +1,149 @@
+"""Post the receives of plain gossip some rounds early, because gloo sends a message only after the receiver has asked.
+
+A posted receive cannot be cancelled. If it is dropped and its message comes, the connection hangs. A longer message
+aborts the process, and a shorter one is accepted silently. Three rules make early receives safe all the same:
+
+- A message's tag follows from its size, so the k-th message of a size between two ranks meets the k-th receive of that
+  size. A sender need not know how far ahead its peer has posted, and a wrong guess about later rounds only costs time.
+- The operations belong to the process group, and not to a mixer or a round. No exception can therefore drop them.
+- When all ranks begin anew, they compare their counts, and complete each send or receive that has no counterpart.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from topokit.errors import TopokitError
+from topokit.network.steps import EARLY_BYTES
+from topokit_trainer.common.ranks.world import PeerLostError, World, collective
+from topokit_trainer.common.transport.distributed import Messages, empty_inbox, for_backend
+from topokit_trainer.common.transport.interface import Receive
+
+TAGS = 1 << 30  # the first tag, far from those that a script would choose, and the number of tags
+ROUND = "a round of gossip"
+INTERRUPTED = "a round of gossip was interrupted; on all ranks, create a new mixer or call load_state_dict"
+
+
+class Mailbox:
+    """The messages of plain gossip in one process group. It must not refer to the group, with which it ends."""
+
+    def __init__(self) -> None:
+        self.sent: defaultdict[Receive, int] = defaultdict(int)  # the number of messages, by peer and size
+        self._posted: defaultdict[Receive, int] = defaultdict(int)  # the same for receives
+        self._open: dict[dist.Work, int] = {}  # the operations that nobody has waited for, each with its peer
+        self._early: defaultdict[Receive, deque[tuple[dist.Work, Tensor]]] = defaultdict(deque)
+        self._early_bytes = 0
+        self._is_interrupted = False  # whether Ctrl-C may have left `_early` out of order
+        self._mismatches = 0  # how often `settle` has ended a round that only some ranks had begun
+
+    def start(
+        self, world: World, sends: Messages, inboxes: Messages, upcoming: Iterable[Sequence[Receive]]
+    ) -> Callable[[], list[Tensor | None]]:
+        """Start a round, and post as many lists of `upcoming` receives as fit, each into one block of memory.
+
+        Return a function that waits, and returns each inbox's bytes from an early receive, or None if it has them.
+        """
+        if self._is_interrupted:
+            raise TopokitError(INTERRUPTED)
+        sends = for_backend(world, sends) if sends or inboxes else []
+        try:
+            taken = [self._take(world, peer, inbox) for peer, inbox in inboxes]
+            with suppress(PeerLostError):  # a peer may have finished its loop
+                self._post_early(world, upcoming)  # before the sends, so that a peer has read the requests when it ends
+            works = [work for work, _ in taken] + [self._post(world, "send", peer, x) for peer, x in sends]
+        except BaseException as error:
+            self._is_interrupted = not isinstance(error, PeerLostError)
+            raise
+        mismatches = self._mismatches
+
+        def wait() -> list[Tensor | None]:
+            if self._mismatches != mismatches:
+                raise TopokitError(INTERRUPTED)
+            self._wait(works)
+            return [data for _, data in taken]
+
+        return wait
+
+    def _take(self, world: World, peer: int, inbox: Tensor) -> tuple[dist.Work, Tensor | None]:
+        if not self._early[peer, inbox.nbytes]:
+            return self._post(world, "recv", peer, inbox), None
+        self._early_bytes -= inbox.nbytes
+        return self._early[peer, inbox.nbytes].popleft()
+
+    def _post_early(self, world: World, upcoming: Iterable[Sequence[Receive]]) -> None:
+        needed: defaultdict[Receive, int] = defaultdict(int)
+        for receives in upcoming:
+            for receive in receives:
+                needed[receive] += 1
+            # A peer's first receive is never early: it may block until the peer connects, which it does in that round.
+            if missing := [one for one in receives if self._posted.get(one) and needed[one] > len(self._early[one])]:
+                sizes = [size for _, size in missing]
+                if self._early_bytes + sum(sizes) > EARLY_BYTES:
+                    return
+                block = empty_inbox(world, (sum(sizes),), torch.uint8)
+                for (peer, size), data in zip(missing, block.split_with_sizes(sizes), strict=True):
+                    self._early[peer, size].append((self._post(world, "recv", peer, data), data))
+                    self._early_bytes += size
+
+    def _post(self, world: World, act: str, peer: int, data: Tensor, size: int = 0) -> dist.Work:
+        """Post a "send" or a "recv" that counts as a message of `size` bytes, by default those of `data`."""
+        size = size or data.nbytes
+        tag = TAGS + min(size, EARLY_BYTES + 1 + size % (TAGS // 2 - 1))  # only sizes that are never early share tags
+        world.connect(peer)
+        # The call is lazy, so that no KeyboardInterrupt can come between counting it, making it and keeping its result.
+        posting = zip(map(getattr(world.group or dist.group.WORLD, act), [[data]], [peer], [tag]), [peer], strict=True)
+        with collective(ROUND, peer):
+            (self.sent if act == "send" else self._posted)[peer, size] += 1
+            self._open.update(posting)
+        return next(reversed(self._open))
+
+    def _wait(self, works: Iterable[dist.Work]) -> None:
+        for work in filter(self._open.__contains__, works):
+            with collective(ROUND, self._open[work]):
+                work.wait()
+            del self._open[work]
+
+    def settle(self, world: World, value: Any) -> list[Any]:
+        """Do the work of `begin_anew`. A round that all ranks have begun, as another mixer may, keeps its messages."""
+        everyone = world.gather((value, self.sent, self._posted))
+        self._is_interrupted = True
+        for peer, (_, sent, posted) in enumerate(everyone):
+            for size in {size for rank, size in sent | posted if rank == world.rank}:
+                self._mismatches += sent[world.rank, size] != self._posted[peer, size] - len(self._early[peer, size])
+                for _ in range(sent[world.rank, size] - self._posted[peer, size]):
+                    self._post(world, "recv", peer, empty_inbox(world, (size,), torch.uint8))
+                for _ in range(posted[world.rank, size] - self.sent[peer, size]):
+                    self._post(world, "send", peer, torch.zeros(1, dtype=torch.uint8, device="cpu"), size)
+        # Ctrl-C ends a wait only after its operation is complete, and gloo would never return from a second wait.
+        self._wait([work for work in self._open if not work.is_completed()])
+        self._open.clear()
+        self._early.clear()
+        self._early_bytes = 0
+        self._is_interrupted = False
+        return [value for value, _, _ in everyone]
+
+
+_mailboxes: WeakKeyDictionary[Any, Mailbox] = WeakKeyDictionary()
+
+
+def mailbox_of(world: World) -> Mailbox | None:
+    """Return the mailbox of a world's process group, if any. NCCL has no tags, and `delivery` needs Linux."""
+    if world.backend != "gloo" or world.size == 1 or sys.platform != "linux":
+        return None
+    group = world.group or dist.group.WORLD
+    return _mailboxes.get(group) or _mailboxes.setdefault(group, Mailbox())
+
+
+def begin_anew(world: World, value: Any = None) -> list[Any]:
+    """End the early receives and the interrupted rounds of the process group, and all-gather `value`."""
+    mailbox = mailbox_of(world)
+    return world.gather(value) if mailbox is None else mailbox.settle(world, value)
