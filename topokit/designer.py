@@ -210,11 +210,13 @@ def design_links(links: Links, weights: str | None = None, weight_options: Mappi
         advice = advice_on_strays(links) if links.form else []
         raise GraphError("; ".join([str(error), *advice, *links.notes])) from None
     if not links.form:
-        return schedule
+        return (
+            replace(schedule, provenance={**schedule.provenance, **links.provenance}) if links.provenance else schedule
+        )
     form = f"a directed {links.form}" if links.directed else f"an undirected {links.form}"
     rounds = f" and {count(len(links.rounds), 'round')}" if links.rounds else ""
     reading = f"read as {form} of {count(links.nodes, 'node')}{rounds}, with {schedule.provenance['weights']} weights"
-    if form in ("an undirected edge list", "an undirected adjacency list"):
+    if form in ("an undirected edge list", "an undirected adjacency list") and not links.losses:
         reading += "; for one-way links, pass --directed"
     notes = [reading, *links.notes, *schedule.notes]
     return replace(schedule, provenance={**schedule.provenance, **links.provenance, "notes": notes})

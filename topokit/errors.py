@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import json
 import re
+import sys
+import warnings
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from traceback import walk_stack
 
 __all__ = [
     "CheckError",
@@ -17,6 +20,7 @@ __all__ = [
     "EdgeWeightsWarning",
     "GraphError",
     "InputError",
+    "InputWarning",
     "LinkError",
     "ScheduleError",
     "TopokitError",
@@ -56,6 +60,18 @@ class ConvergenceError(TopokitError):
 
 class EdgeWeightsWarning(UserWarning):
     """A graph has edge weights, but they were replaced by weights that the caller did not choose."""
+
+
+class InputWarning(UserWarning):
+    """Input was used in a way that the caller should check, such as rows that were matched with nodes by position."""
+
+
+def warn_of(message: str, category: type[Warning] = InputWarning) -> None:
+    """Warn at the user's line, because Python shows a warning only once for each line. An empty message is none."""
+    if message:
+        modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(sys._getframe()))
+        level = next((level for level, module in enumerate(modules, 1) if not module.startswith("topokit")), 1)
+        warnings.warn(message, category, stacklevel=level)
 
 
 @contextmanager

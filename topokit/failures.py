@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import numpy as np
+
 from topokit.errors import InputError, located
-from topokit.kinds.failing import Failing, check_probability
-from topokit.names import ScheduleLike, as_schedule
-from topokit.network.losses import LinkFailuresLike, as_link_failures
+from topokit.graphs.sketch import links_in
+from topokit.kinds.failing import Failing, check_probability, links_of
+from topokit.matrix import IntArray
+from topokit.names import ScheduleLike, as_schedule, is_name
+from topokit.network.losses import LinkFailuresLike, as_link_failures, measured_losses
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.claims import compute_claims
+from topokit.schedule.given import read_input
 
 OUTDATED = ("optimality", "search")  # these parts of the provenance hold only without failures
 
@@ -18,7 +25,7 @@ def with_failures(
     schedule: ScheduleLike,
     nodes: int | None = None,
     *,
-    link_failures: LinkFailuresLike = 0.0,
+    link_failures: LinkFailuresLike | None = None,
     node_failures: float = 0.0,
     seed: int = 0,
 ) -> Schedule:
@@ -43,16 +50,21 @@ def with_failures(
         Anything that `topokit.as_schedule` accepts.
     nodes : int, optional
         Number of nodes. Required for the name of a topology.
-    link_failures : float, str, Path, DataFrame or array of shape (n, n), default 0
-        The probability that a link fails in a round, below 1, or each link's own:
+    link_failures : float, str, Path, DataFrame or array of shape (n, n), optional
+        The probability that a link fails in a round, below 1, or each link's own. The default is the rates that
+        `schedule` has if it is a table or a graph with a column or an attribute ``delivery`` (also ``pdr`` or ``prr``)
+        or ``loss``, and otherwise 0.
 
-        - A file or a frame with the columns ``source``, ``target`` and ``loss``, or a square frame with the nodes'
-          names on both axes. The names are `Schedule.labels`, or else 0 to n - 1; any other name is an error. A loss
-          is a percentage only if its cell or its heading says so.
-        - A matrix in the order of the schedule's nodes. NaN means no rate, and the diagonal is ignored.
+        - A file or a frame with the columns ``source``, ``target``, and ``delivery`` or ``loss``, or a square one of
+          losses with the nodes' names on both axes. The names are `Schedule.labels`, the graph's ids, or else 0 to
+          n - 1; any other name is an error. A rate is a percentage only if its cell or its heading says so.
+        - A matrix of losses in the order of the schedule's nodes, or its file. NaN means no rate, and the diagonal is
+          ignored. A matrix must be symmetric, unless it is triangular with NaN.
 
-        Every link that the schedule can use needs a rate below 1, and other links are ignored. One direction of a link
-        is enough. Two different rates for a link are an error, because it fails in both directions at once.
+        A link fails in both directions at once. If a table lists any pair in both directions, each row is one
+        direction: their delivery rates multiply, and a direction without a row never delivers. The exception is a
+        column ``loss`` in this argument that is equal in both directions for all links, which gives their rates.
+        Every link that the schedule can use needs a loss below 1, and other links are ignored.
     node_failures : float, default 0
         The probability that a node fails in a round, below 1. If nothing fails, the schedule is unchanged.
     seed : int, default 0
@@ -68,11 +80,20 @@ def with_failures(
     >>> [with_failures(name, 8, link_failures=0.1).mixing for name in ("ring", "one-peer-exponential")]
     ['doubly-stochastic', 'row-stochastic']
     """
-    base = as_schedule(schedule, nodes)
-    losses = as_link_failures(link_failures, base.nodes, base.labels)
+    given: Any = schedule if is_name(schedule) else read_input(schedule)
+    base = as_schedule(given, nodes)
+    if link_failures is None:
+        link_failures = measured_losses(given) or 0.0
+    losses = as_link_failures(link_failures, base.names, _links_of(base) if base.names.listing else ())
     if check_probability(node_failures, "node") == 0 and losses == 0:
         return base
     with located(base.name, InputError):
         rule = Failing(base.rule, losses, node_failures, seed)
     provenance = {key: value for key, value in base.provenance.items() if key not in OUTDATED}
     return Schedule(rule, provenance, compute_claims(rule), base.placement)
+
+
+def _links_of(schedule: Schedule) -> IntArray:
+    """Return the links of the user's graph, shape (m, 2), as far as the schedule knows them."""
+    used = (links_of(W)[2] for W in schedule.rule.connections() or ())
+    return np.concatenate([links_in(schedule.provenance, schedule.nodes), *used])

@@ -79,11 +79,11 @@ class NodeNames:
 
     @cached_property
     def spellings(self) -> list[list[str]]:
-        """The complete lists of the nodes' names: the labels or numbers, and then the aliases if all have one."""
+        """The complete lists of the nodes' names: the labels or numbers, and then the aliases if they are distinct."""
         names = list(map(spelled, self.labels or range(self.nodes)))
         aliases = {spelled(name): spelled(alias) for name, alias in self.aliases.items()}
-        others = [aliases[name] for name in names if name in aliases]
-        return [names, others] if len(set(others)) == self.nodes else [names]
+        others = [aliases.get(name, name) for name in names]
+        return [names, others] if others != names and len(set(others)) == self.nodes else [names]
 
     @property
     def has_names(self) -> bool:

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import sys
-import warnings
 from collections.abc import Callable, Sequence
 
 import typer
 
 from topokit import __version__
-from topokit.errors import EdgeWeightsWarning
 from topokit.system.pipes import discard_output, ignoring_closed_pipes
 from topokit_cli.commands.active_nodes.command import active_nodes
 from topokit_cli.commands.analyze import analyze
@@ -129,7 +127,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _run(arguments: Sequence[str] | None) -> int:
     try:
-        with warnings.catch_warnings(action="ignore", category=EdgeWeightsWarning):  # commands print a note instead
+        with out.warnings_as_notes():
             status = app(arguments, prog_name="topokit", standalone_mode=False)
         sys.stdout.flush()
     except KeyboardInterrupt:

@@ -69,7 +69,7 @@ def test_the_ranking_follows_from_seconds_and_distances():
 
 
 def test_the_winner_changes_with_the_labels_and_the_step_time():
-    equal, skewed = (ranked(label_counts=counts).best for counts in (np.ones((6, 10)), COUNTS))
+    equal, skewed = (ranked(label_counts=counts).best for counts in (dict.fromkeys(PLACES, (1,) * 10), COUNTS))
     assert equal.seconds < skewed.seconds
     assert ranked(label_counts=COUNTS, step_seconds="100s").best.name == "complete"
 

@@ -91,7 +91,10 @@ def test_the_parts_combine(run, where, goal, limits, known):
     with warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always")
         ranking = recommend(*WHERE[where][1], goal=goal, **LIMITS[limits][1], **KNOWN[known][1])
-    assert len(warned) == (goal == "agreement" and "label_counts" in KNOWN[known][1])
+    has_counts = "label_counts" in KNOWN[known][1]
+    by_position = [each for each in warned if "matched by position" in str(each.message)]
+    assert len(by_position) == (has_counts and where == "named" and "network" not in KNOWN[known][1])
+    assert len(warned) - len(by_position) == (goal == "agreement" and has_counts)
     assert all(each.filename == __file__ for each in warned)
     assert ranking.best.schedule.dumps() == schedule.dumps()
 

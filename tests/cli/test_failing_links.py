@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import topokit
+from topokit.kinds.link_losses import LinkLosses
 
 
 def test_compare_answers_first_and_has_a_column_per_probability(screen):
@@ -89,7 +90,7 @@ def lossy(tmp_path):
     (tmp_path / "links.csv").write_text("source,target\na,b\nb,c\n")
     (tmp_path / "losses.csv").write_text(LOSSES)
     (tmp_path / "other.csv").write_text("rssi,per,tx,rx\n-60,0.2,a,b\n-80,0.5,c,b\n")
-    return topokit.with_failures(tmp_path / "links.csv", link_failures=[[0, 0.2, 1], [0.2, 0, 0.5], [1, 0.5, 0]])
+    return topokit.with_failures(tmp_path / "links.csv", link_failures=LinkLosses(3, [0, 1], [1, 2], [0.2, 0.5]))
 
 
 @pytest.mark.parametrize("words", [["losses.csv"], ["other.csv", "--header=-,loss,source,target"]])
@@ -110,7 +111,7 @@ def test_compare_has_a_column_for_a_file_of_rates(screen, lossy):
 
 def test_a_header_for_loss_rates_needs_their_file(run):
     outcome = run("analyze", "ring", "-n", 4, "--link-failures", 0.1, "--header", "source,target,loss")
-    assert (outcome.status, "--link-failures" in outcome.stderr) == (2, True)
+    assert (outcome.status, "but none was passed" in outcome.stderr) == (1, True)
 
 
 @pytest.mark.integration

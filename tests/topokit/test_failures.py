@@ -211,7 +211,7 @@ def test_schedules_without_plain_rounds_are_refused(name, words):
         with_failures(name, 4, node_failures=0.1)
 
 
-@pytest.mark.parametrize("p", [1, 10, -0.1, float("nan"), "0.1", [0.1], None])
+@pytest.mark.parametrize("p", [1, 10, -0.1, float("nan"), "0.1", [0.1]])
 def test_other_values_than_probabilities_are_refused(p):
     with pytest.raises(InputError, match="at least 0 and below 1"):
         with_failures("ring", 4, link_failures=p)

@@ -16,15 +16,17 @@ from topokit.analysis.timeline import Timeline
 from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.failures import DIVERGES, diverges, with_worst_case
 from topokit.errors import InputError, ScheduleError, located
+from topokit.failures import with_failures
 from topokit.graphs.edge_weights import warn
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import is_matrix
 from topokit.kinds.rounding import unrounded
 from topokit.names import ScheduleLike, as_schedule, is_name
+from topokit.network.losses import measured_losses
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import P, checks_positions, is_rule
-from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
+from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected, read_input
 from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
 from topokit.skew.counts import unseen_notes
 from topokit.skew.memories import MEMORY
@@ -164,26 +166,31 @@ def lazy_report(
     counts = None if label_counts is None else as_label_counts(label_counts)
     report = Report.of(schedule.rule, name=name, seed=seed, optimality=optimality, trees=trees, notes=schedule.notes)
     report = report.having(_memory=memory)
+    on_counts = []
     if counts is not None:
-        ordered = counts.of_nodes(schedule.nodes, schedule.labels)
-        report = report.having(disagreement=data_disagreement(schedule, counts), _label_counts=ordered)
+        ordered = counts.of_nodes(schedule.nodes, schedule.names)
+        report = report.having(disagreement=data_disagreement(schedule, ordered), _label_counts=ordered)
+        on_counts = [*unseen_notes(counts, label_counts), *ordered.notes[len(counts.notes) :]]
     if isinstance(rule := schedule.provenance.get("weights"), str) and rule != "given":
         report = report.having(weighting=rule)
     if isinstance(schedule.rule, Failing) and report.failures is not None:
         report = report.having(failures=with_worst_case(schedule.rule, report.failures))
     if (timeline := Timeline.of(schedule)) is not None:
         report = report.having(trace=timeline.needing(rounds_of_answer(report)))
-    notes = _advice_on_proof(schedule, report.exact_averaging) + on_memory + unseen_notes(counts, label_counts)
-    if counts is not None and counts.names and schedule.labels is None:
-        notes.append("label counts: the schedule's nodes have no names, so they got the rows in their order")
+    notes = _advice_on_proof(schedule, report.exact_averaging) + on_memory + on_counts
     notes += _unverified_claims(schedule, is_certified=optimality is not None)
     return report.having(notes=(*report.notes, *notes))
 
 
 def _schedule_of(what: ScheduleLike, nodes: int | None, weights: str | None, **reading: Any) -> Schedule:
-    """Like `as_schedule`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
+    """Like `as_schedule`, but accept one doubly stochastic matrix that is not connected, such as a single round.
+
+    The links of a graph fail at its own rates.
+    """
     try:
-        return as_schedule(what, nodes, weights=weights, **reading)
+        given: Any = what if is_name(what) else read_input(what, weights=weights, **reading)
+        schedule = as_schedule(given, nodes, weights=weights, **reading)
+        return with_failures(schedule, link_failures=measured_losses(given))
     except ScheduleError:
         with suppress(InputError):  # the first error names the cause
             if not isinstance(what, Iterator) and isinstance(found := read_disconnected(what), Schedule):

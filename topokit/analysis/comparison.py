@@ -37,7 +37,7 @@ from topokit.failures import with_failures
 from topokit.kinds.failing import Failing
 from topokit.names import ScheduleLike
 from topokit.network import Network, bytes_per_node, parse_size, predict
-from topokit.network.losses import LinkFailuresLike, has_own_rates, name_of_losses
+from topokit.network.losses import MEASURED, LinkFailuresLike, LossTable, has_own_rates, name_of_losses
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.given import require_table
@@ -159,7 +159,9 @@ def compare(
     left_out += on_memory if goal == "training" or not chosen else []
     analysis = _Analysis(chosen, seed, network, size, counts, memory)
     rows = []
-    for row in analysis.rows(named_rows(made, swept, len(rules) > 1), failures):
+    own = [family.losses if link_failures is None else None for family, _, _ in made]
+    left_out += dict.fromkeys(f"{losses.origin}: {MEASURED}" for losses in own if losses)
+    for row in analysis.rows(zip(named_rows(made, swept, len(rules) > 1), own, strict=True), failures):
         rows.append(row)
         search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
@@ -219,17 +221,19 @@ class _Analysis(NamedTuple):
     counts: LabelCounts | None
     memory: float
 
-    def rows(self, named: Iterable[NamedRow], failures: Sequence[Mapping[str, Any]]) -> Iterator[Compared]:
-        """Yield a row for each schedule and each combination of failures."""
-        for (name, label, schedule), probabilities in product(named, failures or [{}]):
-            yield replace(self._row(name, schedule, probabilities), label=label)
+    def rows(
+        self, named: Iterable[tuple[NamedRow, LossTable | None]], failures: Sequence[Mapping[str, Any]]
+    ) -> Iterator[Compared]:
+        """Yield a row for each schedule, with its graph's own loss rates, and each combination of failures."""
+        for ((name, label, schedule), own), probabilities in product(named, failures or [{}]):
+            yield replace(self._row(name, schedule, probabilities, own), label=label)
 
-    def _row(self, name: str, schedule: Schedule, failures: Mapping[str, Any]) -> Compared:
-        schedule = with_failures(schedule, seed=self.seed, **failures)
+    def _row(self, name: str, schedule: Schedule, failures: Mapping[str, Any], own: LossTable | None) -> Compared:
+        schedule = with_failures(schedule, seed=self.seed, **{"link_failures": own, **failures})
         report = self._report(name, schedule)
         cells = {key: name_of_losses(value) if has_own_rates(value) else value for key, value in failures.items()}
         # Measure the row without failures in the same way as the others.
-        if failures and not (isinstance(schedule.rule, Failing) and any(cells.values())):
+        if failures and not (isinstance(schedule.rule, Failing) and (own or any(cells.values()))):
             with located(name):
                 report = report.having(failures=_without_failures(schedule, report))
         if self.network is not None and self.size is not None:
@@ -250,7 +254,7 @@ class _Analysis(NamedTuple):
 
     def _report(self, name: str, schedule: Schedule) -> Report:
         with located(name):
-            ordered = None if self.counts is None else self.counts.of_nodes(schedule.nodes, schedule.labels)
+            ordered = None if self.counts is None else self.counts.of_nodes(schedule.nodes, schedule.names)
         if not self.chosen:
             return analyze(schedule, name, seed=self.seed, label_counts=self.counts, memory=self.memory)
         return Report.of(schedule.rule, name=name, seed=self.seed, _label_counts=ordered, _memory=self.memory)

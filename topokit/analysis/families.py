@@ -17,6 +17,7 @@ from topokit.errors import GraphError, InputError, count
 from topokit.graphs.links import Links
 from topokit.kinds.kind import is_matrix
 from topokit.names import Name, ScheduleLike, is_name, name_in_words, name_of, parameters_in_words
+from topokit.network.losses import LossTable, measured_losses
 from topokit.readers.objects import needs_conversion
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
@@ -89,6 +90,7 @@ class Family(NamedTuple):
     name: str
     make: Callable[..., Schedule]  # make(nodes, seed, weights=name, weight_options=options)
     points: Sequence[tuple[int, str | None, int]]  # the (nodes, weights, seed) of each schedule
+    losses: LossTable | None = None  # the rates that came with a user's links
 
 
 def family_of(
@@ -117,7 +119,9 @@ def _own_family(item: Item, found: Schedule | Links, rules: Sequence[str | None]
     if isinstance(found, Schedule):
         return Family(item.label, item.name, lambda *_, **__: found, [(found.nodes, None, 0)])
     points = [(found.nodes, rule, 0) for rule in rules]
-    return Family(item.label, item.name, lambda *_, **how: finished(design_links(found, **how)), points)
+    return Family(
+        item.label, item.name, lambda *_, **how: finished(design_links(found, **how)), points, measured_losses(found)
+    )
 
 
 def design_all(

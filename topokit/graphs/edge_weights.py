@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import sys
-import warnings
-from traceback import walk_stack
 from typing import Any
 
 import networkx as nx
 import numpy as np
 from scipy import sparse
 
-from topokit.errors import EdgeWeightsWarning
+from topokit.errors import EdgeWeightsWarning, warn_of
 
 
 def is_weighted(graph: object) -> bool:
@@ -38,7 +35,5 @@ def warn_if_weighted(graph: object, what: str) -> None:
 
 
 def warn(message: str) -> None:
-    """Issue an `EdgeWeightsWarning` at the user's line, because Python shows a warning only once for each line."""
-    modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(sys._getframe()))
-    level = next((level for level, module in enumerate(modules, 1) if not module.startswith("topokit")), 1)
-    warnings.warn(message, EdgeWeightsWarning, stacklevel=level)
+    """Issue an `EdgeWeightsWarning`."""
+    warn_of(message, EdgeWeightsWarning)

@@ -14,7 +14,7 @@ import numpy as np
 from topokit.errors import GraphError, count
 from topokit.graphs.adjacency import GraphLike, asymmetric_pair, pattern_of
 from topokit.matrix import Graph
-from topokit.node_names import integer_of
+from topokit.node_names import integer_of, spelled
 from topokit.text.files import read_number
 
 Edges: TypeAlias = list[tuple[Any, Any, Any]]  # source, target, and the user's weight or None
@@ -39,7 +39,8 @@ class Links:
     provenance
         Entries for the schedule's provenance. ``columns`` has the ``used`` and ``ignored`` columns of a table. If the
         rounds have a length, ``trace`` has their ``round_seconds``, and the ``start`` of the first one in seconds,
-        which count from 1970 if the file is ``dated``.
+        which count from 1970 if the file is ``dated``. ``loss_rates`` is "read" if the links have any. For ``removed``
+        and ``listing``, see `NodeNames`.
     """
 
     graph: GraphLike
@@ -60,6 +61,12 @@ class Links:
         if isinstance(self.graph, nx.Graph):
             return self.graph.is_directed()
         return asymmetric_pair(pattern_of(self.graph)) is not None
+
+    @property
+    def losses(self) -> list[tuple[int, int, float]]:
+        """The nodes and the loss rate of each link, if the rates were measured."""
+        edges: Any = self.graph.edges(data="loss") if isinstance(self.graph, nx.Graph) else ()
+        return [(u, v, loss) for u, v, loss in edges if loss is not None]
 
     def merged(self) -> Graph:
         """Return the links of a file as one graph, with the notes in ``graph["notes"]``."""
@@ -115,6 +122,21 @@ def relabel(graph: Graph) -> Graph:
     result.add_nodes_from((number[u], graph.nodes[u] | ({} if same else {"label": names[u]})) for u in names)
     result.add_edges_from((number[u], number[v], data) for u, v, data in graph.edges(data=True))
     return result
+
+
+def name_in(attributes: Mapping[str, Any]) -> str | None:
+    """Return a node's ``label`` or ``name`` attribute, or None."""
+    return next((name for key in ("label", "name") if isinstance(name := attributes.get(key), str) and name), None)
+
+
+def add_aliases(numbered: Graph, graph: Graph) -> None:
+    """Keep the second name of each node of `graph`, an id or a label, as the attribute ``alias`` after `relabel`."""
+    for k, node in enumerate(node_order(graph)):
+        attributes = numbered.nodes[k]
+        names = (attributes.pop("alias", None), name_in(graph.nodes[node]), node)
+        label = spelled(attributes.get("label", k))
+        if others := [name for name in names if name is not None and spelled(name) != label]:
+            attributes["alias"] = others[0]
 
 
 def renumbered(rounds: Sequence[Edges], number: Mapping[Hashable, int]) -> list[Edges]:

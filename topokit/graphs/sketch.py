@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import networkx as nx
 import numpy as np
 
 from topokit.graphs.adjacency import GraphLike, pattern_of
-from topokit.graphs.links import relabel
+from topokit.graphs.links import Links, relabel
 from topokit.matrix import FloatArray, IntArray
+from topokit.node_names import NodeNames
 
 MOST_NODES = 2000  # larger graphs are not drawn, so their files stay small
 MOST_LINKS = 20_000
@@ -20,7 +22,7 @@ AXES = (("x", "y"), ("longitude", "latitude"), ("lon", "lat"))
 
 
 def graph_provenance(graph: GraphLike | str | int | None, *, with_links: bool = False) -> dict[str, Any]:
-    """Return the entries ``labels``, ``positions`` and ``graph_links`` of the provenance, as far as they are known.
+    """Return the provenance's ``labels``, ``aliases``, ``positions`` and ``graph_links``, as far as they are known.
 
     The links are kept if the nodes have positions, or `with_links`, for schedules whose rounds do not show the graph.
 
@@ -34,10 +36,17 @@ def graph_provenance(graph: GraphLike | str | int | None, *, with_links: bool = 
     entries: dict[str, Any] = {}
     if isinstance(graph, nx.Graph):
         graph = graph if set(graph) == set(range(len(graph))) else relabel(graph)
-        entries = _labels(graph) | positions_of(graph)
+        entries = _labels(graph) | _aliases(graph) | positions_of(graph)
     if with_links or "positions" in entries:
         entries |= _links(graph)
     return entries
+
+
+def names_in(links: Links) -> NodeNames:
+    """Return what the nodes of a user's links are called."""
+    graph = links.graph
+    entries = _labels(graph) | _aliases(graph) if isinstance(graph, nx.Graph) else {}
+    return replace(NodeNames.of({**links.provenance, **entries}, links.nodes), is_given=True)
 
 
 def positions_in(provenance: Mapping[str, Any], nodes: int) -> FloatArray | None:
@@ -78,6 +87,13 @@ def _labels(graph: Any) -> dict[str, Any]:
         return {}
     given = [node if label is None else label for node, label in sorted(labels.items())]
     return {"labels": [label if isinstance(label, int) else str(label) for label in given]}
+
+
+def _aliases(graph: Any) -> dict[str, Any]:
+    """Map names to second names, which stays true if the nodes get other numbers."""
+    nodes = graph.nodes(data=True)
+    aliases = {str(data.get("label", node)): str(data["alias"]) for node, data in nodes if "alias" in data}
+    return {"aliases": aliases} if aliases else {}
 
 
 def positions_of(graph: Any) -> dict[str, Any]:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 
 import networkx as nx
 
-from topokit.errors import GraphError, count, listed
+from topokit.errors import GraphError, InputError, count, listed, warn_of
 from topokit.graphs.links import Links
+from topokit.graphs.sketch import names_in
+from topokit.node_names import Name, NodeNames, integer_of, spelled
 
 STRAYS = "strays"  # the word for all of them in --without
 MAX_NAMED = 12
@@ -17,8 +19,7 @@ MAX_NAMED = 12
 
 def names_of(links: Links) -> list[int | str]:
     """Return the name of each node, or else its number."""
-    labels = nx.get_node_attributes(links.graph, "label") if isinstance(links.graph, nx.Graph) else {}
-    return [labels.get(node, node) for node in range(links.nodes)]
+    return list(names_in(links).labels or range(links.nodes))
 
 
 def strays_of(links: Links) -> list[int]:
@@ -47,9 +48,41 @@ def advice_on_strays(links: Links) -> list[str]:
         words[-len(strays) :] = [STRAYS]
     return [
         f"{links.nodes - len(strays)} nodes are connected, apart from {count(len(strays), 'stray node')} "
-        f"({listed(strays, MAX_NAMED)}): pass --without {shlex.quote(','.join(words))} to analyze or plot, or to "
-        "`export --to schedule`, which saves the rest for other commands"
+        f"({listed(strays, MAX_NAMED)}): pass --without {shlex.quote(','.join(words))} to design, analyze or plot (in "
+        "Python, without= of recommend), or to `export --to schedule`, which saves the rest for other commands"
     ]
+
+
+def without_named(links: Links, without: str | Iterable[Name], note: Callable[[str], None] = warn_of) -> Links:
+    """Remove the nodes in a list or in comma-separated text. The word "strays" stands for all stray nodes.
+
+    Examples
+    --------
+    >>> names_of(without_named(Links(nx.path_graph(5)), "1,strays"))
+    [2, 3, 4]
+    """
+    if not isinstance(links.graph, nx.Graph):
+        raise GraphError("nodes cannot be removed from a sparse matrix; pass a networkx graph")
+    names = names_in(links)
+    words = [word.strip() for word in without.split(",")] if isinstance(without, str) else list(map(str, without))
+    named = [word for word in words if word != STRAYS or word in names.spellings[0]]
+    left = without_nodes(links, {node_called(names, word, note) for word in named})
+    return left if named == words else without_nodes(left, strays_of(left))
+
+
+def node_called(names: NodeNames, word: str, note: Callable[[str], None]) -> int:
+    """Find a node of ``--without`` by its name, or else by its number, with a `note`."""
+    for spelling in names.spellings:
+        if spelled(word) in spelling:
+            return spelling.index(spelled(word))
+    own = names.spellings[0]
+    if (number := integer_of(word)) is None:
+        known = f" or names ({listed(own, most=8)})" if names.has_names else ""
+        raise InputError(f"--without expects comma-separated node numbers{known}, got {word!r}")
+    if not 0 <= number < len(own):
+        raise InputError(f"there is no node {number} to lose; nodes are numbered 0 to {len(own) - 1}")
+    note(f"no node has the name {word}, so --without {word} was read as the rank of {own[number]}")
+    return number
 
 
 def without_nodes(links: Links, gone: Collection[int]) -> Links:
@@ -67,7 +100,7 @@ def without_nodes(links: Links, gone: Collection[int]) -> Links:
     if len(number) < 2:
         raise GraphError(f"--without leaves {count(len(number), 'node')} of {links.name}; at least 2 must remain")
     graph = type(links.graph)()
-    graph.add_nodes_from((k, {"label": names[node]}) for node, k in number.items())
+    graph.add_nodes_from((k, links.graph.nodes[node] | {"label": names[node]}) for node, k in number.items())
     graph.add_edges_from((number[u], number[v], data) for u, v, data in links.graph.subgraph(number).edges(data=True))
     rounds = [[(number[u], number[v], w) for u, v, w in edges if u in number and v in number] for edges in links.rounds]
     removed = [names[node] for node in sorted(gone)]

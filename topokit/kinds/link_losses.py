@@ -73,7 +73,10 @@ class LinkLosses:
             )
         rates: FloatArray = self.loss[places]
         for key in keys[rates == 1]:
-            raise InputError(f"{self._link(key)} loses every message; remove it from the graph")
+            raise InputError(
+                f"{self._link(key)} loses every message in a direction, or the table has only its other direction; "
+                "remove it from the graph"
+            )
         return rates
 
     def of_links(self, source: IntArray, target: IntArray) -> float | LinkLosses:
@@ -82,6 +85,11 @@ class LinkLosses:
         if (rates == rates[:1]).all():
             return float(rates.max(initial=0))
         return LinkLosses(self.nodes, source, target, rates, self._labels)
+
+    def renumbered(self, number: Sequence[int], labels: Sequence[Any] | None) -> LinkLosses:
+        """Return the rates for nodes with these `labels`, after node k became node ``number[k]``."""
+        source, target = np.take(number, np.divmod(self._keys, self.nodes))
+        return LinkLosses(self.nodes, source, target, self.loss, labels)
 
     def content(self) -> dict[str, Any]:
         """Return the links, sorted and with source < target, and their rates as JSON values."""

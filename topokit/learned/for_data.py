@@ -25,6 +25,7 @@ from topokit.learned.placement.for_data import place_for_data
 from topokit.learned.restarts import Found, Report, Restarts
 from topokit.learned.starts import random_start
 from topokit.matrix import BoolArray, FloatArray, IntArray
+from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.skew import LabelCountsLike, as_label_counts
@@ -99,8 +100,7 @@ def learn_for_data(
         raise InputError(f"restarts must be at least 1, got {restarts}")
     deadline = deadline_of(time_limit)
     counts = as_label_counts(label_counts)
-    shares_names = not set(counts.names or ()).isdisjoint(limits.names or ())
-    counts = counts.of_nodes(limits.nodes, limits.names if shares_names else None)
+    counts = counts.of_free_nodes(NodeNames(limits.nodes, limits.names))
     limits.require()
     directed = not undirected and _limits_only_the_degree(limits)
     if not directed and limits.regular == 2:  # the only such graph is the ring, which most moves would cut in two

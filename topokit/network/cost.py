@@ -272,7 +272,7 @@ def round_seconds(
 def network_of(schedule: Schedule, network: Network) -> Network:
     """Return the network with the schedule's numbers of the nodes, which differ if its labels name hosts."""
     require_nodes(schedule.nodes, network)
-    return network_by_name(network, schedule.labels) if schedule.placement is None else network
+    return network_by_name(network, schedule.names) if schedule.placement is None else network
 
 
 def _phases_by_round(what: Schedule | MatrixLike, copies: int) -> tuple[int, Iterable[Iterable[MessageList]]]:

@@ -3,76 +3,87 @@
 from __future__ import annotations
 
 import os
-import re
-from collections.abc import Sequence
 from dataclasses import dataclass
-from decimal import Decimal
 from pathlib import Path
 from typing import Any, TypeAlias
-from unicodedata import normalize
 
 import numpy as np
 from numpy.typing import ArrayLike
+from scipy import sparse
 
-from topokit.errors import InputError, did_you_mean, listed, located
+from topokit.errors import InputError, listed, located, warn_of
+from topokit.graphs.links import Links
+from topokit.graphs.strays import names_of
 from topokit.kinds.failing import check_probability
 from topokit.kinds.link_losses import LinkLosses
-from topokit.node_names import integer_of
-from topokit.readers.edge_tables import edge_columns
-from topokit.readers.matrix_files import table_of, unpacked
+from topokit.matrix import FloatArray, IntArray
+from topokit.node_names import NodeNames, spelled
+from topokit.readers.edge_tables import edge_columns, is_matrix
+from topokit.readers.matrix_files import BINARY, read_matrices, suffix_of, table_of, unpacked
+from topokit.readers.rates import Measured, delivery_in, has_both_directions, link_losses
 from topokit.readers.table_extras import explained, totals_row, units_row
-from topokit.text.columns import LOSSES, Column, by_headings, filled, summary, with_roles
+from topokit.text.columns import IGNORED, LOSSES, RATES, Column, by_headings, filled, summary, with_roles
 from topokit.text.files import Row, Table, as_text, read_bytes, read_number
 from topokit.text.frames import Frame, has_same_names, is_frame, is_numbered, table_of_frame
 
-PERCENT = re.compile(r"(?i)%|percent|pct")
+WHAT = "loss rates"
+PLAIN = ["source", "target", "loss"]
+MEASURED = (
+    "its links fail at the measured rates; pass it to --link-failures to apply them to other schedules too, or pass "
+    "--link-failures 0 for reliable links"
+)
+ONE_RATE = "a link that has the same loss in both directions got that rate; to multiply them, pass a column delivery"
 
 
 @dataclass(frozen=True)
 class LossTable:
-    """Loss rates between named nodes: the place of each row, its two nodes and its rate."""
+    """Loss rates between named nodes, as rows of two nodes and a rate, or else a `matrix` in the nodes' order."""
 
     origin: str
-    rows: tuple[tuple[str, str, str, float], ...]
+    rows: tuple[tuple[Any, Any, float], ...] = ()
     notes: tuple[str, ...] = ()
+    matrix: FloatArray | None = None
 
-    def of_nodes(self, nodes: int, labels: Sequence[int | str] | None) -> LinkLosses:
-        """Match the names with the nodes' `labels`. Without labels, the names must be the numbers."""
-        numbers = {_plain(name): k for k, name in enumerate(labels or range(nodes))}
-        ends = []
+    def of_nodes(self, names: NodeNames, links: ArrayLike = ()) -> LinkLosses:
+        """Match the rates with the nodes. The known `links`, shape (m, 2), can show that a matrix has another order."""
+        if self.matrix is not None:
+            return _of_matrix(self.matrix, names, links)
+        ends = np.reshape(names.find((name for row in self.rows for name in row[:2]), self.origin), (-1, 2))
+        remain = (ends >= 0).all(axis=1)
+        (source, target), rates = ends[remain].T, np.array([row[2] for row in self.rows])[remain]
         with located(self.origin):
-            for place, *names, _ in self.rows:
-                for name in map(_plain, names):
-                    if name not in numbers:
-                        advice = did_you_mean(name, numbers) if labels and name[:1].isalpha() else ""
-                        known = advice or f"its nodes are {listed(numbers, most=4)}"
-                        raise InputError(f"{place}: the schedule has no node {name[:40]!r}; {known}")
-                    ends.append(numbers[name])
-            return LinkLosses(nodes, ends[::2], ends[1::2], [row[-1] for row in self.rows], labels)
+            return LinkLosses(names.nodes, source, target, rates, names.labels)
 
 
 LinkFailuresLike: TypeAlias = "float | str | Path | Frame | ArrayLike | LossTable | LinkLosses"
 
 
-def as_link_failures(what: LinkFailuresLike, nodes: int, labels: Sequence[int | str] | None) -> float | LinkLosses:
-    """Convert the argument ``link_failures`` of `topokit.with_failures` for a schedule with these nodes and labels.
+def as_link_failures(what: LinkFailuresLike, names: NodeNames, links: ArrayLike = ()) -> float | LinkLosses:
+    """Convert the argument ``link_failures`` of `topokit.with_failures`; see `LossTable.of_nodes`.
 
     Examples
     --------
-    >>> as_link_failures(0.1, 2, None), as_link_failures([[0, 0.2], [0.2, 0]], 2, None).rates([0], [1]).tolist()
+    >>> names = NodeNames(2)
+    >>> as_link_failures(0.1, names), as_link_failures([[0, 0.2], [0.2, 0]], names).rates([0], [1]).tolist()
     (0.1, [0.2])
     """
     if isinstance(what, LinkLosses):
         return what
-    if isinstance(what, LossTable):
-        return what.of_nodes(nodes, labels)
     if not has_own_rates(what):
         return check_probability(what, "link")
     if isinstance(what, str | os.PathLike):
-        return read_losses(what).of_nodes(nodes, labels)
-    if is_frame(what) and not _is_plain_matrix(what):
-        return _of_frame(what).of_nodes(nodes, labels)
-    return _of_matrix(what, nodes, labels)
+        what = read_losses(what)
+    elif is_frame(what) and not (names.has_names and _is_plain_matrix(what)):
+        what = _of_frame(what)
+    return what.of_nodes(names, links) if isinstance(what, LossTable) else _of_matrix(what, names, links)
+
+
+def measured_losses(what: object) -> LossTable | None:
+    """Return the loss rates that came with a user's links, if `what` is links and has any."""
+    if not isinstance(what, Links) or not (losses := what.losses):
+        return None
+    names = names_of(what)
+    return LossTable(what.name, tuple((names[u], names[v], loss) for u, v, loss in losses))
 
 
 def has_own_rates(what: Any) -> bool:
@@ -91,23 +102,27 @@ def name_of_losses(what: Any) -> str:
 
 
 def read_losses(path: str | os.PathLike[str], header: str | None = None) -> LossTable:
-    """Read a table with the roles source, target and loss, which `header` may give to its columns."""
-    data = read_bytes(Path(path))
-    with located(os.fspath(path)):
-        return _of_table(os.fspath(path), table_of(as_text(unpacked(data))), header)
-
-
-def _plain(name: object) -> str:
-    """Spell a node's name as the readers of graphs do, for which 7 and "7.0" are the same node."""
-    number = integer_of(name)
-    return normalize("NFC", str(name)) if number is None else str(number)
+    """Read a matrix of loss rates, or a table of links with rates, whose roles `header` may give."""
+    data, origin = unpacked(read_bytes(Path(path))), os.fspath(path)
+    with located(origin):
+        if suffix_of(origin) not in BINARY:
+            table = table_of(as_text(data))
+            if header is not None or not is_matrix(table):
+                return _of_table(origin, table, header)
+        (matrix, *others), names, notes = read_matrices(data, suffix_of(origin))
+        if others:
+            raise InputError(f"expected one matrix of loss rates, got {len(others) + 1}")
+        rates = np.asarray(sparse.coo_array(matrix).toarray(), dtype=np.float64)
+        rows = [(names[u], names[v], rate) for (u, v), rate in np.ndenumerate(rates)] if names else ()
+        return LossTable(origin, tuple(rows), tuple(notes), None if names else rates)
 
 
 def _is_plain_matrix(frame: Any) -> bool:
     return frame.shape[0] == frame.shape[1] and is_numbered(frame.index) and is_numbered(frame.columns)
 
 
-def _of_matrix(what: Any, nodes: int, labels: Sequence[int | str] | None) -> LinkLosses:
+def _of_matrix(what: Any, names: NodeNames, links: ArrayLike) -> LinkLosses:
+    nodes = names.nodes
     expected = f"a matrix of loss rates must be a dense array of {nodes} x {nodes} numbers"
     try:
         matrix = np.asarray(what, dtype=np.float64)
@@ -117,8 +132,25 @@ def _of_matrix(what: Any, nodes: int, labels: Sequence[int | str] | None) -> Lin
         ) from None
     if matrix.shape != (nodes, nodes):
         raise InputError(f"{expected}, got the shape {matrix.shape}")
+    if len(names.listing) == nodes:
+        _require_one_order(np.nan_to_num(matrix), names, np.reshape(links, (-1, 2)).astype(np.int64))
+    warn_of(names.match(None, WHAT).note)
     source, target = np.nonzero(~np.isnan(matrix))
-    return LinkLosses(nodes, source, target, matrix[source, target], labels)
+    return LinkLosses(nodes, source, target, matrix[source, target], names.labels)
+
+
+def _require_one_order(matrix: FloatArray, names: NodeNames, links: IntArray) -> None:
+    """Refuse a matrix that would give the links other rates in the order of the user's graph, and fits that order."""
+    place = np.argsort(names.find(names.listing, WHAT))
+    as_listed = matrix[np.ix_(place, place)]
+    is_link = np.eye(names.nodes, dtype=bool)
+    is_link[links[:, 0], links[:, 1]] = is_link[links[:, 1], links[:, 0]] = True
+    if not as_listed[~is_link].any() and not np.array_equal(as_listed, matrix):
+        raise InputError(
+            f"{WHAT}: the matrix may have the graph's own order of the nodes ({listed(names.listing, most=4)}) or the "
+            "sorted one; pass networkx.to_pandas_adjacency(graph, weight='loss'), or for the sorted order, "
+            "pandas.DataFrame(matrix, sorted(graph), sorted(graph))"
+        )
 
 
 def _of_frame(frame: Any) -> LossTable:
@@ -128,21 +160,28 @@ def _of_frame(frame: Any) -> LossTable:
             table = table_of_frame(frame)
             headless = table._replace(rows=table.rows[1:], header_rows=0)
             return _of_table(origin, headless if is_numbered(frame.columns) else table, None)
-        cells = [(f"row {u}", str(u), str(v), str(cell)) for v in frame for u, cell in frame[v].dropna().items()]
-        return LossTable(origin, tuple((place, u, v, _rate(place, cell, "")) for place, u, v, cell in cells))
+        cells = [(u, v, Column("", "loss", cells=[str(cell)])) for v in frame for u, cell in frame[v].dropna().items()]
+        return LossTable(origin, tuple((u, v, float(1 - delivery_in([cell], 0, f"row {u}"))) for u, v, cell in cells))
 
 
 def _of_table(origin: str, table: Table, header: str | None) -> LossTable:
     rows, columns = _columns(table, header)
-    used = {column.role: column for column in columns}
-    unit = "%" if PERCENT.search(f"{used['loss'].heading} {header}") else ""
-    found = []
+    source, target = (next(each.cells for each in columns if each.role == role) for role in ("source", "target"))
+    rates = [column for column in columns if column.role in RATES]
     with explained(table.rows, units_row, totals_row):
-        for (line, _), u, v, cell in zip(rows, *(used[role].cells for role in LOSSES), strict=True):
-            if not u or u != v:  # a self-loop has no rate
-                found.append((f"line {line}", u, v, _rate(f"line {line}", cell, unit)))
-    is_plain = [column.heading.lower() for column in columns] == list(LOSSES)
-    return LossTable(origin, tuple(found), (*table.notes, *([] if is_plain else [summary(columns)])))
+        measured = [
+            Measured(spelled(u), spelled(v), delivery_in(rates, k, f"line {line}"), f"line {line}")
+            for k, ((line, _), u, v) in enumerate(zip(rows, source, target, strict=True))
+            if not u or u != v  # a self-loop has no rate
+        ]
+    # A table of losses may repeat each link's rate in both directions, as a symmetric matrix does.
+    links = {(frozenset(row[:2]), row.delivery): row for row in measured}
+    is_repeated = rates[0].role == "loss" and len(links) == len({pair for pair, _ in links})
+    losses, left_out = link_losses(links.values() if is_repeated else measured)
+    is_plain = [column.heading.lower() for column in columns] == PLAIN
+    notes = [*table.notes, *([] if is_plain else [summary(columns)])]
+    notes += [ONE_RATE] if is_repeated and has_both_directions(measured) else list(filter(None, [left_out]))
+    return LossTable(origin, tuple((u, v, loss) for (u, v), loss in losses.items()), tuple(notes))
 
 
 def _columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]:
@@ -151,31 +190,24 @@ def _columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]
     rows = table.rows[first:]
     if not rows:
         raise InputError("the table has no links; expected rows of source,target,loss")
-    columns = by_headings(table.rows[first - 1][1], ["loss"]) if first else []
+    headings = table.rows[first - 1][1] if first else []
+    columns = by_headings(headings, ["delivery"])
+    if all(column.role == IGNORED for column in columns):
+        columns = by_headings(headings, ["loss"])
     for k, column in enumerate(named):
-        if column.role in LOSSES:
+        if column.role in ("source", "target"):
             columns[k] = column
     columns = filled(columns, rows)
-    if header is not None or (not first and len(columns) == len(LOSSES)):
-        columns = with_roles(columns, header or ",".join(LOSSES), LOSSES)
-    elif first and len(columns) > (width := len(table.rows[first - 1][1])):  # as with decimal commas without quotes
-        line, cells = next(row for row in rows if len(row[1]) > width)
-        raise InputError(f"line {line} has {len(cells)} cells, but the header has {width}")
-    if missing := [role for role in LOSSES if all(column.role != role for column in columns)]:
+    if header is not None or (not first and len(columns) == len(PLAIN)):
+        columns = with_roles(columns, header or ",".join(PLAIN), LOSSES)
+    elif first and len(columns) > len(headings):  # as with decimal commas without quotes
+        line, cells = next(row for row in rows if len(row[1]) > len(headings))
+        raise InputError(f"line {line} has {len(cells)} cells, but the header has {len(headings)}")
+    roles = {"loss" if column.role in RATES else column.role for column in columns}
+    if missing := [role for role in PLAIN if role not in roles]:
         raise InputError(
-            f"no column has the role {missing[0]}; name the columns source, target and loss, or pass one role for each "
-            "column in --header, with - for unused ones; the loss is the share of messages that do not arrive, which "
-            "is 1 minus the delivery rate"
+            f"no column has the role {missing[0]}; name the columns source, target, and loss or delivery, or pass one "
+            "role for each column in --header, with - for unused ones; the loss is the share of messages that do not "
+            "arrive"
         )
     return rows, columns
-
-
-def _rate(place: str, cell: str, unit: str) -> float:
-    number = read_number(cell.removesuffix("%").strip())
-    if number is not None and (unit or cell.endswith("%")):
-        number = float(Decimal(repr(float(number))) / 100)  # so that 7% is exactly 0.07
-    if number is None or not 0 <= number <= 1:
-        raise InputError(
-            f"{place}: the loss is {cell[:40]!r}; expected 0 to 1, or a percentage with % in the cell or in the heading"
-        )
-    return float(number)

@@ -6,21 +6,50 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from topokit.errors import InputError, count
-from topokit.matrix import Graph
+from topokit.errors import InputError, count, warn_of
 from topokit.network.model import Network
 from topokit.network.parts import End
+from topokit.node_names import NodeNames
 
+HOSTS = "the network's hosts"
 SHOWN = 4  # the most host names that an error message lists
 
 
-def network_by_name(network: Network, labels: Sequence[int | str] | None) -> Network:
-    """Renumber the nodes of a network so that node k is on the host named ``labels[k]``.
-
-    The network is returned unchanged if there are no labels, or if the labels are names but the hosts are unnamed.
-    """
-    order = _nodes_called(network, labels)
+def network_by_name(network: Network, names: NodeNames) -> Network:
+    """Renumber the nodes of a network so that each is on the host of its name; see `hosts_of_nodes`."""
+    order = hosts_of_nodes(network, names)
     return network if order == list(range(network.nodes)) else of_nodes(network, order)
+
+
+def hosts_of_nodes(network: Network, names: NodeNames) -> list[int]:
+    """Return the network's number for each node, by the rule of `NodeNames`. Warn if positions decide."""
+    if not (names.has_names or names.is_given):  # a built-in topology fits any hosts
+        return list(range(network.nodes))
+    shared = {host.name for host in network.hosts if len(host.nodes) > 1}.intersection(names.spellings[0])
+    if shared:
+        raise InputError(
+            f"{min(shared)} is a node of the graph, but in the network it is a host with several nodes; give each node "
+            "its own name"
+        )
+    ends = {end for link in network.links for end in (link.source, link.target)}
+    numbers = list(range(network.nodes))
+    if any(isinstance(end, int) for end in ends) and all(map(str.isdecimal, names.spellings[0])):
+        # The file may list only some nodes, so its numbers cannot be positions.
+        return sorted(numbers, key=replace(names, removed=()).find(numbers, HOSTS).__getitem__)
+    hosts = [] if are_unnamed(network) else node_names(network)
+    if set(hosts).isdisjoint(name for each in names.spellings for name in each):
+        if ends <= {None} and _has_equal_hosts(network):  # the order has no effect
+            return numbers
+        hosts = hosts if len(network.hosts) == network.nodes else []  # nodes that share a host have no names
+    # A links file numbers its hosts itself, so the numbers in their names contradict nothing.
+    rows, note = replace(names, is_given=False).match(hosts or numbers, HOSTS)
+    warn_of(note)
+    return rows
+
+
+def _has_equal_hosts(network: Network) -> bool:
+    kinds = {replace(host, name="", nodes=()) for host in network.hosts}
+    return len(kinds) == 1 and len(network.hosts) in (1, network.nodes) and not network.sites
 
 
 def without_hosts(network: Network, hosts: Collection[str]) -> Network:
@@ -78,15 +107,6 @@ def names_on_hosts(hosts: Sequence[str]) -> list[str]:
     return names
 
 
-def graph_by_name(graph: Graph, network: Network) -> Graph:
-    """Renumber the nodes of a graph to match a network, by matching each node's ``label`` to a host name."""
-    order = _nodes_called(network, [graph.nodes[node].get("label", node) for node in sorted(graph)])
-    result: Graph = graph.__class__(**graph.graph)
-    result.add_nodes_from(sorted((order[node], data) for node, data in graph.nodes(data=True)))
-    result.add_edges_from((order[u], order[v], data) for u, v, data in graph.edges(data=True))
-    return result
-
-
 def name_of(network: Network, node: int) -> str:
     """Return the name of a node for messages to the user: the name of its host, if it is the only node there."""
     host = network.hosts[network.host_of[node]]
@@ -100,36 +120,3 @@ def _shown(names: Sequence[str]) -> str:
 def are_unnamed(network: Network) -> bool:
     """Return whether the hosts have only the default names host0, host1, ..."""
     return all(host.name == f"host{k}" for k, host in enumerate(network.hosts))
-
-
-def _nodes_called(network: Network, labels: Sequence[int | str] | None) -> list[int]:
-    """Return the node of the network for each label."""
-    as_numbered = list(range(network.nodes))
-    hosts = {host.name: host.nodes for host in network.hosts}
-    if labels is None:
-        return as_numbered
-    numbers = [label for label in labels if isinstance(label, int)]
-    if len(numbers) == len(labels) and sorted(numbers) != as_numbered:
-        if any(isinstance(end, int) for link in network.links for end in (link.source, link.target)):
-            raise InputError(
-                f"the nodes of the graph are numbered {min(numbers)} to {max(numbers)}, and those of the network 0 to "
-                f"{network.nodes - 1}; use the same numbers in both"
-            )
-        return as_numbered
-    if len(numbers) == len(labels):
-        return numbers
-    if are_unnamed(network):
-        return as_numbered
-    if shared := next((label for label in labels if len(hosts.get(str(label), ())) > 1), None):
-        raise InputError(
-            f"{shared} is a node of the graph, but in the network it is a host with several nodes; give each node its "
-            "own name"
-        )
-    if len(hosts) < network.nodes:  # some hosts have several nodes, so the labels name nodes and not hosts
-        return as_numbered
-    if strange := [label for label in labels if str(label) not in hosts]:
-        raise InputError(
-            f"the node {strange[0]} is not a host of the network ({_shown(list(hosts))}); use the same names "
-            "in both, or number the nodes of the graph as the links file does"
-        )
-    return [hosts[str(label)][0] for label in labels]

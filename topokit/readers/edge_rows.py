@@ -11,7 +11,7 @@ from typing import Any
 
 from topokit.errors import GraphError
 from topokit.graphs.links import ONE_WAY_HEADER
-from topokit.text.columns import IGNORED, Column
+from topokit.text.columns import IGNORED, RATES, Column, as_option
 from topokit.text.files import MISSING, Row, read_number
 
 EVENTS = {"up": True, "down": False, "connect": True, "disconnect": False}
@@ -50,6 +50,11 @@ class EdgeTable:
     def clocks(self) -> list[Sequence[str]]:
         """The cells of the columns that say when a link exists."""
         return [self.used[role].cells for role in CLOCKS if role in self.used]
+
+    @cached_property
+    def rates(self) -> list[Column]:
+        """The columns of delivery or loss rates: none, one, or one for each direction."""
+        return [column for column in self.columns if column.role in RATES]
 
     @cached_property
     def lists_all_pairs(self) -> bool:
@@ -96,9 +101,12 @@ def is_directed(table: EdgeTable, asked: bool | None, notes: list[str]) -> bool:
         place = f"line {table.rows[kinds.index(kind)][0]}"
         directed = {"directed": True, "undirected": False}.get(kind.lower())
         if directed is None:
+            ignoring = as_option(
+                [IGNORED if each.role == "type" else each.role for each in table.columns], table.one_way
+            )
             raise GraphError(
-                f"{place}: the type of an edge must be 'Directed' or 'Undirected', not {kind!r}; give that column "
-                "another role with --header"
+                f"{place}: the type of an edge must be 'Directed' or 'Undirected', not {kind!r}; to ignore that "
+                f"column, pass {ignoring}"
             )
         if asked not in (None, directed):
             raise GraphError(

@@ -13,8 +13,9 @@ from topokit.errors import GraphError, count
 from topokit.readers.counts_line import without_counts
 from topokit.readers.edge_rows import CLOCKS, EVENTS, EdgeTable, has_attributes, is_on
 from topokit.readers.matrix_files import named_rows, numbers_columns, table_of
+from topokit.readers.rates import rate_named
 from topokit.readers.unclear_columns import node_columns, require_clear, unclear
-from topokit.text.columns import EDGES, IGNORED, Column, by_headings, counts_up, filled, find_header, with_roles
+from topokit.text.columns import EDGES, IGNORED, RATES, Column, by_headings, counts_up, filled, find_header, with_roles
 from topokit.text.files import Row, Table, read_number
 from topokit.text.times import RoundLength, form_of
 
@@ -159,6 +160,8 @@ def _given(rows: list[Row], columns: list[Column], header: str) -> EdgeTable:
         raise GraphError(f"--header has the role {min(span)}, so it also needs the role start")
     if len(roles & {"end", "duration", "state"}) > 1 or ("round" in roles and roles & {"time", "date"}):
         raise GraphError("--header may name either rounds or times, and only one of end, duration and state")
+    if _has_clock(given) and not roles.isdisjoint(RATES):
+        raise GraphError("--header may name either times or rates, because a link has the same rate in all rounds")
     if not _has_clock(given):
         given = [column._replace(role="connected") if column.role == "state" else column for column in given]
     return EdgeTable(rows, given, has_header=True, is_given=True, one_way="sender" in header.lower())
@@ -200,6 +203,9 @@ def _role_in(table: EdgeTable, column: Column, how: Reading) -> str:
         case "connected":  # at several times, true and false may also be events
             meanings = set(map(is_on, table.values(column)))
             fits = None not in meanings and (not (times or has_rounds) or table.lists_all_pairs)
+        case "delivery" | "loss":  # a trace has no rates, and one of the two columns says everything
+            is_needed = column.role == "delivery" or "delivery" not in table.used
+            fits = is_needed and not (times or has_rounds) and rate_named(column.heading) is not None
         case "weight":
             fits = column.heading.lower() != "value" or any(map(form_of, column.cells))
         case _:
@@ -214,7 +220,7 @@ def is_long_list(table: Table) -> bool:
     # Stacked adjacency matrices have zeros on their diagonals.
     diagonals = ("".join(row[k % width :][:1]) for k, (_, row) in enumerate(rows))
     may_be_matrices = len(rows) <= width + 1 or all(read_number(cell) == 0 for cell in diagonals)
-    return any(map(_is_one_event, rows)) or (not may_be_matrices and node_columns(filled([], rows)) is not None)
+    return any(map(_is_one_event, rows)) or (not may_be_matrices and bool(node_columns(filled([], rows))))
 
 
 def lists_edges(table: Table) -> bool:

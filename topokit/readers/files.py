@@ -1,6 +1,6 @@
 """Read a user's graph from files written by spreadsheets, networkx, SciPy, Gephi, yEd, igraph and Pajek.
 
-Every reader produces the same list of edges between named nodes, which is validated and numbered in one place.
+Every reader produces the same list of edges between named nodes, which is validated and numbered in `Draft`.
 """
 
 from __future__ import annotations
@@ -8,42 +8,37 @@ from __future__ import annotations
 import io
 import re
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
-from fractions import Fraction
+from collections.abc import Callable
 from functools import partial
 from itertools import compress
-from math import isfinite
 from pathlib import Path
 from typing import Any
-from unicodedata import normalize
 
 import networkx as nx
-import numpy as np
-from scipy import sparse
 
-from topokit.errors import GraphError, InputError, count, listed, located
-from topokit.graphs.links import NO_LINK, ROWS_SEND, Edges, Links, is_zero, node_order, relabel, renumbered
+from topokit.errors import GraphError, InputError, count, located
+from topokit.graphs.links import (
+    Links,
+    relabel,
+)
 from topokit.matrix import Graph
-from topokit.node_names import integer_of
 from topokit.readers import matrix_files
 from topokit.readers.adjacency_lists import require_spaces
-from topokit.readers.edge_rows import EdgeTable, attributes_in, is_directed
-from topokit.readers.edge_tables import MEASURED, Reading, edge_table, is_matrix, table_with_header
-from topokit.readers.matrix_files import NUMBER, Matrices, named_numbers
+from topokit.readers.draft import Draft
+from topokit.readers.edge_rows import EdgeTable, attributes_in, has_attributes, is_directed
+from topokit.readers.edge_tables import Reading, edge_table, is_matrix, table_with_header
+from topokit.readers.matrix_files import Matrices, named_numbers
 from topokit.readers.objects import converted, needs_conversion
 from topokit.readers.pajek import Pajek
+from topokit.readers.rates import rates_among
 from topokit.readers.table_extras import explained, refuse, totals_row
 from topokit.readers.traces import LASTING, rounds_of_table
 from topokit.system.garbage import collector_paused
 from topokit.text.columns import IGNORED, summary
-from topokit.text.files import MISSING, Table, as_text, read_bytes, read_json, read_number
+from topokit.text.files import Table, as_text, read_bytes, read_json
 
 __all__ = ["READERS", "links_of_file", "links_of_object", "read_graph", "relabel"]
 
-IDENTIFIERS = {"id", "index", "key", "label", "name"}  # edge attributes whose numbers are no quantities
-GENERATED = re.compile("n?[0-9]+")  # node ids that programs generate, such as "n0"; the real name is then an attribute
 TUPLE = re.compile(r"(?m)^\([0-9]+, [0-9]+[0-9, ]*\) \(")  # as networkx writes the nodes of a grid
 
 
@@ -71,7 +66,9 @@ def read_graph(path: str | Path, *, directed: bool | None = None, header: str | 
         A graph with nodes 0 to n - 1 (see `relabel`) and their names in the attribute ``label``. If the file has
         weights, edges have the attribute ``weight``: a float, or a Fraction if it is written as one ("1/3"). An edge u
         -> v means that u sends to v. Duplicate edges are merged, and self-loops without a weight are dropped, as
-        are edges of weight 0. Warnings about ambiguous input are in ``graph["notes"]``.
+        are edges of weight 0. Measured delivery or loss rates become the attribute ``loss`` of each link (see
+        `topokit.with_failures`), and a node's second name, such as its id, ``alias``. Warnings about ambiguous input
+        are in ``graph["notes"]``.
 
     Examples
     --------
@@ -105,7 +102,7 @@ def _graph_suffix(path: str | Path) -> str:
 def links_of_file(path: str | Path, data: bytes, how: Reading, *, is_edges: bool = False) -> Links:
     """Read the content of a graph file. If it `is_edges` for sure, an unknown suffix means a table."""
     read = READERS.get(matrix_files.suffix_of(path), _read_table) if is_edges else READERS[_graph_suffix(path)]
-    draft = _Draft(how)
+    draft = Draft(how)
     # The rows of a long table form no cycles, but the collector would search them again and again.
     with located(str(path), GraphError), collector_paused():
         read(draft, matrix_files.unpacked(data))
@@ -116,12 +113,12 @@ def links_of_file(path: str | Path, data: bytes, how: Reading, *, is_edges: bool
 
 def links_of_object(what: Matrices | Table | Graph, how: Reading) -> Links:
     """Read an adjacency or mixing matrix, a table or a networkx graph as its file would be read."""
-    draft = _Draft(how)
+    draft = Draft(how)
     _add_object(draft, what)
     return draft.finish()
 
 
-def _add_object(draft: _Draft, what: Matrices | Table | Graph) -> None:
+def _add_object(draft: Draft, what: Matrices | Table | Graph) -> None:
     if isinstance(what, Matrices):
         draft.add_matrices(what)
     elif isinstance(what, Table):
@@ -130,175 +127,11 @@ def _add_object(draft: _Draft, what: Matrices | Table | Graph) -> None:
         _read_by_networkx(draft, "networkx", lambda: what)
 
 
-@dataclass
-class _Draft:
-    """The graph while it is being read: nodes by name, and edges with their weights and places in the file."""
-
-    how: Reading = field(default_factory=Reading)
-    directed: bool = False
-    form: str = "graph"
-    rounds: list[Edges] = field(default_factory=list)
-    nodes: dict[Hashable, dict[str, Any]] = field(default_factory=dict)
-    edges: list[tuple[Hashable, Hashable, str, Any]] = field(default_factory=list)
-    unread: set[str] = field(default_factory=set)  # the edge attributes that may have been meant as weights
-    has_zeros: bool = False
-    notes: list[str] = field(default_factory=list)
-    summary: list[str] = field(default_factory=list)  # the last note, on the columns of a table
-    provenance: dict[str, Any] = field(default_factory=dict)
-
-    def add_edge(self, u: Hashable, v: Hashable, place: str, attributes: Mapping[Any, Any]) -> None:
-        """Add an edge, reading its weight from the attribute ``weight``, or from ``value`` as in Gephi's GML."""
-        self.nodes.setdefault(u, {})
-        self.nodes.setdefault(v, {})
-        named = {str(name).lower(): value for name, value in attributes.items()}
-        weight = named.pop("weight", None)
-        if weight is None and NUMBER.fullmatch(str(named.get("value", ""))):
-            weight = named.pop("value")
-        self.unread.update(name for name in named if name in MEASURED or read_number(str(named[name])) is not None)
-        if u != v and is_zero(weight):
-            self.has_zeros = True
-            return
-        self.edges.append((u, v, place, None if weight is None else _weight(weight, place)))
-
-    def add_matrices(self, found: Matrices) -> None:
-        """Add the edges of the only matrix in a file, which is an adjacency matrix or a mixing matrix."""
-        if len(found.rounds) > 1:
-            raise GraphError(
-                f"the file has {len(found.rounds)} matrices, but a graph is one; to use them as the rounds of a "
-                "period, pass the file as a schedule, as in `topokit analyze FILE`"
-            )
-        matrix = sparse.csr_array(found.rounds[0].astype(np.float64))
-        mixes = any(np.allclose(matrix.sum(axis=axis), 1, atol=0.02) for axis in (0, 1)) and (matrix.data != 1).any()
-        self.add_matrix(matrix.T if mixes else matrix, found.names)
-        self.form = "graph" if mixes else "adjacency matrix"
-        self.notes += found.notes
-        if self.directed and mixes:
-            self.notes.append("its sums are 1, so it was read as a mixing matrix: W[i, j] is what i receives from j")
-        elif self.directed:
-            self.notes.append(ROWS_SEND)
-
-    def add_matrix(self, matrix: Any, names: Sequence[Hashable] | None = None) -> None:
-        """Add the edges of a square adjacency matrix, dense or sparse."""
-        csr = sparse.csr_array(matrix.astype(np.float64))
-        sources, targets, weights = sparse.find(csr)
-        self.directed, weighted = bool((csr - csr.T).count_nonzero()), bool((weights != 1).any())
-        names = range(csr.shape[0]) if names is None else names
-        self.nodes.update((name, {}) for name in names)
-        for u, v, weight in zip(sources.tolist(), targets.tolist(), weights.tolist(), strict=True):
-            if self.directed or u <= v:
-                place = f"entry ({names[u]}, {names[v]})"
-                self.add_edge(names[u], names[v], place, {"weight": weight} if weighted else {})
-
-    def finish(self) -> Links:
-        """Validate the collected edges, and return them with the nodes numbered 0 to n - 1."""
-        if not self.edges:
-            raise GraphError("the file contains no edges")
-        self.notes += [NO_LINK] if self.has_zeros else []
-        self._drop_plain_loops()
-        names = self._typed_names()
-        graph = self._graph(names)
-        self._note_spellings(names.values())
-        unweighted = [f"{place}: the edge {u} - {v}" for u, v, place, weight in self.edges if weight is None]
-        if 0 < len(unweighted) < len(self.edges):
-            self.notes.append(f"{unweighted[0]} has no weight, unlike other edges")
-        if what := " and ".join(sorted(self.unread & MEASURED)):
-            self.notes.append(f"the {what} of its edges was ignored; pass latencies and bandwidths with --links")
-        if "loss" in self.unread:
-            self.notes.append("the loss of its edges counts only in a table that is passed to --link-failures")
-        if what := listed(map(repr, sorted(self.unread - MEASURED - IDENTIFIERS - {"loss"})), most=4):
-            self.notes.append(
-                f"the numbers in {what} were ignored; edge weights must have the name 'weight', and rounds 'round'"
-            )
-        result = relabel(graph)
-        order = {name: k for k, name in enumerate(node_order(graph))}
-        called = [_name_of(graph.nodes[name]) for name in order]
-        if all(GENERATED.fullmatch(str(name)) for name in graph) and all(called) and len(set(called)) == len(called):
-            nx.set_node_attributes(result, dict(enumerate(called)), "label")
-        rounds = renumbered(self.rounds, {name: order[typed] for name, typed in names.items()})
-        return Links(result, rounds, self.form, self.notes + self.summary, provenance=self.provenance)
-
-    def _drop_plain_loops(self) -> None:
-        """Drop the self-loops without a weight, such as the ones on the diagonal of an adjacency matrix."""
-        kept = [(u, v, place, weight) for u, v, place, weight in self.edges if u != v or weight is not None]
-        if dropped := len(self.edges) - len(kept):
-            self.notes.append(f"{count(dropped, 'self-loop')} dropped: the rule for the weights sets the self weights")
-        self.edges = kept
-
-    def _typed_names(self) -> dict[Hashable, Any]:
-        """Map each node's name in the file to its name in the graph: an integer if all names are integers."""
-        numbers: dict[Hashable, Any] = {name: integer_of(name) for name in self.nodes if isinstance(name, str)}
-        others = [name for name in self.nodes if numbers.get(name) is None]
-        if not others:
-            return numbers
-        if len(self.nodes) > 2 * len(others):
-            self._check_strays(others)
-        return {name: name for name in self.nodes}
-
-    def _check_strays(self, strays: Sequence[Hashable]) -> None:
-        """Check non-numeric names among numbered nodes: reject missing values, and note any other name."""
-        missing = [name for name in strays if str(name).lower() in MISSING]
-        stray = (missing or strays)[0]
-        place = next((place for u, v, place, _ in self.edges if stray in (u, v)), "a node")
-        if missing:
-            raise GraphError(
-                f"{place}: {stray!r} looks like a missing value, because the other nodes are numbers; complete or "
-                "delete the edge"
-            )
-        self.notes.append(
-            f"{place}: {stray!r} is not a number, unlike most nodes: all nodes are read as names and renumbered"
-        )
-
-    def _graph(self, names: Mapping[Hashable, Any]) -> Graph:
-        """Build the networkx graph from the collected nodes and edges. Duplicate edges are merged."""
-        graph: Graph = nx.DiGraph() if self.directed else nx.Graph()
-        graph.add_nodes_from((names[name], data) for name, data in self.nodes.items())
-        places: dict[Any, str] = {}
-        again: list[str] = []
-        for one, other, place, weight in self.edges:
-            u, v = names[one], names[other]
-            data = {} if weight is None else {"weight": weight}
-            if not graph.has_edge(u, v):
-                graph.add_edge(u, v, **data)
-                places[u, v] = place
-                continue
-            before = places.get((u, v)) or places[v, u]
-            if graph.edges[u, v] != data:
-                raise GraphError(f"{place}: the edge {one} - {other} was given with another weight before, in {before}")
-            again.append(f"{one} - {other}" + (f", in {before} and {place}" if before != place else ""))
-        if again and not self.rounds:
-            self.notes.append(
-                f"{count(len(again), 'edge')} given more than once, the first {again[0]}: duplicates were merged"
-            )
-        return graph
-
-    def _note_spellings(self, names: Iterable[Any]) -> None:
-        spelt: dict[str, str] = {}
-        for name in names:
-            plain = normalize("NFKC", str(name)).casefold().rstrip(".")
-            if isinstance(name, str) and (other := spelt.setdefault(plain, name)) != name:
-                how = "case" if other.casefold() == name.casefold() else "spelling"
-                self.notes.append(f"{other} and {name} differ only in {how}: treated as two nodes")
-
-
-def _name_of(attributes: dict[str, Any]) -> str | None:
-    """Return a node's ``label`` or ``name`` attribute, or None."""
-    return next((name for key in ("label", "name") if isinstance(name := attributes.get(key), str) and name), None)
-
-
-def _weight(value: Any, place: str) -> Fraction | float:
-    """Read a weight, which may be text."""
-    with suppress(TypeError, ValueError, OverflowError):
-        number = read_number(value) if isinstance(value, str) else float(value)
-        if number is not None and isfinite(number) and not isinstance(value, bool):
-            return number
-    raise GraphError(f"{place}: the weight {value!r} is not a finite number")
-
-
-def _read_table(draft: _Draft, data: bytes) -> None:
+def _read_table(draft: Draft, data: bytes) -> None:
     _add_table(draft, table_with_header(_text_of_nodes(data)))
 
 
-def _read_adjlist(draft: _Draft, data: bytes) -> None:
+def _read_adjlist(draft: Draft, data: bytes) -> None:
     text = _text_of_nodes(data)
     lines = [line for line in text.split("\n") if line.partition("#")[0].strip()]
     kind: Any = nx.DiGraph if draft.how.directed else nx.Graph
@@ -317,7 +150,7 @@ def _text_of_nodes(data: bytes) -> str:
     return text
 
 
-def _add_table(draft: _Draft, table: Table) -> None:
+def _add_table(draft: Draft, table: Table) -> None:
     with explained(table.rows):
         if draft.how.header is None and is_matrix(table):
             draft.add_matrices(matrix_files.table_matrices(table))
@@ -328,7 +161,7 @@ def _add_table(draft: _Draft, table: Table) -> None:
             _read_edges(draft, edge_table(table, draft.how, draft.notes), table.separator)
 
 
-def _read_edges(draft: _Draft, table: EdgeTable, separator: str) -> None:
+def _read_edges(draft: Draft, table: EdgeTable, separator: str) -> None:
     draft.form = "edge list"
     draft.directed = is_directed(table, draft.how.directed, draft.notes)
     has_clock = bool(table.clocks)
@@ -350,11 +183,14 @@ def _read_edges(draft: _Draft, table: EdgeTable, separator: str) -> None:
         draft.edges += [(u, v, f"line {rows[u, v][0]}", None) for u, v in links]
     else:
         for row in compress(range(len(table.rows)), table.linked):
-            draft.add_edge(*table.pairs[row], f"line {table.rows[row][0]}", attributes_in(table, row, separator))
+            (line, cells), attributes = table.rows[row], attributes_in(table, row, separator)
+            draft.add_edge(*table.pairs[row], f"line {line}", attributes)
+            rates, k = (rates_among(attributes), 0) if has_attributes(cells) else (table.rates, row)
+            draft.add_rates(*table.pairs[row], f"line {line}", rates, k)
     _note_columns(draft, table)
 
 
-def _note_columns(draft: _Draft, table: EdgeTable) -> None:
+def _note_columns(draft: Draft, table: EdgeTable) -> None:
     draft.has_zeros |= bool(table.zeros)
     if len(table.columns) > 2 or table.is_given:
         draft.summary = [summary(table.columns)]
@@ -364,7 +200,7 @@ def _note_columns(draft: _Draft, table: EdgeTable) -> None:
     }
 
 
-def _read_by_networkx(draft: _Draft, what: str, read: Callable[[], Graph]) -> None:
+def _read_by_networkx(draft: Draft, what: str, read: Callable[[], Graph]) -> None:
     try:
         graph = read()
     except (nx.NetworkXError, LookupError, ValueError, TypeError, AttributeError, SyntaxError) as error:
@@ -378,9 +214,10 @@ def _read_by_networkx(draft: _Draft, what: str, read: Callable[[], Graph]) -> No
     defaults = graph.graph.get("edge_default", {}) if what == "GraphML" else {}
     for u, v, attributes in graph.edges(data=True):
         draft.add_edge(u, v, f"the edge {u} - {v}", defaults | attributes)
+        draft.add_rates(u, v, f"the edge {u} - {v}", rates_among(defaults | attributes))
 
 
-def _read_graphml(draft: _Draft, data: bytes) -> None:
+def _read_graphml(draft: Draft, data: bytes) -> None:
     from xml.etree import ElementTree
 
     try:
@@ -395,17 +232,26 @@ def _read_graphml(draft: _Draft, data: bytes) -> None:
         draft.directed = False
 
 
-def _read_gml(draft: _Draft, data: bytes) -> None:
+def _read_gml(draft: Draft, data: bytes) -> None:
     text = as_text(data)
     if "multigraph" not in text:  # otherwise networkx rejects parallel edges
         text = re.sub(r"(?m)^(\s*graph\s*\[)", r"\1\n multigraph 1", text, count=1)
     labels = re.findall(r'(?m)^\s*label\s+("[^"]*"|\S+)\s*$', text)
     # networkx writes each node's name as a unique `label`, next to a generated `id`.
     named = len(set(labels)) == len(re.findall(r"(?m)^\s*node\b", text))
-    _read_by_networkx(draft, "GML", lambda: nx.parse_gml(text, label="label" if named else "id"))
+
+    def read() -> Graph:
+        graph: Graph = nx.parse_gml(text, label="id")
+        names = {node: data.pop("label") for node, data in graph.nodes(data=True) if named}
+        if len(set(names.values())) < len(names):
+            raise ValueError("two nodes have the same label")
+        nx.set_node_attributes(graph, {node: node for node in names}, "alias")
+        return nx.relabel_nodes(graph, names)
+
+    _read_by_networkx(draft, "GML", read)
 
 
-def _read_pajek(draft: _Draft, data: bytes) -> None:
+def _read_pajek(draft: Draft, data: bytes) -> None:
     """Read a Pajek file. networkx's own reader supports neither mixed edge types nor edge lists."""
     file = Pajek()
     for number, line in enumerate(as_text(data).split("\n"), 1):
@@ -413,7 +259,7 @@ def _read_pajek(draft: _Draft, data: bytes) -> None:
     labels, matrix = file.labels, file.matrix
     if len(set(labels.values())) < len(labels):
         labels = {vertex: vertex for vertex in labels}
-    draft.nodes.update((label, {}) for label in labels.values())
+    draft.nodes.update((label, {"alias": vertex}) for vertex, label in labels.items())
     if matrix:
         if labels and len(labels) != len(matrix):
             raise GraphError(f"there are {len(labels)} vertices, but the matrix has {count(len(matrix), 'row')}")
@@ -427,7 +273,7 @@ def _read_pajek(draft: _Draft, data: bytes) -> None:
             draft.add_edge(v, u, place, weight)
 
 
-def _read_json(draft: _Draft, data: bytes) -> None:
+def _read_json(draft: Draft, data: bytes) -> None:
     if matrix_files.NESTED.match(as_text(data)):
         _read_table(draft, data)
         return
@@ -460,11 +306,11 @@ def _read_json(draft: _Draft, data: bytes) -> None:
     _read_by_networkx(draft, "node-link", read)
 
 
-def _read_matrix(suffix: str, draft: _Draft, data: bytes) -> None:
+def _read_matrix(suffix: str, draft: Draft, data: bytes) -> None:
     draft.add_matrices(matrix_files.read_matrices(data, suffix))
 
 
-READERS: dict[str, Callable[[_Draft, bytes], None]] = {
+READERS: dict[str, Callable[[Draft, bytes], None]] = {
     **dict.fromkeys((*matrix_files.TEXT, ".edgelist", ".edges"), _read_table),
     ".graphml": _read_graphml,
     ".gml": _read_gml,

@@ -1,4 +1,4 @@
-"""Ask for ``--header`` if another role for a column could change a graph, and guess its value from the cells."""
+"""Ask for ``--header`` if another role for a column could change a graph, and suggest its value if that is clear."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from topokit.errors import GraphError
+from topokit.graphs.sketch import AXES
 from topokit.readers.edge_rows import CLOCKS, EVENTS, SWITCHES, EdgeTable, is_on
 from topokit.text.columns import EDGES, IGNORED, Column, as_option, column_of, counts_up
 from topokit.text.files import MISSING, Row, read_number
@@ -16,6 +17,15 @@ from topokit.text.times import form_of, read_times
 IDENTIFIER = re.compile(r"(?i)((edge|link|row)[ _]?)?(id|index|key|label|name)|unnamed: 0|column 1")
 START = re.compile("(?i)start|begin|onset")
 LASTS = re.compile("(?i)duration|until|finish|(?<![a-z])end(?![a-z])")
+POSITIONS = (
+    "the rows seem to be the positions of nodes, but topokit needs their links; list those as source,target, or "
+    "create them with networkx.random_geometric_graph(nodes, radius, pos=positions)"
+)
+
+ROLE_OF_RATES = (
+    "give that column a role in --header: delivery if it is the share of messages that arrive, loss if it is the "
+    "share that is lost (twice for two directions), connected if only 0 means no link, or - to ignore it"
+)
 
 
 class Doubt(NamedTuple):
@@ -29,8 +39,12 @@ def unclear(rows: list[Row], columns: list[Column], reason: str) -> GraphError:
     """Return the error for a table whose columns of nodes are unknown."""
     row = " ".join(rows[0][1])[:60]
     guess = suggestion(columns) if len(columns) > 1 else "--header source,target"
+    if guess is None:
+        are_positions = any({*axes} <= {column.heading.lower() for column in columns} for axes in AXES)
+        roles = f"name the role of each of the {len(columns)} columns in --header: source, target, and - to ignore one"
+        return GraphError(f"{reason}; {POSITIONS if are_positions else f'for rows such as {row!r}, {roles}'}")
     times = ", and for rounds of equal length, --round-length 5min or the like" if "time" in guess else ""
-    return GraphError(f"{reason}; name the role of each column: for {row!r}, probably {guess} (- ignores one){times}")
+    return GraphError(f"{reason}; name the role of each column: for {row!r}, pass {guess} (- ignores one){times}")
 
 
 def require_clear(table: EdgeTable, notes: list[str], *, is_graph: bool, needs_times: bool) -> None:
@@ -58,8 +72,12 @@ def _ways_out(table: EdgeTable, doubt: Doubt) -> str:
     columns = [each._replace(role=IGNORED) if each.role in doubted else each for each in table.columns]
     guess = suggestion(columns, table.one_way)
     ignoring = f"{as_option(roles, table.one_way)} to take every row as a link"
-    if guess == as_option(roles, table.one_way):
+    if any(each.role == IGNORED and each.heading in doubt.reason and _may_be_rates(each.cells) for each in columns):
+        return ROLE_OF_RATES
+    if guess is None or guess == as_option(roles, table.one_way):
         return f"pass {ignoring}, or give that column a role such as time, duration, connected or state"
+    if "connected" in guess and "connected" not in roles:
+        guess += " (0 or empty means no link)"
     if table.clocks and "connected" in guess and "connected" not in roles:
         ignoring += "; if a link lasts until a later row ends it, write state for connected"
     return f"pass {guess} to use it, or {ignoring}"
@@ -106,11 +124,11 @@ def _of_ignored(table: EdgeTable, column: Column, keys: Sequence[object]) -> Ite
     is_id = IDENTIFIER.fullmatch(name) and _are_distinct(column.cells)
     if (len(values) < 2 and values.isdisjoint(EVENTS)) or (is_id and (_are_distinct(keys) or counts_up(column.cells))):
         return
-    if _are_switches(values) or _says_absent(values, column):
+    if _are_switches(values) or _says_absent(values, column, is_measured=bool(table.rates)):
         yield Doubt(f"{name!r} may say which links exist")
     elif _varies(column, keys):
         yield Doubt(f"pairs of nodes repeat with different values in {name!r}")
-    elif table.lists_all_pairs:
+    elif table.lists_all_pairs and not table.rates:
         is_measured = len(values) > 2 and False not in map(is_on, values)
         yield Doubt(f"all pairs of nodes are listed, so {name!r} may say which links exist", mild=is_measured)
     elif len(values) == 2 and _varies(column, table.pairs):
@@ -121,9 +139,9 @@ def _of_ignored(table: EdgeTable, column: Column, keys: Sequence[object]) -> Ite
         yield Doubt(f"{name!r} ascends, so it may hold times", mild=True)
 
 
-def _says_absent(values: set[str], column: Column) -> bool:
+def _says_absent(values: set[str], column: Column, *, is_measured: bool) -> bool:
     is_loss = column_of(column.heading, ["loss"]).role != IGNORED  # a link with the loss 0 is the best
-    has_zeros = 0 in map(read_number, values) and not counts_up(column.cells) and not is_loss
+    has_zeros = 0 in map(read_number, values) and not counts_up(column.cells) and not (is_loss or is_measured)
     return has_zeros or not {"down", "false", "failed"}.isdisjoint(map(str.lower, values))
 
 
@@ -171,6 +189,12 @@ def _are_switches(values: set[str]) -> bool:
     return all(cell.lower() in SWITCHES or read_number(cell) in (0, 1) for cell in values)
 
 
+def _may_be_rates(cells: Sequence[str]) -> bool:
+    """Return whether a column has fractions and zeros, of which 0 may be the best link as well as none."""
+    numbers = {number for cell in set(cells) if (number := read_number(cell)) is not None}
+    return 0 in numbers and 0 <= min(numbers) <= max(numbers) <= 1 and not numbers <= {0, 1}
+
+
 def _has_times(cells: Sequence[str]) -> bool:
     """Return whether a column begins with dates, times of day, or seconds since 1970."""
     first = cells[:5]
@@ -184,27 +208,26 @@ def _ascends(cells: Sequence[str]) -> bool:
     return len(numbers) == len(cells) > 3 and numbers[0] < numbers[-1] >= 1 and numbers == sorted(numbers)
 
 
-def node_columns(columns: Sequence[Column]) -> int | None:
-    """Return the first of two adjacent columns that seem to hold nodes: they share names, but seldom within a row."""
+def node_columns(columns: Sequence[Column]) -> list[int]:
+    """Return the first of each two adjacent columns that may hold nodes: they share names, but seldom within a row."""
     found = []
     for k, (one, other) in enumerate(pairwise(column.cells for column in columns)):
         names = {*one, *other}
         loops = sum(map(str.__eq__, one, other)) / len(one)
         are_names = len(names) > 2 and not _has_times(one) and not any((read_number(name) or 0) % 1 for name in names)
         if are_names and loops < 0.3 and len(set(one) & set(other)) / len(names) > 0.2:
-            found.append((loops > 0.02, len(names), k))
-    return min(found)[2] if found else None
+            found.append((loops > 0.02, k))
+    return [k for has_loops, k in found if has_loops == min(found)[0]]
 
 
-def suggestion(columns: Sequence[Column], one_way: bool = False) -> str:
-    """Guess the roles from the cells of the columns that have none, and return the option that names them."""
+def suggestion(columns: Sequence[Column], one_way: bool = False) -> str | None:
+    """Return the option with the roles that the cells show, or None unless exactly two columns can hold the nodes."""
     roles = [column.role for column in columns]
     if not {"source", "target"} <= set(roles):
         roles = [IGNORED if role in ("source", "target") else role for role in roles]
-        first = node_columns(columns)
-        if first is None:
-            first = int(len(roles) > 2 and bool(form_of(columns[0].cells[0])) and not form_of(columns[2].cells[0]))
-        roles[first : first + 2] = ["source", "target"]
+        if len(found := [0] if len(columns) == 2 else node_columns(columns)) != 1:
+            return None
+        roles[found[0] : found[0] + 2] = ["source", "target"]
     pairs = list(zip(*(columns[roles.index(role)].cells for role in ("source", "target")), strict=True))
     for k, column in enumerate(columns):
         if roles[k] == IGNORED and _is_informative(column, may_be_index=k == 0 and _are_distinct(pairs)):
@@ -237,6 +260,8 @@ def _likely_time(column: Column, start: Sequence[str]) -> str | None:
 def _likely_value(cells: Sequence[str], pairs_differ: bool) -> str:
     if set(map(str.lower, cells)) <= EVENTS.keys():
         return "state"
+    if _may_be_rates(cells):
+        return IGNORED
     if _are_switches(set(cells)) or (pairs_differ and set(map(is_on, cells)) == {True, False}):
         return "connected"
     return ("weight" if pairs_differ else "time") if form_of(cells[0]) else IGNORED

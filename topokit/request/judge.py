@@ -12,6 +12,7 @@ from typing import Any
 from topokit.designer import finished
 from topokit.errors import ConvergenceError, InputError
 from topokit.graphs.sketch import graph_provenance
+from topokit.request.links import other_nodes
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, Recommendation
 from topokit.schedule import Schedule
@@ -95,7 +96,8 @@ class Judge(ABC):
     def _known(self) -> dict[str, Any]:
         """What every schedule's provenance says about the user's links."""
         request, counts = self.request, self.request.label_counts
-        names = None if counts is None else counts.names
-        # The rows of named label counts give unnamed nodes their names.
-        is_named = names is not None and list(names) != list(map(str, range(request.nodes)))
-        return ({"labels": list(names or ())} if is_named else {}) | graph_provenance(request.graph, with_links=True)
+        known = graph_provenance(request.graph, with_links=True)
+        if counts is not None and counts.names and (names := request.node_names).has_names:  # they may name the nodes
+            known |= {"labels": list(names.labels)} if names.labels else {}
+            known |= {"aliases": dict(names.aliases)} if names.aliases else {}
+        return known | ({} if request.links is None else other_nodes(request.links.provenance))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -11,6 +12,7 @@ from topokit.errors import InputError, count
 from topokit.graphs.adjacency import pattern_of
 from topokit.graphs.edge_weights import is_weighted
 from topokit.graphs.links import Links
+from topokit.graphs.strays import names_of
 from topokit.matrix import Graph
 from topokit.names import as_schedule, is_name
 from topokit.schedule import Schedule
@@ -25,15 +27,37 @@ def as_links(what: Any, nodes: int | None, *, undirected: bool) -> Links:
         what = as_schedule(what, nodes)
     found = read_input(what, as_graph=True, directed=False if undirected else None)
     if isinstance(found, Schedule):
-        if found.period != 1:
-            raise InputError(f"expected the links that exist as one graph, but the rounds of {found.name} differ")
-        found = Links(graph_of(found), name=str(found.provenance.get("topology", "graph")))
+        found = links_in_schedule(found)
     if nodes not in (None, found.nodes):
         raise InputError(f"the graph has {found.nodes} nodes, but the argument nodes is {nodes!r}; omit it")
     if isinstance(found.graph, nx.Graph):
         return found
     kind: Any = nx.DiGraph if found.directed else nx.Graph
     return replace(found, graph=nx.from_scipy_sparse_array(pattern_of(found.graph), create_using=kind))
+
+
+def links_in_schedule(schedule: Schedule) -> Links:
+    """Return the links of a schedule that repeats one round."""
+    if schedule.period != 1:
+        raise InputError(f"expected the links that exist as one graph, but the rounds of {schedule.name} differ")
+    name = str(schedule.provenance.get("topology", "graph"))
+    return Links(graph_of(schedule), name=name, provenance=other_nodes(schedule.provenance))
+
+
+def renumbered_links(links: Links, number: Sequence[int]) -> Links:
+    """Return the links after node k became node ``number[k]``. The nodes keep their names."""
+    graph = links.merged()
+    labels = {} if list(number) == sorted(number) else dict(enumerate(names_of(links)))
+    moved: Graph = graph.__class__(**graph.graph)
+    moved.add_nodes_from(sorted((number[node], data) for node, data in graph.nodes(data=True)))
+    moved.add_edges_from((number[u], number[v], data) for u, v, data in graph.edges(data=True))
+    nx.set_node_attributes(moved, {number[node]: label for node, label in labels.items()}, "label")
+    return replace(links, graph=moved)
+
+
+def other_nodes(provenance: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entries on the nodes' names that a graph's attributes do not hold; see `NodeNames`."""
+    return {key: provenance[key] for key in ("removed", "listing") if provenance.get(key)}
 
 
 def graph_of(schedule: Schedule) -> Graph:
@@ -59,6 +83,6 @@ def reading_notes(links: Links) -> list[str]:
     """Return how the links were read, for a design that uses nothing else of them."""
     form = f"a directed {links.form}" if links.directed else f"an undirected {links.form}"
     reading = [f"read as {form} of {count(links.nodes, 'node')}"] if links.form else []
-    if links.form in ("edge list", "adjacency list") and not links.directed:
+    if links.form in ("edge list", "adjacency list") and not (links.directed or links.losses):
         reading[0] += "; for one-way links, pass --directed"
     return [*reading, *links.notes, *([IGNORED] if is_weighted(links.graph) else [])]

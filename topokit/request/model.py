@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields, replace
 from enum import Flag, StrEnum, auto
 from functools import cached_property
@@ -15,20 +15,25 @@ from topokit.compat import old_property
 from topokit.designer import design, design_links
 from topokit.errors import InputError
 from topokit.graphs.links import Links
+from topokit.graphs.sketch import names_in
+from topokit.graphs.strays import names_of, without_named
 from topokit.kinds.failing import check_probability
+from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import Graph
 from topokit.names import LEARNED, ScheduleLike, as_schedule, is_name
 from topokit.network import parse_seconds
-from topokit.network.losses import LinkFailuresLike, as_link_failures, has_own_rates
-from topokit.network.names import are_unnamed, graph_by_name, node_names
+from topokit.network.cost import require_nodes
+from topokit.network.losses import LinkFailuresLike, as_link_failures, has_own_rates, measured_losses
+from topokit.network.names import are_unnamed, hosts_of_nodes, node_names
 from topokit.network.steps import Waiting
+from topokit.node_names import NodeNames
 from topokit.registry import Topology
 from topokit.request.caller import Caller
-from topokit.request.links import as_links, graph_of, without_values
+from topokit.request.links import as_links, graph_of, renumbered_links, without_values
 from topokit.request.options import Choice, Goal, Learn, Place, Problem, passed
 from topokit.request.ranking import Fewest, most_peers
 from topokit.schedule import Schedule
-from topokit.skew import LabelCountsLike, as_label_counts
+from topokit.skew import LabelCounts, LabelCountsLike, as_label_counts
 from topokit.system import sizes
 from topokit.topologies.own import find_topology, own_path
 from topokit.topologies.tree_packing import TREE_PACKING
@@ -61,6 +66,7 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
     """
 
     caller: Caller = field(default_factory=Caller)
+    is_measured: bool = False  # whether `link_failures` are the rates that came with the links
 
     @classmethod
     def of(
@@ -69,7 +75,8 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
         nodes: int | None = None,
         *,
         label_counts: LabelCountsLike | None = None,
-        link_failures: LinkFailuresLike = 0.0,
+        link_failures: LinkFailuresLike | None = None,
+        without: str | Iterable[int | str] | None = None,
         **options: Any,
     ) -> Request:
         """Read the nodes or the links, and match label counts, loss rates and the network's hosts to the nodes' names.
@@ -84,6 +91,10 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
             options["topology"] = what
         elif what is not None:
             options["links"] = as_links(what, nodes, undirected=options.get("undirected", False))
+        if without is not None:
+            if options.get("links") is None:
+                raise InputError("only the nodes of a graph can be removed; pass one, or pass fewer nodes")
+            options["links"], nodes = without_named(options["links"], without), None
         if options.get("keep") is not None:
             options["keep"] = as_schedule(options["keep"])
         counts = None if label_counts is None else as_label_counts(label_counts)
@@ -91,11 +102,9 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
         if nodes is None and (nodes := next(sized, None)) is None:
             raise InputError("pass the number of nodes, or a graph, as in recommend(8) or recommend('grid', 36)")
         request = cls(nodes, **options)
-        request = replace(request, links=request._prepared_links())
-        counts = None if counts is None else counts.of_nodes(nodes, request.names)
-        request = replace(request, label_counts=counts)
-        names = request.names if has_own_rates(link_failures) else None  # finding them may call the user's function
-        return replace(request, link_failures=as_link_failures(link_failures, nodes, names))
+        # Arrays have the user's order of the nodes, so they are matched before a network renumbers the graph.
+        request = replace(request, links=request._merged_links())
+        return request._with_counts(counts)._with_losses(link_failures)._on_hosts()
 
     def __post_init__(self) -> None:
         if self.nodes < 2:
@@ -113,10 +122,12 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
             raise InputError(f"waiting is {self.waiting!r}; expected one of {', '.join(get_args(Waiting))}")
         parse_seconds(self.step_seconds or 0, "the time of a step")
         check_probability(self.node_failures, "node")
+        if self.network is not None:
+            require_nodes(self.nodes, self.network)
         self.form.size_limit.check(self.nodes)
 
-    def _prepared_links(self) -> Links | None:
-        """Give the links the numbers of the network's hosts. A search or a topology uses those of all rounds."""
+    def _merged_links(self) -> Links | None:
+        """Return the links. A search or a topology uses those of all rounds."""
         links = self.links
         if links is None:
             return None
@@ -126,9 +137,39 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
             for note in graph.graph["notes"]:
                 self.caller.note(f"{self.caller.origin('graph')}: {note}")
             links = replace(links, graph=graph, rounds=())
-        if self.network is None or links.rounds:
-            return links
-        return replace(links, graph=graph_by_name(graph, self.network))
+        return links
+
+    def _with_counts(self, counts: LabelCounts | None) -> Request:
+        if counts is None:
+            return self
+        names = self.node_names
+        is_free = self.links is None and (self.topology is None or self.learn or self.place)
+        return replace(
+            self, label_counts=counts.of_free_nodes(names) if is_free else counts.of_nodes(self.nodes, names)
+        )
+
+    def _with_losses(self, link_failures: LinkFailuresLike | None) -> Request:
+        """Add the failures. By default, they are the links' own rates, unless a search or a placement moves links."""
+        own = measured_losses(self.links) if link_failures is None else None
+        if own is not None and (self.learn or self.renumbers):
+            self.caller.note(f"{self.caller.origin('graph')}: its loss rates only count in a ranking, and were ignored")
+            return self
+        given = own or (0.0 if link_failures is None else link_failures)
+        names = self.node_names if has_own_rates(given) else NodeNames(self.nodes)  # it may call the user's function
+        edges = list(self.links.merged().edges) if self.links is not None and names.listing else []
+        return replace(self, link_failures=as_link_failures(given, names, edges), is_measured=own is not None)
+
+    def _on_hosts(self) -> Request:
+        """Give the nodes of the user's graph the numbers of their hosts in the network."""
+        if self.network is None or self.links is None or self.links.rounds:
+            return self
+        number = hosts_of_nodes(self.network, names_in(self.links))
+        links, losses, counts = renumbered_links(self.links, number), self.link_failures, self.label_counts
+        if isinstance(losses, LinkLosses):
+            losses = losses.renumbered(number, names_of(links))
+        if counts is not None and number != sorted(number):
+            counts = counts.of_nodes(self.nodes, names_in(links))
+        return replace(self, links=links, link_failures=losses, label_counts=counts)
 
     @cached_property
     def form(self) -> Form:
@@ -136,16 +177,24 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
         return Form(self)
 
     @property
-    def names(self) -> Sequence[int | str] | None:
-        """The name of each node: in the user's links or function, or else in the network or the label counts."""
+    def node_names(self) -> NodeNames:
+        """What the nodes are called: in the user's links or function, or else in the network or the label counts."""
+        counted = None if self.label_counts is None else self.label_counts.names
         if self.links is not None:
-            graph = self.links.merged()
-            return [graph.nodes[node].get("label", node) for node in sorted(graph)]
-        if self.topology is not None and own_path(self.topology) and (labels := self.named().labels):
-            return labels
+            names = names_in(self.links)
+            # The rows of named label counts give their names to numbered nodes, which keep their numbers as aliases.
+            aliases = dict(zip(counted or (), range(self.nodes), strict=False))
+            return replace(names, labels=counted, aliases=aliases) if counted and not names.has_names else names
+        if self.topology is not None and own_path(self.topology) and (names := self.named().names).has_names:
+            return names
         if self.network is not None and not are_unnamed(self.network):
-            return node_names(self.network)
-        return None if self.label_counts is None else self.label_counts.names
+            return NodeNames(self.nodes, node_names(self.network))
+        return NodeNames(self.nodes, counted)
+
+    @property
+    def names(self) -> Sequence[int | str] | None:
+        """The name of each node, if the user has named them or passed a graph."""
+        return self.node_names.labels or (None if self.links is None else list(range(self.nodes)))
 
     @property
     def entry(self) -> Topology | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Iterable, Set
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import wraps
@@ -78,7 +78,7 @@ def recommend(
     fewest: Fewest | None = None,
     trees: bool = True,
     progress: Tell | None = None,
-    link_failures: LinkFailuresLike = 0.0,
+    link_failures: LinkFailuresLike | None = None,
     node_failures: float = 0.0,
     round_time: Callable[[Schedule], float] | None = None,
     goal: Goal | None = None,
@@ -86,6 +86,7 @@ def recommend(
     time_limit: float | None = None,
     step_seconds: str | float | None = None,
     waiting: Waiting = "mixer",
+    without: str | Iterable[int | str] | None = None,
 ) -> Recommendation:
     """Rank the schedules that fit the limits, for a number of nodes or on the links that exist.
 
@@ -112,7 +113,8 @@ def recommend(
     progress : callable, optional
         Called with the progress before each family of topologies is evaluated.
     link_failures, node_failures : optional
-        As in `topokit.with_failures`. The ranking then uses the expected squared error from random initial values.
+        As in `topokit.with_failures`; by default, the graph's own rates. The ranking then uses the expected squared
+        error from random initial values.
     round_time : callable, optional
         Returns the seconds of a schedule's round on the network. By default, node k runs on the network's node k.
     goal : {"agreement", "training"}, optional
@@ -127,6 +129,9 @@ def recommend(
     step_seconds, waiting : optional
         For training on a network, as in `topokit.network.seconds_per_step`. The result is a `NetworkRecommendation`,
         which ranks by the predicted time to a target loss. Its candidates use the links below several delays.
+    without : str or list, optional
+        Nodes to remove from the graph, or "strays" for all outside its largest part. Label counts and loss rates may
+        still list them.
 
     Returns
     -------
@@ -167,6 +172,7 @@ def recommend(
         round_time=round_time,
         step_seconds=step_seconds,
         waiting=waiting,
+        without=without,
         seed=seed,
         time_limit=time_limit,
         caller=Caller(status=progress),
@@ -219,11 +225,11 @@ def answer(request: Request, other_options: Set[str] = frozenset()) -> Answer:
     check(request, other_options)
     found = _renumbered(_designed(request), request)
     require_limits(found.schedule, request)
-    if found.ranking is not None or not any(request.failures):
-        return found  # the winner of a ranking is meant for real links, and so simulates no failures
+    links, nodes = request.failures
+    if found.ranking is not None or not (nodes or (links and not request.is_measured)):
+        return found  # the schedule is meant for real links, and so simulates no failures
     if request.learn:
         request.caller.note("the search assumed reliable links; the failures were added afterwards")
-    links, nodes = request.failures
     failing = with_failures(found.schedule, link_failures=links, node_failures=nodes, seed=request.seed)
     if diverges(failing.rule):
         request.caller.note(DIVERGES)
@@ -257,8 +263,9 @@ def _require_loss_rates(request: Request) -> None:
     if isinstance(losses, LinkLosses) and request.graph is not None:
         losses.rates(*np.array(request.graph.edges).T)
     elif isinstance(losses, LinkLosses) and request.form.is_free:
+        linked = np.ones((request.nodes,) * 2) if request.network is None else request.network.linked
         with located("without a graph, any two nodes may be linked"):
-            losses.rates(*np.triu_indices(request.nodes, 1))
+            losses.rates(*np.nonzero(np.triu(linked + linked.T, 1)))
 
 
 def _designed(request: Request) -> Answer:

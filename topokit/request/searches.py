@@ -28,7 +28,7 @@ from topokit.learned.schedules import graph_schedule, sequence_schedule
 from topokit.network import Network, allreduce_seconds, consensus_seconds
 from topokit.registry import WEIGHTS
 from topokit.request.caller import RefusedError
-from topokit.request.links import IGNORED
+from topokit.request.links import IGNORED, other_nodes
 from topokit.request.model import FIRST_SHARE, SEQUENCE_WEIGHTS, Request, Search
 from topokit.request.options import passed
 from topokit.schedule import Schedule
@@ -71,7 +71,8 @@ def learned(request: Request) -> tuple[Schedule, LearnedGraph | None]:
     names = None if graph is None else [graph.nodes[node].get("label") for node in sorted(graph)]
     if names is None or None in names:
         return schedule, found
-    return replace(schedule, provenance={**schedule.provenance, "labels": names}), found
+    others = other_nodes(request.links.provenance) if request.links else {}
+    return replace(schedule, provenance={**schedule.provenance, "labels": names, **others}), found
 
 
 def _check_values(request: Request) -> None:

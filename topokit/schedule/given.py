@@ -17,18 +17,20 @@ from scipy import sparse
 from topokit import __version__
 from topokit.errors import InputError, ScheduleError, by_name, count, located
 from topokit.graphs.adjacency import graph_of_edges
-from topokit.graphs.links import ROWS_SEND, Links, is_zero, relabel
+from topokit.graphs.links import ROWS_SEND, Links, add_aliases, is_zero, node_order, relabel
 from topokit.kinds import Cyclic
 from topokit.kinds.faults import mixing_fault, symmetry_fault
 from topokit.kinds.kind import is_matrix, rounds_of
 from topokit.kinds.rounding import mixing_of, notes_on_rounding, notes_on_sums, unrounded
 from topokit.matrix import Graph, MixingMatrix
+from topokit.node_names import integer_of
 from topokit.readers import matrix_files
 from topokit.readers.edge_tables import Reading, edge_columns, is_long_list, lists_edges, table_with_header
 from topokit.readers.edge_tables import is_matrix as is_matrix_table
 from topokit.readers.files import READERS, links_of_file, links_of_object
 from topokit.readers.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
 from topokit.readers.objects import SAMPLE, converted, has_rows, needs_conversion, require_matrix
+from topokit.readers.rates import rates_among
 from topokit.readers.traces import links_of_graphs
 from topokit.registry import TOPOLOGIES
 from topokit.schedule.model import Schedule
@@ -104,14 +106,24 @@ def _read(what: Any, how: Reading, weights: str | None, as_graph: bool) -> Sched
     if isinstance(what, Schedule | Links):
         return what
     if isinstance(what, nx.Graph):
-        links = Links(relabel(what)) if is_simple(what) else links_of_object(what, how)
-        return replace(links, name=str(what.name or "graph"))
+        return _read_graph(what, how)
     if isinstance(what, str | os.PathLike):
         found = _read_file(os.fspath(what), how, weights, as_graph)
         return replace(found, name=_stem(os.fspath(what))) if isinstance(found, Links) else found
     if is_function(what):
         raise InputError("expected a graph or matrices here, but got a function; call it with the number of nodes")
     return _read_collection(list(what) if isinstance(what, Iterator) else what, how, weights)
+
+
+def _read_graph(graph: Graph, how: Reading) -> Links:
+    if is_simple(graph) and not any(rates_among(data) for *_, data in graph.edges(data=True) if data):
+        add_aliases(numbered := relabel(graph), graph)
+        links = Links(numbered)
+    else:
+        links = links_of_object(graph, how)
+    # The arrays that networkx makes of the graph have its own order.
+    listing = {} if list(node_order(graph)) == list(graph) else {"listing": list(map(integer_of, graph))}
+    return replace(links, name=str(graph.name or "graph"), provenance={**links.provenance, **listing})
 
 
 def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule | Links:
@@ -125,7 +137,7 @@ def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule |
             "a dictionary must have the form {node: [neighbours]} or {node: {neighbour: weight}}; for that of a "
             "multigraph, pass networkx.MultiGraph(dictionary), and for several schedules, use topokit.compare"
         )
-    if weights is not None:  # without a rule, its sums decide
+    if how.is_graph:  # otherwise, its sums decide
         require_matrix(what)
     items = [what] if is_matrix(what) else list(what)
     if are_graphs(items):
@@ -184,7 +196,7 @@ def _read_file(path: str, how: Reading, weights: str | None, as_graph: bool) -> 
             "numpy.save('weights.npy', W), which also accepts a tensor on the CPU"
         )
     is_edges = holds_edges(path, data, has_roles=how.header is not None)
-    if is_edges or (as_graph and not holds_matrices(path, data)):
+    if is_edges or (as_graph and not holds_matrices(path, data) and Schedule.FORMAT.encode() not in data):
         return links_of_file(path, data, how, is_edges=is_edges)
     if not holds_matrices(path, data):
         return Schedule.load(path)
@@ -233,7 +245,7 @@ def _read_matrices(
 ) -> Schedule | Links:
     rounds = rounds_of(found.rounds)
     first = found.rounds[0]
-    is_links = is_adjacency(rounds, has_rule=weights is not None, as_weights=weights == "given")
+    is_links = is_adjacency(rounds, has_rule=how.is_graph, as_weights=weights == "given")
     if isinstance(first, MixingMatrix) or not is_links:
         notes = list(found.notes)
         if is_file and len(rounds) > 1:

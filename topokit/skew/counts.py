@@ -15,8 +15,9 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import ArrayLike
 
-from topokit.errors import InputError, count, listed, located
+from topokit.errors import InputError, count, listed, located, warn_of
 from topokit.matrix import FloatArray
+from topokit.node_names import NodeNames
 from topokit.skew.extras import without_extras
 from topokit.skew.tables import Counted, by_class, long_roles, node_column, table_counts
 from topokit.system.sizes import COUNTED_CLASSES, COUNTED_NODES, COUNTS_FILE, PER_SAMPLE
@@ -48,6 +49,8 @@ class LabelCounts:
         Whether the rows came with the node numbers 0 to n - 1, which `names` omits.
     classes : tuple of str
         The heading of each column, or nothing if the columns have none.
+    is_matched : bool
+        Whether the rows are already in the order of the nodes, as `of_nodes` returns them.
     """
 
     counts: FloatArray = field(repr=False)
@@ -55,6 +58,7 @@ class LabelCounts:
     notes: tuple[str, ...] = ()
     numbered: bool = False
     classes: tuple[str, ...] = ()
+    is_matched: bool = False
 
     @property
     def nodes(self) -> int:
@@ -68,28 +72,33 @@ class LabelCounts:
         shares = scaled / scaled.sum(axis=1, keepdims=True)
         return np.asarray(shares - shares.mean(axis=0))
 
-    def of_nodes(self, nodes: int, names: Sequence[int | str] | None = None) -> LabelCounts:
-        """Return the counts in the order of a schedule's nodes: by name if both have names, and otherwise by row."""
-        if nodes != self.nodes:
+    def of_nodes(self, nodes: int, names: NodeNames | Sequence[int | str] | None = None) -> LabelCounts:
+        """Return the counts in the order of a schedule's nodes: by name if both have names, and otherwise by row.
+
+        An `InputWarning` says if rows decided although one side has names. The result has it as its last note.
+        """
+        called = names if isinstance(names, NodeNames) else NodeNames(nodes, names)
+        own = self.names or (range(self.nodes) if self.numbered else None)
+        if nodes != self.nodes and not (own and (called.has_names or called.removed)):
             turned = "; transpose the table" if self.counts.shape[1] == nodes else ""
             rows = count(self.nodes, "row")
             raise InputError(f"the label counts have {rows}, but there are {nodes} nodes; {SHAPE}{turned}")
-        if self.numbered and names is not None:  # a matrix file may list the nodes 0 to n - 1 in any order
-            numbers, listing = tuple(map(str, range(nodes))), tuple(map(str, names))
-            if listing != numbers and set(listing) == set(numbers):
-                return replace(self, names=numbers, numbered=False).of_nodes(nodes, names)
-        if self.names is None or names is None:
+        if self.is_matched and not called.has_names:
             return self
-        row_of = {name: row for row, name in enumerate(self.names)}
-        missing = [name for name in map(str, names) if name not in row_of]
-        if missing and all(isinstance(name, int) for name in names):
-            return self
-        if missing:
-            raise InputError(
-                f"the label counts have no row for the node {missing[0]}; their nodes are {listed(self.names, most=5)}"
-            )
-        order = [row_of[str(name)] for name in names]
-        return replace(self, counts=self.counts[order], names=tuple(map(str, names)))
+        order, note = called.match(own, "label counts")
+        warn_of(note)
+        if called.labels is not None:
+            ordered = tuple(map(str, called.labels))
+        else:  # the rows then name the nodes
+            ordered = tuple(self.names[row] for row in order) if self.names else ()
+        notes = (*self.notes, note) if note else self.notes
+        numbered = not ordered and (self.numbered or called.has_names)
+        return LabelCounts(self.counts[order], ordered or None, notes, numbered, self.classes, is_matched=True)
+
+    def of_free_nodes(self, names: NodeNames) -> LabelCounts:
+        """Like `of_nodes`, for a search that chooses the place of each node. The rows then name unnamed nodes."""
+        is_open = not names.has_names and self.nodes == names.nodes
+        return self.of_nodes(names.nodes, self.names if is_open else names)
 
 
 def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> LabelCounts:
@@ -108,7 +117,7 @@ def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> Labe
     Raises
     ------
     InputError
-        If a count is negative or not a number, a node has no samples, there are more than 1,024 nodes, or it is
+        If a count is negative or not a number, a node has no samples, there are more than 5,000 nodes, or it is
         unclear whether a column is a class.
 
     Examples
@@ -261,10 +270,10 @@ def _validated(found: Counted) -> LabelCounts:
         raise InputError(f"node {called[row]} has the count {counts[row, column]:g}; expected a number of at least 0")
     if (empty := np.flatnonzero(~counts.any(axis=1))).size:
         raise InputError(f"node {called[empty[0]]} has no samples; every node needs training data")
-    return replace(in_node_order(counts, names), notes=tuple(found.notes), classes=tuple(found.classes))
+    return replace(_in_node_order(counts, names), notes=tuple(found.notes), classes=tuple(found.classes))
 
 
-def in_node_order(counts: FloatArray, names: Sequence[str] | None) -> LabelCounts:
+def _in_node_order(counts: FloatArray, names: Sequence[str] | None) -> LabelCounts:
     """Name the rows of a table, and sort them if their names are numbers."""
     if names is None:
         return LabelCounts(counts)

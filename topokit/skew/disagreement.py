@@ -81,7 +81,7 @@ def data_disagreement(schedule: Schedule, label_counts: LabelCountsLike) -> Data
     >>> round(data_disagreement(design("ring", 4), [cats, dogs, cats, dogs]).value, 3)
     0.034
     """
-    counts = as_label_counts(label_counts).of_nodes(schedule.nodes, schedule.labels)
+    counts = as_label_counts(label_counts).of_nodes(schedule.nodes, schedule.names)
     form, products = quadratic_form(schedule), bias_products(counts)
     # The rows of both matrices sum to 0, so the mean over all permutations depends only on their traces.
     shuffled = np.trace(form) * np.trace(products) / (schedule.nodes - 1)

@@ -9,9 +9,10 @@ from typing import Any
 
 import numpy as np
 
-from topokit.errors import InputError, count, located
+from topokit.errors import InputError, count, located, warn_of
 from topokit.matrix import FloatArray, IntArray
-from topokit.skew.counts import FEWEST_INDICES, LabelCounts, as_label_counts, in_node_order
+from topokit.node_names import NodeNames
+from topokit.skew.counts import FEWEST_INDICES, LabelCounts, as_label_counts
 from topokit.text.files import as_text, read_bytes, read_json, read_number, read_table
 
 NPY, ZIP, PICKLE = b"\x93NUMPY", b"PK", b"\x80"  # the first bytes of these files
@@ -26,18 +27,21 @@ class SampleLists:
     lists: Sequence[FloatArray]
     names: Sequence[str] | None = None
 
-    def of_nodes(self, nodes: int, names: Sequence[int | str] | None, samples: int) -> list[IntArray]:
-        """Check that the lists split a dataset of `samples` samples. Return them in the order of a schedule's nodes."""
-        if len(self.lists) != nodes:
-            raise InputError(f"found sample indices for {count(len(self.lists), 'node')}, but there are {nodes}")
-        called = list(map(str, self.names or range(nodes)))
+    def of_nodes(self, names: NodeNames, samples: int) -> tuple[list[IntArray], str]:
+        """Check that the lists split a dataset of `samples` samples.
+
+        Return them in the order of a schedule's nodes, and the note of `NodeNames.match`.
+        """
+        if len(self.lists) != names.nodes and not (self.names and names.removed):
+            raise InputError(f"found sample indices for {count(len(self.lists), 'node')}, but there are {names.nodes}")
+        called = list(map(str, self.names or range(len(self.lists))))
         for name, indices in zip(called, self.lists, strict=True):
             _require_indices(name, indices, samples)
         shares = [indices.astype(np.int64) for indices in self.lists]
         _require_disjoint(called, shares)
-        # Lists are matched to nodes exactly as rows of label counts are, so that a graph designed for those fits.
-        rows = in_node_order(np.arange(nodes, dtype=np.float64)[:, None], self.names).of_nodes(nodes, names)
-        return [shares[int(row)] for row in rows.counts[:, 0]]
+        rows, note = names.match(self.names, "sample indices")
+        warn_of(note)
+        return [shares[row] for row in rows], note
 
 
 def read_partition(path: str, classes: Callable[[], int]) -> LabelCounts | SampleLists:

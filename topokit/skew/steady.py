@@ -119,7 +119,7 @@ def estimate_distance(
     (0.0, True)
     """
     check_memory(memory)
-    rule, names = (schedule.rule, schedule.labels) if isinstance(schedule, Schedule) else (schedule, None)
+    rule, names = (schedule.rule, schedule.names) if isinstance(schedule, Schedule) else (schedule, None)
     if not isinstance(rule, Kind):
         raise InputError(f"expected a Schedule, got a {type(rule).__name__}; convert it with topokit.as_schedule")
     if isinstance(rule, Pairwise | Teleport) or rule.copies > 1 or rule.mixing == "push-pull":

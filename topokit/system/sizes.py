@@ -51,7 +51,9 @@ SEARCH = SizeLimit("a search", 20_000, advice="at this size, the topology random
 SEARCHED_ROUNDS = SizeLimit("the search for rounds", 24_000_000, "rounds times squared nodes", error=GraphError)
 PLACEMENT = SizeLimit("a placement", 20_000)
 PER_SAMPLE = "if each row is one sample, count them first, as with pandas.crosstab(nodes, labels)"
-COUNTED_NODES = SizeLimit("a table of label counts", 1024, advice=f"each row is one node; {PER_SAMPLE}")
+COUNTED_NODES = SizeLimit(
+    "a table of label counts", RANKING_ON_LINKS.most, advice=f"each row is one node; {PER_SAMPLE}"
+)
 COUNTED_CLASSES = SizeLimit("a table of label counts", 25_000, "classes", "merge similar classes")
 COUNTS_FILE = SizeLimit("a file of label counts", 10_000_000, "bytes", PER_SAMPLE)
 CHEBYSHEV = SizeLimit("chebyshev", 2000, advice="it needs all eigenvalues of the graph", error=GraphError)

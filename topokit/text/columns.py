@@ -18,6 +18,7 @@ def _headings(words: str, qualifiers: str = "id|name|index|number|no") -> re.Pat
 
 PLACE = "region|zone|az|site|host|machine|node|name|id|ip|address"
 STATISTIC = "avg|average|mean|median|p50|min|tcp|measured"
+SHARE = f"{STATISTIC}|packet|link|rate|ratio|prob(ability)?|percent(age)?|pct"
 HEADINGS = {  # any other role has only its own name as a heading
     "source": _headings("from|source|src|sender|origin|client", PLACE),
     "target": _headings("to|target|dst|dest|destination|receiver|recipient|server", PLACE),
@@ -31,17 +32,17 @@ HEADINGS = {  # any other role has only its own name as a heading
     "rtt": _headings("rtt|ping|trip", f"{STATISTIC}|round|time|latency|delay"),
     "latency": _headings("latency|delay", f"{STATISTIC}|one|way"),
     "success": re.compile("(?i)success(ful)?|ok|connected|reachable"),
-    "loss": _headings(
-        "loss(es)?|lost|failures?", f"{STATISTIC}|packet|link|rate|ratio|prob(ability)?|percent(age)?|pct"
-    ),
+    "loss": _headings("loss(es)?|lost|failures?", SHARE),
+    "delivery": _headings("delivery|pdr|prr", SHARE),
     "node": _headings("unnamed: 0|id|name|index|(node|client|worker|rank|site|host|machine|party|user|device)s?"),
     "label": _headings("(label|classe?|category|target)s?"),
     "count": re.compile("(?i)counts?|n|size|samples|n(um)?[ _]samples|share|proportion"),
 }
 IGNORED = "-"
-EDGES = ("source", "target", "weight", "connected", "round", "date", "time", "end", "duration", "state", "type")
+RATES = ("delivery", "loss")
+EDGES = ("source", "target", "weight", "connected", "round", "date", "time", "end", "duration", "state", "type", *RATES)
 LINKS = ("source", "target", "bandwidth", "rtt", "latency", "success")
-LOSSES = ("source", "target", "loss")
+LOSSES = ("source", "target", *RATES)
 COUNTS = ("node", "label", "count")
 RATE = r"[kmgt]?i?(b|bits?|bytes?)(/s|/sec|ps)|[kmgt]?bit"
 TIME = "[mun\N{MICRO SIGN}]?s(ec)?|min"
@@ -49,6 +50,7 @@ WITH_UNIT = re.compile(rf"(?i)(.*?)(?:\s*[\[(]\s*([^\[(]+?)\s*[\])]|(?:^|[\s_.-]
 LONG_UNIT = re.compile(r"(?i)(?<![a-z])((milli)?second|minute|hour|day)s$|^(minute|hour|day)$")
 NUMERIC = re.compile(rf"[-+]?[0-9.][-+0-9.,:/eTZ ]*(?i:{RATE}|{TIME})?")  # a number, a quantity, a date or a time
 THOUSANDS = re.compile(r"[1-9][0-9]{0,2}([.,'\u2019\s])[0-9]{3}(\1[0-9]{3})*")
+PERCENT = re.compile(r"(?i)%|percent|pct")
 TITLES = 4  # the most rows above a header
 
 
@@ -109,16 +111,18 @@ def with_roles(own: Sequence[Column], header: str, roles: Collection[str]) -> li
     for word, role, *_ in columns:
         if role == IGNORED != word:
             raise InputError(f"--header has no role {word[:40]!r}; {choices(word, [*roles, IGNORED])}")
-        if given.count(role) > 1 and role not in (IGNORED, "count"):
+        if given.count(role) > (2 if role in RATES else 1) and role not in (IGNORED, "count"):
             raise InputError(f"--header gives the role {role} to several columns; write - for a column to ignore")
+    if set(RATES) <= set(given):
+        raise InputError("--header may name either delivery or loss; name it twice if each direction has a column")
     if len(columns) < width or {*given[width:]} - {IGNORED, "end"}:  # the last columns may be empty
         raise InputError(
             f"--header names {count(len(columns), 'column')}, but the table has {width}; write - for a column to ignore"
         )
     empty = [column._replace(cells=[""] * len(own[0].cells)) for column in columns[width:] if own]
     return [
-        column._replace(role=role, unit=unit or _unit_as(role, column.heading))
-        for column, (_, role, unit, _) in zip([*own, *empty], columns, strict=False)
+        column._replace(role=role, unit=unit or ("%" if PERCENT.search(word) else _unit_as(role, column.heading)))
+        for column, (word, role, unit, _) in zip([*own, *empty], columns, strict=False)
     ]
 
 
@@ -131,13 +135,21 @@ def _unit_as(role: str, heading: str) -> str:
 
 
 def kind_of_table(header: str) -> str:
-    """Return whether the roles in ``--header`` describe "edges", "links", "label_counts" or "link_failures"."""
-    roles = {column_of(word.strip(), (*LINKS, *EDGES, *COUNTS, *LOSSES)).role for word in header.split(",")} - {IGNORED}
-    if "loss" in roles:
-        return "link_failures"
+    """Return whether the roles in ``--header`` describe "edges", "links" or "label_counts". Edges may have rates."""
+    roles = {column_of(word.strip(), (*LINKS, *EDGES, *COUNTS)).role for word in header.split(",")} - {IGNORED}
     if roles and roles <= set(COUNTS):
         return "label_counts"
     return "links" if roles <= set(LINKS) and roles & {"bandwidth", "rtt", "latency"} else "edges"
+
+
+def names_rates(header: str | None) -> bool:
+    """Return whether ``--header`` has a role of `RATES`, and so may describe the file of ``--link-failures``."""
+    return any(column_of(word.strip(), RATES).role != IGNORED for word in (header or "").split(","))
+
+
+def header_of_graphs(header: str | None, graphs: Collection[object], rates: Collection[str]) -> str | None:
+    """Return ``--header``, unless it names rates, and the files of `rates` are not among the `graphs`."""
+    return None if names_rates(header) and rates and set(rates).isdisjoint(map(str, graphs)) else header
 
 
 def find_header(table: Table, is_header: Callable[[list[Row], int], object], *, of_numbers: bool = False) -> int:

@@ -106,7 +106,7 @@ def analyze(
     _check_options(plot, html, without, label_counts, given.links)
     counts = read_label_counts(label_counts, given.links.header)
     nodes, linked = _nodes_from_files(given.nodes, given.sources, counts, network, without)
-    schedules, origins = replace(given, nodes=nodes).resolve(partial(removing_or_keeping, without))
+    schedules, origins = replace(given, nodes=nodes).resolve(partial(removing_or_keeping, without), as_measured=True)
     outcomes = [survivors_of(schedule, without, Property.connected in require) for schedule in schedules]
     schedules = [schedule for schedule, _ in outcomes]
     if (most := max(schedule.nodes for schedule in schedules)) > LARGE:
@@ -187,7 +187,7 @@ def _nodes_from_files(
     nodes: int | None, sources: list[str], counts: LabelCounts | None, network: NetworkOptions, without: str | None
 ) -> tuple[int | None, Network | None]:
     """Return the number of nodes for topology names, and the network if its file had to be read for that."""
-    if counts is not None and nodes is not None:
+    if counts is not None and nodes is not None and nodes != counts.nodes:
         counts.of_nodes(nodes)  # fail before a large schedule is designed
     if nodes is not None or not any(map(is_name, sources)):
         return nodes, None

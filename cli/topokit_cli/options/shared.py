@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields, is_dataclass
 from functools import cached_property
@@ -104,8 +104,8 @@ HEADER = option(
     None,
     "--header",
     "Role of each column of a table, such as time,source,target,- (a '-' ignores one). Further roles: weight, "
-    "connected, round, date, end, duration, state; for --links, bandwidth, latency, rtt; for --label-counts, node, "
-    "label, count; for --link-failures, loss.",
+    "delivery, loss, connected, round, date, end, duration, state; for --links, bandwidth, latency, rtt; for "
+    "--label-counts, node, label, count.",
     "ROLES",
 )
 ROUND_LENGTH = option(
@@ -114,7 +114,8 @@ ROUND_LENGTH = option(
 LINK_FAILURES = option(
     None,
     "--link-failures",
-    "Probability that a link fails in a round, such as 0.1, or a file of source,target,loss.",
+    "Probability that a link fails in a round, such as 0.1, or a table of each link's delivery or loss rate; default: "
+    "the graph's own rates.",
     "P|FILE",
 )
 NODE_FAILURES = option(None, "--node-failures", "Probability that a node cannot communicate in a round.", "P")
@@ -150,18 +151,12 @@ def header_for(table: str, header: str | None) -> str | None:
 def _check_header(values: Mapping[str, Any]) -> None:
     """Refuse a header for a kind of table that was not passed. The readers of edge lists check their own."""
     header = values.get("header")
-    for table in ("links", "label_counts", "link_failures"):
-        if header_for(table, header) and not _names_file(values.get(table), table):
+    for table in ("links", "label_counts"):
+        if header_for(table, header) and not values.get(table):
             flag = f"--{table.replace('_', '-')}"
             refuse("--header", f"these roles are for the file of {flag}; in an edge list, write - for such columns")
     if header_for("edges", header) and "round_length" not in values:
         refuse("--header", "expected the roles of a links file, such as source,target,bandwidth,latency")
-
-
-def _names_file(value: Any, table: str) -> bool:
-    if value and table == "link_failures":
-        return any(isinstance(each, str) for each in parse_probabilities(table, value))
-    return bool(value)
 
 
 @dataclass(frozen=True)
@@ -178,12 +173,20 @@ class LinkOptions(TableOptions):
         given = {name: parse_probabilities(name, text) for name, text in texts.items() if text is not None}
         return {name: list(map(self._read, values)) for name, values in given.items()}
 
+    def of_graphs(self, files: Sequence[str | None]) -> TableOptions:
+        """Return how to read the files of graphs, without a header that describes only ``--link-failures``."""
+        from topokit.text.columns import header_of_graphs
+
+        rates = [table.origin for table in self.failures.get("link_failures", ()) if not isinstance(table, float)]
+        return TableOptions(self.directed, header_of_graphs(self.header, files, rates), self.round_length)
+
     def _read(self, value: float | str) -> Any:
         if not isinstance(value, str):
             return value
         from topokit.network.losses import read_losses
+        from topokit.text.columns import names_rates
 
-        table = read_losses(value, header_for("link_failures", self.header))
+        table = read_losses(value, self.header if names_rates(self.header) else None)
         out.notes(value, table.notes)
         return table
 

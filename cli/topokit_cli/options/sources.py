@@ -175,29 +175,36 @@ class SourceOptions:
     links: LinkOptions
     seed: int = SEED
 
-    def resolve(self, edit: Callable[[Source], Source]) -> tuple[list[topokit.Schedule], list[str]]:
+    def resolve(
+        self, edit: Callable[[Source], Source], *, as_measured: bool = False
+    ) -> tuple[list[topokit.Schedule], list[str]]:
         """Return the schedules, and for each the word that tells it from its namesakes.
 
         A graph gives one schedule for each of the `weights`. Passing weights without any graph is a usage error. `edit`
-        changes each source before it gets weights.
+        changes each source before it gets weights. With `as_measured`, a graph's own loss rates are the default.
         """
+        from topokit.network.losses import measured_losses
+
         if not self.sources and self.graph is None:
             refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
         if self.sources.count("-") > 1:
             raise InputError("standard input ('-') can be read only once, but was passed more than once")
         rules: Sequence[str | None] = [*weight_rules(self.weights)] or [None]
-        read = [Source.read(text, self.links, rules[0]) for text in self.sources]
+        table = self.links.of_graphs([*self.sources, self.graph])
+        read = [Source.read(text, table, rules[0]) for text in self.sources]
         if self.graph is not None:
-            read.append(Source(self.graph, read_links(self.graph, self.links, self.nodes)))
-        check_reading(read, self.links)
+            read.append(Source(self.graph, read_links(self.graph, table, self.nodes)))
+        check_reading(read, table)
         read = list(map(edit, read))
         size = next(filter(None, (source.nodes for source in read)), None)  # the default for topology names
         has_graph = any(source.takes_weights for source in read)
         schedules, origins = [], []
         for source in read:
+            own = measured_losses(source.content) if as_measured else None
+            failures = ({"link_failures": [own]} if own else {}) | self.links.failures
             for rule in rules if source.takes_weights or not has_graph else [None]:
                 reliable = source.schedule(self.nodes or source.nodes or size, rule, self.seed)
-                failing = _failing(reliable, self.links.failures, self.seed)
+                failing = _failing(reliable, failures, self.seed)
                 schedules += failing
                 origins += [rule if rule and rules[1:] else source.text] * len(failing)
         return schedules, origins
@@ -238,10 +245,11 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
 
 def read_links(path: str, table: TableOptions, nodes: int | None = None) -> Links:
     """Read the file of ``--graph``, of which only the links count."""
+    from topokit.request.links import links_in_schedule
     from topokit.schedule.given import read_input
 
-    links = read_input(Path(path), as_graph=True, **table.reading)
-    assert not isinstance(links, topokit.Schedule)
+    found = read_input(Path(path), as_graph=True, **table.reading)
+    links = links_in_schedule(found) if isinstance(found, topokit.Schedule) else found
     _check_nodes(path, links.nodes, nodes)
     return links
 

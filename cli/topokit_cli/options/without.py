@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import topokit
-from topokit.errors import CheckError, GraphError, InputError, listed
+from topokit.errors import CheckError, GraphError, InputError
 from topokit_cli.options.shared import option, refuse
 from topokit_cli.options.sources import Source
 from topokit_cli.printing.output import out
@@ -40,7 +40,7 @@ def removing(without: str | None, source: Source) -> Source:
 
 
 def removing_or_keeping(without: str | None, source: Source) -> Source:
-    """Remove nodes from a trace or a disconnected graph. Other sources keep them until `survivors_of`."""
+    """Remove nodes from a trace, or a measured or disconnected graph. Other sources keep them until `survivors_of`."""
     from topokit.graphs.links import Links
     from topokit.graphs.messages import require_connected
     from topokit.graphs.strays import STRAYS, strays_of
@@ -51,7 +51,7 @@ def removing_or_keeping(without: str | None, source: Source) -> Source:
         return replace(source, content=replace(content, provenance=provenance))
     if without is None or not isinstance(content, Links):
         return source
-    if STRAYS in without.split(",") or strays_of(content):
+    if STRAYS in without.split(",") or strays_of(content) or content.losses:
         return removing(without, source)
     if content.rounds:
         with suppress(GraphError):  # then the report shows the parts, and the links that would join them
@@ -62,13 +62,9 @@ def removing_or_keeping(without: str | None, source: Source) -> Source:
 
 
 def _remaining(links: Links, without: str) -> Links:
-    from topokit.graphs.strays import STRAYS, names_of, strays_of, without_nodes
+    from topokit.graphs.strays import without_named
 
-    names = names_of(links)
-    words = [word.strip() for word in without.split(",")]
-    named = [word for word in words if word != STRAYS or word in names]
-    left = without_nodes(links, {_node_number(names, word) for word in named})
-    return left if named == words else without_nodes(left, strays_of(left))
+    return without_named(links, without, out.note)
 
 
 def survivors_of(
@@ -76,6 +72,7 @@ def survivors_of(
 ) -> tuple[topokit.Schedule, NodeLoss | None]:
     """Return the schedule with which the trainer continues after losing nodes, and how its links differ."""
     from topokit.analysis.node_loss import NodeLoss
+    from topokit.graphs.strays import node_called
     from topokit.schedule.survivors import Survivors, survivors
     from topokit.trees import trees_among
 
@@ -85,7 +82,7 @@ def survivors_of(
         return schedule, None
     if removed:
         return schedule, NodeLoss(tuple(removed), True, (tuple(names),), (), is_repaired=False)
-    lost = [_node_number(names, word.strip()) for word in without.split(",")]
+    lost = [node_called(schedule.names, word.strip(), out.note) for word in without.split(",")]
     for node in lost:
         if isinstance(names[node], int) and names[node] != node:
             out.note(f"the lost node with the name {names[node]} has the rank {node}")
@@ -112,6 +109,7 @@ def on_remaining_hosts(
 ) -> tuple[topokit.Schedule, Network] | None:
     """Return the survivors and their part of the network, if the links file also describes the lost nodes."""
     from topokit.network.names import network_by_name, node_names, of_nodes
+    from topokit.node_names import NodeNames
 
     if loss is None or options.links is None or options.avoid:
         return None
@@ -128,7 +126,7 @@ def on_remaining_hosts(
         names.sort()
     elif set(names) != set(node_names(whole)):
         refuse("--without", f"{options.links} has other names than the graph: pass the lost hosts to --avoid")
-    hosts = of_nodes(network_by_name(whole, names), [names.index(name) for name in left])
+    hosts = of_nodes(network_by_name(whole, NodeNames(len(names), names)), [names.index(name) for name in left])
     # Node k now runs on node k of the network, so the names must not be matched again.
     provenance = {key: value for key, value in schedule.provenance.items() if key != "labels"}
     return replace(schedule, provenance=provenance), hosts
@@ -145,22 +143,6 @@ def _with_gap(loss: NodeLoss, before: topokit.Schedule, lost: Sequence[int]) -> 
             left = remaining_schedule(before, lost)
             return replace(loss, remaining_gap=gap_of(left), remaining_weights=left.provenance["weights"])
     return loss
-
-
-def _node_number(labels: Sequence[int | str], word: str) -> int:
-    """Find a node by its name, or else by its number."""
-    names = [str(label) for label in labels]
-    if word in names:
-        return names.index(word)
-    known = "" if list(labels) == list(range(len(labels))) else f" or names ({listed(names, most=8)})"
-    try:
-        number = int(word)
-    except ValueError:
-        raise InputError(f"--without expects comma-separated node numbers{known}, got {word!r}") from None
-    if not 0 <= number < len(names):
-        raise InputError(f"there is no node {number} to lose; nodes are numbered 0 to {len(names) - 1}")
-    out.note(f"no node has the name {word}, so --without {word} was read as the rank of {names[number]}")
-    return number
 
 
 def with_loss(report: topokit.Report, loss: NodeLoss | None) -> topokit.Report:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import sys
+import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TextIO
 
+from topokit.errors import EdgeWeightsWarning, InputWarning
 from topokit.system.search import News, Progress
 from topokit.text.tables import format_table, is_terminal, show
 from topokit_cli.printing.spinner import Spinner
@@ -24,6 +26,24 @@ class Output:
     quiet = False  # whether notes are dropped; results and errors are always printed
     command = "topokit"  # the command line that is running, for advice that adds an option to it
     _as_notes = False
+    _warned: tuple[str, ...] = ()
+
+    @contextmanager
+    def warnings_as_notes(self) -> Iterator[None]:
+        """Print each `InputWarning` of the block as a note, once, even if a result has it among its notes too."""
+        show_others = warnings.showwarning
+
+        def show(message: Warning | str, category: type[Warning], *where: Any, **more: Any) -> None:
+            if category is not InputWarning:
+                return show_others(message, category, *where, **more)
+            self.note(str(message))
+            self._warned += (str(message),)
+
+        self._warned = ()
+        with warnings.catch_warnings(action="always", category=InputWarning):
+            warnings.simplefilter("ignore", EdgeWeightsWarning)  # its note names the file
+            warnings.showwarning = show
+            yield
 
     @contextmanager
     def results_as_notes(self) -> Iterator[None]:
@@ -78,7 +98,7 @@ class Output:
 
     def note(self, text: str) -> None:
         """Print a note to standard error, unless `quiet` is set."""
-        if not self.quiet:
+        if not (self.quiet or text.endswith(self._warned)):
             _write(sys.stderr, f"{_fitted(text, sys.stderr)}\n")
 
     def notes(self, label: str, notes: Iterable[str]) -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 import topokit
 from topokit import design_graph
-from topokit.errors import InputError
+from topokit.errors import InputError, InputWarning
 from topokit.kinds import Pairwise
 from topokit.matrix import MixingMatrix
 from topokit.network import (
@@ -28,8 +28,8 @@ from topokit.network import (
     without_hosts,
 )
 from topokit.network.allreduce import linked_allreduce_seconds
-from topokit.network.names import graph_by_name
 from topokit.network.sites import find_sites
+from topokit.request import Request
 from topokit.schedule import Schedule
 
 B, A, M = 125e6, 1e-3, 100e6  # 1 Gbit/s, 1 ms, 100 MB
@@ -324,18 +324,19 @@ def path_of_hosts(labels):
 
 def test_hosts_are_matched_by_name():
     by_name = predict(design_graph(path_of_hosts(PATH)), cluster(), 1e8)
-    numbered = design_graph(graph_by_name(path_of_hosts(PATH), cluster()))
+    numbered = design_graph(Request.of(path_of_hosts(PATH), network=cluster()).links.graph)
     assert numbered.provenance["labels"] == ["gpu-a", "gpu-b", "gpu-c", "gpu-d"]
     assert by_name.round.seconds == predict(numbered, cluster(), 1e8).round.seconds == pytest.approx(0.1)
     assert predict(design_graph(nx.path_graph(4)), cluster(), 1e8).round.seconds == pytest.approx(100)
 
 
 def test_names_that_match_no_host_are_refused():
-    with pytest.raises(InputError, match=r"the node gpu-x is not a host of the network \(gpu-a, gpu-b, "):
+    with pytest.raises(InputError, match=r"no node is called gpu-d; .* did you mean .gpu-x"):
         predict(design_graph(path_of_hosts(["gpu-a", "gpu-b", "gpu-c", "gpu-x"])), cluster(), 1e8)
     shared = Network((Host("a", (0, 1)), Host("b", (2,))), (Link(None, None, 1e9),))
     with pytest.raises(
         InputError, match="a is a node of the graph, but in the network it is a host with several nodes"
     ):
         predict(design_graph(path_of_hosts(["a", "b", "c"])), shared, 1e8)
-    assert predict(design_graph(path_of_hosts(["x", "y", "z"])), shared, 1e8).round.seconds == pytest.approx(0.1)
+    with pytest.warns(InputWarning, match="0 is x, 1 is y"):
+        assert predict(design_graph(path_of_hosts(["x", "y", "z"])), shared, 1e8).round.seconds == pytest.approx(0.1)

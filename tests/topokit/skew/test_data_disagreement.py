@@ -120,7 +120,7 @@ def named_path():
     ("schedule", "counts", "words"),
     [
         (design("ring", 4), skewed(5, 4), "have 5 rows, but there are 4 nodes.*transpose"),
-        (named_path(), dict(zip("abx", skewed(3), strict=True)), "no row for the node c"),
+        (named_path(), dict(zip("abx", skewed(3), strict=True)), "no node is called"),
         (design("pairwise", 4), skewed(4), "is asynchronous"),
         (design("ceca-2p", 4), skewed(4), "two copies"),
         (as_schedule([[0.5, 0.25], [0.5, 0.75]]), skewed(2), "is column-stochastic"),

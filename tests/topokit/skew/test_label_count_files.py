@@ -105,7 +105,7 @@ def test_numbered_rows_follow_a_matrix_that_lists_its_nodes_in_another_order(tmp
         ("a,5,3\nb,1,1\na,1,1\n", "node a has 2 rows"),
         ("node,label,count\n0,a,1\n0,a,2\n", "line 3: node 0 already has a count for the label a"),
         ("[[1, 2], [3]]", "equally many in each row"),
-        pytest.param("5,3\n" * 1025, "limited to 1,024 nodes, got 1,025", id="too many nodes"),
+        pytest.param("5,3\n" * 5001, "limited to 5,000 nodes, got 5,001", id="too many nodes"),
         pytest.param("5,3\n" * 2_500_001, "limited to 10,000,000 bytes", id="too large"),
     ],
 )

@@ -66,7 +66,7 @@ def place_for_data(
     [0.33, 0.0, 0.33, 0.33]
     """
     deadline = deadline_of(time_limit)
-    counts = as_label_counts(label_counts).of_nodes(schedule.nodes, schedule.labels)
+    counts = as_label_counts(label_counts).of_free_nodes(schedule.names)
     fixed = checked_pins(pinned, schedule.nodes)
     require_renumberable(schedule)
     form, products = quadratic_form(schedule), bias_products(counts)
@@ -91,6 +91,6 @@ def place_for_data(
         said["amplification"] = earlier["amplification"]
     placed = renumbered(schedule, search.best, placement=schedule.placement)
     provenance = {**placed.provenance, "search": said | {"summary": summary}}
-    if names := counts.names or schedule.labels:
+    if names := schedule.labels or counts.names:
         provenance["labels"] = list(names)
     return replace(placed, provenance=provenance)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,28 +11,33 @@ from topokit.convergence.failures import DIVERGES, diverges
 from topokit.errors import InputError
 from topokit.failures import with_failures
 from topokit.kinds.failing import Failing
-from topokit.network.losses import has_own_rates, read_losses
+from topokit.network.losses import MEASURED, LossTable, has_own_rates, read_losses
 from topokit.schedule import Schedule
-from topokit.text.columns import kind_of_table
+from topokit.text.columns import header_of_graphs, names_rates
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import TrainConfig
 
 
 def edge_header(options: Mapping[str, Any]) -> str | None:
-    """Return the option ``header``, unless it is for the file of loss rates."""
-    header = options.get("header")
-    return None if isinstance(header, str) and kind_of_table(header) == "link_failures" else header
+    """Return the option ``header``, unless it is only for the file of loss rates."""
+    header, links = options.get("header"), options.get("link_failures")
+    rates = [str(links)] if _names_file(links) else []
+    return header_of_graphs(header, [options["schedule"]], rates) if isinstance(header, str) else header
 
 
-def add_failures(schedule: Schedule, options: Mapping[str, Any], seed: int, note: Callable[[str], None]) -> Schedule:
-    """Apply the options ``link_failures`` and ``node_failures``, and `note` how a file of loss rates was read."""
+def add_failures(
+    schedule: Schedule, options: Mapping[str, Any], own: LossTable | None, seed: int, note: Callable[[str], None]
+) -> Schedule:
+    """Apply the options ``node_failures`` and ``link_failures``, by default the graph's `own` rates."""
     links: Any = options.get("link_failures")
     if _names_file(links):
-        links = read_losses(links, None if edge_header(options) else options.get("header"))
+        links = read_losses(links, options["header"] if names_rates(options.get("header")) else None)
         for text in links.notes:
             note(f"{links.origin}: {text}")
-    nodes = options.get("node_failures") or 0.0
-    return with_failures(schedule, link_failures=0.0 if links is None else links, node_failures=nodes, seed=seed)
+    elif links is None and own is not None:
+        links, schedule = own, replace(schedule, provenance={**schedule.provenance, "loss_rates": "applied"})
+        note(f"{options['schedule']}: {MEASURED}")
+    return with_failures(schedule, link_failures=links, node_failures=options.get("node_failures") or 0.0, seed=seed)
 
 
 def _names_file(link_failures: Any) -> bool:
@@ -46,7 +52,7 @@ def check_failures(schedule: Schedule, config: TrainConfig) -> list[str]:
     if facts is not None and facts.averaging != "round":
         raise InputError(
             f"{config.algorithm} needs every message to compute the exact mean, so it cannot train on {schedule.name}; "
-            "omit the failures, or use a gossip algorithm such as dsgd or gossip-diloco"
+            "omit the failures (--link-failures 0), or use a gossip algorithm such as dsgd or gossip-diloco"
         )
     if config.for_data != "no":
         raise InputError(

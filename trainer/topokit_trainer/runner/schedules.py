@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
+from numbers import Real
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from topokit.graphs.links import Links
     from topokit.matrix import Graph
     from topokit.names import Name
+    from topokit.network.losses import LossTable
     from topokit.schedule import Schedule
 
 Content: TypeAlias = "Name | Links | Schedule"
@@ -43,7 +45,7 @@ class Schedules:
 
     def content(self, options: Mapping[str, Any]) -> Content:
         """Return what the name, the file or the object of a run was read as."""
-        key = (options["schedule"], *map(options.get, READING))
+        key = (options["schedule"], *(_reading(options)[name] for name in READING))
         if key not in self._contents:
             self._contents[key] = self._read(options)
         return self._contents[key]
@@ -67,7 +69,7 @@ class Schedules:
         """
         pairs = options.get("algorithm") in ASYNCHRONOUS and self.takes_weights(options)
         name = self.name(options)
-        if not (pairs or options.keys() & FAILURES or (name and name.is_drawn)):
+        if not (pairs or self._fails(options) or (name and name.is_drawn)):
             seed = 0
         # A matrix of loss rates has no hash. The caller's options keep it alive, so its identity is unique.
         key = (pairs, seed, *(v if isinstance(v, Hashable) else id(v) for v in map(options.get, SCHEDULE)))
@@ -83,14 +85,23 @@ class Schedules:
             except InputError as error:
                 self._note(f"note: the seeds share one draw of the graph: {error}")
 
-    def _make(self, options: Mapping[str, Any], pairs: bool, seed: int) -> Schedule:
-        from topokit_trainer.runner.failing_links import add_failures
+    def _measured(self, options: Mapping[str, Any]) -> LossTable | None:
+        """Return the loss rates that came with a run's graph, unless the run has others."""
+        from topokit.network.losses import measured_losses
 
-        if options.keys() & FAILURES:
-            reliable = self.of({name: value for name, value in options.items() if name not in FAILURES}, seed)
-            return add_failures(
-                reliable, {name: _unlabelled(value) for name, value in options.items()}, seed, self._note
-            )
+        return measured_losses(self.content(options)) if options.get("link_failures") is None else None
+
+    def _fails(self, options: Mapping[str, Any]) -> bool:
+        values = map(options.get, FAILURES)
+        return bool(self._measured(options)) or not all(v is None or (isinstance(v, Real) and v == 0) for v in values)
+
+    def _make(self, options: Mapping[str, Any], pairs: bool, seed: int) -> Schedule:
+        from topokit_trainer.runner.failing_links import add_failures, edge_header
+
+        if self._fails(options):
+            reliable = self.of({**options, "header": edge_header(options), **dict.fromkeys(FAILURES, 0.0)}, seed)
+            plain = {name: _unlabelled(value) for name, value in options.items() if name != "schedule"}
+            return add_failures(reliable, {**options, **plain}, self._measured(options), seed, self._note)
         if pairs and options.get("weights") is not None:
             self._refuse_weights(f"{options['algorithm']} averages in pairs, and has no mixing weights")
         source = str(options["schedule"])

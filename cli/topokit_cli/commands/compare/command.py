@@ -27,6 +27,7 @@ from topokit_cli.options.shared import (
     TIME_LIMIT,
     WIDTH,
     LinkOptions,
+    TableOptions,
     option,
     parse_sizes,
     refuse,
@@ -147,12 +148,13 @@ def compare(
     SWEEP.check(max(len(sizes), 1) * seeds)
     counts = read_label_counts(label_counts, links.header)
     sizes = sizes or ([] if counts is None else [counts.nodes])
-    items = _items(names, graph, sizes, links)
+    tables = links.of_graphs([*names, graph])
+    items = _items(names, graph, sizes, tables)
     names = names if graph is None else [*names, graph]
     check_direction(names, links.directed)
     check_labels(labels, len(items))
     rules = weight_rules(weights) or None
-    size = _network_size(items, sizes, network, rules, links)
+    size = _network_size(items, sizes, network, rules, tables)
     sigma, zeta = _gradient_spread(sigma, zeta, run)
     swept = len(sizes) > 1 or seeds > 1
     table = topokit.compare(
@@ -160,7 +162,7 @@ def compare(
         sizes,
         weights=rules,
         weight_options=weight_options(_optimal(rules), time_limit=time_limit, width=width),
-        **links.reading,
+        **tables.reading,
         link_failures=links.failures.get("link_failures"),
         node_failures=links.failures.get("node_failures"),
         goal=goal,
@@ -203,7 +205,7 @@ def _show(table: Comparison, form: TableFormat, *, swept: bool, has_failures: bo
             out.note(note)
 
 
-def _items(names: list[str], graph: str | None, sizes: list[int], links: LinkOptions) -> list[Any]:
+def _items(names: list[str], graph: str | None, sizes: list[int], links: TableOptions) -> list[Any]:
     """Return the items to compare."""
     items: list[Any] = list(map(name_or_file, names))
     if graph is not None:
@@ -221,7 +223,7 @@ def _optimal(rules: list[str] | None) -> str | None:
 
 
 def _network_size(
-    items: list[Any], sizes: list[int], network: NetworkOptions, rules: list[str] | None, links: LinkOptions
+    items: list[Any], sizes: list[int], network: NetworkOptions, rules: list[str] | None, links: TableOptions
 ) -> int | None:
     """Return the network's number of nodes: the first value of --nodes, or else the size of the first schedule."""
     from topokit.schedule.given import read_input

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from topokit.request.caller import RefusedError
+from topokit.text.columns import names_rates
 from topokit_cli.commands.design.on_network import NetworkResult, save_race
 from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.commands.design.ranking import RankingResult
@@ -103,13 +104,23 @@ def _design(options: DesignOptions) -> None:
             with out.results_as_notes():
                 out.table(*error.ranking.table(), keys=2)
         raise
-    if found.schedule.labels and not options.form.on_terminal:
+    if found.schedule.labels and found.schedule.names.has_names and not options.form.on_terminal:
         out.note(f"nodes were numbered: {numbered(found.schedule.labels)} (all in provenance.labels)")
-    if found.ranking is not None and any(request.failures) and options.form.out is not None:
-        out.note("the saved schedule has no failures; to simulate them, pass the same options to `topokit train`")
+    if options.form.out is not None and (passed := _failure_options(found, request, options)):
+        out.note(f"the saved schedule has no failures; to simulate them, pass {shlex.join(passed)} to `topokit train`")
     _save_and_show(found, request, options)
     if found.interrupted:
         raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
+
+
+def _failure_options(found: Answer, request: Request, options: DesignOptions) -> list[str]:
+    """Return the options that add the request's failures to its schedule, unless that has them."""
+    links = options.graph if request.is_measured else options.link_failures
+    header = options.header if names_rates(options.header) else None
+    values = {"--link-failures": links, "--node-failures": options.node_failures}
+    words = [word for pair in values.items() if pair[1] for word in map(str, pair)]
+    is_missing = any(request.failures) and found.schedule.kind != "failures"
+    return [*words, *([f"--header={header}"] if header else [])] if is_missing else []
 
 
 def _save_and_show(found: Answer, request: Request, options: DesignOptions) -> None:
@@ -130,7 +141,7 @@ def _save_and_show(found: Answer, request: Request, options: DesignOptions) -> N
             _advise_placing(schedule, options)
     if form.on_terminal:
         out.note("\nSee the mixing matrix with --all." if form.is_brief and has_small_matrix(schedule) else "")
-        _advise_next(schedule, form.out, options, ranking is not None)
+        _advise_next(schedule, form.out, options, _failure_options(found, request, options))
     elif form.out is not None:
         write_schedule(schedule, form.out)
     else:
@@ -145,7 +156,7 @@ def _save_and_show(found: Answer, request: Request, options: DesignOptions) -> N
         write_figure(plot_steady_distance(ranking), options.plot)
 
 
-def _advise_next(schedule: Schedule, file: str | None, options: DesignOptions, is_ranked: bool) -> None:
+def _advise_next(schedule: Schedule, file: str | None, options: DesignOptions, failures: list[str]) -> None:
     """Suggest the next command. The winner of a ranking has no failures, so that command must add them."""
     from topokit.convergence.stability import amplifies
 
@@ -160,7 +171,6 @@ def _advise_next(schedule: Schedule, file: str | None, options: DesignOptions, i
     is_trainable = schedule.mixing == "doubly-stochastic" and not amplifies(schedule.rule)
     if schedule.nodes <= TRAINABLE and is_trainable and is_readable:
         split = ["--partition", counts if "." in counts or "/" in counts else f"./{counts}"] if counts else []
-        failures = ["--link-failures", options.link_failures] if options.link_failures and is_ranked else []
         batches = ["--batch-size", "8"] if counts else []  # a split of the default data leaves few samples per node
         out.advise(
             "Train with it", shlex.join(["topokit", "train", file, *split, *failures, "--steps", "200", *batches])

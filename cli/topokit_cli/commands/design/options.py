@@ -24,6 +24,7 @@ from topokit_cli.options.shared import (
     refuse,
 )
 from topokit_cli.options.sources import is_name
+from topokit_cli.options.without import WITHOUT
 from topokit_trainer.runner.settings import flag
 
 LEARNED = "learned"  # as in topokit.names, which is too slow to import for a usage error
@@ -58,6 +59,7 @@ class DesignOptions:
     )
     header: str | None = HEADER
     round_length: str | None = ROUND_LENGTH
+    without: str | None = WITHOUT
     label_counts: str | None = LABEL_COUNTS
     seed: int = SEED
 

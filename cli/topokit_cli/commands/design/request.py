@@ -88,26 +88,30 @@ def read_request(options: DesignOptions) -> Request:
     given["step_seconds"] = options.task.step_time
     if options.nodes is not None and options.graph is None:
         Request(options.nodes, **given)  # refuses too many nodes, before a network of that size is built
-    links = _links(options)
+    failures = LinkOptions(None, options.header, None, options.link_failures, options.node_failures)
+    links = _links(options, failures)
     counts = read_label_counts(options.label_counts, options.header)
-    nodes = options.nodes or next((each.nodes for each in (links, counts) if each is not None), None)
-    given |= _network(options, nodes) | _failures(options)
+    nodes = links.nodes if links is not None else options.nodes or (None if counts is None else counts.nodes)
+    given |= _network(options, nodes) | _failures(failures)
     if nodes is None and given["network"] is None:
         refuse("--nodes' / '-n", "pass the number of nodes, or --graph FILE")
     keep = None if options.keep is None else read_schedule(options.keep)
     return Request.of(links, nodes, label_counts=counts, keep=keep, caller=CommandLine(options), **given)
 
 
-def _links(options: DesignOptions) -> Links | None:
+def _links(options: DesignOptions, failures: LinkOptions) -> Links | None:
+    from topokit.graphs.strays import without_named
     from topokit.schedule.given import require_table
 
+    if options.graph is None and options.without is not None:
+        refuse("--without", "it removes nodes from a graph: pass its file, or fewer --nodes")
     if options.graph is None and options.directed:
         check_direction([], directed=True)
     directed = options.directed if options.directed or options.undirected else None
-    table = TableOptions(directed, options.header, options.round_length)
+    table = TableOptions(directed, failures.of_graphs([options.graph]).header, options.round_length)
     links = None if options.graph is None else read_links(options.graph, table, options.nodes)
     require_table([links], table.reading["header"], table.round_length)
-    return links
+    return links if links is None or options.without is None else without_named(links, options.without, out.note)
 
 
 def _network(options: DesignOptions, nodes: int | None) -> dict[str, Any]:
@@ -120,9 +124,8 @@ def _network(options: DesignOptions, nodes: int | None) -> dict[str, Any]:
     return {"network": network, "message_bytes": described.model_size, "all_hosts": hosts, "nodes_per_host": per_host}
 
 
-def _failures(options: DesignOptions) -> dict[str, Any]:
-    links = LinkOptions(header=options.header, link_failures=options.link_failures, node_failures=options.node_failures)
-    given = links.failures
+def _failures(options: LinkOptions) -> dict[str, Any]:
+    given = options.failures
     for name, values in given.items():
         if len(values) > 1:
             refuse(flag(name), "a design is for one probability; `topokit compare` accepts several")

@@ -9,7 +9,6 @@ from topokit_cli.commands.train.sweep_values import values_of
 from topokit_cli.options.shared import TableOptions, refuse
 from topokit_cli.options.sources import Source, check_reading
 from topokit_cli.printing.output import out
-from topokit_trainer.runner.config_file import READING
 from topokit_trainer.runner.schedules import Content, Schedules
 from topokit_trainer.runner.sweeps.planning import MethodSweep, Run, as_sweep, expand, merge_methods
 
@@ -44,4 +43,6 @@ class CommandSchedules(Schedules):
 
 
 def _table(options: Mapping[str, Any]) -> TableOptions:
-    return TableOptions(*map(options.get, READING))
+    from topokit_trainer.runner.failing_links import edge_header
+
+    return TableOptions(options.get("directed"), edge_header(options), options.get("round_length"))

@@ -48,15 +48,11 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_example: b
     name = "partition" if isinstance(config.partition, GivenPartition) else config.partition
     with located(name):
         if isinstance(found, LabelCounts):
-            counts = found.of_nodes(schedule.nodes, schedule.labels)
+            counts = found.of_nodes(schedule.nodes, schedule.names)
             shares, notes = _drawn(counts, data.train, is_held, config.seed, is_example)
         else:
-            shares, notes = found.of_nodes(schedule.nodes, schedule.labels, size), ["read sample indices"]
-        if found.names and schedule.labels is None:
-            notes.append(
-                f"the schedule's nodes have no names, so they got the rows in order ({listed(found.names, most=4)}); "
-                "if it was designed for a links file, list them in the order of its hosts"
-            )
+            shares, note = found.of_nodes(schedule.names, size)
+            notes = ["read sample indices", *filter(None, [note])]
         position = np.cumsum(~is_held) - 1  # of each sample, once the validation samples are removed
         shares = [position[share[~is_held[share]]] for share in shares]
         notes += _notes_on_sizes([len(share) for share in shares], config)

@@ -31,9 +31,16 @@ def stored_form(schedule: Schedule, out: Path | None, overwrite: bool) -> Schedu
         stored = Schedule.load(out / "schedule.json")
         if stored == schedule:
             return schedule
-        if is_unsorted_form(stored, schedule) or stored == as_released(schedule):
+        if is_unsorted_form(stored, schedule) or stored == as_released(schedule) or _is_reliable(stored, schedule):
             return stored
     return None
+
+
+def _is_reliable(stored: Schedule, schedule: Schedule) -> bool:
+    """Return whether `stored` is `schedule` without its graph's own loss rates, which topokit ignored up to 0.9."""
+    rule = schedule.rule
+    is_default = schedule.provenance.get("loss_rates") == "applied" and "loss_rates" not in stored.provenance
+    return is_default and isinstance(rule, Failing) and not rule.node_failures and stored == Schedule(rule.base)
 
 
 def schedule_of_seed(draw: Draw, seed: int, out: Path | None, overwrite: bool) -> Schedule:

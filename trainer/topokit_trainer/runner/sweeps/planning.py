@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError, listed
-from topokit.text.columns import kind_of_table
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, config_from_arguments, readers
 from topokit_trainer.runner.config_file import overridden, own_parts
@@ -253,6 +252,7 @@ def _distributed(combinations: Sequence[Combination], schedules: Schedules, note
 
 def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
     """Return the options that have no effect in this combination, such as ``momentum`` with AdamW."""
+    from topokit_trainer.runner.failing_links import edge_header
 
     def value(name: str) -> Any:
         return options.get(name, getattr(TrainConfig, name))
@@ -263,7 +263,7 @@ def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
         "nodes": schedules.name(options) is not None,
         "weights": takes_weights and value("algorithm") not in ASYNCHRONOUS,
         "directed": schedules.name(options) is None,
-        "header": "columns" in read_as or kind_of_table(str(options.get("header"))) == "link_failures",
+        "header": "columns" in read_as or edge_header(options) != options.get("header"),
         "round_length": "trace" in read_as,
         "alpha": isinstance(value("partition"), str) and value("partition") == "dirichlet",
         "data_path": value("data") != "digits" or value("problem") is not None,

@@ -1,0 +1,126 @@
+"""From one measured table to a design, its analysis and its training."""
+
+import json
+import re
+import shlex
+from pathlib import Path
+
+import networkx as nx
+import numpy as np
+import pytest
+
+import topokit
+
+RADIOS = [f"radio {k}" for k in (3, 1, 4, 5, 9, 2)]
+LINKS = {frozenset((RADIOS[k], RADIOS[(k + 1) % 5])) for k in range(5)}
+DESIGN = ("design", "survey.csv", "--for", "training", "--max-degree", 1, "-o", "rounds.json")
+TRAIN = ("--steps", 4, "--problem", "quadratic:dimension=2", "--json")
+
+
+def write_survey(radios, header="src,dst,pdr"):
+    """Write all ordered pairs. A ring works both ways, and other pairs work in one direction."""
+    rates = [(u, v, 0.8 if {u, v} in LINKS else 0.6 * (u < v)) for u in radios for v in radios if u != v]
+    Path("survey.csv").write_text(f"{header}\n" + "".join(f"{u},{v},{p}\n" for u, v, p in rates))
+
+
+def test_the_error_for_an_isolated_node_prints_the_option_that_gives_a_design(run, short_searches):
+    write_survey(RADIOS)
+    Path("counts.csv").write_text("node,a,b\n" + "".join(f"{name},{name[-1]},7\n" for name in sorted(RADIOS)))
+    refused = run(*DESIGN, "--label-counts", "counts.csv")
+    advice = shlex.split(re.search(r"--without '.*?'", refused.stderr)[0])
+    done = run(*DESIGN, "--label-counts", "counts.csv", *advice)
+    assert (refused.status, done.status) == (1, 0)
+    assert done.stderr.count("left out 10 pairs with delivery in one direction only") == 1
+    assert "36% of the links fail" in done.stdout or "loss rate of 36%" in done.stdout
+    schedule = topokit.Schedule.load("rounds.json")
+    pairs = np.argwhere(np.triu(sum(W.to_dense() for W in schedule.rounds), 1))
+    assert {frozenset(schedule.labels[k] for k in pair) for pair in pairs} <= LINKS
+    # The files still list the removed radio.
+    failures = shlex.split(re.search(r"pass (--link-failures \S+) to `topokit train`", done.stderr)[1])
+    report = json.loads(run("analyze", "rounds.json", *failures, "--label-counts", "counts.csv", "--json").stdout)
+    assert report["failures"]["link_failures"] == 0.36
+
+
+def test_design_takes_the_schedule_that_export_saved(run, short_searches):
+    graph = nx.cycle_graph(4)
+    graph.add_node(4)
+    nx.write_gml(graph, "mesh.gml")
+    run("export", "mesh.gml", "--without", 4, "--to", "schedule", "-o", "rest.json")
+    run("design", "rest.json", "--for", "training", "--max-degree", 1, "-o", "rounds.json")
+    assert topokit.Schedule.load("rounds.json").nodes == 4
+    assert "removes nodes from a graph" in run("design", "-n", 4, "--without", 1).stderr
+
+
+@pytest.mark.parametrize("header", [[], ["--header", "source,target,delivery"]])
+def test_the_commands_read_the_table_alike(run, header):
+    write_survey(RADIOS[:5], "src,dst,quality" if header else "src,dst,pdr")
+    run("design", "survey.csv", *header, "-o", "all.json")
+    assert topokit.Schedule.load("all.json").kind == "cyclic"  # it is meant for real links
+    for command, more in (("analyze", ["--json"]), ("train", TRAIN)):
+        results = [
+            run(command, *words, *more)
+            for words in (
+                ["survey.csv", *header],
+                ["survey.csv", "--link-failures", "survey.csv", *header],
+                ["all.json", "--link-failures", "survey.csv", *header],
+                ["all.json", "--link-failures", 0.36],
+                ["survey.csv", *header, "--link-failures", 0],
+            )
+        ]
+        *failing, reliable = (re.search(r'"(hash|distance_to_optimum)": [^,]*', each.stdout)[0] for each in results)
+        assert set(failing) == {failing[0]} != {reliable}
+    assert "fail at the measured rates" in results[0].stderr
+    assert "fail at the measured rates" in run("compare", "survey.csv", "all.json", *header).stderr
+
+
+def test_a_run_that_ignored_the_rates_resumes_without_them(run):
+    Path("survey.csv").write_text("source,target\na,b\nb,c\n")
+    whole = run("train", "survey.csv", *TRAIN, "--steps", 8).stdout
+    run("train", "survey.csv", *TRAIN, "--out", "run")
+    Path("survey.csv").write_text("source,target,loss\na,b,0.5\nb,c,0.2\n")
+    resumed = run("train", "survey.csv", *TRAIN, "--steps", 8, "--out", "run").stdout
+    assert len({re.search(r'"distance_to_optimum": [^,]*', each)[0] for each in (whole, resumed)}) == 1
+    assert run("train", "survey.csv", *TRAIN, "--steps", 9, "--out", "run", "--link-failures", 0.1).status == 1
+
+
+def test_a_sparse_network_needs_rates_only_for_its_links(run, short_searches):
+    rows = [
+        f"{u},{v},50Mbit/s,4ms,0.{k + 1}\n"
+        for k, pair in enumerate(["ab", "bc", "cd", "da"])
+        for u, v in (pair, pair[::-1])
+    ]
+    Path("links.csv").write_text("from,to,bandwidth,latency,loss\n" + "".join(rows))
+    words = (
+        "--links links.csv --link-failures links.csv --for training --model-size 1MB --step-time 25ms --max-degree 1"
+    )
+    assert run("design", *words.split(), "-o", "best.json").status == 0
+    assert not sum(W.to_dense() for W in topokit.Schedule.load("best.json").rounds)[[0, 1], [2, 3]].any()
+
+
+@pytest.mark.parametrize("command", ["design", "analyze", "compare", "train"])
+def test_each_command_says_once_that_positions_decided(run, short_searches, command):
+    Path("graph.csv").write_text("source,target\n0,1\n1,2\n")
+    Path("counts.csv").write_text("node,0,1\noslo,9,1\nlima,1,9\npune,5,5\n")
+    counts = ["--partition", "counts.csv", "--steps", 1, "--batch-size", 2] if command == "train" else []
+    outcome = run(command, "graph.csv", *(counts or ["--label-counts", "counts.csv"]))
+    assert outcome.stderr.count("matched by position, because only one side has names: oslo is 0, lima is 1") == 1
+
+
+BRANCHES = [
+    f"L{k},{201 + k % 14},{201 + (k + 1 + k // 14) % 14},{150 + k % 3 * 50},{200 + k % 3 * 50}" for k in range(28)
+]
+
+
+@pytest.mark.parametrize(
+    ("lines", "advice"),
+    [
+        (["id,x,y", "s01,74.7,59.3", "s02,95.4,75.4", "s03,88.8,73.8"], "positions of nodes"),
+        (["Line,From Bus,To Bus,Normal,Emergency", *BRANCHES], "each of the 5 columns in --header"),
+        (["source,target,drop", "a,b,0", "b,c,0.3", "a,c,1"], "delivery if it is the share of messages that arrive"),
+    ],
+)
+def test_an_error_suggests_no_role_that_the_cells_do_not_show(run, lines, advice):
+    Path("table.csv").write_text("\n".join(lines))
+    error = run("design", "table.csv", "--for", "training").stderr
+    assert advice in error
+    assert not re.search(r"--header[ =]", error)
