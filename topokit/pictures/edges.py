@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
@@ -59,26 +60,26 @@ def curves_of(pairs: IntArray, layout: GraphLayout, point: float, disc: float) -
         middle = middle + (span > 1.5 * spacing)[:, ::-1] * 2 * min(0.7 * spacing, ARCH)
     curves = np.stack((start, middle, end), axis=1)
     if layout.name not in ("circle", "grid") and len(curves) * len(layout.at) <= MAX_BENT:
-        _bend_around(curves, pairs, layout.at, (disc / 2 + 1) * point)
+        positions, gap = layout.at.astype(np.float64).tobytes(), (disc / 2 + 1) * point
+        curves[:, 1] = np.reshape([_control_point(positions, u, v, gap) for u, v in pairs.tolist()], (-1, 2))
     return curves
 
 
-def _bend_around(curves: FloatArray, pairs: IntArray, at: FloatArray, gap: float) -> None:
-    """Bend each edge that passes within `gap` of another node, by the smallest amount that clears it."""
-    for curve, pair in zip(curves, pairs, strict=True):
-        start, _, end = curve.copy()
-        others = np.delete(at, pair, axis=0)
-        line = end - start
-        count = int(2 * np.linalg.norm(line) / gap) + 3  # sample densely enough that no node fits between points
-        widest = -1.0
-        for along, beside in BENDS:
-            control = start + along * line + beside * np.array((-line[1], line[0]))
-            points = _on_curve(np.array((start, control, end)), count)
-            room = float(cdist(points, others).min(initial=np.inf))
-            if room > widest:
-                curve[1], widest = control, room
-            if room >= gap:
-                break
+@lru_cache(maxsize=2**13)  # every round of a figure draws the links of the user's graph again
+def _control_point(positions: bytes, source: int, target: int, gap: float) -> FloatArray:
+    """Bend an edge that passes within `gap` of another node, by the smallest amount that clears it."""
+    at = np.frombuffer(positions).reshape(-1, 2)
+    start, end, others = at[source], at[target], np.delete(at, (source, target), axis=0)
+    line = end - start
+    count = int(2 * np.linalg.norm(line) / gap) + 3  # sample densely enough that no node fits between points
+    rooms = []
+    for along, beside in BENDS:
+        control = start + along * line + beside * np.array((-line[1], line[0]))
+        points = _on_curve(np.array((start, control, end)), count)
+        rooms.append((float(cdist(points, others).min(initial=np.inf)), control))
+        if rooms[-1][0] >= gap:
+            break
+    return np.asarray(max(rooms, key=lambda room: room[0])[1])
 
 
 def _on_curve(curve: FloatArray, count: int) -> FloatArray:

@@ -15,7 +15,7 @@ from topokit.errors import InputError
 from topokit.graphs.sketch import graph_provenance
 from topokit.learned.placement.renumbering import renumbered
 from topokit.pictures import caption, plot_graph, plot_weights
-from topokit.pictures.edges import edges_of
+from topokit.pictures.edges import _control_point, edges_of
 from topokit.pictures.layouts import LAYOUTS, lay_out
 from topokit.pictures.panel import FAILED, UNUSED
 from topokit.pictures.style import COLOURS, FAINT, INK
@@ -381,3 +381,9 @@ def test_positions_follow_their_nodes():
 def test_invalid_positions_and_links_in_a_file_are_ignored(stored):
     ring = Schedule.of(design("ring", 5).rule, provenance={"positions": stored, "graph_links": stored})
     assert lay_out(ring).name == "circle"
+
+
+def test_a_link_is_bent_once_for_all_rounds():
+    _control_point.cache_clear()
+    plot_graph(on_a_map(), rounds=range(4))
+    assert 0 < _control_point.cache_info().misses <= 8 + 4  # the links, and the used ones in their other direction
