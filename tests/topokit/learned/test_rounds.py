@@ -13,7 +13,7 @@ from topokit.learned.rounds.matchings import heavy_matching
 from topokit.learned.rounds.objective import Response
 from topokit.learned.rounds.search import learn_rounds, objective_of
 from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
-from topokit.learned.rounds.weights import mixing_matrix
+from topokit.learned.rounds.weights import mixing_matrix, with_better_weights
 from topokit.skew import as_label_counts, steady_distance
 
 HOUSE = np.array([[0, 1], [0, 2], [1, 3], [2, 3], [2, 4], [3, 4]])
@@ -137,3 +137,22 @@ def test_a_hub_that_needs_too_long_a_period_is_refused():
 def test_random_pairs_reach_every_leaf_of_a_hub():
     rounds = random_pairs(41, edges_of(nx.star_graph(40)), 1, seed=0)
     assert set(np.concatenate(rounds)[:, 1]) == set(range(1, 41))
+
+
+def test_on_a_ring_with_sorted_labels_the_search_is_as_good_as_an_edge_colouring():
+    edges, counts = edges_of(nx.cycle_graph(16)), as_label_counts(np.eye(4).repeat(4, axis=0))
+    simple = (with_common_weight("simple", 16, colour_classes(16, edges, 1), weight) for weight in (0.5, 0.65, 0.8))
+    best = min(steady_distance(schedule, counts) for schedule in simple)
+    assert steady_distance(learn_rounds(objective_of(16, edges, counts), 1), counts) < 1.01 * best
+
+
+@pytest.mark.parametrize("factor", [0.8, 1.5], ids=["within the limits", "with sums above 1"])
+def test_the_optimizer_of_the_weights_gets_the_gradient_of_its_objective(factor, monkeypatch):
+    monkeypatch.setattr(objective_module, "FORGOTTEN", 1e-12)
+    asked = []
+    monkeypatch.setattr("topokit.learned.rounds.weights.minimize", lambda *problem, **options: asked.extend(problem))
+    start = Response(objective_of(5, HOUSE, COUNTS), WEIGHTS)
+    with_better_weights(start, [np.flatnonzero(row) for row in WEIGHTS], 1, np.inf)
+    function, x = asked[0], factor * asked[1]
+    differences = [(function(x + step)[0] - function(x - step)[0]) / 0.004 for step in 0.002 * np.eye(len(x))]
+    assert function(x)[1] == pytest.approx(differences, abs=2e-3)

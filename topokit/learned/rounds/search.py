@@ -20,6 +20,7 @@ from topokit.graphs.edge_colouring import decompose
 from topokit.kinds.link_losses import LinkLosses, loss_rates
 from topokit.learned.rounds.matchings import heavy_matching
 from topokit.learned.rounds.objective import DTYPE, Objective, Response
+from topokit.learned.rounds.simple import colour_classes
 from topokit.learned.rounds.weights import connects, mixing_matrix, with_better_weights
 from topokit.matrix import FloatArray, IntArray
 from topokit.schedule import Schedule
@@ -117,6 +118,7 @@ def _on_matchings(objective: Objective, peers: int, rng: np.random.Generator, se
     moves = ceil(effort * MOVES)
     state = _start(objective, period, peers, required, rng)
     search.offer(state.response.weights, state.response.value)
+    _offer_colouring(objective, peers, period, ceil(effort * WEIGHT_STEPS), search)
     places = cycle(sorted(state.matchings))
     heats = iter(np.linspace(effort * HEAT, 0, STAGES * moves))  # a short search has no time to recover from heat
     for stage in range(STAGES):
@@ -129,6 +131,17 @@ def _on_matchings(objective: Objective, peers: int, rng: np.random.Generator, se
         response = with_better_weights(state.response, state.links, ceil(effort * WEIGHT_STEPS), search.deadline)
         state = state._replace(response=response)
         search.offer(response.weights, response.value)
+
+
+def _offer_colouring(objective: Objective, peers: int, period: int, steps: int, search: Search[FloatArray]) -> None:
+    """Offer an edge colouring that fits the period, with optimized weights. On a ring, moves do not find its order."""
+    n, edges = objective.nodes, objective.edges
+    links = [np.searchsorted(edges @ [n, 1], pairs @ [n, 1]) for pairs in colour_classes(n, edges, peers)]
+    if period % len(links) == 0:
+        links *= period // len(links)
+        weights = np.array([np.bincount(used, minlength=len(edges)) for used in links]) / (peers + 0.25)
+        found = with_better_weights(Response(objective, weights), links, steps, search.deadline)
+        search.offer(found.weights, found.value + 0.01)  # the moves win ties, so rounding does not decide them
 
 
 def _tree_matchings(objective: Objective, rng: np.random.Generator) -> list[IntArray]:
