@@ -1,9 +1,10 @@
-"""The candidates if any node can talk to any other: the named families, short exact sequences, and trees."""
+"""The candidates if any node can talk to any other: families, exact sequences, trees, and graphs for the data."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -12,13 +13,16 @@ from topokit.convergence.lower_bounds import least_mean_degree
 from topokit.convergence.messages import expected_rounds
 from topokit.designer import design
 from topokit.errors import ConvergenceError, GraphError, LinkError
+from topokit.learned import Limits, learn_for_data, place_for_data
+from topokit.learned.rounds.search import LEARNED_ROUNDS
 from topokit.learned.schedules import sequence_schedule
 from topokit.learned.sequences.sequences import learn_sequence
 from topokit.registry import TOPOLOGIES, Topology
 from topokit.request.agreement import MAX_PEERS, Agreement
 from topokit.request.judge import Judge
 from topokit.request.ranking import LEARNED, Candidate, cost_of
-from topokit.request.training import Training, sort_key
+from topokit.request.training import Training
+from topokit.schedule import Schedule
 from topokit.spectral import DENSE_LIMIT
 from topokit.system.sizes import RANKED_PERIOD
 from topokit.topologies.tree_packing import TREE_PACKING
@@ -26,6 +30,7 @@ from topokit.topologies.tree_packing import TREE_PACKING
 MAX_PERIOD = 200  # topologies with a longer period, in rounds, are not ranked
 STEPS = 50  # number of moves in each chain of the search for exact sequences
 MAX_COMPLETE = 300  # above this many nodes, the complete graph is not built, because all its metrics are known
+ALL_EXACT_NODES = 64  # up to this many nodes, a placement is so fast that every exact sequence gets one
 # The parameters that set a static graph's degree, and their smallest useful values. Degree 2 would be a ring.
 LEAST_VALUES = {"degree": 3, "base": 2, "shifts": 1}
 
@@ -159,7 +164,9 @@ def closest_of_each(judge: Training) -> Iterator[Candidate]:
         variants = [
             {name: k} for name in entry.parameters if name in least for k in judge.peer_counts if k >= least[name]
         ]
-        tried = sorted((_for_training(judge, entry, variant | fixed) for variant in variants or [{}]), key=sort_key)
+        tried = sorted(
+            (_for_training(judge, entry, variant | fixed) for variant in variants or [{}]), key=judge.sort_key
+        )
         yield from {c.max_degree: c for c in reversed(tried) if c.ranked}.values() or tried[:1]
 
 
@@ -182,3 +189,28 @@ def _name_and_parameters(entry: Topology, parameters: Mapping[str, Any]) -> tupl
     """Return a name such as ``base-3``, and the parameters that are not part of it."""
     in_name = None if entry.numbered is None else entry.numbered.parameter
     return entry.label(parameters), {key: value for key, value in parameters.items() if key != in_name}
+
+
+def placed_and_learned(judge: Training) -> Iterator[Candidate]:
+    """Yield for each number of peers the most promising periodic schedules after placing them, and a learned graph."""
+    request = judge.request
+    jobs: list[tuple[str, Mapping[str, Any], partial[Schedule]]] = []
+    for peers in judge.peer_counts:
+        for named in _worth_placing(judge, peers):
+            assert named.schedule is not None
+            jobs.append((f"placed {named.name}", named.parameters, partial(place_for_data, named.schedule)))
+        if 1 < peers < request.nodes - 1:
+            learn = partial(learn_for_data, Limits(request.nodes, peers), undirected=request.undirected, restarts=1)
+            jobs.append(("learned", {"degree": peers}, learn))
+    for done, (name, parameters, find) in enumerate(jobs):
+        seconds = judge.seconds(1 / (len(jobs) - done))
+        build = partial(find, request.label_counts, seed=request.seed, time_limit=seconds)
+        yield judge.try_build(name, parameters, build)
+
+
+def _worth_placing(judge: Training, peers: int) -> list[Candidate]:
+    """Return the best named periodic schedule, and the exact ones, whose distance depends most on the rows' order."""
+    named = (c for c in judge.found if c.ranked and c.period and c.max_degree == peers and c.name != LEARNED_ROUNDS)
+    periodic = sorted(named, key=judge.sort_key)
+    exact = [c for c in periodic[1:] if c.exact and judge.request.nodes <= ALL_EXACT_NODES]
+    return [c for c in periodic[:1] + exact if c.steady_distance]

@@ -29,9 +29,11 @@ PEERS = (1, 2, 4)
 def baselines(judge: Judge) -> Iterator[Candidate]:
     """Yield RING and MST of Marfoq et al. (2020), and the complete graph."""
     request, delays = judge.request, _delays(judge.request)
+    if not (is_complete := np.isfinite(delays).sum() == request.nodes * (request.nodes - 1)):
+        yield Candidate(COMPLETE, {}, False, "some nodes are not linked")
     yield judge.try_build(RING, {}, partial(_ring, delays, request.undirected))
     yield judge.try_build(TREE, {}, lambda: design_graph(without_values(_tree(delays), TREE), "metropolis", name=TREE))
-    if np.isfinite(delays).sum() == request.nodes * (request.nodes - 1):
+    if is_complete:
         yield judge.try_build(COMPLETE, {}, partial(design, COMPLETE, request.nodes))
 
 

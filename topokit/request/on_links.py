@@ -22,29 +22,23 @@ from topokit.request.model import Request
 from topokit.request.ranking import Candidate, misfit
 from topokit.schedule import Schedule
 from topokit.skew.memories import AGREEMENT_MEMORY, MEMORY
+from topokit.spectral import DENSE_LIMIT
+from topokit.system.search import ENDINGS
 
 ALL_LINKS, MATCHA = "all-links", "matcha"
 COLOURING, RANDOM_PAIRS = "edge-colouring", "random-pairs"
 RULES = ("metropolis-hastings", "max-degree-plus-one", "fmmc")
 SIGNED_RULES = ("laplacian", "fdla")  # these may have negative weights, which training does not tolerate as well
-AGREEING_NODES = 300
 MATCHA_NODES = 500  # its solver has no time limit, and takes 20 s for 1,000 nodes
 SOLVER_SHARE = 0.4  # of the time that is left, for each optimal weighting
 ROUNDS_SHARE = 0.75  # of the time that is left, for each search for rounds
 PASSED_ON = (0, 0.3, 0.6, 0.8)  # the share of its own weight in the plain mean that a node gives to its peers instead
 
 
-def measures_quickly(request: Request) -> bool:
-    """Return whether many irregular periods can be measured. Their rounds to agree take minutes on large graphs."""
-    return request.form.for_training or request.nodes <= AGREEING_NODES
-
-
 def searched_rounds(judge: Judge) -> Iterator[Candidate]:
     """Yield the result of the search for each number of peers. With a limit on the peers, that limit comes first."""
     request = judge.request
     counts = _fewer_than_all(judge)
-    if not measures_quickly(request):
-        return
     for peers in counts if request.max_degree is None else counts[-1:] + counts[:-1]:
         search = partial(learned_rounds, request, peers)
         yield judge.try_search(LEARNED_ROUNDS, {"peers": peers}, search, ROUNDS_SHARE)
@@ -60,24 +54,36 @@ def simple_rules(judge: Judge) -> Iterator[Candidate]:
         return
     for peers in _fewer_than_all(judge):
         yield _with_best_weight(judge, COLOURING, peers, colour_classes(nodes, edges, peers))
-        if _may_try_more(judge):
+        if _is_late(judge):
+            yield Candidate(RANDOM_PAIRS, {"peers": peers}, False, "not tried" + ENDINGS["time"])
+        else:
             yield _with_best_weight(judge, RANDOM_PAIRS, peers, random_pairs(nodes, edges, peers, seed))
 
 
-def _may_try_more(judge: Judge) -> bool:
-    """Return whether to go beyond an edge colouring with the plain mean. Only a limit that the user set stops that."""
-    is_late = judge.request.time_limit is not None and judge.seconds(1) == FEWEST_SECONDS
-    return measures_quickly(judge.request) and not is_late
+def _is_late(judge: Judge) -> bool:
+    """Return whether to stop at an edge colouring with the plain mean. Only a limit that the user set does that."""
+    return judge.request.time_limit is not None and judge.seconds(1) == FEWEST_SECONDS
+
+
+def slow_to_count(request: Request) -> str | None:
+    """Return why no rounds are searched for agreement on a large graph."""
+    is_slow = not request.form.for_training and request.nodes > DENSE_LIMIT
+    return f"not searched above {DENSE_LIMIT:,} nodes, where counting its rounds takes minutes" if is_slow else None
 
 
 def _with_best_weight(judge: Judge, name: str, peers: int, rounds: list[IntArray]) -> Candidate:
-    """Raise the weight from that of the plain mean, as long as that helps."""
+    """Raise the weight from that of the plain mean, as long as that helps.
+
+    Where counting takes longer the more rounds there are, lower it instead: graphs that mix slowly need high weights.
+    """
     tried: list[Candidate] = []
-    for share in PASSED_ON:
+    for share in PASSED_ON[::-1] if slow_to_count(judge.request) and not _is_late(judge) else PASSED_ON:
+        if tried and _is_late(judge):
+            return replace(tried[-1], why=tried[-1].why + ENDINGS["time"])
         weight = int(1e4 * (peers + share) / (peers * (peers + 1))) / 1e4
         build = partial(with_common_weight, name, judge.request.nodes, rounds, weight)
         tried.append(judge.try_build(name, {"peers": peers, "weight": weight}, build))
-        if min(tried, key=judge.sort_key) is not tried[-1] or not _may_try_more(judge):
+        if min(tried, key=judge.sort_key) is not tried[-1]:
             break
     return min(tried, key=judge.sort_key)
 
@@ -90,15 +96,16 @@ def weightings(judge: Judge) -> Iterator[Candidate]:
     request, graph = judge.request, _graph(judge)
     too_many = _over_the_limit(judge, ALL_LINKS)
     if request.form.for_training and not graph.is_directed():
-        yield judge.try_search(
-            ALL_LINKS, {"weights": "learned"}, partial(learned_rounds, request, request.possible_peers), SOLVER_SHARE
-        )
+        search = partial(learned_rounds, request, request.possible_peers)
+        yield judge.try_search(ALL_LINKS, {"weights": "learned"}, search, SOLVER_SHARE)
     elif too_many is not None:
         yield too_many
     if too_many is not None:
         return
     rules: tuple[str, ...] = RULES if request.form.for_training else (*RULES, *SIGNED_RULES)
     rules = ("balanced",) if graph.is_directed() else rules
+    if request.form.for_training and not graph.is_directed():
+        yield Candidate(ALL_LINKS, {"weights": ",".join(SIGNED_RULES)}, False, "not tried: they may be negative")
     if (plain := request.plain) is not None and (own := plain.provenance.get("weights", "own")) not in rules:
         yield judge.try_build(ALL_LINKS, {"weights": own}, lambda: plain)  # as those of de-bruijn, which no rule finds
     for rule in rules:

@@ -19,7 +19,6 @@ from topokit.request.model import Request
 from topokit.request.ranking import Candidate
 from topokit.request.training import Training, TrainingRecommendation
 from topokit.schedule import Schedule
-from topokit.skew.memories import MEMORY
 
 # These were fitted to eight cases with two small models; `make reproduce NAME=links` tests them on other cases.
 NOISE_COST, SKEW_COST = 3, 2000  # c = NOISE_COST + SKEW_COST * heterogeneity^2
@@ -58,8 +57,11 @@ class NetworkRecommendation(TrainingRecommendation):
         """Return one sentence that names the recommended schedule."""
         if self.best is None:
             return super().sentence()
-        step = f"{self.best.seconds:.3g} s"
-        return f"{self.best.label} is predicted to reach a target loss soonest{self.condition}, with {step} per step"
+        step = f"with {self.best.seconds:.3g} s per step{self.doubt}"
+        return f"{self.best.label} is predicted to reach a target loss soonest{self.condition}, {step}"
+
+    def _with_error(self, c: Candidate) -> tuple[float, float]:
+        return c.score or 0, (c.seconds or 0) * self.distance_cost * (c.steady_distance_error or 0)
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
@@ -76,11 +78,6 @@ class TrainingOnNetwork(Training):
     def most_peers(self) -> int:
         """The limit on the peers. Without one, the seconds decide how many are worth it."""
         return self.request.max_degree or self.request.nodes - 1
-
-    @property
-    def memory(self) -> float:
-        """The memory of the steady distance."""
-        return MEMORY
 
     @property
     def distance_cost(self) -> float:

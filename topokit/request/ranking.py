@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from topokit.convergence import FACTOR
 from topokit.convergence.failures import UnderFailures
 from topokit.designer import design
-from topokit.errors import count
+from topokit.errors import count, listed
 from topokit.kinds.failing import failure_words
 from topokit.schedule import Schedule
 from topokit.skew.steady import distance_cell
@@ -139,6 +139,18 @@ class Recommendation:
         failures = None if self.best is None else self.best.failures
         return "" if failures is None else f" if {failure_words(failures.link_failures, failures.node_failures)} fail"
 
+    @property
+    def doubt(self) -> str:
+        """A clause such as "; its lead over ring is within the sampling error", or an empty string."""
+        best, *others = [(*self._with_error(c), c.label) for c in self.candidates if c.ranked] or [(0, 0, "")]
+        close = [label for value, error, label in others if 0 <= value - best[0] < error + best[1]]
+        return f"; its lead over {listed(close, most=2)} is within the sampling error" if close else ""
+
+    def _with_error(self, candidate: Candidate) -> tuple[float, float]:
+        """Return the value that a candidate is ranked by, and how far it may be off."""
+        cost, failures = cost_of(candidate, self.fewest), candidate.failures
+        return cost, 0 if failures is None else cost * (failures.margin or 0) / (candidate.rounds or 1)
+
     def with_round_time(self, seconds: float) -> Recommendation:
         """Return the ranking with other seconds per round for its first candidate, such as those after placing it."""
         first, *others = self.candidates
@@ -169,9 +181,9 @@ class Recommendation:
         if best.period is None or self.condition:
             text += f" in expectation{self.condition}"
         if self.all_reduce is None:
-            return text
+            return text + self.doubt
         per_round = (best.seconds or 0) / (best.rounds or 1)
-        return f"{text} (one round: {per_round:.4g} s; ring all-reduce: {self.all_reduce:.4g} s)"
+        return f"{text} (one round: {per_round:.4g} s; ring all-reduce: {self.all_reduce:.4g} s){self.doubt}"
 
     def __str__(self) -> str:
         return self.sentence()

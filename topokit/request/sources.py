@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from topokit.kinds.link_losses import LinkLosses
 from topokit.learned.rounds.search import LEARNED_ROUNDS
-from topokit.request import families, fast_links, for_data, on_links
+from topokit.request import families, fast_links, on_links
 from topokit.request.chosen import chosen_candidate
 from topokit.request.model import Request, Scope, Task
 from topokit.request.ranking import LEARNED, Candidate
@@ -71,8 +71,9 @@ SOURCES = (
     Source(families.packed_trees, Task.AGREEMENT, Scope.ANY_LINKS, TREE_PACKING, _no_trees),
     Source(families.closest_of_each, Task.TRAINING, Scope.ANY_LINKS),
     Source(on_links.searched_rounds, Task.TRAINING, Scope.ANY_LINKS, LEARNED_ROUNDS, _no_rounds, searches=True),
-    Source(for_data.placed_and_learned, Task.TRAINING, Scope.ANY_LINKS, "learned", _no_data, searches=True),
-    Source(on_links.searched_rounds, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS, searches=True),
+    Source(families.placed_and_learned, Task.TRAINING, Scope.ANY_LINKS, "learned", _no_data, searches=True),
+    Source(on_links.searched_rounds, Task.TRAINING, Scope.GIVEN_LINKS, searches=True),
+    Source(on_links.searched_rounds, Task.AGREEMENT, Scope.GIVEN_LINKS, LEARNED_ROUNDS, on_links.slow_to_count, True),
     Source(on_links.weightings, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS, searches=True),
     Source(on_links.topologies, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),
     Source(on_links.simple_rules, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),

@@ -14,6 +14,7 @@ from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds.failing import Failing, failure_words
 from topokit.kinds.link_losses import LinkLosses
 from topokit.request.judge import Judge
+from topokit.request.model import Task
 from topokit.request.on_links import ALL_LINKS, MATCHA
 from topokit.request.ranking import Candidate, Recommendation, described, misfit
 from topokit.schedule import Schedule
@@ -77,8 +78,11 @@ class TrainingRecommendation(Recommendation):
         """Return one sentence that names the recommended topology."""
         if self.best is None:
             return super().sentence()
-        peers = count(_peers(self.best), "peer")
-        return f"{self.best.label} keeps the nodes' models closest with at most {peers} per round{self.condition}"
+        limit = f"at most {count(_peers(self.best), 'peer')} per round"
+        return f"{self.best.label} keeps the nodes' models closest with {limit}{self.condition}{self.doubt}"
+
+    def _with_error(self, candidate: Candidate) -> tuple[float, float]:
+        return _distance(candidate), candidate.steady_distance_error or 0
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
@@ -125,7 +129,7 @@ class Training(Judge):
     @property
     def memory(self) -> float:
         """The memory of the steady distance."""
-        return MEMORY if self.request.graph is None else LINKS_MEMORY
+        return LINKS_MEMORY if self.request.form.task is Task.TRAINING and self.request.graph is not None else MEMORY
 
     def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key of a candidate; smaller is better."""

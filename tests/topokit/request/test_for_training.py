@@ -51,7 +51,7 @@ def test_failures_and_symmetry():
     ranking = recommend(6, goal="training", max_degree=1, undirected=True, link_failures=0.3)
     assert all(c.schedule.claims.symmetric for c in ranking.candidates if c.ranked)
     assert ranking.best.steady_distance == steady_distance(with_failures(ranking.best.schedule, link_failures=0.3))
-    assert ranking.sentence().endswith("if 30% of the links fail")
+    assert "if 30% of the links fail; its lead over random-groups" in ranking.sentence()  # with one peer, the same rule
 
 
 @pytest.mark.parametrize(

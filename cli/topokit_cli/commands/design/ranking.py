@@ -54,7 +54,7 @@ class RankingResult(Result):
         ranking = self.ranking
         fitting = [candidate for candidate in ranking.candidates if candidate.ranked]
         best = fitting[0]
-        out.answer(f"{heading(ranking, 'for')}: {best.label}. It {_pace(best)}.\n")
+        out.answer(f"{heading(ranking, 'for')}: {best.label}. It {_pace(best)}{ranking.doubt}.\n")
         if everything:
             _show_all(ranking)
             _explain_table(ranking, fitting, hidden=0)

@@ -66,7 +66,7 @@ class TrainingResult(Result):
         return {"enough_peers": ranking.enough.max_degree, "by_peers": by_peers, "memory": ranking.memory}
 
     def _verdict(self) -> str:
-        return f"{heading(self.ranking, 'for training on')}: {self.ranking.candidates[0].label}"
+        return f"{heading(self.ranking, 'for training on')}: {self.ranking.candidates[0].label}{self.ranking.doubt}"
 
     def _short_table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the best topology for each number of peers, and the usual baselines."""
