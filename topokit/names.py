@@ -67,7 +67,9 @@ def as_schedule(
     header : str, optional
         The role of each column of an edge list, such as ``"time,source,target,-"``, whether or not the file has a
         header. The roles are ``source`` and ``target`` (or ``sender`` and ``receiver``), ``weight``, ``connected``,
-        ``round``, ``date``, ``time`` (or ``start``), ``end``, ``duration`` and ``state``; ``-`` ignores a column.
+        ``round``, ``date``, ``time`` (or ``start``), ``end``, ``duration``, ``state``, and ``delivery`` or ``loss``,
+        twice if each direction has a column; ``-`` ignores a column. Links that never deliver are left out, and
+        `topokit.with_failures` adds the failures of the others.
         A row is no link if ``connected`` is 0, false, no or empty. A skipped ``round``, or a row without nodes, is an
         empty round. A ``time`` is seconds, a time of day on its ``date``, or a date and time (by default UTC);
         ``time_ms`` or ``time[h]`` sets another unit. A link exists until just before its ``end``, or forever if that is
