@@ -36,6 +36,10 @@ GROWTH = 1.2  # of the disagreement in the second half, above which a gain count
 ROUNDING = 1e-9  # a smaller disagreement has vanished
 
 
+class UncorrectableError(InputError):
+    """The drift correction does not work on a schedule."""
+
+
 @dataclass(frozen=True)
 class DriftRule:
     """The scaling of a schedule's weights, and the largest gain that is stable with the scaled weights."""
@@ -63,7 +67,7 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True) -> DriftRul
 
     Raises
     ------
-    InputError
+    UncorrectableError
         If no useful gain is stable.
 
     Examples
@@ -76,11 +80,11 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True) -> DriftRul
     limit = largest_gain(rule, scaling.scale)
     if limit < LEAST_LIMIT:
         advice = (
-            "use a fixed undirected graph or 'one-peer-exponential'"
+            "train without it, or use a fixed undirected graph or 'one-peer-exponential'"
             if scale_weights
             else "turn on the scaling of the weights"
         )
-        raise InputError(f"the drift correction is unstable on {name}, even with a small gain; {advice}")
+        raise UncorrectableError(f"the drift correction is unstable on {name}, even with a small gain; {advice}")
     return DriftRule(scaling, limit)
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from torch.optim.lr_scheduler import MultiStepLR
 
-from topokit import design
+from topokit import as_schedule, design, with_failures
 from topokit.errors import InputError
 from topokit_cli.main import main
 from topokit_trainer import Problem, TrainConfig, compare_runs, sweep, train
@@ -147,6 +147,21 @@ def test_schedules_may_be_objects():
 def test_refusals(options, reason):
     with pytest.raises(InputError, match=reason):
         sweep(**{"schedule": "ring", "nodes": 4, "problem": PARABOLA, "steps": 1} | options)
+
+
+@pytest.mark.parametrize("refusing", ["unstable", "with failures"])
+def test_a_schedule_that_refuses_the_drift_correction_is_left_out(refusing):
+    other = (
+        with_failures("exponential", 4, link_failures=0.1)
+        if refusing == "with failures"
+        else as_schedule("matcha:budget=0.02", 4)
+    )
+    options = {"problem": PARABOLA, "steps": 1, "correct_drift": True, "seed": [0, 1]}
+    runs = sweep({"other": other, "ring": design("ring", 4)}, **options)
+    assert list(runs.methods) == ["ring"]
+    assert sum(note.startswith("other is left out: ") and "drift" in note for note in runs.notes) == 1
+    with pytest.raises(InputError, match="none of the 2 runs was started"):
+        sweep({"other": other}, **options)
 
 
 def test_a_later_failure_keeps_the_other_runs():

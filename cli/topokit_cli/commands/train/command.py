@@ -316,7 +316,7 @@ def _train_several(
 ) -> None:
     from topokit_trainer.runner.record.runs import Runs
 
-    check_all(runs, launch.check)
+    runs = check_all(runs, launch.check, out.note)
     done = train_missing(runs, partial(launch.train, brief=True, noted=set()), out.note, _report_failure)
     table = timed(Runs([record_of(run, rows) for run, rows in done.items()]))
     chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}

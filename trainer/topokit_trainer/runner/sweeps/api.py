@@ -104,10 +104,11 @@ def sweep(
     notes: list[str] = []
     runs = expand(merged, Schedules(notes.append), notes.append, plotted=True, parts=PARTS, criterion=criterion)
     runs = as_sweep(runs, notes.append)
-    check_all(runs, lambda run: check_run(run.schedule, run.config, count_ranks(), False, None, **run.parts))
+    ranks = count_ranks()
+    runs = check_all(runs, lambda r: check_run(r.schedule, r.config, ranks, False, None, **r.parts), notes.append)
 
     def failed(run: Run, error: Exception) -> None:
-        if run is runs[0] or count_ranks() > 1:  # other ranks may still be inside this run
+        if run is runs[0] or ranks > 1:  # other ranks may still be inside this run
             raise error
         notes.append(f"{run.name} failed: {error if isinstance(error, TopokitError) else format_exc()}")
         warn(notes[-1])

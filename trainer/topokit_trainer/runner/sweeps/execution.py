@@ -21,11 +21,16 @@ if TYPE_CHECKING:
 Evaluations = Sequence[dict[str, Any]]
 
 
-def check_all(runs: Sequence[Run], check: Callable[[Run], None]) -> None:
-    """Raise an error if any run cannot start. The message lists each reason once."""
+def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> list[Run]:
+    """Return the runs to train, or raise an error if any run cannot start. The message lists each reason once.
+
+    A method whose schedule refuses ``--correct-drift`` is left out with a note, since users cannot foresee that.
+    """
+    from topokit.convergence.drift import UncorrectableError
     from topokit_trainer.runner.launch.dry_run import folder_to_resume
 
     faults: dict[str, str] = {}  # maps each error message to the first method that raised it
+    left_out: dict[str, str] = {}  # maps each such method to its reason
     checked: set[str] = set()
     for run in runs:
         if run.method in faults.values():
@@ -38,11 +43,18 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None]) -> None:
             if folder or run.method not in checked:
                 checked.add(run.method)
                 check(run)
+        except UncorrectableError as error:
+            left_out[run.method] = str(error)
         except InputError as error:
             faults.setdefault(str(error), run.method)
+    if not (kept := [run for run in runs if run.method not in left_out]):
+        faults |= {reason: method for method, reason in left_out.items()}
     if faults:
         lines = [f"{name}: {reason}" for reason, name in faults.items()]
         raise InputError("\n".join([*lines, f"none of the {len(runs)} runs was started"]))
+    for method, reason in left_out.items():
+        note(f"note: {method} is left out: {reason}")
+    return kept
 
 
 def settled(run: Run) -> TrainConfig:
