@@ -152,7 +152,7 @@ def test_a_stored_run_that_averaged_the_layers_goes_on_doing_so_and_says_it(tmp_
         return sweep("ring", config, nodes=4, model=partial(listing, HEAD), data=blobs()).records[0].last()
 
     with monkeypatch.context() as released:
-        released.setattr("topokit_trainer.runner.rank_local.tensors_ignored_by_ddp", lambda model: set())
+        released.setattr("topokit_trainer.runner.assembly.tensors_ignored_by_ddp", lambda model: set())
         run(2)
     with pytest.warns(RuntimeWarning, match="the stored run averages the layers .* pass --overwrite"):
         resumed = run(4)

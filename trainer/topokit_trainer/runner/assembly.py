@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from typing import Any
@@ -11,13 +11,14 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from topokit.errors import InputError
+from topokit.errors import InputError, listed
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import import_seeded, keyed_seed, seeded
+from topokit_trainer.common.torch_private import IGNORED_NAMES, is_ignored_by_ddp, tensors_ignored_by_ddp
 from topokit_trainer.runner.algorithms import Algorithm
-from topokit_trainer.runner.config import TYPES, TrainConfig
+from topokit_trainer.runner.config import ASYNCHRONOUS, TYPES, TrainConfig
 from topokit_trainer.runner.config_file import SCHEDULE, own_parts, require_option
 from topokit_trainer.runner.failing_links import check_failures
 from topokit_trainer.runner.for_data import for_data
@@ -52,11 +53,11 @@ from topokit_trainer.runner.problem_specs import OWN
 from topokit_trainer.runner.problems.evaluation import ProblemEvaluator
 from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, ProblemGradients
 from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
-from topokit_trainer.runner.rank_local import keeping_local
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
-from topokit_trainer.runner.record.telemetry import Observer
+from topokit_trainer.runner.record.telemetry import Observer, read_lines
 
 Keywords = dict[str, Any]
+STORED_AVERAGED = f"the stored run averages the layers in {IGNORED_NAMES}; to keep them local, pass --overwrite"
 
 
 @dataclass(frozen=True)
@@ -185,7 +186,7 @@ def assemble(
     template = make_optimizer(model)
     groups, copies = group_names(model, template), algorithm.copies(schedule)
     stacks_without = partial(NodeStacks, model, rows, groups, traits.changing_buffers, copies, copier)
-    stacks, notes_on_local = keeping_local(stacks_without, model, config, world.size)
+    stacks, notes_on_local = _keeping_local(stacks_without, model, config, world.size)
     optimizer = _node_optimizer(stacks, template, make_optimizer, config, given)
     algorithm.check(schedule, optimizer)
 
@@ -243,6 +244,40 @@ def _assemble_problem(
     checksums = engine.fingerprint() if config.out or world.size > 1 else {}
     loss = str(config.problem)
     return Assembly(None, nodes, evaluator, lambda _: (engine, reason), reason, notes, names, schedule, checksums, loss)
+
+
+def _keeping_local(
+    stacks_without: Callable[[Collection[str]], NodeStacks], model: nn.Module, config: TrainConfig, ranks: int
+) -> tuple[NodeStacks, list[str]]:
+    """Return stacks that do not share the tensors that the model lists as rank-local, as in the mixer, and notes."""
+    ignored = tensors_ignored_by_ddp(model)
+    named = [*model.named_parameters(), *model.named_buffers()]
+    names = [name for name, x in named if x in ignored or is_ignored_by_ddp(x)]
+    stacks = stacks_without(names)
+    if stacks.slots == stacks.all_slots and stacks.buffers.keys().isdisjoint(names):
+        return stacks, []  # whatever is listed never changes
+    # Released versions averaged these layers, which shows in the size of a message. Such a run goes on as it began.
+    file = None if config.out is None or config.overwrite else config.out / "metrics.jsonl"
+    stored = read_lines(file) if file and file.exists() else []
+    if stored and stored[0].get("model_bytes") != stacks.bytes_per_node:
+        return stacks_without(()), [STORED_AVERAGED]
+    if obstacle := _obstacle_to_local(stacks, config, ranks):
+        raise InputError(f"the model lists {listed(names, most=4)} in {IGNORED_NAMES}, but {obstacle}")
+    return stacks, [f"each node keeps its own {listed(names, most=4)}; the averaged model uses their mean"]
+
+
+def _obstacle_to_local(stacks: NodeStacks, config: TrainConfig, ranks: int) -> str:
+    if not stacks.stacks:
+        return "that leaves no trained parameter to average; list fewer"
+    if config.algorithm == "teleportation":
+        return "TELEPORTATION moves whole models between nodes; use --algorithm dsgd"
+    if stacks.slots == stacks.all_slots:  # only buffers are listed
+        return ""
+    if config.algorithm == "allreduce" and config.clip:
+        return "their gradients would make each node clip differently; omit --clip, or use --algorithm local-sgd"
+    if config.algorithm in ASYNCHRONOUS and (config.clock == "real" or (config.clock == "auto" and ranks > 1)):
+        return "a run on a real clock saves only the layers that it averages; pass --clock simulated"
+    return ""
 
 
 def _sharing(config: TrainConfig, world: World) -> float | None:

@@ -10,12 +10,11 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
-from topokit_trainer.runner.assembly import Overrides, assemble
+from topokit_trainer.runner.assembly import STORED_AVERAGED, Overrides, assemble
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.launch.launcher import check_launch
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_as_saved
 from topokit_trainer.runner.local.pace import pace_of
-from topokit_trainer.runner.rank_local import STORED_AVERAGED
 from topokit_trainer.runner.record.code_hashes import RunCode
 from topokit_trainer.runner.record.telemetry import FINGERPRINT, observers, read_json
 
