@@ -10,13 +10,17 @@ I + s (W - I) use the same links, and have the eigenvalues 1 - s (1 - l).
 
 Other schedules than one symmetric matrix have no such formula. One round of `base-2` on 17 nodes has the eigenvalue
 -0.88, and does no harm, because the next rounds remove what it leaves. They are therefore judged by simulating the
-steps above, at the largest h that a given eigenvalue would allow.
+steps above, at the largest h that a given eigenvalue would allow. Gradient tracking and outer steps use the same
+simulation, `stays_bounded`, with their own equations.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from math import floor, inf
+from typing import Any, TypeAlias
 
 import numpy as np
 from scipy import sparse
@@ -41,6 +45,7 @@ DIGITS = 12  # eigenvalues are rounded, so that a ring's -1/3 or a torus's -0.6 
 WIDTH = 0.005  # of the bounds from an iteration; its estimate is far more accurate
 
 FEWEST_STEPS = 300  # of a simulation
+PATIENT_STEPS = 1000  # these reveal a growth of 0.5 % per round; random rounds take too long to draw
 MOST_STEPS = 3000
 EXPLODED = 200.0  # with noise of size 1 in each step, stable values stay below about 30
 SHRINK = 0.9  # the ratio of two scales that are tried
@@ -50,6 +55,8 @@ AMPLIFIES = (
     "single rounds of this schedule amplify the differences between the nodes, which each training step adds, so "
     "training can diverge; use it only to agree on values, and choose a schedule with `topokit design --for training`"
 )
+
+Mix: TypeAlias = Callable[[Any], Any]  # applies one round to an array with one value per node
 
 
 @dataclass(frozen=True)
@@ -209,15 +216,37 @@ def _amplifies_an_error(W: MixingMatrix) -> bool:
 def _is_stable(rule: Kind, scale: float, eigenvalue: float, momentum: float) -> bool:
     """Simulate overlapped steps with the scaled rounds, at the largest learning rate that `eigenvalue` allows."""
     rate = (1 + eigenvalue) * (1 + momentum * eigenvalue)
+
+    def step(mix: Mix, noise: FloatArray, x: FloatArray, m: FloatArray) -> tuple[FloatArray, FloatArray]:
+        m = momentum * mix(m) + rate * x + noise
+        return mix(x) - m, m
+
+    return stays_bounded(rule, step, 2, scale=scale, steps=FEWEST_STEPS)
+
+
+def stays_bounded(
+    rule: Kind, step: Callable[..., tuple[Any, ...]], states: int, *, scale: float = 1.0, steps: int = PATIENT_STEPS
+) -> bool:
+    """Simulate a linear method on the scaled rounds, and return whether its models stay bounded.
+
+    ``step(mix, noise, *state)`` returns the next state: `states` arrays with one value per node, the models first.
+    They start at zero. The simulation takes `steps` steps or a whole period, and `FEWEST_STEPS` of random rounds.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> [stays_bounded(design("ring", 8).rule, lambda mix, noise, x: (a * mix(x) + noise,), 1) for a in (2.9, 3.2)]
+    [True, False]
+    """
+    # Of one symmetric matrix, only the eigenvector with the smallest eigenvalue is simulated.
+    is_fixed = rule.period == 1 and is_symmetric(rule.round(0))
+    fixed = partial(np.multiply, 1 - scale * (1 - smallest_eigenvalue(rule.round(0)))) if is_fixed else None
     noise = np.random.RandomState(0)  # unlike a Generator, it draws the same numbers in all versions of NumPy
-    x = np.zeros(rule.nodes)
-    m = np.zeros(rule.nodes)
-    for t in range(min(max(FEWEST_STEPS, rule.period or 0), MOST_STEPS)):
-        W = rule.round(t)
+    state = tuple(np.zeros((states, rule.nodes)))
+    for t in range(min(max(steps, rule.period), MOST_STEPS) if rule.period else FEWEST_STEPS):
         # New noise in every step also reveals a stretch of unstable rounds late in a long period.
-        m = momentum * _mixed(W, scale, m) + rate * x + noise.standard_normal(rule.nodes)
-        x = _mixed(W, scale, x) - m
-        if np.abs(x).max() > EXPLODED:
+        state = step(fixed or partial(_mixed, rule.round(t), scale), noise.standard_normal(rule.nodes), *state)
+        if np.abs(state[0]).max() > EXPLODED:
             return False
     return True
 

@@ -22,6 +22,7 @@ def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algori
     facts = ALGORITHMS.get(config.algorithm)
     steps_between_rounds = _gossips(config) or facts is None  # a user's algorithm may take such steps too
     notes = [AMPLIFIES] if steps_between_rounds and amplifies(schedule.rule) else []
+    notes += [algorithm.instability] if algorithm.instability else []
     notes += _notes_on_rounds(schedule, config, algorithm)
     if schedule.trees is not None and not algorithm.uses_trees:
         notes.append(
@@ -110,6 +111,8 @@ def _has_grown(row: Metrics, initial: float) -> bool:
 
 
 def _likely_cause(nodes: Nodes, config: TrainConfig, algorithm: Algorithm) -> str:
+    if algorithm.instability:
+        return algorithm.instability
     schedule = nodes.schedule
     if schedule.mixing == "column-stochastic":  # push-sum has noted small weights, but that has scrolled away
         return "; ".join(algorithm.notes())

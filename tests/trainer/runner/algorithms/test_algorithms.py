@@ -314,7 +314,7 @@ PAIRWISE = Schedule.of(Pairwise(3, [(0, 1), (1, 2)], [1, 1], seed=0))
         ("teleportation", design("ring", 4), "TELEPORTATION runs teleport schedules; ring-4 is a cyclic schedule"),
         ("push-pull", design("ring", 4), "push-pull needs a cyclic push-pull schedule, .*; ring-4 is cyclic"),
         ("exact-diffusion", design("one-peer-exponential", 8),
-         "needs the same matrix .*-8 has several; the algorithm 'gradient-tracking'"),
+         "needs the same matrix .*-8 has several; use --algorithm dsgd --correct-drift"),
         ("exact-diffusion", design("exponential", 8), r"\(D2\) needs a symmetric matrix, but exp"),
         ("relay-sgd", design("ring", 12), "RelaySGD needs a tree: ring-12 has 12 edges, a tree on 12 nodes has 11"),
         ("relay-sgd", design("base-2", 5), "RelaySGD needs the same matrix in every round, but base-2-5 has"),

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import ClassVar
 
+from topokit.convergence.drift import UncorrectableError, drift_rule
 from topokit.convergence.stability import Scaling
 from topokit.errors import InputError
 from topokit.schedule import Schedule
@@ -39,6 +40,8 @@ class Algorithm(ABC):
     uses_trees : bool
         Whether the algorithm sends along the trees of a tree schedule. Other algorithms use such a schedule's mixing
         matrix, which is the complete graph.
+    instability : str
+        Why the algorithm can diverge on this schedule, if it can. The run says so at its start, and if it diverges.
     """
 
     name: str
@@ -47,6 +50,7 @@ class Algorithm(ABC):
     idles: bool = False
     packs: bool = False
     uses_trees: bool = False
+    instability: str = ""
     _notes: Sequence[str] = ()
 
     @classmethod
@@ -190,9 +194,18 @@ def require_one_matrix(schedule: Schedule, algorithm: str) -> None:
     require_mean_preserving(schedule, algorithm)
     if schedule.period != 1:
         raise InputError(
-            f"{algorithm} needs the same matrix in every round, but {schedule.name} has several; the algorithm "
-            "'gradient-tracking' has no such limit"
+            f"{algorithm} needs the same matrix in every round, but {schedule.name} has several; use "
+            f"{alternative(schedule)}"
         )
+
+
+def alternative(schedule: Schedule) -> str:
+    """Return the options of a method for non-i.i.d. data that is stable on these doubly stochastic rounds."""
+    try:
+        drift_rule(schedule.rule, schedule.name)
+    except UncorrectableError:
+        return "--algorithm dsgd"
+    return "--algorithm dsgd --correct-drift"
 
 
 def refuse_closures(optimizer: NodeOptimizer, algorithm: str) -> None:

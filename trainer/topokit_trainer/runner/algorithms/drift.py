@@ -27,7 +27,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from topokit.convergence.drift import LEAK, drift_rule
+from topokit.convergence.drift import LEAK, UncorrectableError, drift_rule
 from topokit.convergence.stability import scaling_for
 from topokit.errors import InputError
 from topokit.schedule import Schedule
@@ -41,7 +41,12 @@ from topokit_trainer.common.drift import (
     shrinkage,
     with_second_moments,
 )
-from topokit_trainer.runner.algorithms.algorithm import Configured, require_mean_preserving, require_one_matrix
+from topokit_trainer.runner.algorithms.algorithm import (
+    Configured,
+    alternative,
+    require_mean_preserving,
+    require_one_matrix,
+)
 from topokit_trainer.runner.local.optimizers import NodeOptimizer, StackedOptimizer
 from topokit_trainer.runner.nodes import Nodes
 
@@ -106,7 +111,7 @@ class CorrectedDsgd(Corrected):
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Require rounds that preserve the mean, a stable gain, and SGD or Adam."""
         if schedule.mixing != "doubly-stochastic":
-            raise InputError(
+            raise UncorrectableError(
                 f"{OPTION} needs rounds that preserve the mean, but {schedule.name} is {schedule.mixing}; use a doubly "
                 "stochastic schedule, or omit the option"
             )
@@ -149,8 +154,7 @@ class ExactDiffusion(Corrected):
         require_one_matrix(schedule, self.name)
         if not is_symmetric(schedule.round(0)):
             raise InputError(
-                f"{self.name} needs a symmetric matrix, but {schedule.name} is not symmetric; the algorithm "
-                "'gradient-tracking' has no such limit"
+                f"{self.name} needs a symmetric matrix, but {schedule.name} is not symmetric; use {alternative(schedule)}"
             )
 
     def prepare(self, nodes: Nodes, step: int) -> None:

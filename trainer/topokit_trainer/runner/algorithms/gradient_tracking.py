@@ -16,10 +16,14 @@ from __future__ import annotations
 
 import torch
 
+from topokit.convergence.stability import Mix, stays_bounded
+from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
-from topokit_trainer.runner.algorithms.algorithm import Algorithm, refuse_closures, require_mean_preserving
+from topokit_trainer.runner.algorithms.algorithm import Algorithm, alternative, refuse_closures, require_mean_preserving
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
+
+RATE = 0.75  # times 1 - momentum, on the loss x^2 / 2; a ring allows about 2, but rounds that swap models only 0.05
 
 
 class GradientTracking(Algorithm):
@@ -40,7 +44,20 @@ class GradientTracking(Algorithm):
         refuse_closures(optimizer, self.name)
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Initialize c = 0, so that y_0 = g_0."""
+        """Initialize c = 0, so that y_0 = g_0, and check the stability on the schedule."""
+        schedule, group = nodes.schedule, nodes.optimizer.optimizer.param_groups[0]
+        momentum = float(group.get("momentum") or (group.get("betas") or [0])[0] or 0)
+
+        def linear(mix: Mix, noise: FloatArray, x: FloatArray, c: FloatArray, m: FloatArray) -> tuple[FloatArray, ...]:
+            y = x + noise + c
+            m = momentum * m + y
+            return mix(x - RATE * (1 - momentum) * m), c + mix(y) - y, m
+
+        if not stays_bounded(schedule.rule, linear, 3):
+            self.instability = (
+                f"gradient tracking can diverge on the schedule {schedule.name}, at learning rates that suit D-SGD; "
+                f"use {alternative(schedule)}, or a much lower --lr"
+            )
         self.correction = nodes.keep_zeros("correction", wide=True)
         self.tracker = [torch.zeros_like(x) for x in nodes.parameters]
 
