@@ -154,7 +154,7 @@ class ExactDiffusion(Corrected):
         require_one_matrix(schedule, self.name)
         if not is_symmetric(schedule.round(0)):
             raise InputError(
-                f"{self.name} needs a symmetric matrix, but {schedule.name} is not symmetric; use {alternative(schedule)}"
+                f"{self.name} needs a symmetric matrix, but {schedule.name} has none; use {alternative(schedule)}"
             )
 
     def prepare(self, nodes: Nodes, step: int) -> None:
