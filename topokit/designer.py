@@ -123,7 +123,7 @@ def design(
     provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _recorded(arguments)}
     if "seed" in arguments:
         provenance["seed"] = None if isinstance(arguments["seed"], np.random.Generator) else arguments["seed"]
-    provenance |= graph_provenance(arguments.get("graph"))
+    provenance |= graph_provenance(arguments.get("graph"), with_links=True)
     built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)
     return _of_built(built, entry, arguments, weights, weight_options, provenance)
 

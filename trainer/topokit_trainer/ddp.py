@@ -16,13 +16,14 @@ from topokit.kinds.trees import Trees, even_trees
 from topokit.names import ScheduleLike, as_schedule
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
+from topokit_trainer.common.assignment import BY_RANK, VARIABLE, Claim, assign
 from topokit_trainer.common.averaging.buckets import BucketMean, FourBitBuckets, TreeBuckets
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.tree_routes import trees_of_rounds
 from topokit_trainer.common.averaging.trees import SAMPLE
 from topokit_trainer.common.compression import make_compressor
 from topokit_trainer.common.compression.four_bits import kernels_for
-from topokit_trainer.common.messages import warn
+from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.common.ranks.world import BrokenOffError, PeerLostError, World
 from topokit_trainer.common.specs import is_four_bits
@@ -94,6 +95,8 @@ class HookState:
         errors = {name: self._mean.error_of(parameter) for name, parameter in self._compressed.items()}
         with world.agreed():
             _require_fitting(state, errors, world.size)
+            if errors and state["ranks"] == world.size and state["rank"] == world.process != world.rank:
+                raise InputError(f"the state is another node's; if the ranks were in order, set {VARIABLE}={BY_RANK}")
         self._mean.turn = world.first(state["turn"])  # random compressors need the same seeds on all ranks
         is_own = (state["rank"], state["ranks"]) == (world.rank, world.size)
         if errors and not is_own:
@@ -160,7 +163,8 @@ def register_hook(
         The wrapped model, which may be compiled.
     schedule : str, Path or Schedule
         A schedule that gives the exact mean. ``"tree-packing"`` suits equal links. For unequal links, pass the file
-        that ``topokit design tree-packing --links FILE --model-size SIZE`` writes.
+        that ``topokit design tree-packing --links FILE --model-size SIZE`` writes. Ranks find their nodes as
+        in `GossipMixer`, by their hosts' names or ``TOPOKIT_NODE``.
     compressor : str, optional
         For example ``"int:4"``. What it leaves out is added to the next step's gradients (error feedback).
 
@@ -203,6 +207,13 @@ def register_hook(
         if compressor is not None:
             _try_compressor(compressor, ddp)
         trees = _as_trees(schedule, world)
+    world, note = assign(world, trees, world.gather(Claim.of(trees, None)))
+    if note and world.rank == 0:
+        logger.info(note)
+    if not all(world.linked(*pair) for pair in pairs_of(trees) or ()):
+        if trees.trees != even_trees(world.size) and world.rank == 0:
+            warn("the schedule needs a connection that a firewall or NAT blocks, so the hook uses other trees instead")
+        trees = on_working_links(world, trees)
     arguments = [f"the compressor {compressor!r}", f"trees with the hash {trees.content_hash}"]
     for argument in arguments:
         _require_same(world, argument)
@@ -273,7 +284,7 @@ def _try_compressor(text: str, ddp: DistributedDataParallel) -> None:
 
 
 def _require_same(world: World, own: str) -> None:
-    first, *others = world.gather(own)
+    first, *others = world.by_process().gather(own)
     for rank, other in enumerate(others, start=1):
         if other != first:
             raise InputError(f"rank 0 has {first}, and rank {rank} has {other}; pass the same arguments on all ranks")
@@ -295,12 +306,9 @@ def _as_trees(source: ScheduleLike, world: World) -> Schedule:
                 f"the hook needs the exact mean from one copy of the gradients, which {schedule.name} does not give; "
                 f'pass "{TREE_PACKING}", or gossip on this schedule with GossipMixer in place of DDP'
             )
-        schedule = Schedule.of(Trees(trees_of_rounds(schedule.rounds)))
-    if all(world.linked(*pair) for pair in pairs_of(schedule) or ()):
-        return schedule
-    if schedule.trees != even_trees(world.size) and world.rank == 0:
-        warn("the schedule needs a connection that a firewall or NAT blocks, so the hook uses other trees instead")
-    return on_working_links(world, schedule)
+        trees = Trees(trees_of_rounds(schedule.rounds))
+        return Schedule.of(trees, provenance=schedule.provenance, placement=schedule.placement)
+    return schedule
 
 
 def _require_fitting(state: Mapping[str, Any], errors: Mapping[str, Tensor], ranks: int) -> None:

@@ -124,7 +124,8 @@ def test_command_lines_lead_back_to_the_configuration(values):
 
 def test_every_field_is_covered_by_the_round_trip():
     rest = {f.name for f in fields(TrainConfig)} - set(ANYTHING) - {"problem", "target_distance", "target_loss"}
-    assert rest == {"algorithm", "momentum", "nesterov", "beta2", "scale_beta2", "autocast", "correct_drift"}
+    assert rest == {"algorithm", "momentum", "nesterov", "beta2", "scale_beta2", "autocast", "correct_drift", "node"}
+    assert config_from_arguments(parser().parse_args(arguments_from_config(TrainConfig(node="oslo")))).node == "oslo"
     adam = TrainConfig(optimizer="adam", beta2=0.9, scale_beta2=True, autocast=True, correct_drift=True)
     assert config_from_arguments(parser().parse_args(list(arguments_from_config(adam)))) == adam
     config = TrainConfig(algorithm="dsgd", order="awc", momentum=0.9, nesterov=True)
@@ -305,7 +306,7 @@ def test_what_decides_the_trajectory():
     assert everything - kept == {
         "out", "overwrite", "timeout", "keep_checkpoints", "checkpoint_every", "eval_every", "threads", "backend",
         "lost_after", "on_failure", "slow_by", "tensorboard", "average_only", "split_eval", "exact_eval", "device",
-        "loader_workers", "tf32",
+        "loader_workers", "tf32", "node",
     }  # fmt: skip
 
 

@@ -16,6 +16,7 @@ from topokit_trainer.callbacks.fixed_ranks import RankState, from_all_ranks
 from topokit_trainer.common.ranks.default_group import backends_of
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.waits import waiting
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import default_store
 
 KEY = "gossip_ranks"  # the checkpoint key that holds a dict from each rank to its state
@@ -23,19 +24,21 @@ PIECE = 1 << 26  # bytes per message
 PATIENCE = timedelta(seconds=10)  # how long a rank waits for the other ranks after an exception
 
 
-def gather_states(state: RankState) -> tuple[dict[int, RankState], int]:
-    """Gather all ranks' states on rank 0. All ranks must call this.
+def gather_states(state: RankState, world: World) -> tuple[dict[int, RankState], int]:
+    """Gather all ranks' states on rank 0, along the links of the `world` of each. All ranks must call this.
 
     Return the states by rank (an empty dict on the other ranks), and the bytes that this rank sent.
     """
     states = {0: state} if dist.get_rank() == 0 else {}
     sent = 0
+    route = [world.rank] if world.routes is None else world.routes.path(world.rank, world.rank_of(0))
+    own = list(dict.fromkeys([dist.get_rank(), *map(world.global_rank, route[1:]), 0]))  # a mesh adds a hop in a site
     # Transfer one state at a time: with NCCL, a collective would need GPU memory for all states at once.
-    for rank in range(1, dist.get_world_size()):
-        arrived, size = _transfer(state, rank, 0)
+    for path in from_all_ranks(own)[1:]:
+        arrived, size = _transfer(state, path)
         sent += size
         if dist.get_rank() == 0:
-            states[rank] = arrived
+            states[path[0]] = arrived
     return states, sent
 
 
@@ -57,7 +60,8 @@ def load_or_fetch(load: Callable[[], dict[str, Any]]) -> tuple[dict[str, Any], i
     for rank in range(dist.get_world_size()):
         if found[0] and not found[rank]:
             state = checkpoint.get(KEY, {}).get(rank)
-            arrived, size = _transfer(checkpoint | {KEY: {rank: state}}, 0, rank)
+            path = [0, rank] if (firewalls := reachability_of(None)) is None else firewalls.path(0, rank)
+            arrived, size = _transfer(checkpoint | {KEY: {rank: state}}, path)
             sent += size
             if dist.get_rank() == rank:
                 checkpoint = arrived
@@ -92,24 +96,22 @@ def all_stopped_at(run: str, position: str) -> bool:
     return first_verdict == b"together"
 
 
-def _transfer(value: Any, source: int, target: int) -> tuple[Any, int]:
-    """Send `value` from rank `source` to rank `target`, through other ranks if a firewall blocks the direct link.
+def _transfer(value: Any, path: list[int]) -> tuple[Any, int]:
+    """Send `value` from the first rank of `path` to the last. All ranks must call this.
 
-    All ranks must call this. Return the value (None on all ranks but `target`), and the bytes that this rank sent.
+    Return the value (None on all ranks but the last), and the bytes that this rank sent.
     """
-    reachability = reachability_of(None)
-    path = [source, target] if reachability is None else reachability.path(source, target)
     rank = dist.get_rank()
     if rank not in path:
         return None, 0
     position = path.index(rank)
     buffer = BytesIO()
-    if rank == source:
+    if rank == path[0]:
         torch.save(value, buffer)  # unlike a plain pickle, this can be loaded to the CPU
     else:
         _receive(buffer, path[position - 1])
     buffer.seek(0)
-    if rank == target:  # the data comes from a rank of this run, so it is trusted like any object that ranks exchange
+    if rank == path[-1]:  # the data comes from a rank of this run, so it is trusted like any object that ranks exchange
         return torch.load(buffer, map_location="cpu", weights_only=False), 0
     _send(buffer, path[position + 1])
     return None, buffer.tell()

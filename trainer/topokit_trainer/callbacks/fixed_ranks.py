@@ -203,8 +203,11 @@ class FixedRanks(Driver[GossipMixer]):
         if saved is None and _is_alone():  # with a single rank, the Trainer's checkpoint has all the state
             self.mixer.skip_to(steps)
             return
-        order = from_all_ranks(self._order_on_other_ranks(saved))[0]
-        if order is not None:
+        refusal = self.mixer._group.refusal_of(unpacked(saved["mixer"])) if saved else ""
+        orders, refusals = zip(*from_all_ranks((self._order_on_other_ranks(saved), refusal)), strict=True)
+        if any(refusals):
+            raise InputError(next(filter(None, refusals)))
+        if (order := orders[0]) is not None:
             self.mixer.skip_to(steps)
             state = self.mixer.state_dict()
             state["split"]["order"] = order

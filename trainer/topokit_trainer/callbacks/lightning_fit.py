@@ -250,7 +250,7 @@ class _OnFixedRanks(Fit):
         if not self._started or self._trainer.world_size == 1 or not self._all_ranks_save():
             return
         with self.communicating():
-            checkpoint[KEY], sent = gather_states(self.driver.checkpoint())
+            checkpoint[KEY], sent = gather_states(self.driver.checkpoint(), self.driver.mixer._group.world)
         self.driver.mixer.count_bytes(sent)
 
     def load(self, checkpoint: dict[str, Any]) -> None:

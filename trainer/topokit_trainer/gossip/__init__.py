@@ -8,6 +8,8 @@
   rank without data stops following the learning rate, which shifts the mean if that rate falls. With Adam, a GPU keeps
   another copy for the second moment, and AMSGrad's maximum stays local.
 - Asynchronous ranks may save at different steps. If one ends, the others train on, but have no averaged model.
+- On given links, sums of models block, and follow a tree of those links. So do the exact outer means. The only models
+  that leave the links are those of a Lightning checkpoint that ranks without the file fetch from rank 0.
 - Outer momentum stops moving a layer once all ranks freeze it.
 - Untrained state is copied, uncompressed, from rank 0 until that diverges or runs out of data; among sites, from the
   one with the largest weight. If a constant begins to change, the mixer notices within 256 steps or two rounds.

@@ -33,6 +33,7 @@ from topokit_trainer.common.mixing.consensus import consensus_distance, sampled_
 from topokit_trainer.common.mixing.finite import FiniteOnly, finite_rows
 from topokit_trainer.common.parameters.untrained import NAMED, Kind
 from topokit_trainer.common.ranks.peers import Peers
+from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.waits import name_ranks, note_progress
 from topokit_trainer.common.ranks.world import PeerLostError, World
 from topokit_trainer.common.seeding import keyed_generator
@@ -42,7 +43,7 @@ from topokit_trainer.gossip.averaged import averaged
 from topokit_trainer.gossip.coordinator import Coordinator
 from topokit_trainer.gossip.counting import FixedGroup
 from topokit_trainer.gossip.meetings import Meetings, MissingRankError, Purpose, Request
-from topokit_trainer.gossip.ranks import TIMEOUTS, require_whole
+from topokit_trainer.gossip.ranks import TIMEOUTS
 from topokit_trainer.mixer.checks.equal_steps import EqualSteps
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
@@ -64,18 +65,15 @@ class AsynchronousGroup(FixedGroup):
 
     def __init__(self, world: World, schedule: Schedule, replica: Replica, *, broadcast: bool) -> None:
         super().__init__(world, schedule, replica)
-        require_whole(world, replica.tensors.parameters)
-        own = {"broadcast": broadcast, "option acid": self._settings.acid}
-        initial_sync.verify_across_ranks(world, schedule, replica, self._settings.values() | own)
         _require_all_links(world)
         self._overwritten = initial_sync.broadcast_model(world, replica) if broadcast else None
         replica.untrained.restart(0)
         self._loaded = replica.watch_loads()
-        self._finite = FiniteOnly(world.rank)
+        self._finite = FiniteOnly(world.process)
 
         rule = schedule.rule
         assert isinstance(rule, Pairwise)
-        rates = neighbour_rates(rule, world.rank)
+        rates = {world.process_of(node): rate for node, rate in neighbour_rates(rule, world.rank).items()}
         self._rate = sum(rates.values())
         self._credits = keyed_generator(rule.seed, "averagings", world.rank)
         self._state = NodeState(replica.stacks(), dynamics_of(schedule, self._settings.acid), 1 / self._rate)
@@ -83,13 +81,13 @@ class AsynchronousGroup(FixedGroup):
         self._resumed: dict[str, list[Tensor]] | None = None  # the saved `_offsets`, until the model is loaded too
 
         store = PrefixStore(f"topokit pairs {world.first(uuid4().hex)}", torch_private.default_store())
-        self._peers = Peers(world.rank, world.size, store, timeout=TIMEOUTS["cpu"])
+        self._peers = Peers(world.process, world.size, store, timeout=TIMEOUTS["cpu"])
         self._gossip = Gossip(self._peers, self._state, rates, keyed_generator(rule.seed, "partners", world.rank))
         self._gossip.pause()
         self._gossip.start()
         weakref.finalize(self, _close, self._gossip)
 
-        self.coordinator = Coordinator(world)
+        self.coordinator = Coordinator(world.by_process())
         self._meetings = Meetings(self.coordinator, self._peers)
         self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator)
         self._own_steps = 0  # since the mixer was created
@@ -196,7 +194,7 @@ class AsynchronousGroup(FixedGroup):
         return is_news
 
     def _tell_of_missing_neighbours(self) -> None:
-        rank = self.world.rank
+        rank = self.world.process
         for silent in self._gossip.rates.keys() - self._peers.living() - self._peers.ended():
             if not self._is_news(("silent", silent)):
                 continue
@@ -216,8 +214,8 @@ class AsynchronousGroup(FixedGroup):
             return
         if self._alone_before == self._meetings.count and self._is_news("alone"):
             warn(
-                f"rank {self.world.rank} has taken over {ALONE} steps since {name_ranks(idle)} stopped training. All "
-                f"models follow these steps, which costs accuracy if the ranks' data differs. {USE_BUDGET}"
+                f"rank {self.world.process} has taken over {ALONE} steps since {name_ranks(idle)} stopped training. "
+                f"All models follow these steps, which costs accuracy if the ranks' data differs. {USE_BUDGET}"
             )
         self._alone_before = self._meetings.count
 
@@ -228,7 +226,7 @@ class AsynchronousGroup(FixedGroup):
         self._last_load = self._own_steps
 
     def _tell_of_missing_averagings(self) -> None:
-        rank = self.world.rank
+        rank = self.world.process
         expected = self._own_steps * self._rate
         if expected >= JUDGED and self.averagings < expected / 2 and self._is_news("rate"):
             logger.info(
@@ -277,7 +275,7 @@ class AsynchronousGroup(FixedGroup):
             self._show_state()
             self._steps_when_met = self._own_steps
             if self._is_news("incomplete"):
-                logger.info(f"rank {self.world.rank} leaves join() without the ranks that have ended or are silent")
+                logger.info(f"rank {self.world.process} leaves join() without the ranks that have ended or are silent")
 
     def _meet(self, own: Request) -> None:
         """Wait until it is the turn of this rank's request. Until then, take part in those of the other ranks."""
@@ -370,8 +368,8 @@ class AsynchronousGroup(FixedGroup):
 
 
 def _require_all_links(world: World) -> None:
-    if world.firewalled is not None and not world.firewalled.linked.all():
-        one, other = world.firewalled.blocked_pair()
+    if (firewalls := reachability_of(world.group)) is not None:
+        one, other = firewalls.blocked_pair()
         raise InputError(
             f"asynchronous gossip needs all pairs of ranks to connect, and a firewall or NAT separates ranks {one} and "
             f"{other}; open the firewall, or use 'tree-packing'"

@@ -58,9 +58,11 @@ def averaged(
     share = _share(world, stacks, weight)
     rows_of_state = [_as_row(x, world) for x in means.values()]
     share_of_state = _share(world, rows_of_state, 0.0 if has_nan(copied.values()) else weight)
-    source = _source(world, leader or 0, is_sound=bool(share and share_of_state)) if copied else 0
+    first = world.rank_of(0) if leader is None else leader
+    source = _source(world, first, is_sound=bool(share and share_of_state)) if copied else first
     if leader is None:
-        _warn_of_late_buffers([name for name in copied if replica.untrained.kind(name) is Kind.FOLLOWED], source)
+        late = [name for name in copied if replica.untrained.kind(name) is Kind.FOLLOWED]
+        _warn_of_late_buffers(late, world.process_of(source))
 
     restored = _state_to_restore(replica, state, is_broken=bool(weight and not share_of_state))
     if share or not weight:
@@ -190,7 +192,7 @@ def _averaging(engine: RoundEngine, schedule: Schedule, compressor: str | None) 
     """Return a new exact mean, which shares no error buffers or weights with that of the rounds."""
     if compressor is None and schedule.trees is None:
         return AllReduce(engine, exact=True)
-    linked = None if engine.world.firewalled is None else engine.linked
+    linked = None if engine.world.routes is None else engine.linked
     return TreeMean(engine, schedule.trees or shallowest_trees(engine.living, linked), compressor)
 
 

@@ -47,7 +47,7 @@ def copy_from(world: World, tensors: Sequence[Tensor], receivers: Mapping[int, t
     for index, ranks in receivers.items():
         groups.setdefault((root, *ranks), []).append(tensors[index])
     for members, group in groups.items():
-        steps = _binomial_steps(world.rank, members) if world.firewalled is None else _linked_steps(world, members)
+        steps = _binomial_steps(world.rank, members) if world.routes is None else _linked_steps(world, members)
         for bundle in _bundles(group) if steps else ():
             _pass_down(world, steps, bundle)
 
@@ -82,12 +82,12 @@ def _binomial_steps(rank: int, members: tuple[int, ...]) -> list[Route]:
 
 
 def _linked_steps(world: World, members: tuple[int, ...]) -> list[Route]:
-    """Like `_binomial_steps`, but along the tree of working links.
+    """Like `_binomial_steps`, but along the tree of the world's links.
 
     Ranks that are not in `members` already have the values, so they only send.
     """
-    assert world.firewalled is not None
-    parent, children = world.firewalled.parent_and_children(world.rank, members[0])
+    assert world.routes is not None
+    parent, children = world.routes.parent_and_children(world.rank, members[0])
     steps = [Route({child: ONLY_ROW}, {}) for child in children if child in members]
     if parent is not None and world.rank in members:
         steps.insert(0, Route({}, {parent: ONLY_ROW}))

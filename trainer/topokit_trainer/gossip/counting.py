@@ -8,6 +8,7 @@ from typing import Any
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
+from topokit_trainer.common.assignment import BY_RANK, VARIABLE, node_name
 from topokit_trainer.common.averaging.engine import Counts, RoundUnderWay
 from topokit_trainer.common.outer import OuterSteps
 from topokit_trainer.common.ranks.world import World
@@ -120,6 +121,25 @@ class FixedGroup(Group):
         self.rounds = state["rounds"]
         if self.share is not None:
             self.share.load_state_dict(state)
+
+    def refusal_of(self, state: dict[str, Any]) -> str:
+        """Return why a mixer's state cannot be loaded, if its rank played another node of the schedule."""
+        world, schedule = self.world, self.schedule
+        saved = state.get("schedule")
+        if schedule is None or not any(each.has_hash(saved) for each in (schedule, as_released(schedule))):
+            return ""
+        if "process" not in state and world.order:
+            return (
+                "the state was saved by topokit 0.9 or earlier, in which the ranks played the nodes in order; to "
+                f"resume that way, set {VARIABLE}={BY_RANK}, or pass node={BY_RANK!r}"
+            )
+        if state.get("process") != world.process or state["rank"] == world.rank:
+            return ""
+        then, now = (node_name(schedule, number) for number in (state["rank"], world.rank))
+        return (
+            f"rank {world.process} plays node {now}, but has loaded the state of node {then}; start each host with the "
+            f"--node-rank that it had, load the files by mixer.node, or set {VARIABLE}={then} on this rank"
+        )
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
         self._replica.unfreeze(state["unfrozen"])

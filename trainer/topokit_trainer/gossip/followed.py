@@ -54,8 +54,8 @@ class FollowedState:
     """
 
     def __init__(self, exchange: Exchange, schedule: Schedule | None, state: UntrainedState) -> None:
-        self.leader = 0
         self._world = exchange.world
+        self.leader = self._world.rank_of(0)
         self._schedule = schedule
         self._state = state
         self._for_tensors = RankTransport(self._world, exchange.count)
@@ -156,7 +156,7 @@ class FollowedState:
         # This is not saved, so that ranks agree on it even if some have no state. An extra offer is empty.
         self._last_change = rounds
         if state is None:
-            self.leader = 0
+            self.leader = self._world.rank_of(0)
             self._state.restart(rounds)
         else:
             self.leader = state["leader"]

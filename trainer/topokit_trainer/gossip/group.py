@@ -32,7 +32,7 @@ from topokit_trainer.gossip.coordinator import AVERAGE, JOIN, LOAD, UNFREEZE, Co
 from topokit_trainer.gossip.counting import FixedGroup
 from topokit_trainer.gossip.followed import FollowedState
 from topokit_trainer.gossip.memory import Memory
-from topokit_trainer.gossip.ranks import TIMEOUTS, require_links, require_whole, sum_over_shards
+from topokit_trainer.gossip.ranks import TIMEOUTS, require_links, sum_over_shards
 from topokit_trainer.gossip.scaling import ScaledRounds
 from topokit_trainer.gossip.sites import SiteExchange
 from topokit_trainer.mixer.checks.equal_steps import EqualSteps
@@ -53,17 +53,13 @@ class GossipGroup(FixedGroup):
         super().__init__(world, schedule, replica)
         tensors = replica.tensors
         outer = self._settings.outer
-        require_whole(world, tensors.parameters)
-        common = {"broadcast": broadcast, "choice of the way to split the batch": self._settings.adapts}
-        common |= {"scale_weights": self._settings.scale_weights, "correct_drift": self._settings.correct_drift}
-        initial_sync.verify_across_ranks(world, schedule, replica, self._settings.values() | common)
         uses_links = outer is None or not outer.all_reduces or schedule.trees is not None
         if uses_links:
             require_links(world, schedule)
         if outer is not None:
             for note in outer.notes_on_direction(schedule, "outer='gossip-diloco'"):
                 warn(note)
-        self.coordinator = Coordinator(world)
+        self.coordinator = Coordinator(world.by_process())
         weakref.finalize(self, self.coordinator.close)
         self._overwritten = initial_sync.broadcast_model(world, replica) if broadcast else None
 
@@ -77,7 +73,7 @@ class GossipGroup(FixedGroup):
         self._guard = Guard(replica, partial(sum_over_shards, tensors.parameters, world.device))
         if outer is not None:
             self._guard.remember_buffers()
-        self._finite = FiniteOnly(world.rank)
+        self._finite = FiniteOnly(world.process)
         self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator)
         self._long_waits = LongWaits(self._settings.message_dtype, can_overlap=not world.crowded)
         self._started_step = -1  # the step count at the last call of `start`
@@ -268,7 +264,7 @@ class GossipGroup(FixedGroup):
 
     def _discard_bad_update(self, stacks: list[Tensor], *, begins: bool) -> None:
         """Return to the last outer step if the update is not finite, or has exploded when an exchange `begins`."""
-        rank = self.world.rank
+        rank = self.world.process
         number = self.rounds + 1
         self.replaced = not self._guard.are_finite(stacks)
         if self.replaced:
@@ -282,7 +278,7 @@ class GossipGroup(FixedGroup):
     def _discard_exploded_update(self, stacks: list[Tensor]) -> None:
         update, why = self._judge_update(stacks)
         if why:
-            self._guard.discard(f"rank {self.world.rank} is left out of round {self.rounds + 1} of gossip: {why}")
+            self._guard.discard(f"rank {self.world.process} is left out of round {self.rounds + 1} of gossip: {why}")
             self.replaced = True
         else:
             self._guard.accept(update)
@@ -401,10 +397,10 @@ class GossipGroup(FixedGroup):
         why = self._explosion_since_last_round()
         weight = float(self.active) if self.share is None else self.share.weight
         if why:
-            warn(f"rank {self.world.rank} is left out of the averaged model: {why}")
+            warn(f"rank {self.world.process} is left out of the averaged model: {why}")
             weight = 0.0
         if self.world.rank == self._followed.leader and not self._rounds_agree():
-            self._replica.untrained.warn_of_misfit(f"rank {self.world.rank}")
+            self._replica.untrained.warn_of_misfit(f"rank {self.world.process}")
         self._followed.warn_of_new_state()
         exact = exact or not self.steps  # before the first step, weights may have been set in place
         leader = self._followed.leader if self._followed.is_needed else None

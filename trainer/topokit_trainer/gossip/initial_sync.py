@@ -10,11 +10,14 @@ from torch import Tensor
 
 import topokit
 from topokit.errors import InputError, listed
+from topokit.node_names import Name
 from topokit.schedule import Schedule
+from topokit_trainer.common.assignment import Claim, assign
 from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.ranks.raw_bytes import fingerprint
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.gossip.broadcast import copy_from, find_differing
+from topokit_trainer.gossip.ranks import require_one_node, require_whole, shard_groups, world_of
 from topokit_trainer.mixer.agreement import SHOWN, Description, first_difference
 from topokit_trainer.mixer.description import (
     adapter_settings,
@@ -58,7 +61,25 @@ def _fingerprint_without_unfrozen(replica: Replica) -> str:
     return fingerprint_of_all(replica.mixed_parameters(unfrozen=()))
 
 
-def verify_across_ranks(world: World, schedule: Schedule, replica: Replica, settings: dict[str, Any]) -> None:
+def meet(world: World, schedule: Schedule, replica: Replica, node: Name | None, *, broadcast: bool) -> World:
+    """Check that the ranks fit together, and return their world in the order of their nodes."""
+    settings = replica.settings
+    require_whole(world, replica.tensors.parameters)
+    more = {"broadcast": broadcast, "option acid": settings.acid, "correct_drift": settings.correct_drift}
+    more |= {"choice of the way to split the batch": settings.adapts, "scale_weights": settings.scale_weights}
+    claims = verify_across_ranks(world, schedule, replica, settings.values() | more, node)
+    for group in shard_groups(*replica.tensors.parameters):  # the other shards raise the same errors
+        of_shards = world_of(group, world.device).gather(claims)
+        require_one_node([assign(world, schedule, theirs)[0].order for theirs in of_shards])
+    world, note = assign(world, schedule, claims)
+    if note and world.global_rank(world.rank) == 0:
+        logger.info(note)
+    return world
+
+
+def verify_across_ranks(
+    world: World, schedule: Schedule, replica: Replica, settings: dict[str, Any], node: Name | None = None
+) -> list[Claim]:
     """Raise `InputError` if the ranks have different schedules, settings, mixed parameters or quantized weights."""
     tensors = replica.tensors
     rows = replica.rows
@@ -68,9 +89,11 @@ def verify_across_ranks(world: World, schedule: Schedule, replica: Replica, sett
     if settings.get("broadcast"):  # it leaves out quantized weights, so they must agree already
         own.tensors |= quantized_forms(tensors)
         own.quantized = quantized_fingerprints(tensors)
-    everyone = world.gather(((schedule.content_hash, schedule.name, topokit.__version__), own))
-    _require_same_schedule([schedule for schedule, _ in everyone])
-    _require_agreement([description for _, description in everyone])
+    mine = (schedule.content_hash, schedule.name, topokit.__version__), own, Claim.of(schedule, node)
+    schedules, descriptions, claims = zip(*world.by_process().gather(mine), strict=True)
+    _require_same_schedule(schedules)
+    _require_agreement(descriptions)
+    return list(claims)
 
 
 def _require_same_schedule(everyone: Sequence[tuple[str, str, str]]) -> None:
@@ -107,6 +130,7 @@ def broadcast_model(world: World, replica: Replica) -> Overwritten | None:
 
     If this rank's rows changed, return their fingerprints from before and after. Otherwise return None.
     """
+    world = world.by_process()  # the script may have loaded its weights only on rank 0 of the process group
     rows = replica.rows
     model = replica.tensors
     before = fingerprint_of(replica)

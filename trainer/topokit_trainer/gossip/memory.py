@@ -137,7 +137,7 @@ class Memory:
         if self._is_shared and (self.is_new or stacks is not None):
             everyone = self._world.gather(None if stacks is None else digests(stacks))
             in_sync = _all_equal(everyone)
-            missing = [rank for rank, own in enumerate(everyone) if own is None]
+            missing = [self._world.process_of(rank) for rank, own in enumerate(everyone) if own is None]
             if stacks is None and not in_sync:
                 stacks = self._replica.rows.gather()
             if missing and not in_sync and self._world.rank == 0:

@@ -19,16 +19,18 @@ from torch.utils.data import DataLoader
 
 from topokit.errors import InputError
 from topokit.names import ScheduleLike, is_name
+from topokit_trainer.common.assignment import node_alone, node_name
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
 from topokit_trainer.common.ranks.default_group import count_ranks
 from topokit_trainer.gossip.asynchronous import AsynchronousGroup
 from topokit_trainer.gossip.counting import FixedGroup
 from topokit_trainer.gossip.handover import optimizers_of
+from topokit_trainer.gossip.initial_sync import meet
 from topokit_trainer.gossip.methods import begin_checks, group_for
 from topokit_trainer.gossip.ranks import on_working_links, ranks_of
-from topokit_trainer.gossip.split import RankShare
-from topokit_trainer.gossip.state_format import StateFormat
+from topokit_trainer.gossip.split import LEFT_OUT, RankShare
+from topokit_trainer.gossip.state_format import OTHER_RANK, StateFormat
 from topokit_trainer.mixer.checks.long_waits import report_long_waits
 from topokit_trainer.mixer.combinations import combine
 from topokit_trainer.mixer.core import Mixer, Round
@@ -37,12 +39,6 @@ from topokit_trainer.mixer.model_tensors import ModelTensors
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import Settings, positive
 from topokit_trainer.mixer.split.loading import SplitSource
-
-LEFT_OUT = (
-    "rank {rank} would only delay the others, and takes no further steps. Its model is up to date only inside "
-    "averaged() and after the last step, and its optimizer is not; evaluate inside averaged(), and save each rank's "
-    "own checkpoint"
-)
 
 
 class GossipMixer(Mixer[FixedGroup]):
@@ -62,6 +58,9 @@ class GossipMixer(Mixer[FixedGroup]):
     schedule : str, Path, Schedule or matrices
         The name of a topology, such as ``"one-peer-exponential"``, or anything else that `topokit.as_schedule`
         accepts. A named topology is built with one node per rank.
+    node : str or int, optional
+        The name of this rank's node, or ``"by-rank"`` for the nodes in order. Default: ``TOPOKIT_NODE``, or else the
+        host's name (``host:k`` for its k-th of several ranks), or the order if no host is named like a node.
     mesh : DeviceMesh, optional
         The ranks that gossip: one axis of a device mesh, such as ``mesh["gossip"]``. Default: all ranks.
     every : int, optional
@@ -120,6 +119,8 @@ class GossipMixer(Mixer[FixedGroup]):
     ----------
     rank, size : int
         The index of this rank among the ranks that gossip, and the number of ranks that gossip.
+    node : str or int
+        The name of the node that this rank plays, or its number if the schedule has no names.
     schedule : Schedule or None
         The schedule in use, or None if there is only one rank.
     is_asynchronous : bool
@@ -163,6 +164,7 @@ class GossipMixer(Mixer[FixedGroup]):
         model: nn.Module | Iterable[nn.Parameter],
         schedule: ScheduleLike,
         *,
+        node: str | int | None = None,
         mesh: DeviceMesh | None = None,
         every: int | None = None,
         outer: OuterStep | str | None = None,
@@ -201,11 +203,15 @@ class GossipMixer(Mixer[FixedGroup]):
         self.size = world.size
         combination = combine(schedule, settings, world.size, has_mesh=mesh is not None, has_optimizer=bool(optimizers))
         self.schedule = combination.schedule
-        if is_name(schedule) and combination.schedule is not None:
-            self.schedule = on_working_links(world, combination.schedule)
         self.is_asynchronous = combination.kind == "pairwise"
         self._combination = combination
         replica = Replica(tensors, master_weights, combination.settings)
+        if self.schedule is None:
+            self.node = node_alone(combination.example, node)
+        else:
+            world = meet(world, self.schedule, replica, node, broadcast=broadcast)
+            self.node = node_name(self.schedule, world.rank)
+            self.schedule = on_working_links(world, self.schedule) if is_name(schedule) else self.schedule
         group = group_for(world, self.schedule, replica, optimizers, broadcast=broadcast, consensus_step=consensus_step)
         super().__init__(replica, group)
         self._format = StateFormat(replica, self.size)
@@ -249,7 +255,7 @@ class GossipMixer(Mixer[FixedGroup]):
         """With ``split_batch``, each rank's fraction of the current round's samples. Empty before the first batch."""
         share = self._group.share
         counts = share.counts() if share is not None and share.load else []
-        return [count / sum(counts) for count in counts]
+        return [counts[self._group.world.rank_of(rank)] / sum(counts) for rank in range(len(counts))]
 
     def loader(
         self, loader: DataLoader[Any], *, steps: int, accumulation: int = 1, by_step: bool = False
@@ -284,7 +290,7 @@ class GossipMixer(Mixer[FixedGroup]):
         share.last_step = steps
         with closing(self._split_batches(loader, steps, accumulation, by_step=by_step)) as items:
             for item in items:
-                if self.rank in share.left_out:
+                if self._group.world.rank in share.left_out:
                     share.sync.warn_once("left out", LEFT_OUT.format(rank=self.rank))
                 yield item
 
@@ -441,7 +447,8 @@ class GossipMixer(Mixer[FixedGroup]):
         Each rank must save its own copy of all three, with ``torch.save`` or ``torch.distributed.checkpoint``.
         """
         saved_with = self._checkpoints and self._checkpoints.state_dict()
-        return self._format.pack(self._group.state_dict() | {"rank": self.rank, "saved with": saved_with})
+        place = {"rank": self._group.world.rank, "process": self.rank}  # "rank" is the number of the node
+        return self._format.pack(self._group.state_dict() | place | {"saved with": saved_with})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this rank's result of `state_dict`. Load the model after creating the mixer, before or after this.
@@ -453,26 +460,24 @@ class GossipMixer(Mixer[FixedGroup]):
         Raises
         ------
         InputError
-            If the state is not from a `GossipMixer`, or was saved with another model, schedule, outer step or
-            compressor.
+            If the state is not from a `GossipMixer`, or was saved with another node, model, schedule, outer step
+            or compressor.
         """
         state = self._format.unpack(state)
+        if refusal := self._group.refusal_of(state):
+            raise InputError(refusal)
         super().load_state_dict(state)
         self.schedule = self._group.schedule  # a released state may bring its own rounds
         share = self._group.share
         are_equal = share is not None and share.sync.is_on and not share.left_out
-        is_own = state.get("rank", self.rank) == self.rank
+        is_own = state.get("rank") in (None, self._group.world.rank)
         if self._checkpoints is not None:
             # A state of step 0 fits any weights, and ranks that average gradients may get those of another rank.
             fits_any = not state["steps"] or (share is not None and share.sync.is_on)
             saved_with = state.get("saved with") if is_own and not fits_any else None
             self._checkpoints.load_state_dict(saved_with, state["steps"])
         if not (is_own or are_equal):
-            warn(
-                f"rank {self.rank} has loaded the mixer's state of rank {state['rank']}, so the run does not resume "
-                "exactly. Each rank must save and load its own model, optimizer and mixer; Accelerator.save_state "
-                "writes only those of the main process"
-            )
+            warn(OTHER_RANK.format(rank=self.rank, other=state.get("process", state["rank"])))
 
     # For trainer callbacks
 

@@ -18,6 +18,7 @@ from topokit.errors import InputError
 from topokit.kinds.trees import Trees
 from topokit.schedule import Schedule
 from topokit.topologies.tree_packing import TREE_PACKING
+from topokit_trainer.common.assignment import VARIABLE
 from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.parameters.rows import mixing_device
 from topokit_trainer.common.ranks.default_group import backends_of, count_ranks, destroy_group, make_group
@@ -147,7 +148,7 @@ def world_of(group: dist.ProcessGroup, device: torch.device) -> World:
             f"torch.cuda.set_device({device.index}) before the model is moved there"
         )
     backend = "nccl" if backends_of(group).get(device.type) == "nccl" else "gloo"
-    return World(dist.get_rank(group), size, device, backend, group=group, firewalled=reachability_of(group))
+    return World(dist.get_rank(group), size, device, backend, group=group, routes=reachability_of(group))
 
 
 def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:
@@ -162,40 +163,47 @@ def require_whole(world: World, parameters: Sequence[nn.Parameter]) -> None:
                 )
 
 
+def require_one_node(orders: Sequence[tuple[int, ...]]) -> None:
+    """Raise `InputError` unless the ranks that share a model all have the same `World.order`."""
+    if len(set(orders)) > 1:
+        raise InputError(f"ranks that share a model play different nodes; give them the same node= or {VARIABLE}")
+
+
 def sum_over_shards(parameters: Sequence[nn.Parameter], device: torch.device, number: float) -> float:
     """Return the sum of `number` over the ranks that hold the shards of a model. All of them call this together."""
-    sharded = next((parameter for parameter in parameters if hasattr(parameter, "placements")), None)
-    for group in shard_groups(sharded):
+    for group in shard_groups(*parameters):
         total = torch.tensor(number, dtype=torch.float64, device=device)
         dist.all_reduce(total, group=group)
         number = float(total)
     return number
 
 
-def shard_groups(parameter: Any) -> list[dist.ProcessGroup]:
-    """Return the process group of each mesh axis along which a parameter is sharded. A plain tensor has none."""
+def shard_groups(*parameters: Any) -> list[dist.ProcessGroup]:
+    """Return the process group of each mesh axis along which the first DTensor among `parameters` is sharded."""
+    parameter: Any = next((each for each in parameters if hasattr(each, "placements")), None)
     placements = enumerate(getattr(parameter, "placements", ()))
     return [parameter.device_mesh.get_group(axis) for axis, placement in placements if not placement.is_replicate()]
 
 
 def on_working_links(world: World, schedule: Schedule) -> Schedule:
     """Return `schedule`, or if it has trees and some ranks cannot connect, trees that use only the working links."""
-    if schedule.trees is None or world.firewalled is None:
+    if schedule.trees is None or world.routes is None:
         return schedule
     return Schedule.of(Trees(shallowest_trees(world.size, world.linked)), provenance={"topology": TREE_PACKING})
 
 
 def require_links(world: World, schedule: Schedule) -> None:
     """Raise `InputError` if the schedule sends messages between two ranks that cannot connect."""
-    if world.firewalled is None:
+    if world.routes is None:
         return
     pairs = pairs_of(schedule)
     if pairs is None:
-        pairs = [world.firewalled.blocked_pair()]
+        pairs = [world.routes.blocked_pair()]
     for one, other in pairs:
         if not world.linked(one, other):
+            low, high = sorted(map(world.process_of, (one, other)))
             raise InputError(
-                f"{schedule.name} needs a connection between ranks {min(one, other)} and {max(one, other)}, which a "
+                f"{schedule.name} needs a connection between ranks {low} and {high}, which a "
                 f"firewall or NAT blocks; use \"{TREE_PACKING}\", the outer step 'diloco' or 'isoloco', or a schedule "
                 "from `topokit design --links` with the links file that `topokit measure` writes"
             )

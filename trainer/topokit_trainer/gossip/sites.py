@@ -23,7 +23,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.distributed import RankTransport
 from topokit_trainer.common.transport.exchange import Exchange, Parts, PendingMessages, Routes
 from topokit_trainer.common.transport.interface import Receive, Send
-from topokit_trainer.gossip.ranks import world_of
+from topokit_trainer.gossip.ranks import require_one_node, world_of
 from topokit_trainer.mixer.model_tensors import ModelTensors
 
 OUT_OF_SYNC = (
@@ -93,6 +93,8 @@ class SiteExchange(Exchange):
                 site = world_of(group, world.device)
         places = world.gather(None if site is None else (site.size, site.rank))
         fits = site is not None and all(place == places[0] for place in places)
+        if site is not None:
+            require_one_node(site.gather(world.order))
         return site if site is not None and all(site.gather(fits)) else None
 
 

@@ -24,6 +24,11 @@ from topokit_trainer.mixer.split.sync import GradientSync
 ENDLESS = 1 << 62  # steps; more than any run takes, and within int64
 WARM_UP = 4  # steps; the first ones load kernels and fill caches, so their paces are no reason for advice
 CLEAR_GAIN = 1.3  # a smaller speed-up could be noise, and is hardly worth rewriting a loop
+LEFT_OUT = (
+    "rank {rank} would only delay the others, and takes no further steps. Its model is up to date only inside "
+    "averaged() and after the last step, and its optimizer is not; evaluate inside averaged(), and save each rank's "
+    "own checkpoint"
+)
 
 
 def name_of(rank: int) -> str:
@@ -39,7 +44,8 @@ class RankShare(BatchShare):
     random_states: RandomStates | None = None  # those of rank 0 when the run first requested batches
 
     def __init__(self, world: World, replica: Replica, counter: Callable[[], int]) -> None:
-        super().__init__(name_of(world.rank), replica.tensors)
+        super().__init__(name_of(world.process), replica.tensors)
+        self.names = [name_of(world.process_of(rank)) for rank in range(world.size)]
         self.counter = counter  # returns the run's step count
         self.sync = GradientSync(self.name, replica, self.timer.clock, counter)  # `SplitGroup` replaces it
         if replica.settings.adapts:
@@ -51,7 +57,7 @@ class RankShare(BatchShare):
 
     def declare(self, load: Load) -> None:
         """Set the load. All ranks call this together, and raise `InputError` if they cannot split that batch."""
-        everyone = self._world.gather((load.data, load.least, RandomStates.current().dumps()))
+        everyone = self._world.by_process().gather((load.data, load.least, RandomStates.current().dumps()))
         for rank, (other, *_) in enumerate(everyone):
             if other != everyone[0][0]:
                 raise InputError(
@@ -67,7 +73,7 @@ class RankShare(BatchShare):
         if self.random_states is None and not self.is_old_run:
             self.random_states = RandomStates.loads(everyone[0][2])
             # The script of one machine seeds all ranks alike. They would add the same noise to their samples.
-            if self._world.rank and torch.equal(self.random_states.of_torch, torch.get_rng_state()):
+            if self._world.process and torch.equal(self.random_states.of_torch, torch.get_rng_state()):
                 torch.manual_seed(int(short_hash(repr((torch.initial_seed(), self.name))), 16))
         super().declare(load._replace(least=least))
         self._counts = []
@@ -91,13 +97,13 @@ class RankShare(BatchShare):
     def left_out(self) -> list[int]:
         """The ranks that take no part in the exchanges of gradients, and whose models are therefore out of date."""
         members = self.sync.plan.counts if self.sync.is_on else {}
-        return [rank for rank in range(self._world.size) if members and name_of(rank) not in members]
+        return [rank for rank, name in enumerate(self.names) if members and name not in members]
 
     def counts(self) -> list[int]:
         """Return the samples of each rank: in a step if gradients are averaged, and otherwise in the round."""
         if self.sync.is_on:
             counts = self.sync.plan.counts
-            return [counts.get(name_of(rank), 0) if counts else 1 for rank in range(self._world.size)]
+            return [counts.get(name, 0) if counts else 1 for name in self.names]
         if not self._counts and self.load is not None:
             load = self.load
             paces = [pace._replace(batch=load.batch, least=load.least) for pace in self._paces]

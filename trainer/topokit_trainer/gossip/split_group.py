@@ -29,7 +29,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.background import Background, background_of
 from topokit_trainer.gossip.broadcast import copy_from, find_differing
 from topokit_trainer.gossip.group import GossipGroup
-from topokit_trainer.gossip.split import RankShare, name_of
+from topokit_trainer.gossip.split import RankShare
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import EVERY
 from topokit_trainer.mixer.split.gradients import GradientMean
@@ -49,7 +49,6 @@ class SplitGroup(GossipGroup):
         self, world: World, schedule: Schedule, replica: Replica, *, broadcast: bool, consensus_step: float | None
     ) -> None:
         super().__init__(world, schedule, replica, broadcast=broadcast, consensus_step=consensus_step)
-        self._names = [name_of(rank) for rank in range(world.size)]
         self.sync = self.share.sync = _GroupSync(weakref.proxy(self), replica)
 
     # Steps
@@ -86,7 +85,7 @@ class SplitGroup(GossipGroup):
     def _shadow_step(self) -> int:
         if self.sync.is_on:
             raise InputError(
-                f"rank {self.world.rank} has left its training loop after {self.steps} steps, and another rank "
+                f"rank {self.world.process} has left its training loop after {self.steps} steps, and another rank "
                 "continues; with split_batch=True, all ranks must take the same steps, and call averaged(), "
                 "average_state_dict() and save_average() together"
             )
@@ -96,9 +95,10 @@ class SplitGroup(GossipGroup):
         """Return the exact mean over some ranks."""
         engine = self._engine
         if len(names) < self.world.size:
-            return TreeMean(Subset(engine, list(map(self._names.index, names))), even_trees(len(names)), compressor)
+            subset = Subset(engine, list(map(self.share.names.index, names)))
+            return TreeMean(subset, even_trees(len(names)), compressor)
         trees = self.schedule.trees
-        is_open = self.world.firewalled is None
+        is_open = self.world.routes is None
         if compressor is None and is_open and self.world.backend == "nccl":  # gloo's cannot run in the background
             return AllReduce(engine, exact=True)
         return TreeMean(
@@ -127,7 +127,7 @@ class SplitGroup(GossipGroup):
                 if sync.name in sync.plan.measured.linked:
                     sync.probe()
             if sync.plan.broadcast.receivers or (left_out and self.share.has_finished) or not sync.is_on:
-                self._broadcast_weights(self._names.index(sync.plan.broadcast.source), left_out)
+                self._broadcast_weights(self.share.names.index(sync.plan.broadcast.source), left_out)
         self.share.use_paces([status.pace for status in statuses.values()])
         if not sync.is_on:
             self._follow_plan(sync.plan)
@@ -185,7 +185,7 @@ class _GroupSync(GradientSync):
         # NCCL needs one order of all operations, and SyncBatchNorm has collectives within the backward pass.
         modules = () if replica.tensors.model is None else replica.tensors.model.modules()
         self.overlaps = group.world.backend != "nccl" or not any(isinstance(x, nn.SyncBatchNorm) for x in modules)
-        self._rules = self._rules._replace(skips_steps=False, may_leave=group.world.firewalled is None)
+        self._rules = self._rules._replace(skips_steps=False, may_leave=group.world.routes is None)
         self.saved_plan = SplitPlan() if replica.settings.adapts else None
 
     @property

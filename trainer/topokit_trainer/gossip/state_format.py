@@ -23,6 +23,10 @@ BROADCAST = ("source", "receivers", "behind", "drifted")
 MEASURED = ("linked", "since", "latency", "transfer", "codec", "failures")
 # A state without these fits all shards.
 OF_ONE_SHARD = ("outer", "compressed", "messages", "quasi-global", "offsets", "drift")
+OTHER_RANK = (
+    "rank {rank} has loaded the mixer's state of rank {other}, so the run does not resume exactly. Each rank must save "
+    "and load its own model, optimizer and mixer; Accelerator.save_state writes only those of the main process"
+)
 
 
 class StateFormat:

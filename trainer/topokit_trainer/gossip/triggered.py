@@ -104,7 +104,7 @@ class TriggeredGroup(GossipGroup):
             return
         self._has_warned = True
         warn(
-            f"rank {self.world.rank} has sent no message for {silent} rounds of the last {rounds}, so its peers get "
+            f"rank {self.world.process} has sent no message for {silent} rounds of the last {rounds}, so its peers get "
             f"its steps late or never: {self._shortfall}. Lower the threshold, unless the training has converged"
         )
 

@@ -48,13 +48,14 @@ class Combination:
     schedule : Schedule or None
         The schedule of two or more fixed ranks. Sites build one for each quorum.
     kind : str or None
-        The `Schedule.kind` of the topology, which a single rank knows too, unless it has no schedule to try.
+        The `Schedule.kind` of the topology, which a single rank knows too, unless it has no `example` to try.
     """
 
     settings: Settings
     way: Way
     schedule: Schedule | None = None
     kind: str | None = None
+    example: Schedule | None = None
 
     def require_overlap(self) -> None:
         """Raise `InputError` if the method that the schedule and settings select has no ``start`` and ``finish``."""
@@ -145,7 +146,7 @@ def combine(
     if group == 1:
         way = _way_on_ranks(settings, along_trees=_is_along_trees(topology), has_mesh=has_mesh)
         example = _require_some_size(topology, way, require)
-        return Combination(settings, way, kind=None if example is None else example.kind)
+        return Combination(settings, way, kind=None if example is None else example.kind, example=example)
     schedule = as_schedule(topology, group)
     if schedule.nodes != group:
         raise InputError(

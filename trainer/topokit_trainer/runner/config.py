@@ -190,7 +190,8 @@ class TrainConfig(  # dataclasses take the fields of the last base first
 
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as plain JSON values."""
-        return {name: str(v) if isinstance(v, Path) else v for name, v in asdict(self).items()}
+        values = asdict(self) | {"node": None}  # each rank has its own, so a run does not store it
+        return {name: str(v) if isinstance(v, Path) else v for name, v in values.items()}
 
     def trajectory(self) -> dict[str, Any]:
         """Return the settings that determine the training results. A run can only resume if they are unchanged."""

@@ -362,6 +362,9 @@ class MachineSettings:
         group="Machine",
         everyday=True,
     )
+    node: str | None = option(
+        None, "this rank's node, or 'by-rank'; default: TOPOKIT_NODE, or else the host's name", changeable=True
+    )
     backend: Literal["auto", "gloo", "nccl"] = option("auto", "backend of torch.distributed", changeable=True)
     gradients: Literal["auto", "vmap", "loop", "compiled"] = option(
         "auto",

@@ -18,6 +18,7 @@ from topokit.names import ScheduleLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.survivors import Survivors
+from topokit_trainer.common.assignment import Claim, assign
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.mixing.operators import load_kernel
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
@@ -157,16 +158,17 @@ class Trainer:
             )
         config = with_algorithm(with_problem(config, problem), schedule)
         schedule = schedule_to_resume(schedule, config)
-        self.schedule, self.config, self.world = schedule, config, world or World()
+        self.schedule, self.config, world = schedule, config, world or World()
+        self.world, note = assign(world, schedule, world.gather(Claim.of(schedule, config.node)))
         self._passed = schedule  # it identifies the run, even if --for-data replaces `self.schedule`
         self._say: Reporter = report or NoteLogger()
-        self.report: Reporter = self._say if self.world.rank == 0 else lambda line: None
-        self.on_step = on_step
+        self.report: Reporter = self._say if self.world.process == 0 else lambda line: None
+        self.on_step, self._process_of = on_step, self.world.process_of
         self.recovery: Recovery | None = None
         self.lost: list[dict[str, Any]] = []
         self._is_copy_due = False
         self._last_step = config.steps  # a run with a target or a problem may end sooner
-        self.folder = RunFolder(config.out if self.world.rank == 0 else None)
+        self.folder = RunFolder(config.out if self.world.process == 0 else None)
         with self.world.agreed():
             if config.on_failure == "reweight":
                 require_recoverable(config, self.world)
@@ -174,7 +176,7 @@ class Trainer:
             self._set_up(Overrides(data, model, optimizer, scheduler, loss, evaluate, problem=problem))
         begin_anew(self.world)  # an earlier run in this process group may have left messages
         with self.world.agreed():  # a separate block, because algorithms may communicate while they prepare
-            self._prepare(self._assembly.notes)
+            self._prepare([*filter(None, [note]), *self._assembly.notes])
         with self.world.agreed():
             self._agree()
 
@@ -243,8 +245,8 @@ class Trainer:
     def _agree(self) -> None:
         """Check that all ranks have the same schedule, partition, data and first step, and adopt rank 0's engine."""
         progress = self.progress
-        hashes = {"schedule": self.schedule.content_hash, "partition": partition_hash(self.config)}
-        everyone = self.world.gather((hashes | {"first step": progress.step}, progress.data, progress.engine))
+        own = {"schedule": self.schedule.content_hash, "partition": partition_hash(self.config)}
+        everyone = self.world.by_process().gather((own | {"first step": progress.step}, progress.data, progress.engine))
         first, first_data, engine = everyone[0]
         for rank, (theirs, data, _) in enumerate(everyone):
             require_same_as_first(rank, theirs, first)
@@ -296,7 +298,7 @@ class Trainer:
     def _begin(self) -> None:
         """Open the run's folder, and report the starting step. A new run also evaluates its initial model."""
         config = self.config
-        if config.overwrite and config.out is not None and self.world.rank == 0:
+        if config.overwrite and config.out is not None and self.world.process == 0:
             shutil.rmtree(config.out / "checkpoints", ignore_errors=True)
         if self.checkpoints and config.checkpoint_every:
             self.checkpoints.open()  # do this first: a folder with metrics but no checkpoints cannot be resumed
@@ -324,7 +326,7 @@ class Trainer:
         self.nodes.measure = self._measures(self.progress.step)
         self._draws.step(self.progress.step)
         self.progress.step += 1
-        if self.on_step is not None and self.world.rank == 0:
+        if self.on_step is not None and self.world.process == 0:
             self.on_step(self.progress.step)
         if is_checked(self.config, self.progress.step, self.algorithm.local_steps):
             with self._untimed():
@@ -381,7 +383,7 @@ class Trainer:
     def _evaluate(self) -> None:
         row = self._collectively(self._add_evaluation)
         self.nodes.losses, self.nodes.contraction = Losses(), None
-        if self.world.rank == 0:
+        if self.world.process == 0:
             self.report(telemetry.describe(row))
             for note in notes_on_divergence(self.folder.rows, self.nodes, self.config, self.algorithm):
                 self.report(f"note: {note}")
@@ -431,7 +433,7 @@ class Trainer:
             self.folder.truncate(step - 1)  # the evaluation is repeated if a rank is lost during it
         row |= self.evaluator.own_figures(row, sizes)
         # With recovery, every rank keeps the metrics, because any rank may have to replace rank 0 as their writer.
-        if self.world.rank == 0 or self.recovery is not None:
+        if self.world.process == 0 or self.recovery is not None:
             self.folder.add(row)
         return row
 
@@ -442,7 +444,7 @@ class Trainer:
 
     def _predicted(self, round_number: int | None) -> Metrics:
         """Return the predicted contraction of a round, if it was measured and is linear."""
-        if round_number is None or self.world.rank or self.algorithm.packs or self.nodes.roundings:
+        if round_number is None or self.world.process or self.algorithm.packs or self.nodes.roundings:
             return {"contraction_bound": None, "contraction_expected": None}
         return predicted_contraction(towards_identity(self.nodes.rounds.round(round_number), self.nodes.scale))
 
@@ -455,16 +457,16 @@ class Trainer:
         """Return the averaged model. If there are several, pick the one that was best when last evaluated."""
         averages = self.algorithm.averages(self.nodes)
         last = self.folder.rows[-1].get("best", "") if self.folder.rows else ""  # only rank 0 has the evaluations
-        best = self.world.first(last) if len(averages) > 1 else last
+        best = self.world.by_process().first(last) if len(averages) > 1 else last
         self.evaluator.load_average(averages.get(best, next(iter(averages.values()))))
         return self.evaluator.average
 
     def _finish(self) -> None:
         self._meet("finish")
         model = self._average()
-        if self.nodes.stacks.followed and not self.nodes.agree() and self.world.rank == 0:
+        if self.nodes.stacks.followed and not self.nodes.agree() and self.world.process == 0:
             self.nodes.stacks.warn_of_misfit()
-        if (out := self.config.out) is not None and self.world.rank == 0:
+        if (out := self.config.out) is not None and self.world.process == 0:
             write_state_dict(out / "averaged-model.pt", full_state_dict(model))
             summary = {"finished": True, "engine": self.engine_reason, "ranks": self.world.size, **self.folder.rows[-1]}
             summary["loss_function"] = self._assembly.loss_name
@@ -472,14 +474,14 @@ class Trainer:
                 summary["lost"] = self.lost
             telemetry.write_json(out / "summary.json", summary)
         # Send rank 0's evaluations to all ranks. This also makes them wait until rank 0 has written the run's folder.
-        self.folder.rows = self.world.first(self.folder.rows)
+        self.folder.rows = self.world.by_process().first(self.folder.rows)
 
     def _go_on_without(self, world: World, left: Survivors, seconds: float) -> None:
         """Continue with the surviving ranks and the schedule for their nodes.
 
         If this rank is now the lowest, it takes over the logging and the output files from rank 0.
         """
-        if world.rank == 0 and self.world.rank > 0:
+        if world.process == 0 and self.world.process > 0:
             self.report = self._say
             self.folder.take_over(self.config.out)
         nodes = tuple(node for node in left.lost if node not in self.nodes.lost)
@@ -489,7 +491,7 @@ class Trainer:
         self.nodes.go_on_without(world, left)
         if nodes:
             step, sentence = self.progress.step, left.sentence()
-            ranks = tuple(sorted({node // len(self.nodes.keys) for node in nodes}))
+            ranks = tuple(sorted({self._process_of(node // len(self.nodes.keys)) for node in nodes}))
             self.lost.append({"step": step, "ranks": ranks, "nodes": nodes, "seconds": seconds, "sentence": sentence})
             who = " and ".join(f"rank {rank}" for rank in ranks)
             self.report(

@@ -353,12 +353,7 @@ class Nodes(RoundEngine):
 
     def _linked_ranks(self) -> list[tuple[int, int]] | None:
         """Return the pairs of ranks that the schedule connects, or None if messages may need other links."""
-        pairs = pairs_of(self.schedule)
-        if pairs is None or self.lost or self.world.firewalled is not None:
-            return None
-        nodes = self.schedule.nodes  # rows beyond this number are further copies of the nodes
-        share = nodes // self.world.size
-        return [(one % nodes // share, other % nodes // share) for one, other in pairs]
+        return None if self.lost or self.world.routes is not None else pairs_of(self.schedule, self.world.size)
 
     @contextmanager
     def measured(self) -> Iterator[None]:

@@ -87,7 +87,7 @@ class SparseGather(Averaging):
         self._share_bounds = list(accumulate((flood.share for flood in floods), initial=Fraction(0)))
         self._stages = stages_of(floods, world)
         self.stages = len(self._stages)
-        if world.firewalled is not None:
+        if world.routes is not None:
             # Connect now. Otherwise a receive that is posted early would block until its connection is open, and delay
             # the sends that come before it.
             for peer in sorted({one.peer for stage in self._stages for one in stage.sends + stage.receives}):

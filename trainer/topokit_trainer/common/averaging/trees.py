@@ -61,7 +61,7 @@ def bytes_per_number(compressor: str | None) -> float:
 
 def connect_along(trees: Sequence[Tree], world: World) -> None:
     """Open all connections now. Otherwise an early receive would block until connected, and delay earlier sends."""
-    if world.firewalled is None:
+    if world.routes is None:
         return
     per_rank = len(trees[0].parents) // world.size
     edges = [(node, parent) for tree in trees for node, parent in enumerate(tree.parents) if parent >= 0]

@@ -227,7 +227,7 @@ class OuterStep:
 
     def means(self, schedule: Schedule, engine: RoundEngine, compressor: str | None) -> Averaging | None:
         """Return the averaging that gives all nodes the mean outer gradient, or None if the method averages weights."""
-        linked = None if engine.world.firewalled is None else engine.linked
+        linked = None if engine.world.routes is None else engine.linked
         match self.way_of_averaging(compressor, along_trees=schedule.trees is not None):
             case "gather":
                 return SparseGather(engine, schedule.trees, compressor, linked)

@@ -78,7 +78,7 @@ def make_group(device: torch.device, asked: str = "auto", timeout: float = 600.0
             timeout=timedelta(seconds=timeout),
             device_id=device if backend == "nccl" else None,
         )
-    return World(rank, size, device, backend, store, why=why, firewalled=reachability_of(None))
+    return World(rank, size, device, backend, store, why=why, routes=reachability_of(None))
 
 
 def _require_routing(found: Reachability, needs_all: str) -> None:

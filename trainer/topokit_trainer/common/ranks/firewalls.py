@@ -6,12 +6,14 @@ gloo always connects from the higher address to the lower, so it cannot use ever
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
 
 import networkx as nx
 import numpy as np
+import torch
+from torch import Tensor
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError
@@ -21,6 +23,7 @@ from topokit_trainer.common.ranks.run_store import gather
 
 CONNECT_TIMEOUT = 4.0  # seconds; long enough for TCP to make three connection attempts
 LOOPBACK = ip_address("127.0.0.1").packed
+Transfer = Callable[[Tensor, int], None]  # sends a tensor to a rank, or receives it from one, and waits
 
 
 def probe_connections(store: Store, rank: int, size: int) -> Reachability | None:
@@ -48,7 +51,55 @@ def _connects(address: tuple[str, int]) -> bool:
     return True
 
 
-class Reachability:
+class Routes:
+    """The pairs that are `linked` despite firewalls, or in the user's graph, and a `tree` of shortest paths from 0."""
+
+    def __init__(self, linked: BoolArray) -> None:
+        self.linked = linked
+        self.tree = nx.bfs_tree(nx.from_numpy_array(linked), 0).to_undirected()
+
+    @classmethod
+    def if_needed(cls, linked: BoolArray) -> Routes | None:
+        """Return the routes, or None if all pairs are linked, or if the links do not connect the ranks."""
+        routes = None if linked.all() else cls(linked)
+        return routes if routes is not None and len(routes.tree) == len(linked) else None
+
+    def blocked_pair(self) -> tuple[int, int]:
+        """Return the first pair of ranks that have no link."""
+        return divmod(int(self.linked.argmin()), len(self.linked))
+
+    def path(self, source: int, target: int) -> list[int]:
+        """Return the ranks on the tree's path from `source` to `target`, including both ends."""
+        return list(nx.shortest_path(self.tree, source, target))
+
+    def parent_and_children(self, rank: int, root: int = 0) -> tuple[int | None, list[int]]:
+        """Return a rank's parent and children in the tree, rooted at `root`."""
+        parent = None if rank == root else self.path(rank, root)[1]
+        return parent, sorted(set(self.tree[rank]) - {parent})
+
+    def reduce_(
+        self, rank: int, total: Tensor, send: Transfer, receive: Transfer, add: Callable[..., Tensor] = torch.add
+    ) -> None:
+        """Take the part of `rank` in an all-reduce of `total`."""
+        parent, children = self.parent_and_children(rank)
+        part = torch.empty_like(total)
+        for child in children:
+            receive(part, child)
+            add(total, part, out=total)
+        if parent is not None:
+            send(total, parent)
+        self.broadcast_(rank, total, send, receive)
+
+    def broadcast_(self, rank: int, value: Tensor, send: Transfer, receive: Transfer, root: int = 0) -> None:
+        """Take the part of `rank` in a broadcast of the `value` of `root`."""
+        parent, children = self.parent_and_children(rank, root)
+        if parent is not None:
+            receive(value, parent)
+        for child in children:
+            send(value, child)
+
+
+class Reachability(Routes):
     """Describes which pairs of ranks gloo can connect, given firewalls and NAT.
 
     Parameters
@@ -68,10 +119,6 @@ class Reachability:
         Entry (i, j) is true if rank i opens the connection to rank j, which is on another host.
     beside : ndarray of bool
         Entry (i, j) is true if the two ranks are on the same host.
-    linked : ndarray of bool
-        Entry (i, j) is true if gloo can connect the two ranks.
-    tree : networkx.Graph
-        A spanning tree of the links, with shortest paths from rank 0.
     """
 
     def __init__(self, hosts: Sequence[str], reaches: BoolArray, hidden: BoolArray | None = None) -> None:
@@ -85,8 +132,7 @@ class Reachability:
         self.hidden: BoolArray = hidden
         announced = np.where(self.hidden, LOOPBACK.hex(), [one.hex() for one in own])
         self.opens: BoolArray = np.greater.outer(announced, announced) & reaches
-        self.linked: BoolArray = self.opens | self.opens.T | self.beside
-        self.tree = nx.bfs_tree(nx.from_numpy_array(self.linked), 0).to_undirected()
+        super().__init__(self.opens | self.opens.T | self.beside)
         apart = [rank for rank in range(len(hosts)) if rank not in self.tree]
         if apart:
             raise InputError(
@@ -105,16 +151,3 @@ class Reachability:
                 f"firewalls or NAT split the process group of ranks {ranks} into parts without a connection between "
                 "them; add a rank that reaches all parts to the group, or open a firewall"
             ) from None
-
-    def blocked_pair(self) -> tuple[int, int]:
-        """Return the first pair of ranks that cannot connect."""
-        return divmod(int(self.linked.argmin()), len(self.linked))
-
-    def path(self, source: int, target: int) -> list[int]:
-        """Return the ranks on the spanning tree's path from `source` to `target`, including both ends."""
-        return list(nx.shortest_path(self.tree, source, target))
-
-    def parent_and_children(self, rank: int, root: int = 0) -> tuple[int | None, list[int]]:
-        """Return a rank's parent and children in the spanning tree of working links, rooted at `root`."""
-        parent = None if rank == root else self.path(rank, root)[1]
-        return parent, sorted(set(self.tree[rank]) - {parent})

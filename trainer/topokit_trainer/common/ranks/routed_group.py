@@ -193,7 +193,7 @@ class RoutedGroup(dist.ProcessGroup):
         """Overwrite `tensors` on all ranks with the values of the root rank."""
         for tensor in tensors:
             value = _on_host(tensor)
-            self._pass_down(value, options.rootRank)
+            self.reachability.broadcast_(self._rank, value, self._send, self._receive, options.rootRank)
             tensor.copy_(value)
         return torch_private.completed_work(tensors)
 
@@ -223,22 +223,8 @@ class RoutedGroup(dist.ProcessGroup):
             self.connect((self._rank + 1) % self._size)
             self.connect((self._rank - 1) % self._size)
             self._gloo.allreduce([total]).wait()
-            return
-        parent, children = self.reachability.parent_and_children(self._rank)
-        part = torch.empty_like(total)
-        for child in children:
-            self._receive(part, child)
-            REDUCTIONS[reduction](total, part, out=total)
-        if parent is not None:
-            self._send(total, parent)
-        self._pass_down(total, 0)
-
-    def _pass_down(self, value: Tensor, root: int) -> None:
-        parent, children = self.reachability.parent_and_children(self._rank, root)
-        if parent is not None:
-            self._receive(value, parent)
-        for child in children:
-            self._send(value, child)
+        else:
+            self.reachability.reduce_(self._rank, total, self._send, self._receive, REDUCTIONS[reduction])
 
     def _gathered(self, tensor: Tensor) -> Tensor:
         """All-gather `tensor` into one row per rank, by summing zero buffers in which each rank fills its own row."""

@@ -7,21 +7,23 @@ from __future__ import annotations
 
 import pickle
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from topokit.errors import InputError, TopokitError, count
-from topokit_trainer.common.ranks.firewalls import Reachability
+from topokit_trainer.common.ranks.firewalls import Routes
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
-from topokit_trainer.common.ranks.routed_group import RoutedGroup
+from topokit_trainer.common.ranks.routed_group import COLLECTIVE, RoutedGroup, reachability_of
 from topokit_trainer.common.ranks.run_store import FAILED
 from topokit_trainer.common.ranks.waits import waiting
 
@@ -93,8 +95,11 @@ class World:
         The process group. None means the default group.
     why : str
         The reason for the backend, if it was chosen automatically.
-    firewalled : Reachability or None
-        Which pairs of ranks can connect. None if all can.
+    routes : Routes or None
+        The pairs of ranks that may exchange models, given firewalls and the schedule's links. None if all may.
+    order : tuple of int
+        The ranks are numbered in the order of their nodes. If the process group numbers them differently, this has its
+        number for each rank. Users know a rank by that number, its `process`.
     """
 
     rank: int = 0
@@ -105,23 +110,48 @@ class World:
     connections: frozenset[int] = frozenset()
     group: dist.ProcessGroup | None = None
     why: str = ""
-    firewalled: Reachability | None = None
+    routes: Routes | None = None
+    order: tuple[int, ...] = ()
     traffic: SentBytes = field(default_factory=SentBytes, compare=False, repr=False)
+
+    def process_of(self, rank: int) -> int:
+        """Return the process group's number for a rank."""
+        return self.order[rank] if self.order else rank
+
+    @property
+    def process(self) -> int:
+        """The process group's number for this rank."""
+        return self.process_of(self.rank)
+
+    def rank_of(self, process: int) -> int:
+        """Return the rank that has a given number in the process group."""
+        return self.order.index(process) if self.order else process
+
+    def among(self, ranks: Sequence[int]) -> World:
+        """Return the world whose rank k is ``ranks[k]`` of this one. Their process group keeps its order."""
+        order = np.argsort(np.argsort([self.process_of(rank) for rank in ranks])).tolist()
+        routes = self.routes and Routes.if_needed(self.routes.linked[np.ix_(ranks, ranks)])
+        numbers = () if order == sorted(order) else tuple(order)
+        return replace(self, rank=ranks.index(self.rank), size=len(ranks), routes=routes, order=numbers)
+
+    def by_process(self) -> World:
+        """Return the same ranks, numbered as in the process group."""
+        return self.among([self.rank_of(process) for process in range(self.size)]) if self.order else self
 
     def linked(self, one: int, other: int) -> bool:
         """Return whether two ranks can exchange messages directly."""
-        return self.firewalled is None or bool(self.firewalled.linked[one, other])
+        return self.routes is None or bool(self.routes.linked[one, other])
 
     def connect(self, rank: int) -> None:
         """Open the connection to a linked rank now, instead of at the first message."""
         group = self.group or dist.group.WORLD
         if isinstance(group, RoutedGroup):
-            with collective("a first message", rank):
-                group.connect(rank)
+            with collective("a first message", self.process_of(rank)):
+                group.connect(self.process_of(rank))
 
     def global_rank(self, rank: int) -> int:
         """Convert a rank of this group to its rank in the default group, by which messages are addressed."""
-        return rank if self.group is None else dist.get_global_rank(self.group, rank)
+        return self.process_of(rank) if self.group is None else dist.get_global_rank(self.group, self.process_of(rank))
 
     @property
     def staged(self) -> bool:
@@ -156,6 +186,11 @@ class World:
         if self.backend is None:
             return lambda: tensor
         host = (tensor.cpu() if self.staged else tensor).contiguous()
+        # A process group routes around firewalls itself. A single number may travel between any ranks that can connect.
+        if self.routes is not None and self.routes is not reachability_of(self.group) and tensor.numel() > 1:
+            send, receive = (partial(self._transfer, act) for act in (dist.isend, dist.irecv))
+            self.routes.reduce_(self.rank, host, send, receive)
+            return partial(tensor.copy_, host)
         self.traffic.bytes += 2 * (self.size - 1) / self.size * tensor.nbytes
         with collective("an all-reduce"):
             work = dist.all_reduce(host, group=self.group, async_op=True)
@@ -169,6 +204,13 @@ class World:
 
         return finish
 
+    def _transfer(self, act: Callable[..., Any], tensor: Tensor, peer: int) -> None:
+        self.traffic.bytes += tensor.nbytes if act is dist.isend else 0
+        operation = dist.P2POp(act, as_bytes(tensor), self.global_rank(peer), self.group, COLLECTIVE)
+        with collective("an all-reduce", self.process_of(peer)):
+            for work in dist.batch_isend_irecv([operation]):
+                work.wait()
+
     def gather(self, value: Any) -> list[Any]:
         """All-gather a picklable value."""
         if self.backend is None:
@@ -178,7 +220,7 @@ class World:
             pickled = pickle.dumps(value)
             dist.all_gather_object(values, pickled, group=self.group)
         self.traffic.bytes += (self.size - 1) * max(map(len, values))  # all are padded to the longest
-        return [pickle.loads(data) for data in values]
+        return [pickle.loads(values[self.process_of(rank)]) for rank in range(self.size)]
 
     def gather_tensors(self, tensor: Tensor) -> list[Tensor]:
         """All-gather a tensor that has the same shape and dtype on all ranks. It needs at least two ranks."""
@@ -187,7 +229,7 @@ class World:
         self.traffic.bytes += (self.size - 1) * tensor.nbytes
         with collective("an all-gather"):  # send bytes, because gloo does not support all dtypes
             dist.all_gather([as_bytes(one) for one in found], as_bytes(host), group=self.group)
-        return [one.to(tensor.device) for one in found]
+        return [found[self.process_of(rank)].to(tensor.device) for rank in range(self.size)]
 
     def first(self, value: Any) -> Any:
         """Return rank 0's value on every rank."""
@@ -251,7 +293,7 @@ class World:
         except Exception as error:
             self.gather(f"{type(error).__name__}: {error}")
             raise
-        failures = [(rank, text) for rank, text in enumerate(self.gather(failure)) if text]
+        failures = [(rank, text) for rank, text in enumerate(self.by_process().gather(failure)) if text]
         if failures:
             rank, text = failures[0]
             everywhere = len(failures) == self.size and len({text for _, text in failures}) == 1

@@ -6,9 +6,11 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import networkx as nx
+import numpy as np
 import torch
 from torch import Tensor
 
+from topokit.matrix.trace import Trace, blocks_of
 from topokit.schedule import Schedule
 from topokit_trainer.common.mixing.rounds import off_diagonal
 from topokit_trainer.common.ranks.world import World
@@ -39,8 +41,8 @@ class BroadcastTrees:
     """
 
     def __init__(self, world: World, pairs: Iterable[tuple[int, int]] | None = None) -> None:
-        if pairs is None and world.firewalled is not None:
-            pairs = world.firewalled.tree.edges
+        if pairs is None and world.routes is not None:
+            pairs = world.routes.tree.edges
         elif pairs is None:
             pairs = [((rank - 1) // 2, rank) for rank in range(1, world.size)]
         self._rank = world.rank
@@ -62,17 +64,22 @@ class BroadcastTrees:
         return min(reached, key=lambda rank: (rank <= root, rank))
 
 
-def pairs_of(schedule: Schedule) -> list[tuple[int, int]] | None:
-    """Return the pairs of nodes that exchange messages, or None if a random round can connect any pair."""
+def pairs_of(schedule: Schedule, ranks: int | None = None) -> list[tuple[int, int]] | None:
+    """Return the pairs of nodes, or of their `ranks`, that exchange messages. None stands for any pair, at random."""
+    share = schedule.nodes // (ranks or schedule.nodes)
     if schedule.trees is not None:
-        return [(node, parent) for tree in schedule.trees for node, parent in enumerate(tree.parents) if parent >= 0]
+        edges = (edge for tree in schedule.trees for edge in enumerate(tree.parents))
+        return [(node // share, parent // share) for node, parent in edges if parent >= 0]
     matrices = schedule.rule.connections()
     if matrices is None:
         return None
     pairs: list[tuple[int, int]] = []
-    for matrix in matrices:
-        targets, sources, _ = off_diagonal(matrix)
-        pairs += zip(targets.tolist(), sources.tolist(), strict=True)
+    first = 0
+    for matrix in blocks_of(matrices):
+        rows = np.array(off_diagonal(matrix)[:2])  # rows beyond the number of nodes are further copies of the nodes
+        nodes = matrices.members[first + rows] if isinstance(matrices, Trace) else rows % schedule.nodes
+        pairs += zip(*(nodes // share).tolist(), strict=True)
+        first += matrix.nodes
     return pairs
 
 

@@ -158,7 +158,7 @@ class Transfers:
         # Receives come first: gloo accepts a message at once if its receive is already posted.
         posts: list[tuple[Any, int, Tensor]] = [(dist.irecv, peer, x) for peer, x in inboxes if x.numel()]
         posts += [(dist.isend, peer, tensor) for peer, tensor in sends if tensor.numel()]
-        self._peers = [peer for _, peer, _ in posts]
+        self._peers, self._process_of = [peer for _, peer, _ in posts], world.process_of
         for peer in self._peers:  # connect first, so that a blocked pair fails before any operation is posted
             world.connect(peer)
         # The operations keep their tensors alive until `wait`.
@@ -172,7 +172,7 @@ class Transfers:
         """Wait until everything is sent and received."""
         one_for_all = len(self._works) <= 1  # NCCL returns a single work object for the whole batch
         for number, work in enumerate(self._works):
-            with collective("a round of gossip", None if one_for_all else self._peers[number]):
+            with collective("a round of gossip", None if one_for_all else self._process_of(self._peers[number])):
                 work.wait()
         self._works = []
         self._operations = []

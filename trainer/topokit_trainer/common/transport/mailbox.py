@@ -54,7 +54,8 @@ class Mailbox:
         """
         if self._is_interrupted:
             raise TopokitError(INTERRUPTED)
-        sends = for_backend(world, sends) if sends or inboxes else []
+        sends = _by_process(world, for_backend(world, sends) if sends or inboxes else [])
+        inboxes, upcoming = _by_process(world, inboxes), (_by_process(world, receives) for receives in upcoming)
         try:
             taken = [self._take(world, peer, inbox) for peer, inbox in inboxes]
             with suppress(PeerLostError):  # a peer may have finished its loop
@@ -98,7 +99,7 @@ class Mailbox:
         """Post a "send" or a "recv" that counts as a message of `size` bytes, by default those of `data`."""
         size = size or data.nbytes
         tag = TAGS + min(size, EARLY_BYTES + 1 + size % (TAGS // 2 - 1))  # only sizes that are never early share tags
-        world.connect(peer)
+        world.connect(world.rank_of(peer))
         # The call is lazy, so that no KeyboardInterrupt can come between counting it, making it and keeping its result.
         posting = zip(map(getattr(world.group or dist.group.WORLD, act), [[data]], [peer], [tag]), [peer], strict=True)
         with collective(ROUND, peer):
@@ -132,6 +133,11 @@ class Mailbox:
         return [value for value, _, _ in everyone]
 
 
+def _by_process(world: World, messages: Sequence[tuple[int, Any]]) -> list[tuple[int, Any]]:
+    """Use the process group's numbers for the peers, because its mixers may order their nodes differently."""
+    return [(world.process_of(peer), message) for peer, message in messages]
+
+
 _mailboxes: WeakKeyDictionary[Any, Mailbox] = WeakKeyDictionary()
 
 
@@ -145,5 +151,5 @@ def mailbox_of(world: World) -> Mailbox | None:
 
 def begin_anew(world: World, value: Any = None) -> list[Any]:
     """End the early receives and the interrupted rounds of the process group, and all-gather `value`."""
-    mailbox = mailbox_of(world)
+    mailbox, world = mailbox_of(world), world.by_process()
     return world.gather(value) if mailbox is None else mailbox.settle(world, value)

@@ -71,8 +71,9 @@ class SharedMemory:
         The seconds to wait for another rank before raising `PeerLostError`.
     """
 
-    def __init__(self, rank: int, blocks: dict[int, SharedBlock], timeout: float) -> None:
-        self.rank, self.timeout = rank, timeout
+    def __init__(self, world: World, blocks: dict[int, SharedBlock], timeout: float) -> None:
+        rank = self.rank = world.rank
+        self.timeout, self._process_of = timeout, world.process_of
         self.peers = frozenset(blocks) - {rank}
         self._blocks, self._own = blocks, blocks[rank]
         self._turn = 0
@@ -105,7 +106,7 @@ class SharedMemory:
         blocks = {peer: SharedBlock(files.pop(peer), size) for peer in shared}
         for file in files.values():
             os.close(file)
-        return cls(world.rank, blocks, timeout) if len(blocks) > 1 else None
+        return cls(world, blocks, timeout) if len(blocks) > 1 else None
 
     @staticmethod
     def room_for(tensors: Iterable[Tensor]) -> int:
@@ -154,8 +155,8 @@ class SharedMemory:
         block = self._blocks[peer]
         if block.counts[which] >= count:
             return
-        pause, started = BACKOFF[0], time.monotonic()
-        probed = started
+        pause, who = BACKOFF[0], self._process_of(peer)
+        probed = started = time.monotonic()
         while block.counts[which] < count:
             time.sleep(pause)
             pause = min(2 * pause, BACKOFF[1])
@@ -163,9 +164,9 @@ class SharedMemory:
             if now - probed > 0.1:  # seconds between two liveness probes
                 probed = now
                 if _has_ended(block) and block.counts[which] < count:
-                    raise PeerLostError("a round of gossip", RuntimeError("its process has ended"), peer)
+                    raise PeerLostError("a round of gossip", RuntimeError("its process has ended"), who)
                 if now - started > self.timeout:
-                    raise PeerLostError("a round of gossip", RuntimeError(f"timed out after {self.timeout:g} s"), peer)
+                    raise PeerLostError("a round of gossip", RuntimeError(f"timed out after {self.timeout:g} s"), who)
 
 
 _order = Lock()

@@ -98,10 +98,10 @@ def _has_static_graph(model: nn.Module) -> bool:
 
 
 def reducible(nodes: Nodes) -> bool:
-    """Return whether DDP can be used: one node per rank, dense gradients, and no firewall between ranks."""
+    """Return whether DDP can be used: one node per rank, dense gradients, and links between all ranks."""
     sparse = any(getattr(m, "sparse", False) for m in nodes.stacks.template.modules())
     alone = nodes.stacks.rows == 1 and nodes.world.size == nodes.schedule.nodes > 1
-    return alone and isinstance(nodes.engine, LoopGradients) and not sparse and nodes.world.firewalled is None
+    return alone and isinstance(nodes.engine, LoopGradients) and not sparse and nodes.world.routes is None
 
 
 class GradientAllReduce(Configured):

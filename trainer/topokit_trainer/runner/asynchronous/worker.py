@@ -19,9 +19,11 @@ from typing import cast
 
 from topokit.errors import InputError
 from topokit.schedule import Schedule
+from topokit_trainer.common.assignment import Claim, assign
 from topokit_trainer.common.averaging.pairwise import Gossip, neighbour_rates
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.ranks.peers import Peers
+from topokit_trainer.common.ranks.run_store import gather
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.algorithms import algorithm_for, make_algorithm, with_algorithm
@@ -40,6 +42,7 @@ from topokit_trainer.runner.record.telemetry import Reporter, RunResult, describ
 
 POLL = 0.2  # seconds between checks on the other ranks while idle
 SNAPSHOT_TIMEOUT = 10.0  # seconds to wait for a slow rank's snapshot, before its older snapshot is used
+RENUMBERED = "each rank plays its own node; the log and the files of this run call the rank of node k rank k"
 
 
 def on_real_clock(schedule: Schedule, config: TrainConfig, ranks: int) -> bool:
@@ -81,12 +84,16 @@ class Worker:
         self.out = check_real_clock(schedule, config, world.size)
         self.observers = observers(config, given.on_evaluation)
         config = with_algorithm(config, schedule)
+        assert world.store is not None
+        claims = gather(world.store, "claim", world.rank, world.size, Claim.of(schedule, config.node))
+        world, note = assign(world, schedule, [Claim(*claim) for claim in claims])
         self.schedule, self.config, self.world = schedule, config, world
         self.report = report or NoteLogger()
         self.rank, self.goal = world.rank, config.steps * schedule.nodes
         self.code = RunCode(config, vars(given), self.out if world.rank == 0 else None)
         algorithm = cast(AsyncGossip, make_algorithm(config))
         assembly = self._assembly = assemble(schedule, config, world, given, algorithm)
+        assembly.notes.extend(filter(None, [RENUMBERED if world.order else note]))
         assembly.nodes.pace = pace_of(config, schedule.nodes, world)
         perturb(assembly.nodes, config)
         rule, self.late = algorithm.clocks.kind, algorithm.partners

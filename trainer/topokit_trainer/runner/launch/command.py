@@ -54,7 +54,7 @@ def run_schedule(
                 trainer = Trainer(schedule, config, world, on_step=line.show, report=line.say)
                 metrics = trainer.run().metrics
                 world = trainer.world  # if ranks were lost, another rank may now be rank 0
-            if world.rank == 0 and config.out:
+            if world.process == 0 and config.out:
                 for summary in config.out.glob("*/summary.json" if config.search_active else "summary.json"):
                     plot_run(summary.parent, line.say)
             if config.on_failure == "stop":  # with reweight, a rank that is lost at this point does not matter

@@ -82,7 +82,8 @@ class RankProcesses:
             "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // self.size))),
             LAUNCHED: "1",
         }
-        environment.pop("TORCHELASTIC_RUN_ID", None)
+        for name in ("TORCHELASTIC_RUN_ID", "TOPOKIT_NODE"):  # these ranks play all nodes, not that of this host
+            environment.pop(name, None)
         self.running[rank] = start_program(self.words, environment)
         return self.running[rank].pid
 

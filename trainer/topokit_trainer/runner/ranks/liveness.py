@@ -52,7 +52,7 @@ def _roll_call(world: World, store: Store, timed_out: bool) -> str:
     """Describe the cause of a failure: the ranks whose processes have exited, or else the ranks that do not answer."""
 
     def is_dead(rank: int) -> bool:
-        if world.firewalled is not None or not store.check([f"listens {rank}"]):
+        if world.routes is not None or not store.check([f"listens {rank}"]):
             return False  # a refused connection could also come from a firewall
         address = json.loads(store.get(f"listens {rank}"))
         reachable = is_loopback(own_host()) or not is_loopback(address[0])

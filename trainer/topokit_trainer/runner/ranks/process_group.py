@@ -153,7 +153,7 @@ def _group_of_program(config: TrainConfig, device: torch.device) -> Iterator[Wor
             "own process group; omit either init_process_group or --on-failure"
         )
     store = _store_of_program(config.timeout_on(device.type))
-    yield World(dist.get_rank(), dist.get_world_size(), device, backend, store, firewalled=reachability_of(None))
+    yield World(dist.get_rank(), dist.get_world_size(), device, backend, store, routes=reachability_of(None))
 
 
 def _store_of_program(timeout: float) -> Store:

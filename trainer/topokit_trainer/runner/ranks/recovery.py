@@ -72,6 +72,7 @@ class Recovery:
     ) -> None:
         assert world.store is not None
         self.schedule, self.config, self.world, self.adopt = schedule, config, world, adopt
+        self._first_world = world
         self._timeout = config.timeout_on(world.device.type)
         self.peers = Peers(world.rank, world.size, world.store, lost_after=config.lost_after, timeout=self._timeout)
         self.agreement = Agreement(self.peers)
@@ -181,6 +182,7 @@ class Recovery:
     def _regroup(self, outcome: Outcome) -> World | None:
         """Create the process group that the survivors agreed on. Return None if another rank was lost meanwhile."""
         members, before = outcome.members, tcp_connections()
+        world = self._first_world.among(members)
         timeout = timedelta(seconds=min(self._timeout, self.config.lost_after + RENDEZVOUS))
         for_training = timedelta(seconds=self._timeout)
         can_extend = hasattr(dist.ProcessGroup, "set_timeout")  # in older versions, gloo keeps its first time-out
@@ -192,7 +194,7 @@ class Recovery:
             dist.init_process_group(
                 "gloo",
                 store=PrefixStore(f"generation {outcome.generation}", store),
-                rank=members.index(self.peers.rank),
+                rank=world.process,
                 world_size=len(members),
                 timeout=timeout if can_extend else for_training,
             )
@@ -204,8 +206,7 @@ class Recovery:
             dist.group.WORLD.set_timeout(for_training)
         with self._lock:
             self._connections = tcp_connections() - before
-        rank, size = dist.get_rank(), len(members)
-        return replace(self.world, rank=rank, size=size, store=None, connections=self._connections)
+        return replace(world, store=None, connections=self._connections)
 
     def _watchdog(self) -> None:
         """End blocked waits by closing the connections, if a rank stops answering or the others have left the group."""

@@ -1,0 +1,125 @@
+"""Decide which node of a schedule each rank plays, and keep its models on the schedule's links."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Sequence
+from dataclasses import replace
+from hashlib import sha256
+from statistics import mode
+from typing import NamedTuple
+
+import numpy as np
+
+from topokit.errors import InputError, listed
+from topokit.network.names import names_on_hosts
+from topokit.node_names import Name, NodeNames, integer_of
+from topokit.schedule import Schedule
+from topokit_trainer.common.ranks.firewalls import Routes
+from topokit_trainer.common.ranks.waits import SHOWN, name_ranks
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.broadcast import pairs_of
+
+VARIABLE = "TOPOKIT_NODE"
+BY_RANK = "by-rank"
+WAYS = f"set {VARIABLE} (or node=) to each rank's own node, or to {BY_RANK} to give the nodes to the ranks in order"
+
+
+class Claim(NamedTuple):
+    """What a rank tells the others: its `node`, if it has named one, its host, and what it knows of the schedule."""
+
+    node: str
+    host: str
+    rounds: str
+    names: str
+    has_given_links: bool
+
+    @classmethod
+    def of(cls, schedule: Schedule, node: Name | None) -> Claim:
+        """Return the claim of this rank."""
+        digest = sha256(repr((schedule.names.spellings, _placed_hosts(schedule))).encode()).hexdigest()[:16]
+        return cls(_named(node), socket.gethostname(), schedule.content_hash, digest, schedule.names.is_given)
+
+
+def assign(world: World, schedule: Schedule, claims: Sequence[Claim]) -> tuple[World, str]:
+    """Return the `World` whose ranks are in the order of their nodes, and a note if names could not decide that.
+
+    All ranks pass the same `claims`, so all raise the same errors.
+    """
+    share, rest = divmod(schedule.nodes, world.size)
+    if world.size == 1 or rest or len({claim.rounds for claim in claims}) > 1:  # the callers explain the last two
+        return world, ""
+    if len({claim.names for claim in claims}) > 1:
+        raise InputError(f"the ranks have other names for the nodes of {schedule.name}; use one schedule file on all")
+    nodes = _nodes(schedule, claims, share)
+    if nodes is not None and nodes != sorted(nodes):
+        world = world.among([rank // share for rank in np.argsort(nodes)[::share].tolist()])
+    if any(claim.has_given_links for claim in claims) and (pairs := pairs_of(schedule, world.size)):
+        linked = np.eye(world.size, dtype=bool)
+        linked[tuple(np.transpose(pairs))] = True
+        working = True if world.routes is None else world.routes.linked
+        world = replace(world, routes=Routes.if_needed((linked | linked.T) & working) or world.routes)
+    if nodes is not None or any(claim.node for claim in claims) or not schedule.names.has_names:
+        return world, ""
+    own = schedule.names.spellings[0]
+    roles = (f"rank {k} on {claim.host} plays {listed(own[k * share :][:share], 3)}" for k, claim in enumerate(claims))
+    return world, f"no host is named like a node, so {listed(roles, SHOWN)}; to choose, set {VARIABLE} on each rank"
+
+
+def node_name(schedule: Schedule, number: int) -> Name:
+    """Return what the user's graph calls a node."""
+    return number if schedule.labels is None else schedule.labels[number]
+
+
+def node_alone(schedule: Schedule | None, node: Name | None) -> Name:
+    """Return the node of a single rank that tries a script: the one that it is named like, or else the first."""
+    if schedule is None or schedule.labels is None:
+        return integer_of(_named(node)) or 0
+    return node_name(schedule, (_nodes(schedule, [Claim.of(schedule, node)], 1) or [0])[0])
+
+
+def _nodes(schedule: Schedule, claims: Sequence[Claim], share: int) -> list[int] | None:
+    """Return the `share` nodes of each rank in turn, or None if the ranks keep their order."""
+    named = [claim.node for claim in claims if claim.node]
+    names = schedule.names
+    by_host = NodeNames(schedule.nodes, placed) if (placed := _placed_hosts(schedule)) else names
+    known = {name for spelling in by_host.spellings for name in spelling if by_host.has_names}
+    hosts = [_as_known(claim.host, known) for claim in claims if not claim.node]
+    hosts = names_on_hosts([host for host in hosts for _ in range(share)])
+    if set(named) == {BY_RANK} or (not named and known.isdisjoint(hosts)):
+        return None
+    if named and share > 1:
+        raise InputError(f"a rank can name its node only if it has one; start {schedule.nodes} ranks, or omit it")
+    try:
+        of_named, of_hosts = iter(names.find(named, "the ranks' nodes")), iter(by_host.find(hosts, "the hosts"))
+    except InputError as error:
+        raise InputError(f"{error}. Otherwise, {WAYS}") from None
+    nodes = [next(of_named if claim.node else of_hosts) for claim in claims for _ in range(share)]
+    if -1 in nodes:
+        raise InputError(f"rank {nodes.index(-1) // share} is a node that was removed from {schedule.name}; {WAYS}")
+    if nodes.count(node := mode(nodes)) > 1:
+        ranks = name_ranks([k // share for k, own in enumerate(nodes) if own == node])
+        raise InputError(f"{ranks} are the same node, {node_name(schedule, node)}; {WAYS}")
+    if any(node // share != nodes[k - k % share] // share for k, node in enumerate(nodes)):
+        raise InputError(f"a rank holds consecutive nodes, and those of a host are not; start {len(nodes)} ranks")
+    return nodes
+
+
+def _named(node: Name | None) -> str:
+    return os.environ.get(VARIABLE, "") if node is None else str(node)
+
+
+def _placed_hosts(schedule: Schedule) -> list[str]:
+    """Return the name of each node by its host, if the schedule places all of them on hosts with real names."""
+    hosts = [place.host for place in sorted(schedule.placement or (), key=lambda place: place.node) if place.host]
+    are_unnamed = all(host == f"host{k}" for k, host in enumerate(dict.fromkeys(hosts)))
+    return [] if are_unnamed or len(hosts) < schedule.nodes else names_on_hosts(hosts)
+
+
+def _as_known(host: str, names: set[str]) -> str:
+    """Spell a host's name as the nodes do. Case does not count, nor does a domain that only one side has."""
+    own = f"{host.lower()}."
+    theirs = {name.partition(":")[0] for name in names if not name.isdigit()}  # the host 10.0.0.1 is not node 10
+    same = [name for name in theirs if own.startswith(f"{name.lower()}.") or f"{name.lower()}.".startswith(own)]
+    return same[0] if len(same) == 1 else host
