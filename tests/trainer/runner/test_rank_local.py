@@ -51,7 +51,9 @@ def by_hand(trainer, names, clip=None):
     return [{name: x.numpy() for name, x in model.state_dict().items()} for model in models]
 
 
-@pytest.mark.parametrize(("names", "changes"), [(HEAD, {}), (NORM, {}), (HEAD, {"algorithm": "allreduce"})], ids=str)
+@pytest.mark.parametrize(
+    ("names", "changes"), [(HEAD, {}), (NORM, {}), (HEAD, {"clip": 0.3}), (HEAD, {"algorithm": "allreduce"})], ids=str
+)
 def test_fedper_and_fedbn_match_a_plain_loop(names, changes):
     trainer = trainer_of(names, **changes)
     expected = by_hand(trainer, names, changes.get("clip"))

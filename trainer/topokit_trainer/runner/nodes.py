@@ -120,7 +120,7 @@ class Nodes(RoundEngine):
         """The trainable parameters of all nodes on this rank, as two-dimensional tensors detached from autograd.
 
         There is one tensor (a stack) per optimizer group and dtype. Row k holds the flattened parameters of this
-        rank's k-th node.
+        rank's k-th node. Rank-local layers are left out, here and in ``stacks.gradients``; the optimizer steps them.
         """
         return [stack.detach() for stack in self.stacks.stacks]
 
@@ -235,7 +235,7 @@ class Nodes(RoundEngine):
         """Scale each node's gradient so that its norm over all parameters is at most `clip`."""
         if self.clip is None:
             return
-        gradients = [gradient[rows] for gradient in self.stacks.gradients]
+        gradients = [gradient[rows] for gradient in self.stacks.all_gradients]
         scale = (self.clip / (row_norms(gradients).square().sum(0).sqrt() + 1e-6)).clamp(max=1.0)
         for gradient in gradients:
             gradient.mul_(scale.to(gradient.dtype).unsqueeze(1))
