@@ -122,11 +122,12 @@ def test_a_compiled_model_is_mixed_as_well():
 
 
 CAN_DIVERGE = {
-    ("gasloc", "exponential"): True,
-    ("noloco", "exponential"): True,
+    ("gasloc", "directed-ring"): True,
+    ("noloco", "directed-ring"): True,
+    ("gasloc", "one-peer-exponential"): False,
     ("noloco", "ring"): False,
     ("noloco", "one-peer-exponential"): False,
-    ("gossip-diloco", "exponential"): False,
+    ("gossip-diloco", "directed-ring"): False,
 }
 
 

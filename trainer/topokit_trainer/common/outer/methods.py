@@ -63,7 +63,7 @@ class OuterOptimizer(ABC):
     has_state : bool
         Whether the optimizer has state. If not, `kept` has no columns.
     accumulates_mixing : bool
-        Whether the momentum includes the mixing, which complex eigenvalues can make unstable.
+        Whether the momentum includes the mixing, which directed or changing rounds can make unstable.
     """
 
     lr: float

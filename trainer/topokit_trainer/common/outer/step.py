@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 from torch import Tensor
 
+from topokit.convergence.stability import Mix, stays_bounded
 from topokit.errors import InputError
 from topokit.schedule import Schedule
-from topokit.spectral import is_symmetric
 from topokit.system.integers import make_plain
 from topokit_trainer.common.averaging.all_reduce import AllReduce
 from topokit_trainer.common.averaging.engine import RoundEngine
@@ -194,13 +194,19 @@ class OuterStep:
 
     def notes_on_direction(self, schedule: Schedule, alternative: str) -> list[str]:
         """Return a note if the momentum can be unstable on a schedule. `alternative` is the option to advise."""
-        is_at_risk = self.kind.optimizer.accumulates_mixing and self.momentum != 0 and schedule.period == 1
-        if not is_at_risk or is_symmetric(schedule.round(0)):
+        if not self.kind.optimizer.accumulates_mixing or self._is_stable_on(schedule):
             return []
-        return [
-            f"{self.method} can diverge on a fixed directed graph such as {schedule.name}; if it does, use an "
-            f"undirected schedule, or {alternative}"
-        ]
+        return [f"{self.method} can diverge on {schedule.name}; use {alternative}, or a lower outer momentum"]
+
+    def _is_stable_on(self, schedule: Schedule) -> bool:
+        """Simulate the outer steps on a loss without curvature, which is the worst case, and that of a low rate."""
+
+        def step(mix: Mix, noise: Any, slow: Any, kept: Any) -> tuple[Any, Any]:
+            # Nothing pulls the nodes' mean back, so the noise must be small enough not to carry it far.
+            sent, kept = self.message(slow, slow + noise * (1 - self.inertia) / (2 * self.rate), kept)
+            return self.result(slow, sent, mix(sent), kept)
+
+        return stays_bounded(schedule.rule, step, 2)
 
     def way_of_averaging(self, compressor: str | None, *, along_trees: bool) -> Way:
         """Return how nodes average with this compressor, on a schedule of trees or of rounds."""

@@ -69,6 +69,7 @@ class OuterGossip(Configured):
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize the slow weights from the parameters, or from their mean if all nodes must share them."""
         self.nodes = nodes
+        self.instability = "".join(self.outer_step.notes_on_direction(nodes.schedule, "--algorithm gossip-diloco"))
         packed = None if self.packed is None else self.packed.ready
         averaging = self.outer_step.averaging(nodes.schedule, nodes, self.compressor, packed)
         slow = nodes.parameters
@@ -88,8 +89,7 @@ class OuterGossip(Configured):
     def notes(self) -> list[str]:
         """Return the notes for the user, with a hint if `local_steps` is 1."""
         usual = [] if self.local_steps > 1 else ["every step is an outer step: --local-steps 30 or more is usual"]
-        unstable = self.outer_step.notes_on_direction(self.nodes.schedule, "--algorithm gossip-diloco")
-        return unstable + usual + (self.packed.notes() if self.packed is not None else [])
+        return usual + (self.packed.notes() if self.packed is not None else [])
 
     def step(self, nodes: Nodes, step: int) -> None:
         """Take a local step, and any outer step that is due."""
