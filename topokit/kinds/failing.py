@@ -115,7 +115,7 @@ def failure_words(link_failures: float | LinkLosses, node_failures: float) -> st
     """Say what fails, such as "10% of the links"."""
     words = [f"{100 * node_failures:g}% of the nodes"] if node_failures else []
     if isinstance(link_failures, LinkLosses):
-        rates = 100 * link_failures.loss
+        rates = np.minimum(100 * link_failures.loss, 99.9)  # a link that is used delivers at times
         low, high = f"{rates.min():.3g}", f"{rates.max():.3g}"
         words.insert(0, f"{low}% of the links" if low == high else f"links with loss rates of {low} to {high}%")
     elif link_failures:

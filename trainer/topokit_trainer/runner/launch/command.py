@@ -6,11 +6,12 @@ import argparse
 import os
 import sys
 import time
+import warnings
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
 
-from topokit.errors import InputError, TopokitError
+from topokit.errors import InputError, InputWarning, TopokitError
 from topokit.names import as_schedule, is_name
 from topokit.schedule import Schedule
 from topokit_trainer.runner.config import TYPES, TrainConfig, add_arguments, config_from_arguments
@@ -88,6 +89,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--brief", action="store_true", help=argparse.SUPPRESS)  # the launcher sets it in a sweep
     add_arguments(parser)
     parsed = parser.parse_args(arguments)
+    warnings.simplefilter("ignore", InputWarning)  # rank 0 prints the same as notes
     under_torchrun = "TORCHELASTIC_RUN_ID" in os.environ
     if under_torchrun:
         end_with(os.getppid())
