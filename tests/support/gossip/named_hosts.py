@@ -329,7 +329,8 @@ def train_on_real_hosts(schedule, out):
     from topokit_trainer.runner.launch.command import main
 
     init_process_group("gloo")
-    status = main([schedule, "--out", out, *sys.argv[3:]])
+    with without_shared_memory():  # these hosts share a kernel, and their rounds would bypass the counters
+        status = main([schedule, "--out", out, *sys.argv[3:]])
     hosts = [None] * dist.get_world_size()
     dist.all_gather_object(hosts, os.uname().nodename)
     traffic = {(hosts[one], hosts[other]): size for (one, other), size in bytes_between_ranks().items()}

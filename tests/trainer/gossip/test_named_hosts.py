@@ -233,4 +233,4 @@ def test_six_hosts_train_a_design_under_torchrun(tmp_path):
     print(f"loss {summary['loss']} and {simulated['loss']}; {summary['model_bytes']=}, {on_links=}, {elsewhere=}")
     assert len(elsewhere) == 18
     assert max(elsewhere) < summary["model_bytes"] / 2
-    assert sum(on_links) > 30 * summary["model_bytes"]
+    assert sum(on_links) > summary["bytes_on_the_wire"] > 60 * summary["model_bytes"]
