@@ -78,14 +78,14 @@ def _with_best_weight(judge: Judge, name: str, peers: int, rounds: list[IntArray
     """
     tried: list[Candidate] = []
     for share in PASSED_ON[::-1] if slow_to_count(judge.request) and not _is_late(judge) else PASSED_ON:
-        if tried and _is_late(judge):
-            return replace(tried[-1], why=tried[-1].why + ENDINGS["time"])
         weight = int(1e4 * (peers + share) / (peers * (peers + 1))) / 1e4
         build = partial(with_common_weight, name, judge.request.nodes, rounds, weight)
         tried.append(judge.try_build(name, {"peers": peers, "weight": weight}, build))
-        if min(tried, key=judge.sort_key) is not tried[-1]:
+        if (best := min(tried, key=judge.sort_key)).ranked and best is not tried[-1]:
             break
-    return min(tried, key=judge.sort_key)
+        if len(tried) < len(PASSED_ON) and _is_late(judge):
+            return replace(best, why=best.why + ENDINGS["time"])
+    return best
 
 
 def weightings(judge: Judge) -> Iterator[Candidate]:
