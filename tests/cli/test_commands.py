@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+from pathlib import Path
 
 import networkx as nx
 import numpy as np
@@ -227,7 +228,7 @@ def test_compare_weighs_a_graph_in_several_ways(run, tmp_path):
 @pytest.mark.parametrize("options", [["--rounds", "1:3", "--layout", "spectral"], ["--spectra"], ["-w", "consensus"]])
 def test_plot_draws_what_is_asked_for(run, monkeypatch, options):
     drawn = []
-    monkeypatch.setattr("topokit.pictures.save_figure", lambda figure, path: drawn.append(figure))
+    monkeypatch.setattr("topokit.pictures.save_figure", lambda figure, *_: drawn.append(figure))
     design("base-2", 12).save("s.json")
     names = ["--label", "ours", "--label", "$x_1$"]
     outcome = run("plot", "s.json", "-", *options, *names, "-o", "p.png", stdin=design("torus", 8).dumps())
@@ -278,3 +279,10 @@ def test_quiet_drops_notes_and_keeps_results(run):
 def test_version(run):
     outcome = run("--version")
     assert (outcome.status, outcome.stdout) == (0, f"topokit {topokit.__version__}\n")
+
+
+@pytest.mark.parametrize(("width", "pixels"), [(3, 900), (14, 2772)])
+def test_a_png_has_300_pixels_per_inch_unless_it_is_larger_than_a_page(run, width, pixels):
+    assert run("plot", "ring", "-n", 3, "--figure-width", width, "-o", "p.png").status == 0
+    across, down = (int.from_bytes(Path("p.png").read_bytes()[k : k + 4]) for k in (16, 20))
+    assert (across, across * down <= 8e6) == (pixels, True)

@@ -200,7 +200,7 @@ def test_compare_runs_has_the_names_and_the_order_of_the_methods(run, tmp_path):
 @pytest.mark.slow
 def test_train_and_compare_runs_give_the_baseline_the_same_style(run, tmp_path, monkeypatch):
     drawn = []
-    monkeypatch.setattr("topokit.pictures.save_figure", lambda figure, path: drawn.append(figure))
+    monkeypatch.setattr("topokit.pictures.save_figure", lambda figure, *_: drawn.append(figure))
     (tmp_path / "e.toml").write_text(
         'schedule = "ring.json"\n[methods]\nA = { algorithm = "gradient-tracking" }\nB = {}\n'
     )

@@ -29,6 +29,7 @@ MARKERS = ("o", "s", "^", "D", "v", "P", "X", ">", "*", "<", HOURGLASS, BOW_TIE)
 DASHES = ("-", (0, (4, 1.5)), (0, (1, 1)), (0, (5, 1.5, 1, 1.5)))
 
 PRINT_DPI = 300  # what journals ask of figures
+MOST_PIXELS = 8e6  # of a command's PNG: a whole page at that resolution
 SCREEN_DPI = 160  # for notebooks, web pages and the plot in a run's folder
 UNDATED: dict[str, Any] = {"png": {"Software": None}, "svg": {"Date": None}, "pdf": {"CreationDate": None}}
 

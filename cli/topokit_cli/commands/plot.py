@@ -26,7 +26,7 @@ def plot(
         "graph", "--what -w", "What to draw: 'graph', 'weights', 'spectrum' or 'consensus'.", "WHAT"
     ),
     spectra: bool = option(False, "--spectra", "The same as --what spectrum."),
-    output: str = option(..., "--out -o", "File to write (.png at 300 dpi, .svg or .pdf).", "FILE"),
+    output: str = option(..., "--out -o", "File to write (.png at 300 dpi up to a page, .svg or .pdf).", "FILE"),
     rounds: str | None = option(
         None, "--rounds", "Draw rounds A to B-1, counted from 0; default: one period, at most 24 rounds.", "A:B"
     ),

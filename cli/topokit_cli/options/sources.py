@@ -290,9 +290,11 @@ def check_figure(target: str | None) -> None:
 def write_figure(figure: Figure, target: str) -> None:
     """Save a figure and print its caption."""
     from topokit.pictures import caption, save_figure
+    from topokit.pictures.style import MOST_PIXELS, PRINT_DPI
 
     out.status(f"drawing {target}")
-    save_figure(figure, target)
+    dpi = int((MOST_PIXELS / figure.get_size_inches().prod()) ** 0.5) if target.lower().endswith(".png") else PRINT_DPI
+    save_figure(figure, target, min(dpi, PRINT_DPI))
     if words := caption(figure):
         out.note(f"caption for {target}: {words}")
     out.note(f"wrote {target}")

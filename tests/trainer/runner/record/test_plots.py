@@ -221,7 +221,7 @@ def test_a_run_without_contractions_has_no_empty_panel(runs, tmp_path):
 
 def test_the_limits_of_the_axes_can_be_set(runs, tmp_path, monkeypatch):
     drawn = []
-    monkeypatch.setattr("topokit.pictures.save_figure", lambda figure, path: drawn.append(figure))
+    monkeypatch.setattr("topokit.pictures.save_figure", lambda figure, *_: drawn.append(figure))
     command = ["compare-runs", str(runs), "--plot", str(tmp_path / "a.png"), "--metric", "accuracy", "--metric", "loss"]
     assert main([*command, "--xlim", "2:5", "--ylim", "0.8:1", "--ylim", ":7"]) == 0
     accuracy, loss = drawn[0].axes
