@@ -141,12 +141,9 @@ class GossipGroup(FixedGroup):
         with self.coordinator.waiting(self.rounds + 1):
             if keep and self._saved_messages:
                 messages = [x.to(self._replica.device) for x in self._saved_messages]
-                roundings = roundings or [EXACT] * len(messages)
-                under_way = self._engine.start_encoded(plan, messages, roundings, mark=True, number=self.rounds)
+                under_way = self._engine.start_encoded(plan, messages, roundings or [EXACT] * len(messages), mark=True)
             else:
-                under_way = self._engine.start_rounded(
-                    plan, stacks, roundings, keep=keep, mark=True, number=self.rounds
-                )
+                under_way = self._engine.start_rounded(plan, stacks, roundings, keep=keep, mark=True)
         self._finite.begin(under_way.fine, self.rounds + 1)
         if self._finite.is_failing:
             self._scaled.explain_divergence()
@@ -478,9 +475,9 @@ class GossipGroup(FixedGroup):
     def _load_tensors(self, state: dict[str, Any]) -> None:
         if self._overwritten is not None:
             self._overwritten.require_not_lost(self._replica, state)
-        if isinstance(self.under_way, RoundUnderWay):
-            with self.coordinator.waiting(self.rounds + 1):
-                self.under_way.discard()
+        if isinstance(self.under_way, RoundUnderWay) and not self.under_way.can_be_dropped:
+            with self.coordinator.waiting(self.rounds + 1), self.under_way:
+                pass  # the round is discarded, but the peers still need its messages
         self.under_way = None
         self._started_step = -1
         self._memory.load_state_dict(state)

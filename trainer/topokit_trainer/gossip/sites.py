@@ -21,7 +21,7 @@ from topokit_trainer.common.mixing.finite import mark_
 from topokit_trainer.common.ranks.raw_bytes import as_bytes, fingerprint
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport.distributed import RankTransport
-from topokit_trainer.common.transport.exchange import Exchange, Parts, PendingMessages, Routes
+from topokit_trainer.common.transport.exchange import Ahead, Exchange, Parts, PendingMessages
 from topokit_trainer.common.transport.interface import Receive, Send
 from topokit_trainer.gossip.ranks import require_one_node, world_of
 from topokit_trainer.mixer.model_tensors import ModelTensors
@@ -46,18 +46,18 @@ class SiteExchange(Exchange):
         self._searched = self._warned = False
 
     def start(
-        self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False, upcoming: Routes = None
+        self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False, ahead: Ahead = None
     ) -> PendingMessages:
         """Start one round of messages, as `Exchange.start` does."""
         site = self._site_that_sends([x for _, several in parts for x in several])
         if site is None:
-            return super().start(parts, lockstep=lockstep, keep=keep, mark=mark, upcoming=upcoming)
+            return super().start(parts, lockstep=lockstep, keep=keep, mark=mark, ahead=ahead)
         if keep:
             parts = [(route, [tensor.clone() for tensor in several]) for route, several in parts]
         shares = [(route, _shares(several, site)) for route, several in parts]
         whole = [tensor for _, several in parts for tensor in several]
         fine = mark_(whole, (), known=False) if mark else None
-        return SiteMessages(super().start(shares, lockstep=lockstep, upcoming=upcoming), whole, site, fine)
+        return SiteMessages(super().start(shares, lockstep=lockstep, ahead=ahead), whole, site, fine)
 
     def transport(self, state: Sequence[Tensor]) -> RankTransport:
         """Return a transport that splits messages among a site's ranks, if `state` is identical within every site."""

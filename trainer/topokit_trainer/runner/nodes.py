@@ -259,8 +259,7 @@ class Nodes(RoundEngine):
             return
 
         def act() -> None:
-            plan = self.plans(round_number)
-            with self.measured(), self.start_rounded(plan, tensors, self.roundings, number=round_number) as under_way:
+            with self.measured(), self.start_rounded(self.plans(round_number), tensors, self.roundings) as under_way:
                 under_way.add_to(tensors)
 
         self.run_round(act, tensors)
@@ -419,8 +418,7 @@ class Overlap:
 
     def _send(self, keep: bool = False) -> None:
         nodes = self.nodes
-        plan = nodes.plans(self.round_number)
-        self._under_way = nodes.start_rounded(plan, self.start, nodes.roundings, keep=keep, number=self.round_number)
+        self._under_way = nodes.start_rounded(nodes.plans(self.round_number), self.start, nodes.roundings, keep=keep)
         self.world = nodes.world
 
     def finish(self) -> None:

@@ -34,7 +34,7 @@ class RoundUnderWay:
 
     def __init__(self, plans: Sequence[RoundPlan], messages: PendingMessages) -> None:
         self.plans, self.start, self.fine = plans, messages.start, messages.fine
-        self._messages = messages
+        self._messages, self.can_be_dropped = messages, messages.can_be_dropped
         self.roundings: Sequence[Rounding] = [EXACT] * len(plans)
         self._received: list[Tensor | None] | None = None
 
@@ -50,12 +50,6 @@ class RoundUnderWay:
 
     def __exit__(self, *_: object) -> None:
         self._messages.done()
-
-    def discard(self) -> None:
-        """Give up the round. The peers still get its messages."""
-        if not self._messages.can_be_dropped:
-            with self:
-                pass
 
     def add_to(self, targets: Sequence[Tensor], finite: FiniteOnly | None = None) -> None:
         """Add the round's change to the tensors, which may have been updated since the round began.
@@ -126,25 +120,19 @@ class RoundEngine:
             self.take_over(self.rounds, self.exchange)
 
     def start(
-        self,
-        *parts: tuple[RoundPlan, Sequence[Tensor]],
-        keep: bool = False,
-        mark: bool = False,
-        number: int | None = None,
+        self, *parts: tuple[RoundPlan, Sequence[Tensor]], keep: bool = False, mark: bool = False, early: bool = False
     ) -> RoundUnderWay:
         """Start sending tensors without waiting. Each part pairs a round's plan with the tensors to mix by that plan.
 
-        `keep` and `mark` are passed to `Exchange.start`. If the plan is that of the schedule's round `number`, the
-        receives of the following rounds are posted early. Either all ranks pass `number`, or none.
+        `keep` and `mark` are passed to `Exchange.start`. With `early`, so are the first plan's `upcoming` routes.
         """
         plans = [plan for plan, tensors in parts for _ in tensors]
         for plan, tensors in parts:
             self.count_messages(plan.messages, tensors)
         routes = [(plan.route, tensors) for plan, tensors in parts]
         lockstep = self.world.size == self.living > 1  # one node on each rank
-        upcoming = self.plans.upcoming(number)
-        messages = self.exchange.start(routes, lockstep=lockstep, keep=keep, mark=mark, upcoming=upcoming)
-        return RoundUnderWay(plans, messages)
+        ahead = parts[0][0].upcoming() if early else None
+        return RoundUnderWay(plans, self.exchange.start(routes, lockstep=lockstep, keep=keep, mark=mark, ahead=ahead))
 
     def start_rounded(
         self,
@@ -154,7 +142,6 @@ class RoundEngine:
         *,
         keep: bool = False,
         mark: bool = False,
-        number: int | None = None,
     ) -> RoundUnderWay:
         """Like `start`, but send each tensor with its rounding, if there are any. Finish the round with `add_to`.
 
@@ -162,26 +149,20 @@ class RoundEngine:
         are rounded like those.
         """
         if roundings is None:
-            return self.start((plan, tensors), keep=keep, mark=mark, number=number)
+            return self.start((plan, tensors), keep=keep, mark=mark, early=True)
         roundings = list(roundings) * (len(tensors) // len(roundings))
         messages = [rounding.encode(x.detach()) for rounding, x in zip(roundings, tensors, strict=True)]
         if keep:
             messages = [x.clone() if rounding is EXACT else x for rounding, x in zip(roundings, messages, strict=True)]
-        return self.start_encoded(plan, messages, roundings, mark=mark, number=number)
+        return self.start_encoded(plan, messages, roundings, mark=mark)
 
     def start_encoded(
-        self,
-        plan: RoundPlan,
-        messages: Sequence[Tensor],
-        roundings: Sequence[Rounding],
-        *,
-        mark: bool,
-        number: int | None = None,
+        self, plan: RoundPlan, messages: Sequence[Tensor], roundings: Sequence[Rounding], *, mark: bool
     ) -> RoundUnderWay:
         """Like `start_rounded`, for messages that are encoded already, such as the `RoundUnderWay.start` of a round."""
         checked = [rounding.checked(message) for rounding, message in zip(roundings, messages, strict=True)]
         fine = mark_(checked, (), known=False) if mark else None
-        under_way = self.start((plan, messages), number=number)  # the messages need no further copy
+        under_way = self.start((plan, messages), early=True)  # the messages need no further copy
         under_way.roundings = roundings
         under_way.fine = fine
         return under_way

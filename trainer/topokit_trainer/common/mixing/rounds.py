@@ -5,7 +5,7 @@ Each rank computes its plan from the schedule alone, without any communication.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
@@ -64,6 +64,7 @@ class RoundPlan:
     route: Route
     messages: int
     gain: Tensor | None = None
+    upcoming: Callable[[], Iterable[Route]] = tuple  # lazily plans the routes of the schedule's next rounds
 
     @torch.no_grad()
     def change(self, x: Tensor, received: Tensor | None) -> Tensor:
@@ -158,12 +159,7 @@ class RoundPlans:
         """Return the plan of a round."""
         return self._kept(round_number if self._period is None else round_number % self._period)
 
-    def upcoming(self, round_number: int | None) -> Iterator[Route] | None:
-        """Return the routes of the rounds after `round_number` whose receives may be posted early, planned lazily."""
-        if round_number is None:
-            return None
-        return (self(round_number + ahead).route for ahead in range(1, 1 + EARLY_ROUNDS))
-
     def _make(self, place: int) -> RoundPlan:
         plan = plan_round(self._matrix(place), self._world.rank, self._world.size, self._copies)
+        plan = replace(plan, upcoming=lambda: (self(place + 1 + k).route for k in range(EARLY_ROUNDS)))
         return plan if plan.gain is None else replace(plan, gain=plan.gain.to(self._world.device))

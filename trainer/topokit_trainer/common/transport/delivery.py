@@ -17,8 +17,7 @@ POLL = 0.01  # seconds
 
 def wait_until_delivered() -> None:
     """Wait until the other ends of this process's TCP connections have acknowledged everything. Linux only."""
-    least = inf
-    deadline = inf
+    least = deadline = inf
     while (left := _unacknowledged_bytes()) and time.monotonic() < deadline:
         if left < least:
             least = left

@@ -20,7 +20,7 @@ from topokit_trainer.common.transport.mailbox import mailbox_of
 from topokit_trainer.common.transport.shared_memory import SharedMemory
 
 Parts: TypeAlias = Sequence[tuple[Route, Sequence[Tensor]]]  # tensors whose rows travel, and by which route
-Routes: TypeAlias = Iterable[Route] | None
+Ahead: TypeAlias = Iterable[Route] | None
 
 CROWDED = (
     "start() waits for the messages of gossip instead of overlapping them with computation, because NCCL also carries "
@@ -45,7 +45,7 @@ class Exchange:
         self._inboxes: dict[tuple[int, torch.Size, torch.dtype], Tensor] = {}
 
     def start(
-        self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False, upcoming: Routes = None
+        self, parts: Parts, *, lockstep: bool = False, keep: bool = False, mark: bool = False, ahead: Ahead = None
     ) -> PendingMessages:
         """Start all sends and receives of one round, without waiting for them.
 
@@ -62,7 +62,7 @@ class Exchange:
         mark : bool
             Whether to set the first value of each non-finite row to NaN. `PendingMessages.fine`, of shape (rows, 1),
             is then true for the finite rows.
-        upcoming : iterable of Route, optional
+        ahead : iterable of Route, optional
             The likely routes of the next rounds, whose receives gloo then posts early. All ranks pass this, or none.
         """
         routes = [route for route, several in parts for _ in several]
@@ -82,7 +82,7 @@ class Exchange:
             size = sum(map(len, route.sends.values())) * tensor.shape[1:].numel() * tensor.element_size()
             self.bytes_sent += size
             self.world.traffic.bytes += size
-        messages = PendingMessages(self, routes, values, shared, fine, upcoming)
+        messages = PendingMessages(self, routes, values, shared, fine, ahead)
         if self.world.crowded:  # another NCCL group must not start before these messages are done
             messages.wait()
         return messages
@@ -126,7 +126,7 @@ class PendingMessages:
         values: Sequence[Tensor],
         shared: SharedMemory | None,
         fine: Tensor | None,
-        upcoming: Routes,
+        ahead: Ahead,
     ) -> None:
         self.start, self.fine = values, fine
         self._exchange, self._routes, self._shared = exchange, routes, shared
@@ -141,10 +141,10 @@ class PendingMessages:
             if tensor.numel()
         ]
         world = exchange.world
-        if upcoming is None or len(self._near) == world.size - 1 or (mailbox := mailbox_of(world)) is None:
+        if ahead is None or len(self._near) == world.size - 1 or (mailbox := mailbox_of(world)) is None:
             self._wait: Callable[[], list[Tensor | None] | None] = Transfers(world, sends, inboxes).wait
         else:
-            receives = (self._receives(number, route) for route in upcoming for number in range(len(values)))
+            receives = (self._receives(number, route) for route in ahead for number in range(len(values)))
             self._wait = mailbox.start(world, sends, inboxes, receives)
             self.can_be_dropped = shared is None
 

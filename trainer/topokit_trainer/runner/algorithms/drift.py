@@ -94,7 +94,7 @@ class Corrected(Configured):
         moments = self._moments(nodes)
         roundings = with_second_moments(nodes.roundings, moments)
         overlaps = self.config.order == "awc"
-        return nodes.start_rounded(nodes.plans(step), nodes.parameters + moments, roundings, keep=overlaps, number=step)
+        return nodes.start_rounded(nodes.plans(step), nodes.parameters + moments, roundings, keep=overlaps)
 
     def _finish_round(self, nodes: Nodes, under_way: RoundUnderWay) -> None:
         with under_way, nodes.measured():
