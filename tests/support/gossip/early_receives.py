@@ -21,6 +21,7 @@ from topokit import design, with_failures
 from topokit.errors import TopokitError
 from topokit_trainer import train
 from topokit_trainer.common import torch_private
+from topokit_trainer.common.ranks.world import SHORT
 from topokit_trainer.common.transport import exchange, mailbox
 from topokit_trainer.gossip import GossipMixer, init_process_group
 from topokit_trainer.gossip.ranks import world_of
@@ -317,6 +318,20 @@ def failed_run():
     with mock.patch.object(Nodes, "compute_gradients", fails), pytest.raises(ZeroDivisionError):
         run_of("directed-ring", RANKS, options | {"seed": 1})
     return before, run_of("directed-ring", RANKS, options)
+
+
+def all_gathers():
+    """Return the all-gathers of a mixer's creation and of its first round. Also gather values of unequal lengths."""
+    with pretended_firewall([]), mock.patch.object(dist, "all_gather", wraps=dist.all_gather) as gather:
+        dist.init_process_group("gloo")
+        mixer = GossipMixer(nn.Linear(3, 3), "ring")
+        created = gather.call_count
+        mixer.mix()
+        counts = created, gather.call_count - created
+    for length in range(SHORT - 30, SHORT + 2):
+        values = [b"", b" " * length]
+        assert mixer._group.world.gather(values[dist.get_rank()]) == values
+    return counts
 
 
 def with_lost_rank(name):

@@ -144,6 +144,11 @@ def test_an_early_receive_does_not_wait_for_a_connection_behind_a_firewall():
 
 
 @pytest.mark.integration
+def test_a_mixer_between_hosts_begins_with_few_all_gathers():
+    assert run_ranks(workers.all_gathers, 2, timeout=TIMEOUT) == [(5, 2)] * 2
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["directed-ring", "complete"])
 def test_a_lost_rank_is_reported(name):
     with mortal_ranks(through_sockets, RANKS, [(workers.with_lost_rank, name)], timeout=TIMEOUT) as ranks:

@@ -30,6 +30,7 @@ from topokit_trainer.common.ranks.waits import waiting
 AGAIN = "start the same command again; it resumes from the last checkpoint, if --out has one"
 # Waits in the store are split into slices of this many seconds, so that signals are handled in between.
 WAIT_SLICE = 5.0
+SHORT = 256  # bytes; gathering a longer value takes twice the round trips
 # Matches the errors of gloo and NCCL when another process is dead, silent or unreachable. Other errors are local.
 CONTACT = re.compile(r"peer|connect|socket|pipe|network|unreachable|aborted|closed|time[d-]? ?out", re.IGNORECASE)
 TIMED_OUT = re.compile(r"timed? ?out", re.IGNORECASE)
@@ -215,12 +216,21 @@ class World:
         """All-gather a picklable value."""
         if self.backend is None:
             return [value]
+        pickled = pickle.dumps(value)
+        if self.backend == "gloo":  # unlike `all_gather_object`, send short values together with their lengths
+            heads = self._gather_bytes(len(pickled).to_bytes(8) + pickled, SHORT + 8)
+            longest = max(int.from_bytes(head[:8]) for head in heads)
+            found = [head[8:] for head in heads] if longest <= SHORT else self._gather_bytes(pickled, longest)
+            return [pickle.loads(data) for data in found]
         values: list[Any] = [None] * self.size
         with collective("an all-gather"):
-            pickled = pickle.dumps(value)
             dist.all_gather_object(values, pickled, group=self.group)
         self.traffic.bytes += (self.size - 1) * max(map(len, values))  # all are padded to the longest
         return [pickle.loads(values[self.process_of(rank)]) for rank in range(self.size)]
+
+    def _gather_bytes(self, data: bytes, size: int) -> list[bytes]:
+        own = torch.frombuffer(bytearray(data[:size].ljust(size)), dtype=torch.uint8)
+        return [row.numpy().tobytes() for row in self.gather_tensors(own)]
 
     def gather_tensors(self, tensor: Tensor) -> list[Tensor]:
         """All-gather a tensor that has the same shape and dtype on all ranks. It needs at least two ranks."""

@@ -91,6 +91,10 @@ class SharedMemory:
         own = _new_file(name)
         files = {} if own is None else {world.rank: own}
         everyone = world.gather((_host(), free_memory(), f"{os.getpid()}/fd/{own}", name))
+        if len({host for host, *_ in everyone}) == world.size:  # each further all-gather would take round trips
+            if own is not None:
+                os.close(own)
+            return None
         for peer, (host, _, place, its_name) in enumerate(everyone):
             if peer != world.rank and host == _host():
                 with suppress(OSError):
