@@ -118,11 +118,6 @@ def fault_of(schedule, rate, options):
     return None if has_trained else said or "it fails without a word"
 
 
-def faults_of(schedule, names):
-    cells = [(name, 0.5) for name in names] + [(name, 0.001) for name in names if is_long(METHODS[name])]
-    return {(name, rate): fault for name, rate in cells if (fault := fault_of(schedule, rate, METHODS[name]))}
-
-
 @cache
 def designed(graph, peers):
     if graph == "sensors":
@@ -132,10 +127,14 @@ def designed(graph, peers):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("peers", [1, 2])
 @pytest.mark.parametrize("graph", [*GRAPHS, "sensors"])
-def test_every_method_trains_or_names_one_that_does(graph, peers):
-    assert faults_of(designed(graph, peers), METHODS) == {}
+def test_every_method_trains_or_names_one_that_does(graph, peers, method):
+    options = METHODS[method]
+    high = 0.2 if options.get("order") == "awc" else 0.5  # overlapped steps scale only weights that allow under 0.25
+    for rate in (high, 0.001) if is_long(options) else (high,):
+        assert fault_of(designed(graph, peers), rate, options) is None, rate
 
 
 @pytest.mark.parametrize(("method", "rate"), [("gradient-tracking", 0.5), ("gasloc", 0.001), ("exact-diffusion", 0.5)])
