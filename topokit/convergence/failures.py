@@ -147,13 +147,10 @@ def under_failures(rule: Failing, *, rough: bool = False) -> UnderFailures:
 
 @lru_cache(maxsize=8)  # the runs of a sweep share their schedules
 def diverges(rule: Kind, *, thorough: bool = False) -> bool:
-    """Return whether failures are known to make the expected error grow. Only negative weights can do that.
-
-    A `thorough` check takes seconds. The other follows few rounds, which suits a note, and may miss a slow growth.
-    """
+    """Return whether failures are known to make the expected error grow. Finding a slow growth needs `thorough`."""
     if not isinstance(rule, Failing) or first_fault(rule.connections() or (), "nonnegative") is None:
-        return False
-    if thorough:
+        return False  # only negative weights can do that
+    if thorough:  # this can take a minute
         return under_failures(rule, rough=True).diverges
     if exact := exact_limit(rule):
         return _computed(rule, max(LEAST_ROUNDS, exact // HASTE)).diverges

@@ -22,10 +22,7 @@ Evaluations = Sequence[dict[str, Any]]
 
 
 def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> list[Run]:
-    """Return the runs to train, or raise an error if any run cannot start. The message lists each reason once.
-
-    A method whose schedule refuses ``--correct-drift`` is left out with a note, since users cannot foresee that.
-    """
+    """Return the runs to train, or raise an error if any run cannot start. The message lists each reason once."""
     from topokit.convergence.drift import UncorrectableError
     from topokit_trainer.runner.launch.dry_run import folder_to_resume
 
@@ -43,7 +40,7 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> 
             if folder or run.method not in checked:
                 checked.add(run.method)
                 check(run)
-        except UncorrectableError as error:
+        except UncorrectableError as error:  # users cannot foresee this, so the other methods run
             left_out[run.method] = str(error)
         except InputError as error:
             faults.setdefault(str(error), run.method)
