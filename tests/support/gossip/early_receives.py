@@ -1,4 +1,4 @@
-"""Ranks that leave their loops in many ways, with receives posted early. All messages go through sockets."""
+"""Ranks that leave their loops in many ways, with receives posted early. Each rank pretends to be a host."""
 
 import gc
 import os
@@ -22,7 +22,7 @@ from topokit.errors import TopokitError
 from topokit_trainer import train
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.ranks.world import SHORT
-from topokit_trainer.common.transport import exchange, mailbox
+from topokit_trainer.common.transport import exchange, mailbox, shared_memory
 from topokit_trainer.gossip import GossipMixer, init_process_group
 from topokit_trainer.gossip.ranks import world_of
 from topokit_trainer.runner.nodes import Nodes
@@ -39,9 +39,13 @@ WIDTH = 48  # parameters are padded to multiples of 64 bytes
 def through_sockets(calls, blocked=()):
     """Make the calls in one process group, in which some pairs may be `blocked`."""
     warnings.filterwarnings("ignore", ".* is not the one that was saved")  # `Loop` sets the weights in each round
-    with without_shared_memory(), pretended_firewall(blocked) if blocked else nullcontext():
+    with pretended_firewall(blocked) if blocked else on_own_host():
         init_process_group("gloo", timeout=TIMEOUT)
         return in_turn(calls)
+
+
+def on_own_host(ranks_per_host=1):
+    return mock.patch.object(shared_memory, "_host", return_value=str(int(os.environ["RANK"]) // ranks_per_host))
 
 
 def box():
@@ -107,6 +111,11 @@ def require_usable_group():
 def plain(name, overlaps):
     Loop(name, overlaps=overlaps).run(12)
     return early()
+
+
+def two_per_host(shares_memory):
+    with on_own_host(2), nullcontext() if shares_memory else without_shared_memory():
+        return plain("complete", True)
 
 
 def new_schedules(names):

@@ -7,7 +7,6 @@ import signal
 import socket
 import sys
 import time
-from contextlib import nullcontext
 
 import torch
 import torch.distributed as dist
@@ -15,9 +14,8 @@ import torch.distributed as dist
 from topokit_trainer.common.mixing.operators import load_kernel
 from topokit_trainer.gossip import init_process_group
 
-from support.gossip.early_receives import RANKS, TIMEOUT, Loop
+from support.gossip.early_receives import RANKS, TIMEOUT, Loop, on_own_host
 from support.processes.blocked_pairs import pretended_firewall
-from support.processes.socket_bytes import without_shared_memory
 
 ENDINGS = ("return", "destroy", "exception", "ctrl-c")
 
@@ -26,7 +24,7 @@ def train(ending, blocked):
     """Let rank 1 lag behind, so that messages still arrive while the others end."""
     signal.alarm(2 * TIMEOUT)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    with without_shared_memory(), pretended_firewall(blocked) if blocked else nullcontext():
+    with pretended_firewall(blocked) if blocked else on_own_host():
         init_process_group("gloo", timeout=4 * TIMEOUT)
         loop = Loop("directed-ring")
         for step in range(15):

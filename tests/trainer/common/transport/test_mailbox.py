@@ -49,6 +49,7 @@ FURTHER = {
     **{(name, overlaps): (workers.plain, name, overlaps) for name in NAMES for overlaps in (False, True)},
     **{("mixer", k, o): (both_ways, workers.trained, o, one) for k, one in enumerate(METHODS) for o in (False, True)},
     **{("run", k): (both_ways, workers.run_of, *run) for k, run in enumerate(RUNS)},
+    **{("two per host", shares): (workers.two_per_host, shares) for shares in (False, True)},
     "failed run": (workers.failed_run,),
     "everywhere": (workers.interrupted_everywhere,),
 }
@@ -122,6 +123,12 @@ def test_the_results_are_the_same_bit_for_bit(name):
     for with_early, without, posted in found(name):
         assert with_early == without
         assert posted
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("shares_memory", [False, True])
+def test_only_receives_from_other_hosts_are_early(shares_memory):
+    assert found(("two per host", shares_memory)) == [{SIZE: 2 * EARLY_ROUNDS}] * RANKS
 
 
 @pytest.mark.integration

@@ -25,6 +25,7 @@ from torch import Tensor
 from topokit.errors import TopokitError
 from topokit.network.steps import EARLY_BYTES
 from topokit_trainer.common.ranks.world import PeerLostError, World, collective
+from topokit_trainer.common.transport import shared_memory
 from topokit_trainer.common.transport.distributed import Messages, empty_inbox, for_backend
 from topokit_trainer.common.transport.interface import Receive
 
@@ -42,6 +43,8 @@ class Mailbox:
         self._open: dict[dist.Work, int] = {}  # the operations that nobody has waited for, each with its peer
         self._early: defaultdict[Receive, deque[tuple[dist.Work, Tensor]]] = defaultdict(deque)
         self._early_bytes = 0
+        self.spare: list[Tensor] = []  # blocks that have been read; new memory costs more than a fast link's transfer
+        self._far: set[int] = set()  # the ranks on other hosts; inside a host, more buffers only miss the cache
         self._is_interrupted = False  # whether Ctrl-C may have left `_early` out of order
         self._mismatches = 0  # how often `settle` has ended a round that only some ranks had begun
 
@@ -84,16 +87,24 @@ class Mailbox:
         needed: defaultdict[Receive, int] = defaultdict(int)
         for receives in upcoming:
             for receive in receives:
-                needed[receive] += 1
+                needed[receive] += receive[0] in self._far
             # A peer's first receive is never early: it may block until the peer connects, which it does in that round.
             if missing := [one for one in receives if self._posted.get(one) and needed[one] > len(self._early[one])]:
                 sizes = [size for _, size in missing]
                 if self._early_bytes + sum(sizes) > EARLY_BYTES:
                     return
-                block = empty_inbox(world, (sum(sizes),), torch.uint8)
+                block = self._block(world, sum(sizes))
                 for (peer, size), data in zip(missing, block.split_with_sizes(sizes), strict=True):
                     self._early[peer, size].append((self._post(world, "recv", peer, data), data))
                     self._early_bytes += size
+
+    def _block(self, world: World, size: int) -> Tensor:
+        sizes = [block.nbytes for block in self.spare]
+        if size in sizes:
+            return self.spare.pop(sizes.index(size))
+        if self._early_bytes + size + sum(sizes) > EARLY_BYTES:
+            self.spare.clear()
+        return empty_inbox(world, (size,), torch.uint8)
 
     def _post(self, world: World, act: str, peer: int, data: Tensor, size: int = 0) -> dist.Work:
         """Post a "send" or a "recv" that counts as a message of `size` bytes, by default those of `data`."""
@@ -115,9 +126,10 @@ class Mailbox:
 
     def settle(self, world: World, value: Any) -> list[Any]:
         """Do the work of `begin_anew`. A round that all ranks have begun, as another mixer may, keeps its messages."""
-        everyone = world.gather((value, self.sent, self._posted))
+        everyone = world.gather((value, self.sent, self._posted, shared_memory._host()))
+        self._far = {peer for peer, (*_, host) in enumerate(everyone) if host != everyone[world.rank][-1]}
         self._is_interrupted = True
-        for peer, (_, sent, posted) in enumerate(everyone):
+        for peer, (_, sent, posted, _) in enumerate(everyone):
             for size in {size for rank, size in sent | posted if rank == world.rank}:
                 self._mismatches += sent[world.rank, size] != self._posted[peer, size] - len(self._early[peer, size])
                 for _ in range(sent[world.rank, size] - self._posted[peer, size]):
@@ -128,9 +140,10 @@ class Mailbox:
         self._wait([work for work in self._open if not work.is_completed()])
         self._open.clear()
         self._early.clear()
+        self.spare.clear()
         self._early_bytes = 0
         self._is_interrupted = False
-        return [value for value, _, _ in everyone]
+        return [value for value, *_ in everyone]
 
 
 def _by_process(world: World, messages: Sequence[tuple[int, Any]]) -> list[tuple[int, Any]]:
