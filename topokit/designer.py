@@ -30,10 +30,11 @@ from topokit.matrix import Graph, MatrixLike, MixingMatrix
 from topokit.network import Network
 from topokit.readers.files import relabel
 from topokit.readers.objects import needs_conversion
+from topokit.readers.rates import has_rates
 from topokit.registry import TOPOLOGIES, WEIGHTS, Topology, Weighting
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
-from topokit.schedule.given import is_simple, read_input, require_table
+from topokit.schedule.given import is_plain, read_input, require_table
 from topokit.system.own_code import is_function
 from topokit.system.search import in_words
 from topokit.text.frames import Frame, is_frame, matrix_names
@@ -170,7 +171,8 @@ def _as_graph(what: Any, nodes: int) -> Any:
     if is_function(what):
         entry, _ = find_topology(what)
         what = entry.build(nodes, **entry.arguments({}))
-    if isinstance(what, str | int | None) or (isinstance(what, nx.Graph) and set(what) == set(range(len(what)))):
+    is_numbered = isinstance(what, nx.Graph) and set(what) == set(range(len(what))) and not has_rates(what)
+    if isinstance(what, str | int | None) or is_numbered:
         return what
     links = _links(what, None, "metropolis-hastings", {})  # with a rule, an adjacency matrix may have any values
     if isinstance(links.graph, nx.Graph):
@@ -205,7 +207,7 @@ def design_links(links: Links, weights: str | None = None, weight_options: Mappi
         if links.rounds:
             schedule = _design_rounds(links, weights, weight_options)
         else:
-            schedule = design_graph(links.graph, weights, weight_options=weight_options, name=links.name)
+            schedule = _design_plain_graph(links.graph, weights, weight_options, links.name)
     except GraphError as error:  # how the input was read may be the cause
         advice = advice_on_strays(links) if links.form else []
         raise GraphError("; ".join([str(error), *advice, *links.notes])) from None
@@ -315,9 +317,15 @@ def design_graph(
     >>> design_graph(triangle, "uniform", name="triangle").claims.exact_averaging
     True
     """
-    if is_frame(graph) or needs_conversion(graph) or (isinstance(graph, nx.Graph) and not is_simple(graph)):
+    if is_frame(graph) or needs_conversion(graph) or (isinstance(graph, nx.Graph) and not is_plain(graph)):
         links = _links(graph, None, weights, {})
         return design_links(replace(links, name=name or links.name), weights, weight_options)
+    return _design_plain_graph(graph, weights, weight_options, name)
+
+
+def _design_plain_graph(
+    graph: GraphLike, weights: str | None, weight_options: Mapping[str, Any] | None, name: str | None
+) -> Schedule:
     rule = WEIGHTS[weights or ("balanced" if Links(graph).directed else "metropolis-hastings")]
     title = graph.name if isinstance(graph, nx.Graph) else ""
     provenance = {"topology": name or str(title or "graph"), **_notes(graph, rule.name, is_chosen=weights is not None)}

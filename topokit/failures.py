@@ -63,7 +63,7 @@ def with_failures(
 
         A link fails in both directions at once. If a table lists any pair in both directions, each row is one
         direction: their delivery rates multiply, and a direction without a row never delivers. The exception is a
-        column ``loss`` in this argument that is equal in both directions for all links, which gives their rates.
+        column ``loss`` that is equal in both directions for all links, which gives their rates as they are.
         Every link that the schedule can use needs a loss below 1, and other links are ignored.
     node_failures : float, default 0
         The probability that a node fails in a round, below 1. If nothing fails, the schedule is unchanged.

@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+from dataclasses import astuple
 from pathlib import Path
 
 import networkx as nx
@@ -74,11 +75,12 @@ def test_the_commands_read_the_table_alike(run, header):
 
 
 def test_a_run_that_ignored_the_rates_resumes_without_them(run):
-    Path("survey.csv").write_text("source,target\na,b\nb,c\n")
+    Path("survey.csv").write_text("source,target\na,b\nb,c\na,c\n")
     whole = run("train", "survey.csv", *TRAIN, "--steps", 8).stdout
     run("train", "survey.csv", *TRAIN, "--out", "run")
-    Path("survey.csv").write_text("source,target,loss\na,b,0.5\nb,c,0.2\n")
-    resumed = run("train", "survey.csv", *TRAIN, "--steps", 8, "--out", "run").stdout
+    Path("survey.csv").write_text("source,target,loss\na,b,0.5\nb,c,0.2\na,c,1\n")
+    _, resumed, said = astuple(run("train", "survey.csv", *TRAIN, "--steps", 8, "--out", "run"))
+    assert "resumes without them" in said
     assert len({re.search(r'"distance_to_optimum": [^,]*', each)[0] for each in (whole, resumed)}) == 1
     assert run("train", "survey.csv", *TRAIN, "--steps", 9, "--out", "run", "--link-failures", 0.1).status == 1
 

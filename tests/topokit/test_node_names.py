@@ -14,8 +14,9 @@ import topokit
 from topokit.errors import InputError, InputWarning
 from topokit.network import Host, Link, Network, round_seconds
 from topokit.node_names import NodeNames
-from topokit.request import Request
+from topokit.request import Request, answer
 from topokit.request.on_links import learned_rounds
+from topokit.request.placing import pinned_nodes
 from topokit.skew.partitions import SampleLists
 
 N = 24
@@ -154,6 +155,14 @@ def test_a_design_that_takes_its_names_from_the_counts_keeps_the_graphs_numbers(
     with pytest.warns(InputWarning, match="x is 0, y is 1"):
         best = topokit.recommend(nx.path_graph(3), max_degree=1, label_counts={"x": [1, 0], "y": [0, 1], "z": [1, 1]})
     assert best.best.schedule.names.spellings == [list("xyz"), list("012")]
+
+
+def test_a_pin_is_a_name_before_it_is_a_number():
+    assert pinned_nodes(Request.of(nx.path_graph(range(1, 7)), pin=["3"])) == [2]
+
+
+def test_a_learned_graph_remembers_the_given_links():
+    assert answer(Request.of(nx.wheel_graph(5), learn=True, edges=5)).schedule.names.is_given
 
 
 def test_removed_nodes_may_keep_their_rows():

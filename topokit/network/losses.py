@@ -20,7 +20,7 @@ from topokit.matrix import FloatArray, IntArray
 from topokit.node_names import NodeNames, spelled
 from topokit.readers.edge_tables import edge_columns, is_matrix
 from topokit.readers.matrix_files import BINARY, read_matrices, suffix_of, table_of, unpacked
-from topokit.readers.rates import Measured, delivery_in, has_both_directions, link_losses
+from topokit.readers.rates import ONE_RATE, link_losses, measured, repeats_losses
 from topokit.readers.table_extras import explained, totals_row, units_row
 from topokit.text.columns import IGNORED, LOSSES, RATES, Column, by_headings, filled, summary, with_roles
 from topokit.text.files import Row, Table, as_text, read_bytes, read_number
@@ -32,7 +32,6 @@ MEASURED = (
     "its links fail at the measured rates; pass it to --link-failures to apply them to other schedules too, or pass "
     "--link-failures 0 for reliable links"
 )
-ONE_RATE = "a link that has the same loss in both directions got that rate; to multiply them, pass a column delivery"
 
 
 @dataclass(frozen=True)
@@ -161,7 +160,8 @@ def _of_frame(frame: Any) -> LossTable:
             headless = table._replace(rows=table.rows[1:], header_rows=0)
             return _of_table(origin, headless if is_numbered(frame.columns) else table, None)
         cells = [(u, v, Column("", "loss", cells=[str(cell)])) for v in frame for u, cell in frame[v].dropna().items()]
-        return LossTable(origin, tuple((u, v, float(1 - delivery_in([cell], 0, f"row {u}"))) for u, v, cell in cells))
+        rows = (measured(u, v, [cell], 0, f"row {u}") for u, v, cell in cells)
+        return LossTable(origin, tuple((row.source, row.target, float(1 - row.delivery)) for row in rows))
 
 
 def _of_table(origin: str, table: Table, header: str | None) -> LossTable:
@@ -169,19 +169,16 @@ def _of_table(origin: str, table: Table, header: str | None) -> LossTable:
     source, target = (next(each.cells for each in columns if each.role == role) for role in ("source", "target"))
     rates = [column for column in columns if column.role in RATES]
     with explained(table.rows, units_row, totals_row):
-        measured = [
-            Measured(spelled(u), spelled(v), delivery_in(rates, k, f"line {line}"), f"line {line}")
+        found = [
+            measured(spelled(u), spelled(v), rates, k, f"line {line}")
             for k, ((line, _), u, v) in enumerate(zip(rows, source, target, strict=True))
             if not u or u != v  # a self-loop has no rate
         ]
-    # A table of losses may repeat each link's rate in both directions, as a symmetric matrix does.
-    links = {(frozenset(row[:2]), row.delivery): row for row in measured}
-    is_repeated = rates[0].role == "loss" and len(links) == len({pair for pair, _ in links})
-    losses, left_out = link_losses(links.values() if is_repeated else measured)
+    is_repeated = repeats_losses(found)  # the rows are then links, so one is enough
+    losses, left_out = link_losses(found, one_way=is_repeated)
     is_plain = [column.heading.lower() for column in columns] == PLAIN
-    notes = [*table.notes, *([] if is_plain else [summary(columns)])]
-    notes += [ONE_RATE] if is_repeated and has_both_directions(measured) else list(filter(None, [left_out]))
-    return LossTable(origin, tuple((u, v, loss) for (u, v), loss in losses.items()), tuple(notes))
+    notes = [*table.notes, "" if is_plain else summary(columns), ONE_RATE if is_repeated else left_out]
+    return LossTable(origin, tuple((u, v, loss) for (u, v), loss in losses.items()), tuple(filter(None, notes)))
 
 
 def _columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]:

@@ -33,7 +33,15 @@ from topokit.matrix import Graph
 from topokit.node_names import integer_of
 from topokit.readers.edge_tables import MEASURED, Reading
 from topokit.readers.matrix_files import NUMBER, Matrices
-from topokit.readers.rates import Measured, delivery_in, has_both_directions, link_losses, rate_named
+from topokit.readers.rates import (
+    ONE_RATE,
+    Measured,
+    has_both_directions,
+    link_losses,
+    measured,
+    rate_named,
+    repeats_losses,
+)
 from topokit.text.columns import Column
 from topokit.text.files import MISSING, read_number
 
@@ -75,7 +83,7 @@ class Draft:
     def add_rates(self, u: Hashable, v: Hashable, place: str, columns: Sequence[Column], row: int = 0) -> None:
         """Add the delivery rate from u to v, if any of the columns has one."""
         if columns and u != v:
-            self.measured.append(Measured(u, v, delivery_in(columns, row, place), place))
+            self.measured.append(measured(u, v, columns, row, place))
 
     def add_matrices(self, found: Matrices) -> None:
         """Add the edges of the only matrix in a file, which is an adjacency matrix or a mixing matrix."""
@@ -143,6 +151,7 @@ class Draft:
         self.directed = bool(self.how.directed) or (self.directed and not has_both_directions(self.measured))
         losses, note = link_losses(self.measured, one_way=self.directed)
         self.notes = [each for each in (*self.notes, note) if each and (self.directed or each != ONE_WAY_HEADER)]
+        self.notes += [ONE_RATE] if repeats_losses(self.measured) else []
         self.provenance["loss_rates"] = "read"
         warn_of(note)
         kept: dict[object, tuple[Hashable, Hashable, str, Any]] = {}

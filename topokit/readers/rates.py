@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from functools import lru_cache
 from math import prod
 from typing import Any, NamedTuple, TypeAlias
 
 from topokit.errors import GraphError, count, listed
+from topokit.matrix import Graph
 from topokit.text.columns import PERCENT, RATES, Column, column_of
 from topokit.text.files import read_number
 
 Pair: TypeAlias = tuple[Hashable, Hashable]
 COUNTED = ("lost", "losses", "failures")  # beside other columns of a graph, these hold numbers of events
+ONE_RATE = "each link has the same loss in both directions, and got that rate; to multiply them, pass a column delivery"
 
 
 class Measured(NamedTuple):
@@ -23,11 +25,13 @@ class Measured(NamedTuple):
     target: Hashable
     delivery: Decimal  # so that a loss of 7% remains exactly 0.07
     place: str
+    role: str = "delivery"  # how the user gave the rate
 
 
-def delivery_in(columns: Iterable[Column], row: int, place: str) -> Decimal:
-    """Return the delivery rate in one row of the columns of `RATES`. Two columns hold the two directions of a link."""
-    return prod((_delivery(column, column.cells[row], place) for column in columns), start=Decimal(1))
+def measured(source: Hashable, target: Hashable, columns: Sequence[Column], row: int, place: str) -> Measured:
+    """Read the rate in one row of the columns of `RATES`. Two columns hold the two directions of a link."""
+    delivery = prod((_delivery(column, column.cells[row], place) for column in columns), start=Decimal(1))
+    return Measured(source, target, delivery, place, columns[0].role)
 
 
 def _delivery(column: Column, cell: str, place: str) -> Decimal:
@@ -68,22 +72,33 @@ def rates_among(attributes: Mapping[Any, Any]) -> list[Column]:
     return [column._replace(cells=[str(value)]) for column, value in found if column is not None][:1]
 
 
+def has_rates(graph: Graph) -> bool:
+    """Return whether an edge of a networkx graph has a delivery or loss rate."""
+    return any(rates_among(data) for *_, data in graph.edges(data=True) if data)
+
+
 def has_both_directions(rows: Iterable[Measured]) -> bool:
     """Return whether the rows are directions and not links, because some pair has a row for each direction."""
     pairs = {(row.source, row.target) for row in rows}
     return any((v, u) in pairs for u, v in pairs)
 
 
-def link_losses(rows: Iterable[Measured], *, one_way: bool = False) -> tuple[dict[Pair, float], str]:
+def repeats_losses(rows: Sequence[Measured]) -> bool:
+    """Return whether the rows repeat each link's loss in its other direction, as a symmetric matrix does."""
+    rates = {(frozenset(row[:2]), row.delivery) for row in rows}
+    return has_both_directions(rows) and rows[0].role == "loss" and len(rates) == len({pair for pair, _ in rates})
+
+
+def link_losses(rows: Sequence[Measured], *, one_way: bool = False) -> tuple[dict[Pair, float], str]:
     """Return the loss rate of each listed pair, which is 1 if it is no link, and a note that counts those pairs.
 
-    An exchange needs both directions, so their delivery rates multiply. If the rows are directions, one without a row
-    never delivers. With `one_way`, a direction that delivers is a link by itself.
+    An exchange needs both directions, so their delivery rates multiply, unless `repeats_losses` holds. If the rows are
+    directions, one without a row never delivers. With `one_way`, a direction that delivers is a link by itself.
 
     Examples
     --------
     >>> heard = [("a", "b", "0.9"), ("b", "a", "0.5"), ("a", "c", "1")]
-    >>> link_losses(Measured(u, v, Decimal(rate), "") for u, v, rate in heard)[0]
+    >>> link_losses([Measured(u, v, Decimal(rate), "") for u, v, rate in heard])[0]
     {('a', 'b'): 0.55, ('b', 'a'): 0.55, ('a', 'c'): 1.0}
     """
     found: dict[Pair, Measured] = {}
@@ -93,11 +108,13 @@ def link_losses(rows: Iterable[Measured], *, one_way: bool = False) -> tuple[dic
                 f"{row.place}: {row.source} - {row.target} has another rate than in {first.place}; give it one row, "
                 "such as with the mean of its measurements"
             )
-    needs_reverse = not one_way and has_both_directions(found.values())
+    needs_reverse = not one_way and has_both_directions(rows)
+    is_repeated = repeats_losses(rows)
     losses, halves = {}, []
     for (u, v), row in found.items():
         back = found[v, u].delivery if (v, u) in found else Decimal(0)
-        losses[u, v] = float(1 - row.delivery * (back if back or needs_reverse else 1))
+        counts = (back and not is_repeated) or (needs_reverse and not back)
+        losses[u, v] = float(1 - row.delivery * (back if counts else 1))
         halves += [f"{u} to {v}"] if needs_reverse and row.delivery and not back else []
     dead = len({frozenset(pair) for pair, loss in losses.items() if loss == 1}) - len(halves)
     parts = [f"{count(dead, 'pair')} with no delivery"] if dead else []

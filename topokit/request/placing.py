@@ -19,12 +19,12 @@ from topokit.system.search import deadline_of
 
 def pinned_nodes(request: Request) -> list[int]:
     """Return the numbers of the pinned nodes. Each pin is a node's number or name, or the name of a host."""
-    pins, network, counts = list(map(str, request.pin)), request.network, request.label_counts
+    pins, network = list(map(str, request.pin)), request.network
     if not pins:
         return []
     named: dict[str, Sequence[int]] = {str(k): [k] for k in range(request.nodes)}
-    if counts is not None:
-        named |= {name: [k] for k, name in enumerate(counts.names or ())}
+    for names in reversed(request.node_names.spellings):  # a name comes before a number
+        named |= {name: [k] for k, name in enumerate(names)}
     if network is not None:
         named |= {name: [k] for k, name in enumerate(node_names(network))}
         named |= {host.name: host.nodes for host in network.hosts}

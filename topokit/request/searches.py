@@ -14,6 +14,7 @@ import numpy as np
 
 from topokit.errors import GraphError, InputError, choices
 from topokit.graphs.edge_weights import is_weighted
+from topokit.graphs.sketch import graph_provenance
 from topokit.learned import (
     OBJECTIVES,
     LearnedGraph,
@@ -67,12 +68,10 @@ def learned(request: Request) -> tuple[Schedule, LearnedGraph | None]:
         schedule = _for_data(limits, request)
     else:
         schedule, found = _one_graph(limits, request)
-    graph = None if request.links is None else request.links.merged()
-    names = None if graph is None else [graph.nodes[node].get("label") for node in sorted(graph)]
-    if names is None or None in names:
+    if request.links is None:
         return schedule, found
-    others = other_nodes(request.links.provenance) if request.links else {}
-    return replace(schedule, provenance={**schedule.provenance, "labels": names, **others}), found
+    known = graph_provenance(request.links.merged(), with_links=True) | other_nodes(request.links.provenance)
+    return replace(schedule, provenance={**schedule.provenance, **known}), found
 
 
 def _check_values(request: Request) -> None:

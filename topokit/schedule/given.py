@@ -30,7 +30,7 @@ from topokit.readers.edge_tables import is_matrix as is_matrix_table
 from topokit.readers.files import READERS, links_of_file, links_of_object
 from topokit.readers.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
 from topokit.readers.objects import SAMPLE, converted, has_rows, needs_conversion, require_matrix
-from topokit.readers.rates import rates_among
+from topokit.readers.rates import has_rates
 from topokit.readers.traces import links_of_graphs
 from topokit.registry import TOPOLOGIES
 from topokit.schedule.model import Schedule
@@ -116,7 +116,7 @@ def _read(what: Any, how: Reading, weights: str | None, as_graph: bool) -> Sched
 
 
 def _read_graph(graph: Graph, how: Reading) -> Links:
-    if is_simple(graph) and not any(rates_among(data) for *_, data in graph.edges(data=True) if data):
+    if is_plain(graph):
         add_aliases(numbered := relabel(graph), graph)
         links = Links(numbered)
     else:
@@ -170,9 +170,13 @@ def _read_converted(what: Table | Graph, how: Reading, weights: str | None) -> S
     return links_of_object(what, how)
 
 
-def is_simple(graph: Graph) -> bool:
-    """Return whether a graph has neither parallel edges to merge, nor zeros or self-loops without a weight to drop."""
-    if graph.is_multigraph() or any(u != v and is_zero(data.get("weight")) for u, v, data in graph.edges(data=True)):
+def is_plain(graph: Graph) -> bool:
+    """Return whether a graph has no rates to read, parallel edges to merge, or zeros and bare self-loops to drop."""
+    if (
+        graph.is_multigraph()
+        or has_rates(graph)
+        or any(u != v and is_zero(data.get("weight")) for u, v, data in graph.edges(data=True))
+    ):
         return False
     return all("weight" in data for *_, data in nx.selfloop_edges(graph, data=True))
 

@@ -20,7 +20,7 @@ from topokit.readers.files import relabel
 from topokit.readers.objects import needs_conversion
 from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
-from topokit.schedule.given import is_simple, read_input
+from topokit.schedule.given import is_plain, read_input
 from topokit.system.own_code import import_object, is_function
 from topokit.system.sizes import TRACE
 
@@ -168,7 +168,7 @@ def _rounds(path: str, turn: str, period: Any) -> range:
 
 def _checked(path: str, built: Any) -> Any:
     """Convert what a user's function returned to a graph with numbered nodes, to links, or to a `Kind` of rounds."""
-    if isinstance(built, nx.Graph) and is_simple(built):
+    if isinstance(built, nx.Graph) and is_plain(built):
         return relabel(built)
     if isinstance(built, Kind | Schedule):
         return built.rule if isinstance(built, Schedule) else built

@@ -1,5 +1,7 @@
 """A measured table gives the links and their failures."""
 
+from functools import partial
+
 import networkx as nx
 import numpy as np
 import pandas as pd
@@ -143,3 +145,19 @@ def test_the_losses_are_those_of_the_matrix_times_its_transpose(cells, lists_zer
     both = np.triu(heard * heard.T)
     right = {f"{u}{v}": 1 - both[u, v] for u, v in np.argwhere(both)}
     assert losses_of(pd.DataFrame(rows, columns=["src", "dst", "pdr"])) == right
+
+
+def test_a_loss_that_repeats_in_both_directions_is_the_links_rate_in_every_argument(tmp_path):
+    rows = [row for u, v, p in (("a", "b", 0.5), ("b", "c", 0.1)) for row in ((u, v, p), (v, u, p))]
+    path = table(tmp_path, "source,target,loss", rows)
+    assert losses_of(path) == {"ab": 0.5, "bc": 0.1}
+    assert topokit.with_failures(path, link_failures=path) == topokit.with_failures(path)
+    assert "same loss in both directions" in " ".join(topokit.as_schedule(path).notes)
+
+
+def test_no_design_on_a_graph_uses_a_dead_link():
+    graph = nx.Graph((u, v, {"delivery": float(u + v > 1)}) for u, v in nx.complete_graph(4).edges)
+    for design in (topokit.design_graph, *(partial(topokit.design, name, 4) for name in ("matcha", "pairwise"))):
+        with pytest.warns(InputWarning, match="left out 1 pair"):
+            schedule = design(graph=graph)
+        assert not any(W.to_dense()[0, 1] for W in schedule.rule.connections())

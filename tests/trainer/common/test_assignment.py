@@ -74,13 +74,27 @@ def test_spellings_of_hosts(labels, hosts, expected):
         (["oslo.com", "bonn.com"], ["bonn.org", "oslo.org"]),
         (["oslo", "bonn"], ["bonn", "bonn"]),
         ([10, 11], ["11.0.0.1", "10.0.0.1"]),
-        (CITIES, ["bonn", "oslo"]),
     ],
 )
 def test_other_hosts_keep_their_order_and_say_so(labels, hosts):
     worlds, note = assigned(path(labels), hosts)
     assert [world.rank for world in worlds] == [0, 1]
     assert f"rank 0 on {hosts[0]} plays {labels[0]}" in note
+
+
+@pytest.mark.parametrize("hosts", [["bonn", "bonn", "oslo", "oslo"], ["rome", "oslo"]])
+def test_a_host_with_the_name_of_one_node_cannot_play_several(hosts):
+    with pytest.raises(InputError, match=r"no node is called \w+:0.*by-rank"):
+        assigned(path(CITIES), hosts)
+
+
+def test_one_of_the_machines_can_try_the_whole_schedule():
+    placed = replace(design("ring", 4), placement=tuple(Place(k, "ab"[k // 2]) for k in range(4)))
+    for schedule, host in ((placed, "a"), (path(CITIES), "rome")):
+        worlds, note = assigned(schedule, [host] * 4)
+        assert [world.rank for world in worlds] == [0, 1, 2, 3]
+        assert note.startswith("all ranks share one host, so rank 0")
+    assert played(placed, "wxyz", ["b:0", "b:1", "a:1", "a:0"]) == [2, 3, 1, 0]
 
 
 def test_a_schedule_without_names_has_no_note():

@@ -9,13 +9,14 @@ from typing import NamedTuple
 import numpy as np
 
 from topokit.convergence.messages import rounds_looked_at
-from topokit.errors import InputError
+from topokit.errors import InputError, warn_of
 from topokit.learned.placement.assignment import assign
 from topokit.learned.placement.renumbering import checked_pins, renumbered, require_renumberable
 from topokit.matrix import BoolArray, IntArray
 from topokit.matrix.traffic import messages_of_matrix
 from topokit.network import Network
 from topokit.network.names import names_on_hosts
+from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.system.search import Search
@@ -77,6 +78,8 @@ def keep_links(
     new, before = _linked(schedule), _linked(old)
     names, old_names = machines_of(schedule), machines_of(old)
     if names is None or old_names is None:
+        if known := names or old_names:
+            warn_of(NodeNames(len(known), known).match(None, "the older schedule").note)
         names, old_names = list(range(n)), list(range(old.nodes))
     number = {name: k for k, name in enumerate(old_names)}
     still = [k for k, name in enumerate(names) if name in number]

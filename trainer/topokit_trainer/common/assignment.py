@@ -60,11 +60,16 @@ def assign(world: World, schedule: Schedule, claims: Sequence[Claim]) -> tuple[W
         linked[tuple(np.transpose(pairs))] = True
         working = True if world.routes is None else world.routes.linked
         world = replace(world, routes=Routes.if_needed((linked | linked.T) & working) or world.routes)
-    if nodes is not None or any(claim.node for claim in claims) or not schedule.names.has_names:
+    if (
+        nodes is not None
+        or any(claim.node for claim in claims)
+        or not (schedule.names.has_names or _placed_hosts(schedule))
+    ):
         return world, ""
     own = schedule.names.spellings[0]
     roles = (f"rank {k} on {claim.host} plays {listed(own[k * share :][:share], 3)}" for k, claim in enumerate(claims))
-    return world, f"no host is named like a node, so {listed(roles, SHOWN)}; to choose, set {VARIABLE} on each rank"
+    why = "no host is named like a node" if len({claim.host for claim in claims}) > 1 else "all ranks share one host"
+    return world, f"{why}, so {listed(roles, SHOWN)}; to choose, set {VARIABLE} on each rank"
 
 
 def node_name(schedule: Schedule, number: int) -> Name:
@@ -85,12 +90,14 @@ def _nodes(schedule: Schedule, claims: Sequence[Claim], share: int) -> list[int]
     names = schedule.names
     by_host = NodeNames(schedule.nodes, placed) if (placed := _placed_hosts(schedule)) else names
     known = {name for spelling in by_host.spellings for name in spelling if by_host.has_names}
-    hosts = [_as_known(claim.host, known) for claim in claims if not claim.node]
-    hosts = names_on_hosts([host for host in hosts for _ in range(share)])
-    if set(named) == {BY_RANK} or (not named and known.isdisjoint(hosts)):
+    machines = [_as_known(claim.host, known) for claim in claims if not claim.node]
+    hosts = names_on_hosts([host for host in machines for _ in range(share)])
+    is_trial = len(set(machines)) == 1 and not known.issuperset(hosts)  # one machine stands in for all
+    if set(named) == {BY_RANK} or (not named and (is_trial or known.isdisjoint([*machines, *hosts]))):
         return None
     if named and share > 1:
         raise InputError(f"a rank can name its node only if it has one; start {schedule.nodes} ranks, or omit it")
+    names = by_host if known.issuperset(named) else names
     try:
         of_named, of_hosts = iter(names.find(named, "the ranks' nodes")), iter(by_host.find(hosts, "the hosts"))
     except InputError as error:

@@ -137,8 +137,8 @@ class FixedGroup(Group):
             return ""
         then, now = (node_name(schedule, number) for number in (state["rank"], world.rank))
         return (
-            f"rank {world.process} plays node {now}, but has loaded the state of node {then}; start each host with the "
-            f"--node-rank that it had, load the files by mixer.node, or set {VARIABLE}={then} on this rank"
+            f"rank {world.process} plays node {now}, but has loaded the state of node {then}; save and load the "
+            f"files by mixer.node instead of the rank, or set {VARIABLE}={then} on this rank"
         )
 
     def _load_tensors(self, state: dict[str, Any]) -> None:

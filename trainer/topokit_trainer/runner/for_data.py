@@ -66,7 +66,8 @@ def _search(schedule: Schedule, counts: IntArray, how: str) -> Schedule:
     from topokit.learned import Limits, learn_for_data, place_for_data
 
     if how == "place":
-        return place_for_data(schedule, counts)
+        names = schedule.names  # row k is node k, whatever it is called
+        return place_for_data(schedule, dict(zip(names.spellings[0], counts, strict=True)))
     if schedule.period != 1 or schedule.copies > 1 or schedule.trees is not None:
         raise InputError(f"{schedule.name} is not one static graph; use --for-data place")
     degree = schedule.rule.traffic(0).out_degree

@@ -81,9 +81,9 @@ class RankProcesses:
             # Ranks share the cores of this machine; without this each would start a thread for every core.
             "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, usable_cores() // self.size))),
             LAUNCHED: "1",
+            "TOPOKIT_NODE": "by-rank",  # these ranks play all nodes, not that of this host
         }
-        for name in ("TORCHELASTIC_RUN_ID", "TOPOKIT_NODE"):  # these ranks play all nodes, not that of this host
-            environment.pop(name, None)
+        environment.pop("TORCHELASTIC_RUN_ID", None)
         self.running[rank] = start_program(self.words, environment)
         return self.running[rank].pid
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from topokit.errors import InputError, listed, located
+from topokit.errors import InputError, listed, located, warn_of
 from topokit.kinds.failing import Failing
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
@@ -31,16 +31,23 @@ def stored_form(schedule: Schedule, out: Path | None, overwrite: bool) -> Schedu
         stored = Schedule.load(out / "schedule.json")
         if stored == schedule:
             return schedule
-        if is_unsorted_form(stored, schedule) or stored == as_released(schedule) or _is_reliable(stored, schedule):
+        if is_unsorted_form(stored, schedule) or stored == as_released(schedule):
+            return stored
+        if _ignored_rates(stored, schedule):
+            warn_of(f"the run in {out} began without the graph's loss rates, and resumes without them")
             return stored
     return None
 
 
-def _is_reliable(stored: Schedule, schedule: Schedule) -> bool:
-    """Return whether `stored` is `schedule` without its graph's own loss rates, which topokit ignored up to 0.9."""
+def _ignored_rates(stored: Schedule, schedule: Schedule) -> bool:
+    """Return whether `stored` is `schedule` as topokit read it up to 0.9: with all listed links, and none failing."""
     rule = schedule.rule
     is_default = schedule.provenance.get("loss_rates") == "applied" and "loss_rates" not in stored.provenance
-    return is_default and isinstance(rule, Failing) and not rule.node_failures and stored == Schedule(rule.base)
+    if not (is_default and isinstance(rule, Failing) and not rule.node_failures and stored.period == 1):
+        return False
+    is_alike = all(stored.provenance.get(key) == schedule.provenance.get(key) for key in ("topology", "labels"))
+    then, now = ({*zip(W.source, W.target, strict=True)} for W in (stored.round(0), rule.base.round(0)))
+    return is_alike and stored.nodes == rule.nodes and (stored == Schedule(rule.base) or now < then)
 
 
 def schedule_of_seed(draw: Draw, seed: int, out: Path | None, overwrite: bool) -> Schedule:
