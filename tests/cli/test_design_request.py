@@ -189,7 +189,7 @@ def test_the_architecture_shows_how_to_add_a_source_and_a_refusal(monkeypatch):
     names = dict(vars(on_links))
     exec(f"{function}def _conflicts(r):\n{indent(refusal, '    ')}", names)
     monkeypatch.setattr(on_links, "boyd", names["boyd"], raising=False)
-    monkeypatch.setattr(sources, "SOURCES", (*sources.SOURCES, *eval(row, vars(sources))))
+    monkeypatch.setattr(sources, "SOURCES", (*sources.SOURCES, eval(row.removeprefix("SOURCES = "), vars(sources))[-1]))
     monkeypatch.setattr(refusals, "_conflicts", names["_conflicts"])
     boyd = next(c for c in recommend(SENSORS, goal="training", max_degree=1).candidates if c.name == "boyd")
     assert (boyd.ranked, boyd.max_degree, boyd.schedule.labels) == (False, 4, tuple(NAMES))

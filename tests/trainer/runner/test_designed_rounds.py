@@ -167,3 +167,8 @@ def test_the_advice_omits_the_drift_correction_where_that_is_refused():
         train(star, problem=parabolas, correct_drift=True)
     with pytest.raises(InputError, match=r"use --algorithm dsgd$"):
         train(star, problem=parabolas, algorithm="exact-diffusion")
+
+
+def test_the_advice_omits_the_drift_correction_for_other_optimizers():
+    with pytest.raises(InputError, match=r"use --algorithm dsgd$"):
+        train("base-2", nodes=4, optimizer="muon", algorithm="exact-diffusion")

@@ -157,7 +157,8 @@ def test_a_schedule_that_refuses_the_drift_correction_is_left_out(refusing):
         else as_schedule("matcha:budget=0.02", 4)
     )
     options = {"problem": PARABOLA, "steps": 1, "correct_drift": True, "seed": [0, 1]}
-    runs = sweep({"other": other, "ring": design("ring", 4)}, **options)
+    with pytest.warns(RuntimeWarning, match="other is left out"):
+        runs = sweep({"other": other, "ring": design("ring", 4)}, **options)
     assert list(runs.methods) == ["ring"]
     assert sum(note.startswith("other is left out: ") and "drift" in note for note in runs.notes) == 1
     with pytest.raises(InputError, match="none of the 2 runs was started"):

@@ -161,3 +161,17 @@ def test_a_stored_run_that_averaged_the_layers_goes_on_doing_so_and_says_it(tmp_
     averaged = train("ring", settings(steps=4), nodes=4, model=partial(listing, []), data=blobs()).final
     assert resumed["node_loss_mean"] == pytest.approx(averaged["node_loss_mean"])
     assert run(4, overwrite=True)["model_bytes"] < resumed["model_bytes"]
+
+
+@pytest.mark.integration
+def test_a_stored_teleportation_run_with_listed_buffers_resumes(tmp_path, monkeypatch):
+    def run(steps):
+        config = settings(steps=steps, checkpoint_every=2, out=tmp_path)
+        buffers = [name for name, _ in listing([]).named_buffers()]
+        return sweep("teleportation:active=2", config, nodes=4, model=partial(listing, buffers), data=blobs())
+
+    with monkeypatch.context() as released:
+        released.setattr("topokit_trainer.runner.assembly.tensors_ignored_by_ddp", lambda model: set())
+        run(2)
+    with pytest.warns(RuntimeWarning, match="the stored run averages the layers"):
+        assert run(4).records[0].last()["step"] == 4

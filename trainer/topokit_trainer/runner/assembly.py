@@ -206,7 +206,9 @@ def assemble(
     evaluator.is_random = traits.random
     evaluator.split_eval = config.split_eval
     evaluator.validation = split.test if config.validate else None
-    notes += notes_on_local + _notes(schedule, config, stacks) + notes_on_reading(readable, config)
+    notes += (
+        notes_on_local + _notes(schedule, config, stacks, bool(notes_on_local)) + notes_on_reading(readable, config)
+    )
     names = _given_names(given, data=data.train, model=model, optimizer=template)
     checksums = fingerprint(readable) if config.out or world.size > 1 else {}
     return Assembly(data, nodes, evaluator, engine_for, reason, notes, names, schedule, checksums, loss.name)
@@ -259,7 +261,7 @@ def _keeping_local(
     # Released versions averaged these layers, which shows in the size of a message. Such a run goes on as it began.
     file = None if config.out is None or config.overwrite else config.out / "metrics.jsonl"
     stored = read_lines(file) if file and file.exists() else []
-    if stored and stored[0].get("model_bytes") != stacks.bytes_per_node:
+    if stored and (stored[0].get("model_bytes") != stacks.bytes_per_node or config.algorithm == "teleportation"):
         return stacks_without(()), [STORED_AVERAGED]
     if obstacle := _obstacle_to_local(stacks, config, ranks):
         raise InputError(f"the model lists {listed(names, most=4)} in {IGNORED_NAMES}, but {obstacle}")
@@ -319,10 +321,11 @@ def _node_optimizer(
     return PerNodeOptimizer(stacks, make, scheduler)
 
 
-def _notes(schedule: Schedule, config: TrainConfig, stacks: NodeStacks) -> list[str]:
+def _notes(schedule: Schedule, config: TrainConfig, stacks: NodeStacks, has_local: bool) -> list[str]:
     """Return what the user should know about the schedule and the model's buffers."""
     notes = [] if config.for_data == "no" else [schedule.provenance["search"]["summary"]]
-    if averaged := [name for name, rows in stacks.buffers.items() if stacks.kinds[name].has_mean(rows)]:
+    averaged = [name for name, rows in stacks.buffers.items() if stacks.kinds[name].has_mean(rows)]
+    if averaged and not has_local:  # the note on rank-local layers says the same
         notes.append(f"each node keeps its own {averaged[0]}; the averaged model uses their mean")
     if stacks.followed:
         notes.append(f"{stacks.followed[0]} has no mean, so the first node's is used, as with DistributedDataParallel")

@@ -6,10 +6,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import ClassVar
 
-from topokit.convergence.drift import UncorrectableError, drift_rule
+from topokit.convergence.drift import drift_rule
 from topokit.convergence.stability import Scaling
 from topokit.errors import InputError
 from topokit.schedule import Schedule
+from topokit_trainer.common.drift import has_second_moment
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.local.optimizers import NodeOptimizer
 from topokit_trainer.runner.nodes import Nodes
@@ -189,21 +190,23 @@ def require_mean_preserving(schedule: Schedule, algorithm: str) -> None:
         )
 
 
-def require_one_matrix(schedule: Schedule, algorithm: str) -> None:
+def require_one_matrix(schedule: Schedule, algorithm: str, optimizer: NodeOptimizer | None = None) -> None:
     """Raise `InputError` unless the schedule has the same doubly stochastic matrix in every round."""
     require_mean_preserving(schedule, algorithm)
     if schedule.period != 1:
         raise InputError(
             f"{algorithm} needs the same matrix in every round, but {schedule.name} has several; use "
-            f"{alternative(schedule)}"
+            f"{alternative(schedule, optimizer)}"
         )
 
 
-def alternative(schedule: Schedule) -> str:
+def alternative(schedule: Schedule, optimizer: NodeOptimizer | None) -> str:
     """Return the options of a method for non-i.i.d. data that is stable on these doubly stochastic rounds."""
     try:
+        if optimizer is not None:
+            has_second_moment(optimizer.optimizer, "")
         drift_rule(schedule.rule, schedule.name)
-    except UncorrectableError:
+    except InputError:  # the correction refuses this optimizer or these rounds
         return "--algorithm dsgd"
     return "--algorithm dsgd --correct-drift"
 

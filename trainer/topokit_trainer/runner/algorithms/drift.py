@@ -151,11 +151,10 @@ class ExactDiffusion(Corrected):
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Require the same symmetric, doubly stochastic matrix in every round."""
-        require_one_matrix(schedule, self.name)
+        require_one_matrix(schedule, self.name, optimizer)
         if not is_symmetric(schedule.round(0)):
-            raise InputError(
-                f"{self.name} needs a symmetric matrix, but {schedule.name} has none; use {alternative(schedule)}"
-            )
+            other = alternative(schedule, optimizer)
+            raise InputError(f"{self.name} needs a symmetric matrix, but {schedule.name} has none; use {other}")
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize the correction term to zero, and decide whether the mixing matrix must be damped."""

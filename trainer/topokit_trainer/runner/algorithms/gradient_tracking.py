@@ -56,7 +56,7 @@ class GradientTracking(Algorithm):
         if not stays_bounded(schedule.rule, linear, 3):
             self.instability = (
                 f"gradient tracking can diverge on the schedule {schedule.name}, at learning rates that suit D-SGD; "
-                f"use {alternative(schedule)}, or a much lower --lr"
+                f"if it does, use {alternative(schedule, nodes.optimizer)}, or lower --lr"
             )
         self.correction = nodes.keep_zeros("correction", wide=True)
         self.tracker = [torch.zeros_like(x) for x in nodes.parameters]

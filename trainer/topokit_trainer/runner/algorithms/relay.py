@@ -79,7 +79,7 @@ class Relay(LocalUpdates):
 
     def check(self, schedule: Schedule, optimizer: NodeOptimizer) -> None:
         """Require one symmetric matrix whose graph is a tree."""
-        require_one_matrix(schedule, self.name)
+        require_one_matrix(schedule, self.name, optimizer)
         rooted_tree(schedule.round(0), schedule.name)
 
     def prepare(self, nodes: Nodes, step: int) -> None:

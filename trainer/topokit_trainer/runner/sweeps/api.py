@@ -105,7 +105,12 @@ def sweep(
     runs = expand(merged, Schedules(notes.append), notes.append, plotted=True, parts=PARTS, criterion=criterion)
     runs = as_sweep(runs, notes.append)
     ranks = count_ranks()
-    runs = check_all(runs, lambda r: check_run(r.schedule, r.config, ranks, False, None, **r.parts), notes.append)
+
+    def left_out(note: str) -> None:
+        notes.append(note)
+        warn(note.removeprefix("note: "))
+
+    runs = check_all(runs, lambda r: check_run(r.schedule, r.config, ranks, False, None, **r.parts), left_out)
 
     def failed(run: Run, error: Exception) -> None:
         if run is runs[0] or ranks > 1:  # other ranks may still be inside this run
