@@ -7,6 +7,7 @@ links, network cards and uplinks with the other messages of its round, as in `to
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from math import ceil
 from typing import Literal, NamedTuple, get_args
 
@@ -32,7 +33,8 @@ FIRST_WINDOW = 14_480  # bytes: TCP starts with ten segments
 LONG_LINK = 0.005  # seconds of latency; below that, a connection is rarely idle for long enough to matter
 LEAST_TIMEOUT = 0.2  # the seconds by which TCP's timeout exceeds a round trip
 EARLY_ROUNDS = 4  # plain gossip asks for its messages this many rounds before it needs them,
-EARLY_BYTES = 1 << 26  # as far as their buffers fit into this many bytes
+EARLY_BYTES = 1 << 26  # as far as their buffers fit into this many bytes,
+EARLY_TRIPS = 6, 1.5  # and while rounds last fewer round trips than this, with fixed and with changing peers
 
 
 @checks_positions
@@ -44,6 +46,7 @@ def seconds_per_step(
     *,
     overlap: bool = False,
     waiting: Waiting = "mixer",
+    early: bool = True,
 ) -> float:
     """Predict the mean seconds of a training step with one round of a schedule, in a long run.
 
@@ -61,6 +64,9 @@ def seconds_per_step(
         The mixer waits for those too, but gloo sends a message only after its receiver has asked for it. On a
         long link, TCP also needs further round trips after a pause. "warm" leaves those out, for hosts that set
         ``net.ipv4.tcp_slow_start_after_idle=0``.
+    early : bool, default True
+        Whether receivers ask up to four rounds early, as in plain gossip: within 64 MiB of buffers, and while rounds
+        last less than 6 round trips, or 1.5 if the peers change. With compressors and outer steps, they never do.
 
     Notes
     -----
@@ -68,14 +74,14 @@ def seconds_per_step(
 
     Examples
     --------
-    One link of a directed ring is long. In the published model, the ring pays for it once in three steps:
+    One link of a directed ring is long. The ring pays for it once in three steps, unless receivers ask late:
 
     >>> from topokit.designer import design
     >>> from topokit.network import Link
     >>> network = Network(Network.uniform(3, "1Tbit/s").hosts, (Link(None, None, 1e11), Link(0, 1, 1e11, 0.3)))
     >>> ring = design("directed-ring", 3)
-    >>> [round(seconds_per_step(ring, network, "1kB", "1s", waiting=rule), 2) for rule in ("mixer", "published")]
-    [1.3, 1.1]
+    >>> [round(seconds_per_step(ring, network, "1kB", "1s", early=early), 2) for early in (True, False)]
+    [1.1, 1.3]
     """
     if waiting not in get_args(Waiting):
         raise InputError(f"waiting is {waiting!r}; expected 'mixer', 'warm' or 'published'")
@@ -83,7 +89,8 @@ def seconds_per_step(
     compute = parse_seconds(step_seconds, "the time of a step")
     if schedule.trees is None and not isinstance(schedule.rule, Pairwise):
         rounds = [schedule.rule.phases(t) for t in rounds_looked_at(schedule.rule)]
-        return Clocks(network_of(schedule, network), rounds, size, waiting).seconds(compute, overlap=overlap)
+        clocks = Clocks(network_of(schedule, network), rounds, size, waiting)
+        return clocks.seconds(compute, overlap=overlap, early=early and schedule.kind != "teleport")
     cost = round_seconds(schedule, network, size)
     exchange = cost.seconds
     if schedule.trees is not None and waiting != "published":
@@ -133,6 +140,14 @@ class Clocks:
         pairs = [self._pairs(messages) for phases in sent for messages in phases]
         self._connections = np.unique(np.concatenate([np.zeros(0, dtype=np.int64), *pairs]))
         self._rounds = [[self._phase(messages) for messages in phases] for phases in sent]
+        received = np.ones(network.nodes)  # the most bytes in a round
+        for _, target, vectors in chain.from_iterable(sent):
+            received = np.maximum(received, np.bincount(target, vectors * size, network.nodes))
+        self._ahead = np.minimum(EARLY_ROUNDS, EARLY_BYTES // received).astype(int)
+        # The mixer times a round trip with all-gathers, along the ring of all ranks.
+        ring = np.arange(network.nodes), np.roll(np.arange(network.nodes), 1)
+        trips = network.link(*ring)[1] + network.link(*ring[::-1])[1]
+        self._short = EARLY_TRIPS[len(sent) > 1] * np.nan_to_num(trips).max()  # seconds
 
     def _pairs(self, messages: MessageList) -> IntArray:
         return messages.source.astype(np.int64) * self._network.nodes + messages.target
@@ -150,39 +165,51 @@ class Clocks:
         connection = np.searchsorted(self._connections, self._pairs(messages))
         return _Phase(source, target, connection, transfer, blocked, latency, back, trips, overhead)
 
-    def seconds(self, compute: float, *, overlap: bool = False) -> float:
+    def seconds(self, compute: float, *, overlap: bool = False, early: bool = False) -> float:
         """Return the mean seconds of a round with its `compute` seconds, which precede it or `overlap` it."""
         clocks = np.zeros(self._network.nodes)
-        last_sent = np.zeros(self._connections.size)
+        last_sent = np.zeros(self._connections.size)  # when each connection has fallen idle
+        ahead = self._ahead * (early and self._waiting != "published")
+        begun = np.zeros((ahead.max() + 1, ahead.size))  # when each node has begun its latest rounds
+        lasted = np.zeros((EARLY_ROUNDS, ahead.size))  # the seconds of its latest rounds
+        lasted[0] = np.inf
+        nodes = np.arange(ahead.size)
         periods = ceil(SIMULATED / len(self._rounds))
-        ends, before = [], clocks
+        ends, before, steady = [], clocks, 0
         for _ in range(2 * periods):
             start = clocks
             for phases in self._rounds:
                 ready = clocks + compute
                 clocks = clocks if overlap else ready
+                begun[1:] = begun[:-1]
+                begun[0] = clocks
+                asked = begun[ahead * (lasted.max(axis=0) < self._short), nodes]
                 for phase in phases:
-                    clocks = self._after(phase, clocks, last_sent)
+                    clocks = self._after(phase, clocks, asked if len(begun) > 1 else clocks, last_sent)
                 clocks = np.maximum(clocks, ready)
+                lasted[1:] = lasted[:-1]
+                lasted[0] = clocks - begun[0]
             gain = clocks - start
-            if np.ptp([gain, before]) <= 1e-12 * gain.max():  # all clocks have advanced equally, twice
+            steady = steady + len(self._rounds) if np.ptp([gain, before]) <= 1e-12 * gain.max() else 0
+            if steady >= len(begun):  # all clocks have advanced equally, for as long as a request is early
                 return float(gain.max()) / len(self._rounds)
             before = gain
             ends.append(float(clocks.max()))
         return (ends[-1] - ends[periods - 1]) / periods / len(self._rounds)
 
-    def _after(self, phase: _Phase, clocks: FloatArray, last_sent: FloatArray) -> FloatArray:
-        """Return the clocks after a phase, and note in `last_sent` when each connection falls idle."""
+    def _after(self, phase: _Phase, clocks: FloatArray, asked: FloatArray, last_sent: FloatArray) -> FloatArray:
+        """Return the clocks after a phase, given when its receivers `asked`, and update `last_sent`."""
         after = clocks.copy()
         begin = posted = clocks[phase.source]
         if self._waiting != "published":
-            begin = np.maximum(posted, clocks[phase.target] + phase.back)
+            begin = np.maximum(posted, asked[phase.target] + phase.back)
             trip = phase.latency + phase.back
             # gloo announces a message when it is posted, which divides the pause in two.
             pauses = np.maximum([posted - last_sent[phase.connection], begin - posted], 0)
-            # Linux halves an idle connection's window after each timeout, and a round trip doubles it again.
+            # Linux halves an idle connection's window after each timeout, and a round trip doubles it again. The
+            # first halving costs nothing, because the window grows to twice the message.
             halvings = np.floor(pauses / (LEAST_TIMEOUT + trip)).sum(axis=0)
-            begin = begin + trip * np.minimum(halvings, phase.trips)
+            begin = begin + trip * np.clip(halvings - 1, 0, phase.trips)
             last_sent[phase.connection] = begin + phase.transfer
             np.maximum.at(after, phase.source, begin + phase.blocked)
         np.maximum.at(after, phase.target, begin + phase.transfer + phase.latency)

@@ -308,7 +308,7 @@ class Cluster:
         peers = most_messages(schedule.rule) if schedule.period else int(schedule.rule.sent(0).max())
         for method in self._methods("round", "hidden"):
             late = method.exchange == "hidden"
-            seconds = round_seconds(INT8 if "message_dtype" in method.options else 1.0)
+            seconds = round_seconds(INT8 if "message_dtype" in method.options else 1.0, early=True)
             yield self._plan(method, schedule, seconds, apart.at_gradients(method.local_steps, late=late), peers)
         if schedule.period == 1 and schedule.claims.symmetric:
             for method in self._methods("signs"):

@@ -84,7 +84,7 @@ class Exchanges:
         hop = message_seconds(self.network, self.mesh.ravel(), following.ravel(), size / length)
         return 2 * (length - 1) * _with_handshake(hop)
 
-    def round(self, schedule: Schedule, fraction: float = 1.0) -> float:
+    def round(self, schedule: Schedule, fraction: float = 1.0, *, early: bool = False) -> float:
         """Return the seconds of a gossip round whose messages are compressed to `fraction` of the model's size."""
 
         def of_machines(sent: MessageList) -> MessageList:
@@ -93,7 +93,7 @@ class Exchanges:
 
         network = network_of(schedule, self.network) if self.team == 1 else self.network
         rounds = [map(of_machines, schedule.rule.phases(t)) for t in rounds_looked_at(schedule.rule)]
-        return Clocks(network, rounds, fraction * self.size / self.team).seconds(PAUSE) - PAUSE
+        return Clocks(network, rounds, fraction * self.size / self.team).seconds(PAUSE, early=early) - PAUSE
 
     @cached_property
     def column(self) -> Network:

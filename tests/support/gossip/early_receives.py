@@ -7,7 +7,8 @@ import sys
 import time
 import warnings
 from collections import Counter
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import count
 from unittest import mock
 
@@ -19,6 +20,7 @@ from torch import nn
 
 from topokit import design, with_failures
 from topokit.errors import TopokitError
+from topokit.network.steps import EARLY_TRIPS
 from topokit_trainer import train
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.ranks.world import SHORT
@@ -29,7 +31,6 @@ from topokit_trainer.runner.nodes import Nodes
 
 from support.processes.blocked_pairs import pretended_firewall
 from support.processes.ranks import in_turn
-from support.processes.socket_bytes import without_shared_memory
 
 RANKS = 4
 TIMEOUT = 30
@@ -39,9 +40,13 @@ WIDTH = 48  # parameters are padded to multiples of 64 bytes
 def through_sockets(calls, blocked=()):
     """Make the calls in one process group, in which some pairs may be `blocked`."""
     warnings.filterwarnings("ignore", ".* is not the one that was saved")  # `Loop` sets the weights in each round
-    with pretended_firewall(blocked) if blocked else on_own_host():
+    with pretended_firewall(blocked) if blocked else on_own_host(), as_if_distant():
         init_process_group("gloo", timeout=TIMEOUT)
         return in_turn(calls)
+
+
+def as_if_distant():
+    return mock.patch.object(mailbox, "EARLY_TRIPS", (1e12, 1e12))
 
 
 def on_own_host(ranks_per_host=1):
@@ -113,9 +118,22 @@ def plain(name, overlaps):
     return early()
 
 
-def two_per_host(shares_memory):
-    with on_own_host(2), nullcontext() if shares_memory else without_shared_memory():
+def two_per_host():
+    with on_own_host(2):
         return plain("complete", True)
+
+
+def with_round_times(name, times):
+    """Return the early receives after each series of rounds, which last the given numbers of round trips."""
+    loop = Loop(name).run(1)
+    box()._round_trip = 1.0
+    found = []
+    for seconds in times:
+        clock = partial(next, count(0, seconds))
+        with mock.patch.multiple(mailbox, EARLY_TRIPS=EARLY_TRIPS, monotonic=clock):
+            loop.run(9)
+        found.append(sum(early().values()))
+    return found
 
 
 def new_schedules(names):
@@ -358,7 +376,8 @@ def ending_at_once(width):
     """Run a directed ring whose rank 1 is slow, and return without any collective operation."""
     init_process_group("gloo", timeout=TIMEOUT)
     loop = Loop("directed-ring", width)
-    for _ in range(8):
-        loop.run(1)
-        time.sleep(0.15 * (dist.get_rank() == 1))
+    with as_if_distant():
+        for _ in range(8):
+            loop.run(1)
+            time.sleep(0.15 * (dist.get_rank() == 1))
     return loop.mixer.rounds

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from topokit_trainer.common.mixing.operators import load_kernel
 from topokit_trainer.gossip import init_process_group
 
-from support.gossip.early_receives import RANKS, TIMEOUT, Loop, on_own_host
+from support.gossip.early_receives import RANKS, TIMEOUT, Loop, as_if_distant, on_own_host
 from support.processes.blocked_pairs import pretended_firewall
 
 ENDINGS = ("return", "destroy", "exception", "ctrl-c")
@@ -24,7 +24,7 @@ def train(ending, blocked):
     """Let rank 1 lag behind, so that messages still arrive while the others end."""
     signal.alarm(2 * TIMEOUT)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    with pretended_firewall(blocked) if blocked else on_own_host():
+    with pretended_firewall(blocked) if blocked else on_own_host(), as_if_distant():
         init_process_group("gloo", timeout=4 * TIMEOUT)
         loop = Loop("directed-ring")
         for step in range(15):

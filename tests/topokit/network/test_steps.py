@@ -30,13 +30,16 @@ def delays(W):
     return {pair: LATENCY[pair] + SIZE / min(RATE[pair], share[pair]) for pair in sent}
 
 
-def simulated(schedule, overlap, asks, steps=1200):
+def simulated(schedule, overlap, ahead, steps=1200):
+    """Let node i ask `ahead[i]` rounds early, or let senders wait for no request if that is None."""
     rounds, clocks, ends = [delays(W) for W in schedule.rounds], [0.0] * N, []
+    begun = []
     for t in range(steps):
         posted = [clock + (0 if overlap else COMPUTE) for clock in clocks]
+        begun.append(posted)
         clocks = [clock + COMPUTE for clock in clocks]
         for (j, i), delay in rounds[t % len(rounds)].items():
-            leaves = max(posted[j], posted[i] + LATENCY[i, j]) if asks else posted[j]
+            leaves = max(posted[j], begun[max(t - ahead[i], 0)][i] + LATENCY[i, j]) if ahead else posted[j]
             clocks[j], clocks[i] = max(clocks[j], leaves), max(clocks[i], leaves + delay)
         ends.append(max(clocks))
     return (ends[-1] - ends[steps // 2 - 1]) / (steps // 2)
@@ -51,13 +54,30 @@ def test_the_published_rule_gives_the_largest_mean_of_a_cycle(name):
     assert found == pytest.approx(COMPUTE + max(means), rel=0.005)
 
 
-@pytest.mark.parametrize("waiting", ["mixer", "published"])
+@pytest.mark.parametrize(("waiting", "ahead"), [("mixer", [0] * N), ("mixer", [4] * N), ("published", None)])
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("name", ["directed-ring", "path", "base-2", "one-peer-exponential"])
-def test_both_rules_agree_with_a_simulation(name, overlap, waiting):
+def test_the_rules_agree_with_a_simulation(name, overlap, waiting, ahead, monkeypatch):
+    monkeypatch.setattr("topokit.network.steps.EARLY_TRIPS", (1000, 1000))
     schedule = design(name, N)
-    found = seconds_per_step(schedule, FAR, SIZE, COMPUTE, overlap=overlap, waiting=waiting)
-    assert found == pytest.approx(simulated(schedule, overlap, asks=waiting == "mixer"), rel=0.005)
+    found = seconds_per_step(schedule, FAR, SIZE, COMPUTE, overlap=overlap, waiting=waiting, early=ahead != [0] * N)
+    assert found == pytest.approx(simulated(schedule, overlap, ahead), rel=0.005)
+
+
+@pytest.mark.parametrize(
+    ("name", "models", "ahead"),
+    [
+        ("directed-ring", 0.9, [0] * N),
+        ("directed-ring", 1, [1] * N),
+        ("directed-ring", 2.5, [2] * N),
+        ("path", 1, [1, 0, 0, 0, 0, 1]),
+    ],
+)
+def test_a_node_asks_for_as_many_rounds_as_fit_its_buffers(name, models, ahead, monkeypatch):
+    monkeypatch.setattr("topokit.network.steps.EARLY_TRIPS", (1000, 1000))
+    monkeypatch.setattr("topokit.network.steps.EARLY_BYTES", models * SIZE)
+    found = seconds_per_step(design(name, N), FAR, SIZE, COMPUTE)
+    assert found == pytest.approx(simulated(design(name, N), False, ahead), rel=0.005)
 
 
 @pytest.mark.parametrize("name", ["ring", "base-2", "teleportation:active=2"])
@@ -72,8 +92,19 @@ def test_without_latency_equal_nodes_take_the_time_of_a_round(name):
 @pytest.mark.parametrize(("pause", "waiting", "trips"), [(0.1, "mixer", 0), (9, "mixer", 3), (9, "warm", 0)])
 def test_only_an_idle_connection_starts_slowly(pause, waiting, trips):
     """TCP delivers 10, 30, 70 and 150 segments of 1,448 bytes in one to four flights."""
-    found = seconds_per_step(design("complete", 2), Network.uniform(2, 1e9, 0.05), 2e5, pause, waiting=waiting)
+    found = seconds_per_step(
+        design("complete", 2), Network.uniform(2, 1e9, 0.05), 2e5, pause, waiting=waiting, early=False
+    )
     assert found == pytest.approx(pause + 0.1 * (1 + trips), abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("name", "transfer", "latencies"),
+    [("directed-ring", 0.49, 1), ("directed-ring", 0.51, 2), ("base-2", 0.04, 1), ("base-2", 0.06, 2)],
+)
+def test_nodes_ask_early_only_if_a_round_is_short(name, transfer, latencies):
+    network = Network.uniform(4, 1e4 / transfer, 0.05)
+    assert seconds_per_step(design(name, 4), network, 1e4, 1) == pytest.approx(1 + transfer + 0.05 * latencies)
 
 
 def test_bad_arguments_are_named():

@@ -421,7 +421,7 @@ def test_a_gossip_message_pays_for_slow_start(size, round_trips):
     """TCP delivers 10, 30, 70 and 150 segments of 1,448 bytes in one to four flights."""
     found = plan(2, network=Network.uniform(2, "10Gbit/s", "50ms"), message_bytes=size, step_seconds=1.0)
     gossip = next(one for one in found.considered if one.algorithm == "dsgd" and not one.options)
-    assert gossip.step_seconds == pytest.approx(1 + 2 * 0.05 + round_trips * 0.1, abs=0.01)
+    assert gossip.step_seconds == pytest.approx(1 + 0.05 + round_trips * 0.1, abs=0.01)
 
 
 def test_the_answer_changes_at_the_noise_scale_that_is_named():

@@ -42,6 +42,8 @@ CORE = {
     **{("exception", way): (workers.exception, way) for way in ("load", "new mixer")},
     "ctrl-c": (workers.ctrl_c_while_waiting,),
     "continued": (workers.continued_after_interruption,),
+    "fixed": (workers.with_round_times, "directed-ring", [5.9, 6.1, 1]),
+    "changing": (workers.with_round_times, "base-2", [1.4, 1.6, 1]),
     "unequal": (workers.unequal_budgets,),
     **{("budget", budget): (workers.with_budget, budget) for budget in (SIZE - 1, 5 * SIZE)},
 }
@@ -49,7 +51,7 @@ FURTHER = {
     **{(name, overlaps): (workers.plain, name, overlaps) for name in NAMES for overlaps in (False, True)},
     **{("mixer", k, o): (both_ways, workers.trained, o, one) for k, one in enumerate(METHODS) for o in (False, True)},
     **{("run", k): (both_ways, workers.run_of, *run) for k, run in enumerate(RUNS)},
-    **{("two per host", shares): (workers.two_per_host, shares) for shares in (False, True)},
+    "two per host": (workers.two_per_host,),
     "failed run": (workers.failed_run,),
     "everywhere": (workers.interrupted_everywhere,),
 }
@@ -103,6 +105,10 @@ def test_ranks_need_not_agree_on_how_far_ahead_they_post():
     assert found("unequal") == [0, 1, 2, EARLY_ROUNDS]
 
 
+def test_receives_are_early_only_while_rounds_are_short():
+    assert found("fixed") == found("changing") == [[EARLY_ROUNDS, 0, EARLY_ROUNDS]] * RANKS
+
+
 def test_the_early_buffers_hold_whole_rounds_within_their_bytes():
     assert found(("budget", SIZE - 1)) == [{}] * RANKS
     assert found(("budget", 5 * SIZE)) == [{SIZE: 4}] * RANKS
@@ -126,9 +132,8 @@ def test_the_results_are_the_same_bit_for_bit(name):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("shares_memory", [False, True])
-def test_only_receives_from_other_hosts_are_early(shares_memory):
-    assert found(("two per host", shares_memory)) == [{SIZE: 2 * EARLY_ROUNDS}] * RANKS
+def test_ranks_of_one_host_still_share_memory():
+    assert found("two per host") == [{SIZE: 2 * EARLY_ROUNDS}] * RANKS
 
 
 @pytest.mark.integration

@@ -81,8 +81,8 @@ def test_predicted_seconds_have_their_closed_forms(runs):
     size = sum(p.numel() for p in linear().parameters()) * 8
     network = Network.uniform(4, 1000.0, 0.5)
     [axes] = plot_runs(compare_runs(runs), "loss", "predicted", network=network, step_time=2).axes
-    # Each message takes two latencies, since its receiver first asks for it.
-    rounds = {"allreduce": 6 * (1 + size / 4000), "one-peer-exponential": 1 + size / 1000, "ring": 1 + size / 500}
+    # A message of the all-reduce takes two latencies, since its receiver first asks for it. Gossip has asked early.
+    rounds = {"allreduce": 6 * (1 + size / 4000), "one-peer-exponential": 0.5 + size / 1000, "ring": 0.5 + size / 500}
     found = {line.get_label(): line.get_xdata()[-1] for line in axes.lines}
     assert found == pytest.approx({name: 6 * (2 + seconds) for name, seconds in rounds.items()})
 
@@ -94,7 +94,7 @@ def test_a_slow_run_does_not_squeeze_the_others(runs):
         scales.append(plot_runs(compare_runs(runs), "loss", "predicted", network=network, step_time=1).axes[0])
     assert [axes.get_xscale() for axes in scales] == ["linear", "log"]
     to_axes = scales[1].transData + scales[1].transAxes.inverted()
-    assert all(np.ptp(to_axes.transform(line.get_xydata()[1:])[:, 0]) > 0.3 for line in scales[1].lines)
+    assert all(np.ptp(to_axes.transform(line.get_xydata()[1:])[:, 0]) > 0.25 for line in scales[1].lines)
 
 
 def test_short_runs_show_every_marker_whole(runs):

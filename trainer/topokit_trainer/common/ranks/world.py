@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
+from math import inf
+from time import monotonic
 from typing import Any
 
 import numpy as np
@@ -74,10 +76,11 @@ def reason_of(error: BaseException) -> str:
 
 
 @dataclass
-class SentBytes:
-    """The bytes that one rank has sent. Collective operations are counted as if they used ring algorithms."""
+class Traffic:
+    """The bytes that one rank has sent, with collective operations counted as ring algorithms, and their latency."""
 
     bytes: float = 0.0
+    round_trip: float = inf  # the fewest seconds that an all-gather of short values has taken for each hop of its ring
 
 
 @dataclass(frozen=True)
@@ -113,7 +116,7 @@ class World:
     why: str = ""
     routes: Routes | None = None
     order: tuple[int, ...] = ()
-    traffic: SentBytes = field(default_factory=SentBytes, compare=False, repr=False)
+    traffic: Traffic = field(default_factory=Traffic, compare=False, repr=False)
 
     def process_of(self, rank: int) -> int:
         """Return the process group's number for a rank."""
@@ -218,7 +221,9 @@ class World:
             return [value]
         pickled = pickle.dumps(value)
         if self.backend == "gloo":  # unlike `all_gather_object`, send short values together with their lengths
+            started = monotonic()
             heads = self._gather_bytes(len(pickled).to_bytes(8) + pickled, SHORT + 8)
+            self.traffic.round_trip = min(self.traffic.round_trip, (monotonic() - started) / max(self.size - 1, 1))
             longest = max(int.from_bytes(head[:8]) for head in heads)
             found = [head[8:] for head in heads] if longest <= SHORT else self._gather_bytes(pickled, longest)
             return [pickle.loads(data) for data in found]

@@ -141,7 +141,6 @@ class PendingMessages:
             if tensor.numel()
         ]
         world = exchange.world
-        self._blocks: dict[int, Tensor] = {}  # each tensor's early receives, which `done` hands back
         if ahead is None or len(self._near) == world.size - 1 or (mailbox := mailbox_of(world)) is None:
             self._wait: Callable[[], list[Tensor | None] | None] = Transfers(world, sends, inboxes).wait
         else:
@@ -184,8 +183,7 @@ class PendingMessages:
         parts = {peer: early[number, peer] for peer in receives if (number, peer) in early}
         blocks = {(x.untyped_storage().data_ptr(), x.untyped_storage().nbytes()) for x in parts.values()}
         if len(parts) == len(receives) and [size for _, size in blocks] == [inbox.nbytes]:  # as was expected
-            self._blocks[number] = parts[min(parts)].as_strided((inbox.nbytes,), (1,))
-            inbox = self._blocks[number].view(inbox.dtype).view(inbox.shape)
+            inbox = parts[min(parts)].as_strided((inbox.nbytes,), (1,)).view(inbox.dtype).view(inbox.shape)
         else:
             for peer, data in parts.items():
                 as_bytes(self._place(number, peer)).copy_(data)
@@ -195,9 +193,6 @@ class PendingMessages:
         """Release the received rows. Other ranks may then overwrite the rows that are in shared memory."""
         if self._shared is not None:
             self._shared.done()
-        # A GPU may still read its blocks, and PyTorch reuses pinned memory itself.
-        while self._blocks and not self._exchange.world.staged and (mailbox := mailbox_of(self._exchange.world)):
-            mailbox.spare.append(self._blocks.popitem()[1])
 
 
 def with_received(rows: Tensor, received: Tensor | None) -> Tensor:

@@ -7,6 +7,9 @@ aborts the process, and a shorter one is accepted silently. Three rules make ear
   size. A sender need not know how far ahead its peer has posted, and a wrong guess about later rounds only costs time.
 - The operations belong to the process group, and not to a mixer or a round. No exception can therefore drop them.
 - When all ranks begin anew, they compare their counts, and complete each send or receive that has no counterpart.
+
+A rank posts early only while its rounds last few round trips. Where the bandwidth limits them, there is little to gain.
+If the peers also change, early messages compete with those that are needed first, which can double a step's time.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import sys
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from time import monotonic
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -23,9 +27,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from topokit.errors import TopokitError
-from topokit.network.steps import EARLY_BYTES
+from topokit.network.steps import EARLY_BYTES, EARLY_ROUNDS, EARLY_TRIPS
 from topokit_trainer.common.ranks.world import PeerLostError, World, collective
-from topokit_trainer.common.transport import shared_memory
 from topokit_trainer.common.transport.distributed import Messages, empty_inbox, for_backend
 from topokit_trainer.common.transport.interface import Receive
 
@@ -43,8 +46,9 @@ class Mailbox:
         self._open: dict[dist.Work, int] = {}  # the operations that nobody has waited for, each with its peer
         self._early: defaultdict[Receive, deque[tuple[dist.Work, Tensor]]] = defaultdict(deque)
         self._early_bytes = 0
-        self.spare: list[Tensor] = []  # blocks that have been read; new memory costs more than a fast link's transfer
-        self._far: set[int] = set()  # the ranks on other hosts; inside a host, more buffers only miss the cache
+        self._round_trip = 0.0  # seconds
+        self._senders: set[int] = set()  # of the last round
+        self._were_short = deque([False], maxlen=EARLY_ROUNDS)  # for each of the latest rounds
         self._is_interrupted = False  # whether Ctrl-C may have left `_early` out of order
         self._mismatches = 0  # how often `settle` has ended a round that only some ranks had begun
 
@@ -61,18 +65,22 @@ class Mailbox:
         inboxes, upcoming = _by_process(world, inboxes), (_by_process(world, receives) for receives in upcoming)
         try:
             taken = [self._take(world, peer, inbox) for peer, inbox in inboxes]
-            with suppress(PeerLostError):  # a peer may have finished its loop
-                self._post_early(world, upcoming)  # before the sends, so that a peer has read the requests when it ends
+            if all(self._were_short):
+                with suppress(PeerLostError):  # a peer may have finished its loop
+                    self._post_early(world, upcoming)  # first, so that a peer has read the requests when it ends
             works = [work for work, _ in taken] + [self._post(world, "send", peer, x) for peer, x in sends]
         except BaseException as error:
             self._is_interrupted = not isinstance(error, PeerLostError)
             raise
+        before, self._senders = self._senders, {peer for peer, _ in inboxes}
+        short_until = monotonic() + EARLY_TRIPS[before != self._senders] * self._round_trip
         mismatches = self._mismatches
 
         def wait() -> list[Tensor | None]:
             if self._mismatches != mismatches:
                 raise TopokitError(INTERRUPTED)
             self._wait(works)
+            self._were_short.append(monotonic() < short_until)
             return [data for _, data in taken]
 
         return wait
@@ -87,24 +95,16 @@ class Mailbox:
         needed: defaultdict[Receive, int] = defaultdict(int)
         for receives in upcoming:
             for receive in receives:
-                needed[receive] += receive[0] in self._far
+                needed[receive] += 1
             # A peer's first receive is never early: it may block until the peer connects, which it does in that round.
             if missing := [one for one in receives if self._posted.get(one) and needed[one] > len(self._early[one])]:
                 sizes = [size for _, size in missing]
                 if self._early_bytes + sum(sizes) > EARLY_BYTES:
                     return
-                block = self._block(world, sum(sizes))
+                block = empty_inbox(world, (sum(sizes),), torch.uint8)
                 for (peer, size), data in zip(missing, block.split_with_sizes(sizes), strict=True):
                     self._early[peer, size].append((self._post(world, "recv", peer, data), data))
                     self._early_bytes += size
-
-    def _block(self, world: World, size: int) -> Tensor:
-        sizes = [block.nbytes for block in self.spare]
-        if size in sizes:
-            return self.spare.pop(sizes.index(size))
-        if self._early_bytes + size + sum(sizes) > EARLY_BYTES:
-            self.spare.clear()
-        return empty_inbox(world, (size,), torch.uint8)
 
     def _post(self, world: World, act: str, peer: int, data: Tensor, size: int = 0) -> dist.Work:
         """Post a "send" or a "recv" that counts as a message of `size` bytes, by default those of `data`."""
@@ -126,8 +126,8 @@ class Mailbox:
 
     def settle(self, world: World, value: Any) -> list[Any]:
         """Do the work of `begin_anew`. A round that all ranks have begun, as another mixer may, keeps its messages."""
-        everyone = world.gather((value, self.sent, self._posted, shared_memory._host()))
-        self._far = {peer for peer, (*_, host) in enumerate(everyone) if host != everyone[world.rank][-1]}
+        everyone = world.gather((value, self.sent, self._posted, world.traffic.round_trip))
+        self._round_trip = max(seconds for *_, seconds in everyone)
         self._is_interrupted = True
         for peer, (_, sent, posted, _) in enumerate(everyone):
             for size in {size for rank, size in sent | posted if rank == world.rank}:
@@ -140,7 +140,6 @@ class Mailbox:
         self._wait([work for work in self._open if not work.is_completed()])
         self._open.clear()
         self._early.clear()
-        self.spare.clear()
         self._early_bytes = 0
         self._is_interrupted = False
         return [value for value, *_ in everyone]

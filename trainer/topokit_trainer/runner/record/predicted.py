@@ -150,5 +150,8 @@ def _exchange_seconds(
         return 0.0
     rounds = (schedule.period or 1) if averaging == "period" else 1
     size = sent / rounds / messages
-    each = seconds_per_step(schedule, network, size, pause / rounds, overlap=config.order == "awc", waiting=waiting)
+    overlap = config.order == "awc"
+    # Only `Nodes.mix` and its relatives post receives early. A user's own algorithm is taken to call them.
+    early = config.algorithm in ("dsgd", "exact-diffusion") or config.algorithm not in ALGORITHMS
+    each = seconds_per_step(schedule, network, size, pause / rounds, overlap=overlap, waiting=waiting, early=early)
     return rounds * each - pause
