@@ -147,7 +147,8 @@ class Clocks:
         # The mixer times a round trip with all-gathers, along the ring of all ranks.
         ring = np.arange(network.nodes), np.roll(np.arange(network.nodes), 1)
         trips = network.link(*ring)[1] + network.link(*ring[::-1])[1]
-        self._short = EARLY_TRIPS[len(sent) > 1] * np.nan_to_num(trips).max()  # seconds
+        has_changing_peers = any(np.unique(each).size < self._connections.size for each in pairs)
+        self._short = EARLY_TRIPS[has_changing_peers] * np.nan_to_num(trips).max()  # seconds
 
     def _pairs(self, messages: MessageList) -> IntArray:
         return messages.source.astype(np.int64) * self._network.nodes + messages.target
@@ -191,7 +192,8 @@ class Clocks:
                 lasted[0] = clocks - begun[0]
             gain = clocks - start
             steady = steady + len(self._rounds) if np.ptp([gain, before]) <= 1e-12 * gain.max() else 0
-            if steady >= len(begun):  # all clocks have advanced equally, for as long as a request is early
+            # All clocks have advanced equally, for as long as nodes take to begin asking early, and a request is early.
+            if steady >= len(begun) + EARLY_ROUNDS * ahead.any():
                 return float(gain.max()) / len(self._rounds)
             before = gain
             ends.append(float(clocks.max()))

@@ -21,6 +21,7 @@ from torch import nn
 from topokit import design, with_failures
 from topokit.errors import TopokitError
 from topokit.network.steps import EARLY_TRIPS
+from topokit.schedule import Schedule
 from topokit_trainer import train
 from topokit_trainer.common import torch_private
 from topokit_trainer.common.ranks.world import SHORT
@@ -170,6 +171,22 @@ def two_mixers(width):
     return first.mixer.rounds, second.mixer.rounds
 
 
+def two_orders():
+    """Return the largest error of two mixers of one size, whose ranks play the nodes in different orders."""
+    W = np.array([[4, 1, 2, 3], [1, 4, 3, 2], [2, 3, 4, 1], [3, 2, 1, 4]]) / 10
+    schedule, values = Schedule.cyclic([W], provenance={"labels": list("abcd")}), 10.0 ** np.arange(RANKS)
+    nodes = [order[dist.get_rank()] for order in ([0, 1, 2, 3], [0, 1, 3, 2])]
+    weights = [nn.Parameter(torch.zeros(WIDTH)) for _ in nodes]
+    mixers = [GossipMixer([x], schedule, node="abcd"[k], broadcast=False) for x, k in zip(weights, nodes, strict=True)]
+    errors = []
+    for _ in range(8):
+        for x, node, mixer in zip(weights, nodes, mixers, strict=True):
+            x.data.fill_(values[node])
+            mixer.mix()
+            errors.append(abs(x[0].item() - W[node] @ values))
+    return max(errors)
+
+
 def freezing():
     loop = Loop("ring").run()
     loop.frozen.data.fill_(dist.get_rank())
@@ -265,6 +282,17 @@ def continued_after_interruption():
     """Return the error of a rank that continues its loop after Ctrl-C has hit the posting of a round."""
     loop = Loop("ring").run()
     with pytest.raises(KeyboardInterrupt), interrupted_at(6):
+        loop.run(1)
+    with pytest.raises(TopokitError) as error:
+        loop.run(1)
+    Loop("ring").run()
+    return str(error.value)
+
+
+def continued_after_interrupted_wait():
+    """Return the error of a rank that continues its loop after Ctrl-C has hit the wait of a round."""
+    loop = Loop("ring").run()
+    with pytest.raises(KeyboardInterrupt), mock.patch.object(mailbox.Mailbox, "_wait", side_effect=KeyboardInterrupt):
         loop.run(1)
     with pytest.raises(TopokitError) as error:
         loop.run(1)

@@ -107,6 +107,16 @@ def test_nodes_ask_early_only_if_a_round_is_short(name, transfer, latencies):
     assert seconds_per_step(design(name, 4), network, 1e4, 1) == pytest.approx(1 + transfer + 0.05 * latencies)
 
 
+@pytest.mark.parametrize(("megabytes", "gain"), [(16, 0.05), (40, 0.05), (70, 0)])
+def test_one_early_round_saves_the_request_if_a_step_computes_for_long(megabytes, gain):
+    network = replace(Network.uniform(4, "10Gbit/s", "50ms"), window=1 << 28)
+    early, late = (
+        seconds_per_step(design("directed-ring", 4), network, megabytes * 1e6, 1, waiting="warm", early=early)
+        for early in (True, False)
+    )
+    assert late - early == pytest.approx(gain)
+
+
 def test_bad_arguments_are_named():
     with pytest.raises(InputError, match="expected 'mixer', 'warm' or 'published'"):
         seconds_per_step(design("ring", N), FAR, SIZE, waiting="all")

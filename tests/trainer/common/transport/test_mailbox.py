@@ -38,10 +38,12 @@ CORE = {
     ),
     **{("loading", overlaps): (workers.loading, overlaps) for overlaps in (False, True)},
     **{("two mixers", width): (workers.two_mixers, width) for width in (WIDTH, 9)},
+    "two orders": (workers.two_orders,),
     "freezing": (workers.freezing,),
     **{("exception", way): (workers.exception, way) for way in ("load", "new mixer")},
     "ctrl-c": (workers.ctrl_c_while_waiting,),
     "continued": (workers.continued_after_interruption,),
+    "continued after a wait": (workers.continued_after_interrupted_wait,),
     "fixed": (workers.with_round_times, "directed-ring", [5.9, 6.1, 1]),
     "changing": (workers.with_round_times, "base-2", [1.4, 1.6, 1]),
     "unequal": (workers.unequal_budgets,),
@@ -82,6 +84,10 @@ def test_two_mixers_take_turns(width):
     assert found(("two mixers", width)) == [(10, 8)] * RANKS
 
 
+def test_two_mixers_may_order_their_nodes_differently():
+    assert max(found("two orders")) < 1e-3
+
+
 def test_layers_can_be_unfrozen_and_frozen():
     for early, unfrozen in found("freezing"):
         assert early == {SIZE + 4 * 16: 2 * EARLY_ROUNDS}
@@ -97,8 +103,9 @@ def test_ranks_continue_after_ctrl_c_in_a_wait():
     assert found("ctrl-c") == [7] * RANKS
 
 
-def test_a_loop_cannot_simply_continue_after_ctrl_c_has_hit_the_posting():
-    assert all("create a new mixer or call load_state_dict" in error for error in found("continued"))
+@pytest.mark.parametrize("case", ["continued", "continued after a wait"])
+def test_a_loop_cannot_simply_continue_after_ctrl_c_has_hit_a_round(case):
+    assert all("create a new mixer or call load_state_dict" in error for error in found(case))
 
 
 def test_ranks_need_not_agree_on_how_far_ahead_they_post():

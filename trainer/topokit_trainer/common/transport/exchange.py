@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
 from typing import Any, TypeAlias
 
 import torch
@@ -180,9 +181,8 @@ class PendingMessages:
         for peer, rows in near.items():
             self._place(number, peer).copy_(rows)
         inbox = self._inbox(number)
-        parts = {peer: early[number, peer] for peer in receives if (number, peer) in early}
-        blocks = {(x.untyped_storage().data_ptr(), x.untyped_storage().nbytes()) for x in parts.values()}
-        if len(parts) == len(receives) and [size for _, size in blocks] == [inbox.nbytes]:  # as was expected
+        parts = {peer: early[number, peer] for peer in sorted(receives) if (number, peer) in early}
+        if len(parts) == len(receives) and _fill_one_block(list(parts.values())):  # as was expected
             inbox = parts[min(parts)].as_strided((inbox.nbytes,), (1,)).view(inbox.dtype).view(inbox.shape)
         else:
             for peer, data in parts.items():
@@ -193,6 +193,13 @@ class PendingMessages:
         """Release the received rows. Other ranks may then overwrite the rows that are in shared memory."""
         if self._shared is not None:
             self._shared.done()
+
+
+def _fill_one_block(parts: Sequence[Tensor]) -> bool:
+    """Return whether these bytes fill their storage in this order. Another mixer may have another order of peers."""
+    block = parts[0].untyped_storage()
+    starts = accumulate((x.nbytes for x in parts), initial=block.data_ptr())
+    return list(starts) == [*(x.data_ptr() for x in parts), block.data_ptr() + block.nbytes()]
 
 
 def with_received(rows: Tensor, received: Tensor | None) -> Tensor:

@@ -79,7 +79,11 @@ class Mailbox:
         def wait() -> list[Tensor | None]:
             if self._mismatches != mismatches:
                 raise TopokitError(INTERRUPTED)
-            self._wait(works)
+            try:
+                self._wait(works)
+            except KeyboardInterrupt:  # a loop that goes on would repeat the round, and send its messages twice
+                self._is_interrupted = True
+                raise
             self._were_short.append(monotonic() < short_until)
             return [data for _, data in taken]
 
