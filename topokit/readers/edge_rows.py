@@ -105,8 +105,8 @@ def is_directed(table: EdgeTable, asked: bool | None, notes: list[str]) -> bool:
                 [IGNORED if each.role == "type" else each.role for each in table.columns], table.one_way
             )
             raise GraphError(
-                f"{place}: the type of an edge must be 'Directed' or 'Undirected', not {kind!r}; to ignore that "
-                f"column, pass {ignoring}"
+                f"{place}: the type of an edge must be 'Directed' or 'Undirected', not {kind!r}; pass "
+                f"{ignoring} to ignore each column marked -, or write delivery or loss for columns of rates"
             )
         if asked not in (None, directed):
             raise GraphError(

@@ -23,8 +23,9 @@ POSITIONS = (
 )
 
 ROLE_OF_RATES = (
-    "give that column a role in --header: delivery if it is the share of messages that arrive, loss if it is the "
-    "share that is lost (twice for two directions), connected if only 0 means no link, or - to ignore it"
+    "give that column a role in --header: delivery if it is the share of messages that arrive, or loss if it is the "
+    "share that is lost (write either twice if each direction has a column); connected if only 0 means no link; or - "
+    "to ignore it"
 )
 
 
@@ -234,7 +235,8 @@ def suggestion(columns: Sequence[Column], one_way: bool = False) -> str | None:
             start = columns[k - 1].cells if k and roles[k - 1] == "time" else ()
             role = _likely_time(column, start) or _likely_value(column.cells, _are_distinct(pairs))
             lacks_start = role in ("end", "duration") and {"time", "date"}.isdisjoint(roles)
-            roles[k] = IGNORED if role in roles or lacks_start else role
+            has_two_weights = role == "weight" and not one_way and _varies(column, list(map(frozenset, pairs)))
+            roles[k] = IGNORED if role in roles or lacks_start or has_two_weights else role
     return as_option(roles, one_way)
 
 

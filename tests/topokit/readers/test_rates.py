@@ -161,3 +161,10 @@ def test_no_design_on_a_graph_uses_a_dead_link():
         with pytest.warns(InputWarning, match="left out 1 pair"):
             schedule = design(graph=graph)
         assert not any(W.to_dense()[0, 1] for W in schedule.rule.connections())
+
+
+def test_a_time_that_differs_by_direction_is_not_suggested_as_a_weight(tmp_path):
+    rows = [(u, v, f"{9 - u}.{v}") for u in range(5) for v in range(5) if u != v]
+    notes = " ".join(read_input(table(tmp_path, "src,dst,rtt_ms", rows), as_graph=True).notes)
+    assert "--header source,target,-" in notes
+    assert "source,target,weight" not in notes

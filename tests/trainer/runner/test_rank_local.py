@@ -175,3 +175,9 @@ def test_a_stored_teleportation_run_with_listed_buffers_resumes(tmp_path, monkey
         run(2)
     with pytest.warns(RuntimeWarning, match="the stored run averages the layers"):
         assert run(4).records[0].last()["step"] == 4
+
+
+def test_a_listed_module_is_no_parameter():
+    module = HEAD[0].rpartition(".")[0]
+    with pytest.warns(RuntimeWarning, match=f"such as {module}.weight, so the module {module} is still averaged"):
+        train("ring", settings(steps=1), nodes=4, model=partial(listing, [module]), data=blobs())

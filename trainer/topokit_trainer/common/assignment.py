@@ -101,7 +101,7 @@ def _nodes(schedule: Schedule, claims: Sequence[Claim], share: int) -> list[int]
     try:
         of_named, of_hosts = iter(names.find(named, "the ranks' nodes")), iter(by_host.find(hosts, "the hosts"))
     except InputError as error:
-        raise InputError(f"{error}. Otherwise, {WAYS}") from None
+        raise InputError(f"{error}{'.' * (not str(error).endswith('?'))} Otherwise, {WAYS}") from None
     nodes = [next(of_named if claim.node else of_hosts) for claim in claims for _ in range(share)]
     if -1 in nodes:
         raise InputError(f"rank {nodes.index(-1) // share} is a node that was removed from {schedule.name}; {WAYS}")

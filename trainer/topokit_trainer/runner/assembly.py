@@ -16,7 +16,12 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import import_seeded, keyed_seed, seeded
-from topokit_trainer.common.torch_private import IGNORED_NAMES, is_ignored_by_ddp, tensors_ignored_by_ddp
+from topokit_trainer.common.torch_private import (
+    IGNORED_NAMES,
+    is_ignored_by_ddp,
+    names_ignored_by_ddp,
+    tensors_ignored_by_ddp,
+)
 from topokit_trainer.runner.algorithms import Algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TYPES, TrainConfig
 from topokit_trainer.runner.config_file import SCHEDULE, own_parts, require_option
@@ -256,6 +261,8 @@ def _keeping_local(
     named = [*model.named_parameters(), *model.named_buffers()]
     names = [name for name, x in named if x in ignored or is_ignored_by_ddp(x)]
     stacks = stacks_without(names)
+    if modules := sorted(set(names_ignored_by_ddp(model)).intersection(dict(model.named_modules()))):
+        warn(f"{IGNORED_NAMES} takes names such as {modules[0]}.weight, so the module {modules[0]} is still averaged")
     if stacks.slots == stacks.all_slots and stacks.buffers.keys().isdisjoint(names):
         return stacks, []  # whatever is listed never changes
     # Released versions averaged these layers, which shows in the size of a message. Such a run goes on as it began.

@@ -76,8 +76,12 @@ class TrainingResult(Result):
         rows = [[c.label, role, c.messages_per_round, c.distance_cell] for c, role in shown.values()]
         return ["topology", "best with", "messages per round", "distance"], rows
 
+    @property
+    def _was_cut_short(self) -> bool:
+        return any(candidate.why.endswith(ENDINGS["time"]) for candidate in self.ranking.candidates)
+
     def _print_if_cut_short(self) -> None:
-        if any(candidate.why.endswith(ENDINGS["time"]) for candidate in self.ranking.candidates):
+        if self._was_cut_short:
             out.text("Some searches were cut short; raise --time-limit for better schedules.")
 
     def _print_advice(self) -> None:
@@ -92,7 +96,8 @@ class TrainingResult(Result):
         enough = ranking.enough.max_degree or 0
         most = ranking.peers_tried[-1]
         if enough < most:
-            out.text(f"More than {count(enough, 'peer')} per round would hardly help (tried up to {most}).")
+            helps = "did not help in the time limit" if self._was_cut_short else "would hardly help"
+            out.text(f"More than {count(enough, 'peer')} per round {helps} (tried up to {most}).")
         elif enough < self.request.possible_peers:
             out.text(f"More than {count(enough, 'peer')} per round may still help; raise --max-degree to see.")
         self._print_if_cut_short()
