@@ -401,11 +401,8 @@ def with_lost_rank(name):
 
 
 def ending_at_once(width):
-    """Run a directed ring whose rank 1 is slow, and return without any collective operation."""
+    """Run a directed ring and return without any collective operation."""
     init_process_group("gloo", timeout=TIMEOUT)
     loop = Loop("directed-ring", width)
     with as_if_distant():
-        for _ in range(8):
-            loop.run(1)
-            time.sleep(0.15 * (dist.get_rank() == 1))
-    return loop.mixer.rounds
+        return loop.run(14).mixer.rounds

@@ -39,7 +39,7 @@ def train(ending, blocked):
 
 
 def serve_store(listener):
-    store = dist.TCPStore(*listener.getsockname(), is_master=True, master_listen_fd=listener.fileno())
+    store = dist.TCPStore(*listener.getsockname(), is_master=True, master_listen_fd=listener.fileno(), use_libuv=False)
     time.sleep(4 * TIMEOUT)
     os._exit(store is None)
 

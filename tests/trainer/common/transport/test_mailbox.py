@@ -193,7 +193,9 @@ def test_all_processes_of_a_script_end():
 def test_the_last_messages_of_a_rank_that_ends_still_cross_a_slow_link():
     if not namespaces_allowed():
         pytest.skip("network namespaces need root")
-    pairs = [Pair(i, j, 2e6 if (i, j) == (0, 1) else 1e8, 0.002) for i, j in permutations(range(RANKS), 2)]
+    pairs = [Pair(i, j, 1e8, 0.05 if {i, j} == {0, 1} else 0.001) for i, j in permutations(range(RANKS), 2)]
     with network_hosts([1e8] * RANKS, pairs=pairs) as hosts:
         hosts.limit_socket_buffers(1 << 21)
-        assert hosts.run(workers.ending_at_once, 25_000, timeout=2 * TIMEOUT) == [8] * RANKS
+        # Rank 1's small window keeps the messages of rank 0 in that rank's socket.
+        subprocess.run(hosts.command(1, "sysctl", "-qw", "net.ipv4.tcp_rmem=4096 32768 32768"), check=True)
+        assert hosts.run(workers.ending_at_once, 25_000, timeout=2 * TIMEOUT) == [14] * RANKS
