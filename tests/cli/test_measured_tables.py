@@ -52,7 +52,9 @@ def test_design_takes_the_schedule_that_export_saved(run, short_searches):
     assert "removes nodes from a graph" in run("design", "-n", 4, "--without", 1).stderr
 
 
-@pytest.mark.parametrize("header", [[], ["--header", "source,target,delivery"]])
+@pytest.mark.parametrize(
+    "header", [[], pytest.param(["--header", "source,target,delivery"], marks=pytest.mark.integration)]
+)
 def test_the_commands_read_the_table_alike(run, header):
     write_survey(RADIOS[:5], "src,dst,quality" if header else "src,dst,pdr")
     run("design", "survey.csv", *header, "-o", "all.json")
@@ -85,6 +87,7 @@ def test_a_run_that_ignored_the_rates_resumes_without_them(run):
     assert run("train", "survey.csv", *TRAIN, "--steps", 9, "--out", "run", "--link-failures", 0.1).status == 1
 
 
+@pytest.mark.integration
 def test_a_sparse_network_needs_rates_only_for_its_links(run, short_searches):
     rows = [
         f"{u},{v},50Mbit/s,4ms,0.{k + 1}\n"

@@ -3,7 +3,7 @@
 import pytest
 from torch.utils.data import DataLoader
 
-from topokit.errors import InputError
+from topokit.errors import InputError, InputWarning
 from topokit_cli.main import main
 from topokit_trainer import Problem, TrainConfig, sweep, train
 from topokit_trainer.runner import algorithms, nodes
@@ -66,9 +66,10 @@ def test_notes_on_what_is_not_used_are_shown_once(capsys, call, options, times):
     data = blobs()
     loaders = DataLoader(data.train, 8), DataLoader(data.test, 8)
     config = settings(partition=counts_of(list("abc")), **SHORT)
-    call("ring", config, nodes=3, data=loaders, model=linear, **options)
+    with pytest.warns(InputWarning, match="matched by position"):
+        call("ring", config, nodes=3, data=loaders, model=linear, **options)
     shown = capsys.readouterr().err
-    assert shown.count("not the DataLoader's 8") == shown.count("got the rows in order") == times
+    assert shown.count("not the DataLoader's 8") == shown.count("matched by position") == times
 
 
 def test_keywords_of_train_override_its_configuration():
