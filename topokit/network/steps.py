@@ -66,7 +66,8 @@ def seconds_per_step(
         ``net.ipv4.tcp_slow_start_after_idle=0``.
     early : bool, default True
         Whether receivers ask up to four rounds early, as in plain gossip: within 64 MiB of buffers, and while rounds
-        last less than 6 round trips, or 1.5 if the peers change. With compressors and outer steps, they never do.
+        last less than 6 round trips, or 1.5 if the peers change. The network must have round trips of 10 ms or more.
+        With compressors and outer steps, receivers ask when the round begins.
 
     Notes
     -----
@@ -148,7 +149,7 @@ class Clocks:
         ring = np.arange(network.nodes), np.roll(np.arange(network.nodes), 1)
         trips = network.link(*ring)[1] + network.link(*ring[::-1])[1]
         has_changing_peers = any(np.unique(each).size < self._connections.size for each in pairs)
-        self._short = EARLY_TRIPS[has_changing_peers] * np.nan_to_num(trips).max()  # seconds
+        self._short = EARLY_TRIPS[has_changing_peers] * np.where(trips >= 2 * LONG_LINK, trips, 0).max()  # seconds
 
     def _pairs(self, messages: MessageList) -> IntArray:
         return messages.source.astype(np.int64) * self._network.nodes + messages.target

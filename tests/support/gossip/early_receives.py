@@ -20,7 +20,7 @@ from torch import nn
 
 from topokit import design, with_failures
 from topokit.errors import TopokitError
-from topokit.network.steps import EARLY_TRIPS
+from topokit.network.steps import EARLY_TRIPS, LONG_LINK
 from topokit.schedule import Schedule
 from topokit_trainer import train
 from topokit_trainer.common import torch_private
@@ -47,7 +47,7 @@ def through_sockets(calls, blocked=()):
 
 
 def as_if_distant():
-    return mock.patch.object(mailbox, "EARLY_TRIPS", (1e12, 1e12))
+    return mock.patch.multiple(mailbox, EARLY_TRIPS=(1e12, 1e12), LONG_LINK=0)
 
 
 def on_own_host(ranks_per_host=1):
@@ -135,6 +135,16 @@ def with_round_times(name, times):
             loop.run(9)
         found.append(sum(early().values()))
     return found
+
+
+def with_round_trip(seconds):
+    """Return the early receives if the ranks' fastest all-gathers have taken `seconds` for each hop."""
+    loop = Loop("directed-ring")
+    loop.mixer._group.world.traffic.round_trip = seconds
+    clock = mock.patch("topokit_trainer.common.ranks.world.monotonic", partial(next, count(0, 60)))
+    with clock, mock.patch.object(mailbox, "LONG_LINK", LONG_LINK):
+        loop.run()
+    return sum(early().values())
 
 
 def new_schedules(names):

@@ -53,6 +53,7 @@ FURTHER = {
     **{(name, overlaps): (workers.plain, name, overlaps) for name in NAMES for overlaps in (False, True)},
     **{("mixer", k, o): (both_ways, workers.trained, o, one) for k, one in enumerate(METHODS) for o in (False, True)},
     **{("run", k): (both_ways, workers.run_of, *run) for k, run in enumerate(RUNS)},
+    **{("round trip", seconds): (workers.with_round_trip, seconds) for seconds in (0.009, 0.011)},
     "two per host": (workers.two_per_host,),
     "failed run": (workers.failed_run,),
     "everywhere": (workers.interrupted_everywhere,),
@@ -141,6 +142,12 @@ def test_the_results_are_the_same_bit_for_bit(name):
 @pytest.mark.integration
 def test_ranks_of_one_host_still_share_memory():
     assert found("two per host") == [{SIZE: 2 * EARLY_ROUNDS}] * RANKS
+
+
+@pytest.mark.integration
+def test_no_receive_is_early_on_short_links():
+    assert found(("round trip", 0.009)) == [0] * RANKS
+    assert found(("round trip", 0.011)) == [EARLY_ROUNDS] * RANKS
 
 
 @pytest.mark.integration

@@ -27,7 +27,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from topokit.errors import TopokitError
-from topokit.network.steps import EARLY_BYTES, EARLY_ROUNDS, EARLY_TRIPS
+from topokit.network.steps import EARLY_BYTES, EARLY_ROUNDS, EARLY_TRIPS, LONG_LINK
 from topokit_trainer.common.ranks.world import PeerLostError, World, collective
 from topokit_trainer.common.transport.distributed import Messages, empty_inbox, for_backend
 from topokit_trainer.common.transport.interface import Receive
@@ -46,7 +46,7 @@ class Mailbox:
         self._open: dict[dist.Work, int] = {}  # the operations that nobody has waited for, each with its peer
         self._early: defaultdict[Receive, deque[tuple[dist.Work, Tensor]]] = defaultdict(deque)
         self._early_bytes = 0
-        self._round_trip = 0.0  # seconds
+        self._round_trip = 0.0  # seconds, or 0 on short links, where more buffers cost more than the wait
         self._senders: set[int] = set()  # of the last round
         self._were_short = deque([False], maxlen=EARLY_ROUNDS)  # for each of the latest rounds
         self._is_interrupted = False  # whether Ctrl-C may have left `_early` out of order
@@ -131,7 +131,7 @@ class Mailbox:
     def settle(self, world: World, value: Any) -> list[Any]:
         """Do the work of `begin_anew`. A round that all ranks have begun, as another mixer may, keeps its messages."""
         everyone = world.gather((value, self.sent, self._posted, world.traffic.round_trip))
-        self._round_trip = max(seconds for *_, seconds in everyone)
+        self._round_trip = max(seconds if seconds >= 2 * LONG_LINK else 0.0 for *_, seconds in everyone)
         self._is_interrupted = True
         for peer, (_, sent, posted, _) in enumerate(everyone):
             for size in {size for rank, size in sent | posted if rank == world.rank}:
