@@ -7,17 +7,18 @@ all-reduce, and one over a binary tree::
     python tests/benchmarks/bench_network.py
     python tests/benchmarks/bench_network.py --rates 200 --hosts 4
 
-With ``--delays``, the hosts are far apart instead. The steps of `GossipMixer` are then timed beside what each rule of
-waiting predicts::
+With ``--delays``, the hosts are far apart instead. The steps of `GossipMixer` are then timed beside a plain loop that
+posts its receives early, and beside what each rule of waiting predicts. ``--baseline`` adds the mixer of another
+checkout, and compares the two on loopback too. All sizes take about half an hour::
 
-    python tests/benchmarks/bench_network.py --delays
+    python tests/benchmarks/bench_network.py --delays --size 4000 40000
+    python tests/benchmarks/bench_network.py --delays --baseline ../topokit-0.9.0
 
 ``pytest -m slow tests/trainer/runner/ranks/test_measure.py`` tests the measurement on the same hosts.
 """
 
 import argparse
 import tempfile
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -26,7 +27,7 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-import networkx as nx
+import network_delays
 import numpy as np
 import torch
 import torch.distributed as dist
@@ -34,31 +35,19 @@ from timing import emulated_hosts, ranks_in_turns
 
 from topokit.designer import design
 from topokit.matrix.traffic import messages_of_matrix
-from topokit.names import as_schedule
-from topokit.network import Link, Network, allreduce_seconds, round_seconds, seconds_per_step
+from topokit.network import Network, allreduce_seconds, round_seconds
 from topokit.schedule import Schedule
 from topokit.text.tables import format_table
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.gossip import GossipMixer
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.ranks.measure import MeasureSettings, measure
 from topokit_trainer.runner.ranks.process_group import open_world
-
-from support.processes.hosts import Pair
 
 TOPOLOGIES = ("ring", "one-peer-exponential", "exponential", "torus", "complete")
 GLOO, TREE = "all-reduce (gloo)", "all-reduce (tree, one piece)"
 SETTINGS = MeasureSettings(time_limit=120.0, device="cpu")
 REPEATS = 5
 MESSAGE_SECONDS = 0.25  # that one message takes on the slowest link
-
-# Six hosts on a line, at these seconds from the first. Some pairs are near, and others far.
-PLACES = np.array([0.0, 0.015, 0.085, 0.105, 0.135, 0.15])
-DELAYS = np.abs(PLACES[:, None] - PLACES)
-FAR_RATE = 100.0  # Mbit/s
-PAYLOAD = 0.95  # of a link's rate
-COMPUTE = 0.1  # seconds for which a step sleeps
-WARM_STEPS, TIMED_STEPS = 6, 12
 
 
 @dataclass(frozen=True)
@@ -142,73 +131,17 @@ def link_errors(case: Case, network: Network) -> list[float]:
     return (measured / np.array(case.rates)[pairs].min(axis=0)).tolist()
 
 
-def far_schedules() -> dict[str, Schedule]:
-    """Give a directed ring, a tree, and matchings whose slow pairs take turns."""
-
-    def pairs(*matched: tuple[int, int]) -> np.ndarray[Any, Any]:
-        order = np.arange(len(PLACES))
-        for i, j in matched:
-            order[[i, j]] = j, i
-        return (np.eye(len(PLACES)) + np.eye(len(PLACES))[order]) / 2
-
-    ring = (np.eye(len(PLACES)) + np.roll(np.eye(len(PLACES)), 1, axis=0)) / 2
-    tree = design(nx.Graph([(0, 1), (1, 2), (2, 3), (3, 4), (3, 5)]))
-    matchings = [pairs((0, 2), (3, 4)), pairs((0, 1), (2, 3), (4, 5)), pairs((0, 1), (2, 5))]
-    return {"directed ring": as_schedule(ring), "tree": tree, "matchings": as_schedule(matchings)}
-
-
-def time_steps(schedules: dict[str, Schedule], size: int) -> dict[tuple[str, bool], float]:
-    """On a rank: give the seconds of a step of the mixer with each schedule, blocking and overlapped."""
-    found = {}
-    with open_world(TrainConfig(device="cpu", timeout=120)):
-        for name, schedule in schedules.items():
-            mixer = GossipMixer(torch.nn.Linear(size // 4, 1, bias=False), schedule, broadcast=False)
-            for overlap in (False, True):
-                ends = [_sleep_and_mix(mixer, overlap) for _ in range(WARM_STEPS + TIMED_STEPS)]
-                found[name, overlap] = (ends[-1] - ends[WARM_STEPS - 1]) / TIMED_STEPS
-    return found
-
-
-def _sleep_and_mix(mixer: GossipMixer, overlap: bool) -> float:
-    if overlap:
-        mixer.start()
-    time.sleep(COMPUTE)
-    if overlap:
-        mixer.finish()
-    else:
-        mixer.mix()
-    return time.perf_counter()
-
-
-def compare_waiting(size: int) -> list[list[Any]]:
-    """Give for each schedule the measured seconds of a step, and the prediction of each rule over those."""
-    schedules, hosts = far_schedules(), range(len(PLACES))
-    pairs = [Pair(i, j, FAR_RATE * 1e6, float(DELAYS[i, j])) for i, j in permutations(hosts, 2)]
-    with emulated_hosts([FAR_RATE] * len(hosts), pairs=pairs) as up:
-        ranks = up.run(time_steps, schedules, size, timeout=600)
-    links = tuple(Link(pair.source, pair.target, PAYLOAD * pair.rate / 8, pair.latency) for pair in pairs)
-    network = Network(Network.uniform(len(hosts), PAYLOAD * FAR_RATE * 1e6 / 8).hosts, links)
-    rows = []
-    for name, overlap in ranks[0]:
-        measured = max(rank[name, overlap] for rank in ranks)
-        step = partial(seconds_per_step, schedules[name], network, size, COMPUTE, overlap=overlap)
-        together = round_seconds(schedules[name], network, size).seconds
-        predicted = [step(), step(waiting="published"), max(COMPUTE, together) if overlap else COMPUTE + together]
-        rows.append([name, "overlapped" if overlap else "blocking", measured, *(x / measured for x in predicted)])
-    return rows
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rates", type=float, nargs="+", default=[100, 200, 1000], help="Mbit/s (%(default)s)")
     parser.add_argument("--hosts", type=int, default=8, help="number of hosts (%(default)s)")
     parser.add_argument("--delays", action="store_true", help="time the mixer on hosts with unequal delays")
-    parser.add_argument("--size", type=int, default=4000, help="bytes of the model, with --delays (%(default)s)")
+    sizes = "bytes of the model, with --delays (%(default)s)"
+    parser.add_argument("--size", type=int, nargs="+", default=[4000, 40_000, 400_000, 5_000_000], help=sizes)
+    parser.add_argument("--baseline", type=Path, help="another checkout, whose mixer --delays times too")
     given = parser.parse_args()
     if given.delays:
-        print("predicted over measured seconds of a step, for each rule of waiting")
-        headings = ["", "", "measured s", "mixer", "published", "slowest link"]
-        print(*format_table(headings, compare_waiting(given.size)), sep="\n")
+        network_delays.main(given.size, given.baseline)
         return
     cases = [Case((rate,) * given.hosts) for rate in given.rates]
     cases += [Case((200,) * (given.hosts // 2), ranks_per_host=2), Case((100,) + (200,) * (given.hosts - 1))]
