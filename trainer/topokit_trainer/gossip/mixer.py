@@ -150,6 +150,8 @@ class GossipMixer(Mixer[FixedGroup]):
 
     On a CPU, the mixer keeps one copy of the parameters for each peer of a round, or three copies if ranks on the same
     host use shared memory. Asynchronous gossip keeps two copies, or three with `acid`, and up to five more temporarily.
+    Early receives add up to 64 MiB if round trips take at least 10 ms, and rounds less than six of them (1.5 if the
+    peers change). To recover from an exception, all ranks must leave their loops, and load a state or create a mixer.
 
     Examples
     --------
