@@ -11,7 +11,7 @@ from scipy.spatial.distance import cdist, pdist
 
 from topokit import pictures, with_failures
 from topokit.designer import design, design_graph, design_matrix
-from topokit.errors import InputError
+from topokit.errors import InputError, InputWarning
 from topokit.graphs.sketch import graph_provenance
 from topokit.learned.placement.renumbering import renumbered
 from topokit.pictures import caption, plot_graph, plot_weights
@@ -360,7 +360,9 @@ def test_rounds_are_drawn_on_the_users_graph():
 def test_failed_links_differ_from_unused_ones():
     losses = np.zeros((5, 5))
     losses[0, 1] = losses[1, 0] = 1 - 1e-9
-    (axes,) = plot_graph(with_failures(on_a_map(), link_failures=losses), rounds=[0]).axes
+    with pytest.warns(InputWarning, match="matched by position"):
+        failing = with_failures(on_a_map(), link_failures=losses)
+    (axes,) = plot_graph(failing, rounds=[0]).axes
     assert (set(links_drawn(axes, FAILED["color"])), set(links_drawn(axes, COLOURS[0]))) == ({"ab"}, {"cd"})
     assert len(links_drawn(axes, UNUSED["color"])) == 6
 

@@ -20,6 +20,7 @@ def counts_of(names):
     return pd.DataFrame({"node": names, "1": [9, 0, 3], "0": [1, 7, 5]})
 
 
+@pytest.mark.filterwarnings("ignore:.*matched by position:topokit.errors.InputWarning")  # the frame without names
 @pytest.mark.parametrize("names", [[2, 0, 1], ["oslo", "lima", "rome"]])
 @pytest.mark.integration
 def test_a_frame_splits_the_data_as_its_file_does(tmp_path, names):

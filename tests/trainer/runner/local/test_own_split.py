@@ -12,7 +12,7 @@ import torch
 from torch.utils.data import TensorDataset
 
 from topokit.designer import design
-from topokit.errors import InputError
+from topokit.errors import InputError, InputWarning
 from topokit.learned import place_for_data
 from topokit.names import as_schedule
 from topokit_trainer import Trainer
@@ -30,6 +30,7 @@ SAMPLES, CLASSES = 600, 12
 NUMBERED = TensorDataset(torch.arange(SAMPLES, dtype=torch.float64)[:, None], torch.arange(SAMPLES) % CLASSES)
 DATA = Data(NUMBERED, NUMBERED)
 RING = design("ring", 3)
+NAMED_ROWS = pytest.mark.filterwarnings("ignore:.*matched by position:topokit.errors.InputWarning")
 ORDER = np.random.default_rng(0).permutation(SAMPLES).tolist()
 UNEQUAL = [ORDER[:5], ORDER[5:45], ORDER[45:300]]
 
@@ -73,6 +74,7 @@ INDEX_FILES = {
 }
 
 
+@NAMED_ROWS
 @pytest.mark.parametrize("form", INDEX_FILES)
 def test_each_node_gets_the_samples_that_the_file_lists(tmp_path, form):
     in_order = np.arange(SAMPLES).reshape(3, -1).tolist()  # the first line looks like a header
@@ -89,6 +91,7 @@ def test_an_array_holds_indices_or_counts(tmp_path, save):
     assert counted(shares) == [{0: 7, 1: 2}, {1: 9}, {0: 30, 1: 1}]
 
 
+@NAMED_ROWS
 @pytest.mark.parametrize(
     "content",
     [
@@ -104,6 +107,7 @@ def test_counts_are_drawn_from_the_classes_that_the_file_names(tmp_path, content
     assert shares == split_of(tmp_path, content)[0] != split_of(tmp_path, content, seed=1)[0]
 
 
+@NAMED_ROWS
 def test_other_headings_are_matched_by_the_names_of_the_dataset_or_in_order(tmp_path):
     content = "node,dog,cat\na,7,2\nb,0,9\nc,30,1"
     shares, notes = split_of(tmp_path, content)
@@ -258,5 +262,6 @@ def test_no_setting_repeats_a_long_value(value):
 
 def test_a_note_says_that_names_could_not_be_matched(tmp_path):
     counts = "node,0,1\nlima,5,1\noslo,2,7\nrome,4,4"
-    assert "rows in order (lima, oslo" in split_of(tmp_path, counts)[1]
-    assert "rows in order" not in split_of(tmp_path, counts, design(nx.path_graph(["oslo", "rome", "lima"])))[1]
+    with pytest.warns(InputWarning, match="lima is 0, oslo is 1"):
+        assert "matched by position" in split_of(tmp_path, counts)[1]
+    assert "by position" not in split_of(tmp_path, counts, design(nx.path_graph(["oslo", "rome", "lima"])))[1]
