@@ -46,7 +46,8 @@ LEGEND = """\
 ## How to read the pictures
 
 Lines are exchanges in both directions, and arrows go from sender to receiver. Wider lines have more weight, and dashed
-ones a negative weight. Grey edges are used in other rounds.
+ones a negative weight. Blue pairs average their models, amber pairs partly swap them, and dark red pairs swap them.
+Grey edges are used in other rounds.
 
 In a spectrum, ticks are real eigenvalues, dots are complex ones, and dotted ticks are singular values. The shaded part
 is the [spectral gap](analysis.md#spectral-gap): the larger it is, the sooner the nodes agree.

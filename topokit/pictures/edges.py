@@ -16,6 +16,8 @@ ARCH = 0.15  # the highest arch that stays inside the panel
 MAX_BENT = 4e5  # edges are not bent if edges times nodes exceeds this, because they are too dense to distinguish
 # Candidate control points of a curve: offsets along the edge and perpendicular to it, as fractions of its length.
 BENDS = ((0.5, 0.0), *((along, side * k / 16) for k in range(1, 25) for along in (0.5, 0.2, 0.8) for side in (1, -1)))
+# A pair averages at the weight 1/2, and swaps at 1. Between these two weights, it counts as partly swapping.
+SWAP_WEIGHTS = (0.6, 0.9)
 
 
 class Edges(NamedTuple):
@@ -24,6 +26,7 @@ class Edges(NamedTuple):
     pairs: IntArray  # shape (m, 2): source and target of the strongest message between the two
     weight: FloatArray  # weight of the strongest message
     mutual: BoolArray  # whether a message is also sent in the opposite direction
+    swap: IntArray  # 1 if the two nodes partly swap their values, 2 if they swap them, and otherwise 0
 
 
 def edges_of(W: MixingMatrix, copies: int = 1) -> Edges:
@@ -34,7 +37,12 @@ def edges_of(W: MixingMatrix, copies: int = 1) -> Edges:
     pairs = np.stack((W.source[sent], W.target[sent]), axis=1) % n
     _, first, edge = np.unique(pairs.min(axis=1) * n + pairs.max(axis=1), return_index=True, return_inverse=True)
     back = pairs[:, 0] != pairs[first[edge], 0]
-    return Edges(pairs[first], W.weight[sent[first]], np.bincount(edge, back) > 0)
+    mutual = np.bincount(edge, back) > 0
+    # The weights of a node do not describe a swap if it keeps several copies, or if one of them is negative.
+    can_swap = mutual & (copies == 1) & ~np.isin(pairs[first], W.target[W.weight < -1e-9]).any(axis=1)
+    mean_weight = np.bincount(edge, W.weight[sent]) / 2  # of the two directions
+    swap = np.searchsorted(SWAP_WEIGHTS, mean_weight.round(9)) * can_swap
+    return Edges(pairs[first], W.weight[sent[first]], mutual, swap)
 
 
 def curves_of(pairs: IntArray, layout: GraphLayout, point: float, disc: float) -> FloatArray:

@@ -14,13 +14,20 @@ from matplotlib.patheffects import withStroke
 from scipy.spatial import KDTree
 
 from topokit.matrix import FloatArray, IntArray
-from topokit.pictures.edges import HEAD, Edges, curves_of, heads_of, paths_of
+from topokit.pictures.edges import HEAD, SWAP_WEIGHTS, Edges, curves_of, heads_of, paths_of
 from topokit.pictures.figures import fitted, inches_of
 from topokit.pictures.layouts import GraphLayout
 from topokit.pictures.style import COLOURS, FAINT, INK, MUTED
 
 EXTENT = 1.16  # half the side of a panel, where nodes are at -1 to 1
 HANDOVER = COLOURS[1]
+# By `Edges.swap`: blue, amber and dark red. They also differ in lightness, for colour-blind readers and greyscale.
+SWAP_COLOURS = (COLOURS[0], COLOURS[5], COLOURS[9])
+SWAP_LABELS = (
+    f"averages (weight up to {SWAP_WEIGHTS[0]})",
+    f"partly swaps (up to {SWAP_WEIGHTS[1]})",
+    f"swaps (above {SWAP_WEIGHTS[1]})",
+)
 THINNEST = 0.25  # points; thinner lines would be invisible
 LONGEST_NAME = 1.0  # inches
 CROWDED = 0.6  # names are omitted if they would cover more than this area, a ninth of the panel
@@ -78,7 +85,7 @@ class Panel:
         return float(room * strongest / np.abs(edges.weight).max())
 
     def draw_edges(self, edges: Edges, strongest: float, widest: float) -> None:
-        """Draw exchanges as lines and one-way messages as arrows. Negative weights are dashed.
+        """Draw exchanges as lines and one-way messages as arrows. Negative weights are dashed, and swaps coloured.
 
         Widths are proportional to the weights, and the weight `strongest` is `widest` points wide.
         """
@@ -88,11 +95,12 @@ class Panel:
         # Lines that would fill the panel are translucent. Many short ones do not.
         ink = max(float(widths @ np.linalg.norm(curves[:, 2] - curves[:, 0], axis=1)), 1.0)
         look: dict[str, Any] = {"alpha": float(np.clip(300 / ink, 0.04, 1.0)), "zorder": 1}
-        for chosen, dashes in ((edges.weight >= 0, "solid"), (edges.weight < 0, (0, (2.5, 1.5)))):
+        solid = [((edges.weight >= 0) & (edges.swap == k), colour, "solid") for k, colour in enumerate(SWAP_COLOURS)]
+        for chosen, colour, dashes in (*solid, (edges.weight < 0, COLOURS[0], (0, (2.5, 1.5)))):
             if chosen.any():
                 own = widths[chosen]
                 width = float(own[0]) if np.ptp(own) < 1e-9 else own  # a scalar width makes files much smaller
-                style: dict[str, Any] = {"colors": COLOURS[0], "linewidths": width, "linestyles": dashes}
+                style: dict[str, Any] = {"colors": colour, "linewidths": width, "linestyles": dashes}
                 self.axes.add_collection(LineCollection(paths_of(curves[chosen]), **style, **look))
         if edges.mutual.all():
             return
@@ -169,22 +177,35 @@ class Panel:
             self.axes.text(x, y, shown, path_effects=[withStroke(linewidth=1.5, foreground="white")], **look)
 
 
-def weight_marks(weights: FloatArray, widest: float, *, unused: bool, failed: bool) -> dict[str, Line2D]:
-    """Return the legend handles for rounds on the user's graph: three weights, and the other links."""
+def weight_marks(weights: FloatArray, widest: float) -> dict[str, Line2D]:
+    """Return the legend handles for the widths of three weights."""
     sizes = np.abs(weights)
     sizes = sizes.clip(min=sizes.max(initial=0) * min(THINNEST / widest, 1))  # smaller weights look the same
-    marks = {
+    return {
         f"weight {size:.2g}": Line2D([], [], color=COLOURS[0], linewidth=widest * size / sizes.max())
         for size in (np.linspace(sizes.max(), sizes.min(), 3) if sizes.size else ())
     }
+
+
+def swap_marks(weights: FloatArray, swaps: IntArray, widest: float) -> dict[str, Line2D]:
+    """Return a legend handle for each colour of edges that occurs. It is as wide as the widest of these edges."""
+    widths = np.maximum(THINNEST, widest * np.abs(weights) / np.abs(weights).max())
+    return {
+        SWAP_LABELS[k]: Line2D([], [], color=SWAP_COLOURS[k], linewidth=widths[swaps == k].max())
+        for k in np.unique(swaps).tolist()
+    }
+
+
+def link_marks(*, unused: bool, failed: bool) -> dict[str, Line2D]:
+    """Return the legend handles for the links of the user's graph that carry no message."""
     others = (("unused link", UNUSED, unused), ("failed link", FAILED, failed))
-    return marks | {label: Line2D([], [], **look) for label, look, occurs in others if occurs}
+    return {label: Line2D([], [], **look) for label, look, occurs in others if occurs}
 
 
-def teleportation_marks() -> dict[str, Line2D]:
-    """Return the legend handles for a plot of TELEPORTATION's rounds, by label."""
+def teleportation_marks(mixing: dict[str, Line2D]) -> dict[str, Line2D]:
+    """Return the legend handles for TELEPORTATION's rounds. `mixing` has those of the edges if their colours differ."""
     return {
         "active": Line2D([], [], color=INK, marker="o", markersize=7, linestyle="none"),
         "hand-over": Line2D([], [], color=HANDOVER, marker=">", linewidth=1),
-        "mixing": Line2D([], [], color=COLOURS[0]),
+        **(mixing or {"mixing": Line2D([], [], color=COLOURS[0])}),
     }

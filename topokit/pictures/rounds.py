@@ -88,7 +88,9 @@ def plot_graph(
     Returns
     -------
     matplotlib.figure.Figure
-        Lines are two-way exchanges, and arrows go from sender to receiver; wider lines have more weight. For
+        Lines are two-way exchanges, and arrows go from sender to receiver; wider lines have more weight. Two
+        nodes that give each other a mean weight above 0.6 partly swap their values, and their line is amber. Above 0.9,
+        it is dark red. All other lines are blue, as are those of nodes with negative weights or with two copies. For
         TELEPORTATION, idle nodes are pale, and orange arrows hand the models over to the active nodes of the round. For
         trees, the first panel shows all trees and the next panels show the seven largest; wider lines carry a larger
         share. If the schedule has kept the user's graph, its unused links are grey, and only one round has names.
@@ -131,13 +133,20 @@ def _draw_rounds(cells: Sequence[RoundPanel], named: Mapping[str, Schedule], dra
 
 
 def _legend_marks(drawings: Collection[Drawing], widest: float) -> dict[str, Any]:
-    from topokit.pictures.panel import teleportation_marks, weight_marks
+    from topokit.pictures.panel import link_marks, swap_marks, teleportation_marks, weight_marks
 
+    swaps = _swaps(drawings)
+    colours = swap_marks(_weights(drawings), swaps, widest) if swaps.any() else {}
     if any(drawing.active for drawing in drawings):
-        return teleportation_marks()
+        return teleportation_marks(colours)
     if any(drawing.on_graph for drawing in drawings):
-        return weight_marks(_weights(drawings), widest, **_other_links(drawings))
-    return {}
+        return (colours or weight_marks(_weights(drawings), widest)) | link_marks(**_other_links(drawings))
+    return colours
+
+
+def _swaps(drawings: Collection[Drawing]) -> IntArray:
+    swaps = [edges.swap for drawing in drawings for edges in drawing.edges]
+    return np.concatenate(swaps) if swaps else np.zeros(0, dtype=np.int64)  # trees have no edges
 
 
 def _weights(drawings: Collection[Drawing]) -> FloatArray:
@@ -212,6 +221,8 @@ def _caption(drawings: Sequence[Drawing]) -> str:
         "arrows go from sender to receiver": not mutual.all(),
         "lines are exchanges both ways": mutual.any(),
         "wider lines have more weight": weights.size and np.ptp(np.abs(weights)) > 1e-9,
+        "amber pairs partly swap their models": 1 in _swaps(drawings),
+        "dark red pairs swap their models": 2 in _swaps(drawings),
         "dashed lines have negative weight": (weights < 0).any(),
         "grey edges are used in other rounds": any(len(each.possible) and not each.on_graph for each in drawings),
         "grey edges have failed": any(each.planned and not each.on_graph for each in drawings),

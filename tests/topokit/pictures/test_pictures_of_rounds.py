@@ -6,7 +6,7 @@ import networkx as nx
 import numpy as np
 import pytest
 from matplotlib.collections import EllipseCollection, LineCollection, PolyCollection
-from matplotlib.colors import to_hex
+from matplotlib.colors import to_hex, to_rgb
 from scipy.spatial.distance import cdist, pdist
 
 from topokit import pictures, with_failures
@@ -14,10 +14,11 @@ from topokit.designer import design, design_graph, design_matrix
 from topokit.errors import InputError, InputWarning
 from topokit.graphs.sketch import graph_provenance
 from topokit.learned.placement.renumbering import renumbered
+from topokit.matrix import MixingMatrix
 from topokit.pictures import caption, plot_graph, plot_weights
 from topokit.pictures.edges import _control_point, edges_of
 from topokit.pictures.layouts import LAYOUTS, lay_out
-from topokit.pictures.panel import FAILED, UNUSED
+from topokit.pictures.panel import FAILED, SWAP_COLOURS, UNUSED
 from topokit.pictures.style import COLOURS, FAINT, INK
 from topokit.readers.files import relabel
 from topokit.registry import TOPOLOGIES
@@ -316,13 +317,13 @@ def test_the_colour_of_no_activity_is_white():
 MAP = {"a": (10, 5), "b": (14, 5), "c": (14, 7), "d": (10, 7), "e": (12, 6.5)}
 
 
-def on_a_map(points=MAP):
+def on_a_map(points=MAP, cd=0.55):
     """Return two weighted matchings on a wheel of five nodes, which has the hub e."""
     graph = nx.Graph()
     graph.add_nodes_from((name, {"pos": point}) for name, point in points.items())
     graph.add_edges_from(["ab", "bc", "cd", "da", "ea", "eb", "ec", "ed"])
     rounds = []
-    for matching in ({(0, 1): 0.25, (2, 3): 0.75}, {(1, 2): 0.5, (0, 4): 0.5}):
+    for matching in ({(0, 1): 0.25, (2, 3): cd}, {(1, 2): 0.5, (0, 4): 0.5}):
         rounds.append(W := np.eye(5))
         for pair, weight in matching.items():
             W[np.ix_(pair, pair)] = [[1 - weight, weight], [weight, 1 - weight]]
@@ -347,14 +348,58 @@ def test_rounds_are_drawn_on_the_users_graph():
     assert drawn(first)[2].get_offsets().tolist() == [[-1, -0.5], [1, -0.5], [1, 0.5], [-1, 0.5], [0, 0.25]]
     widths = links_drawn(first, COLOURS[0]) | links_drawn(second, COLOURS[0])
     assert {link: width / widths["ab"] for link, width in widths.items()} == pytest.approx(
-        {"ab": 1, "cd": 3, "bc": 2, "ae": 2}
+        {"ab": 1, "cd": 2.2, "bc": 2, "ae": 2}
     )
     assert set(links_drawn(first, UNUSED["color"])) == {"ad", "ae", "bc", "be", "ce", "de"}
     assert [[text.get_text() for text in axes.texts] for axes in figure.axes] == [list("abcde"), []]
     (legend,) = figure.legends
     marks = {text.get_text(): line.get_linewidth() for text, line in zip(legend.texts, legend.get_lines(), strict=True)}
-    assert (marks["weight 0.25"], marks["weight 0.75"]) == pytest.approx((widths["ab"], widths["cd"]))
+    assert (marks["weight 0.25"], marks["weight 0.55"]) == pytest.approx((widths["ab"], widths["cd"]))
     assert "grey links are not used in the round" in caption(figure)
+
+
+@pytest.mark.parametrize(
+    ("weight", "swap", "label"),
+    [(0.61, 1, "partly swaps (up to 0.9)"), (0.9, 1, "partly swaps (up to 0.9)"), (1, 2, "swaps (above 0.9)")],
+)
+def test_colour_shows_whether_a_pair_averages_or_swaps(weight, swap, label):
+    figure = plot_graph(on_a_map(cd=weight))
+    found = [links_drawn(figure.axes[0], colour) for colour in SWAP_COLOURS]
+    assert {link: k for k, links in enumerate(found) for link in links} == {"ab": 0, "cd": swap}
+    (legend,) = figure.legends
+    assert [text.get_text() for text in legend.texts] == ["averages (weight up to 0.6)", label, "unused link"]
+    averages, swaps, _ = legend.get_lines()
+    assert (averages.get_color(), swaps.get_color()) == (SWAP_COLOURS[0], SWAP_COLOURS[swap])
+    assert swaps.get_linewidth() == pytest.approx(found[swap]["cd"])
+    assert ("amber" in caption(figure), "dark red" in caption(figure)) == (swap == 1, swap == 2)
+
+
+@pytest.mark.parametrize(
+    ("W", "swap"),
+    [
+        ([[0.4, 0.6], [0.6, 0.4]], [0]),
+        ([[0.2, 0.8], [0.2, 0.8]], [0]),  # both nodes get the same weighted mean
+        ([[0, 1], [0.5, 0.5]], [1]),
+        ([[0, 1, 0], [0, 0, 1], [1, 0, 0]], [0, 0, 0]),  # one-way messages
+        ([[-0.5, 1.5], [1.5, -0.5]], [0]),
+        ([[1, 0], [0, 1]], []),
+    ],
+)
+def test_only_exchanges_with_nonnegative_weights_are_swaps(W, swap):
+    assert edges_of(MixingMatrix.from_matrix(np.array(W, dtype=float))).swap.tolist() == swap
+
+
+def test_swaps_have_a_legend_without_a_users_graph():
+    assert not plot_graph("base-2", 8).legends
+    assert not plot_graph("ceca-1p", 6).legends  # its weights belong to two copies
+    (legend,) = plot_graph("base-2", 5).legends  # one pair has the weight 4/5
+    assert [line.get_color() for line in legend.get_lines()] == list(SWAP_COLOURS[:2])
+
+
+def test_the_colours_of_swaps_differ_in_greyscale():
+    linear = np.array([to_rgb(colour) for colour in SWAP_COLOURS]) ** 2.2
+    lightness = 116 * np.cbrt(linear @ (0.2126, 0.7152, 0.0722)) - 16  # CIE L*, from 0 to 100
+    assert pdist(lightness[:, None]).min() > 15
 
 
 def test_failed_links_differ_from_unused_ones():
