@@ -25,6 +25,7 @@ nav:
       - Analysis and plots: analysis.md
       - Mixing weights: weights.md
       - Learned topologies: learned.md
+      - Rounds for other programs: export.md
   - Train in your own code:
       - A hook for DDP: ddp.md
       - Your own training loop: gossip.md

@@ -46,6 +46,25 @@ class RunResult:
         real clock.
     engine : str
         The gradient engine, and why it was chosen.
+
+    Notes
+    -----
+    docs/training.md describes the main metrics. These are the others:
+
+    - ``excess_loss``, ``gradient_norm``: for a problem, the averaged model's loss above the minimum, and the norm of
+      its gradient.
+    - ``contraction``: the factor by which the last round multiplied the consensus distance. ``contraction_expected`` is
+      its predicted value for random differences, ``||W - J||_F / sqrt(n - 1)``, and ``contraction_bound`` that in the
+      worst case, ``||W - J||_2``.
+    - ``model_bytes``: the size of the trained parameters.
+    - ``bytes_on_the_wire``: the bytes actually sent between ranks, without TCP headers.
+    - ``bytes_packed_per_node``: the size of a node's compressed messages, counted once however many peers receive them.
+    - ``messages_per_node``, ``silent_per_node``: the number of compressed messages that were sent, and that the event
+      trigger skipped.
+    - ``averagings_per_gradient``, ``gradients_per_second``: the rates of communication and computation in asynchronous
+      runs.
+    - ``best``, ``teams``: with ``--search-active``, the best number of active nodes, and each number's metrics.
+    - ``living``: the number of live nodes, in runs that may lose ranks.
     """
 
     metrics: list[Metrics]
