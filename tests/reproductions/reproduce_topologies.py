@@ -2,7 +2,8 @@
 
 ``make reproduce NAME=topologies`` computes the tables, and writes them into docs/topologies.md or, where that has no
 marks for them, into tests/reproductions/results. For the table of losses, it trains the runs that
-results/topologies.jsonl lacks. Delete that file to repeat them all, which takes about 40 minutes.
+results/topologies.jsonl lacks. Delete that file to repeat them all, which takes about 40 minutes. The three seeds of a
+setting train on the same draw of each random topology.
 """
 
 from collections.abc import Callable, Sequence

@@ -110,7 +110,7 @@ def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> Labe
         Counts or shares. A mapping has the form ``{node: {label: count}}`` or ``{node: [counts]}``. A file is ``.npy``,
         ``.json``, or a text table with one row per node, with or without a header and node names. A table with the
         header ``node,label,count`` has one row per node and class. Totals, sizes and indices are left out with a note,
-        except in a plain array or list.
+        except in a plain array or list. If a class is mistaken for such a column, begin its heading with ``class_``.
     header : str, optional
         The roles of a text table's columns, such as ``"node,-,count,count"`` or ``"label,node,count"``.
 

@@ -1,4 +1,16 @@
-"""Decentralized training with mixing schedules, on torch.distributed or with many nodes in one process."""
+"""Decentralized training with mixing schedules, on torch.distributed or with many nodes in one process.
+
+**Your own model in** `train` **and** `sweep`
+
+- Each node keeps the parameters in ``model._ddp_params_and_buffers_to_ignore``, such as ``"head.weight"``, to itself,
+  as in FedPer. The averaged model has their mean. TELEPORTATION and ``--clock real`` refuse them.
+- The arguments of your own loss may be tuples or dictionaries, but outputs with ``logits`` or a loss are reduced to
+  their logits.
+- Asynchronous algorithms and TELEPORTATION do not copy state that is not trained between nodes.
+- Checkpoints omit a model's plain attributes and a dataset's own generator, so runs that change them do not resume
+  exactly.
+- LBFGS, Muon, Adafactor, and models with BatchNorm or dropout run one node at a time, which is slower.
+"""
 
 from __future__ import annotations
 

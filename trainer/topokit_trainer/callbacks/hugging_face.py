@@ -70,6 +70,9 @@ class GossipCallback(TrainerCallback):
 
     Notes
     -----
+    On fixed ranks, each rank's state is in ``gossip_state_RANK.pt``, which ``save_only_model=True`` leaves out. To
+    resume without a shared disk, keep each machine's ``--node-rank``.
+
     On fixed ranks without a shared disk, the callback turns on ``save_on_each_node``. A site adds the file
     ``elastic_state.pt`` to each checkpoint. Without an invitation, options that concern only sites are ignored, except
     that ``min_sites`` above 1 and ``join_only=True`` raise an error. A site refuses a checkpoint with other settings.

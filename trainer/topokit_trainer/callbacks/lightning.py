@@ -56,6 +56,9 @@ class GossipCallback(Callback):
 
     Notes
     -----
+    On fixed ranks, the checkpoint file holds the states of all ranks, so rank 0 needs memory for all of them.
+    ``save_weights_only=True`` leaves them out. To resume without a shared disk, pass a path, not ``"last"``.
+
     With a split batch, Lightning counts the batches of one machine. For a batch that a machine leaves out, the hooks
     get the most recent one. With manual optimization, batches become smaller but not fewer, and LBFGS takes local
     steps. A scalar that ``training_step`` logs covers the samples of all machines; a torchmetrics object covers all

@@ -114,6 +114,10 @@ class ElasticMixer(Mixer[SiteGroup]):
     - With `split_batch`, a site without samples waits, and its `step` jumps.
     - With gossip, a site weights only its neighbours, so unequal weights or samples hold only approximately.
 
+    If sites disagree before a run has begun, the majority decides, also on the initial weights. Up to four frozen
+    tensors of a site may differ, such as an embedding with a new token; they are copied from the run. A site that
+    joins must read an iterable dataset up to the run's position, while the others wait.
+
     Parameters that DDP ignores stay on their site, and are not in checkpoints. Weights that are loaded inside the
     ``with`` block replace the model that the site has downloaded, and reset its outer momentum.
 

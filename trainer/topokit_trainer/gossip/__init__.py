@@ -20,6 +20,10 @@
 
 - Each machine first times up to three micro-batches, and discards their gradients. Without ``by_step``, the first step
   is split equally, and each fixed rank needs a sample in every step. Runs of under 40 steps never choose local steps.
+- A run always takes local steps with ``every``, ``outer``, ``weight``, ``seconds`` or ``own_data=True``, with sparse
+  gradients, if messages keep getting lost, or if the loop neither calls ``backward()`` nor passes ``by_step=True``.
+- A compressed run returns to exact gradients only if it resumes or its machines change. Once a run takes local steps,
+  it keeps them.
 - Machines may use smaller batches with more accumulation; the result stays exact if each size divides the dataset.
   A step's batches may come from two epochs. Without BatchNorm layers, a micro-batch may have one sample.
 - Except in the Hugging Face Trainer, a mean over tokens is weighted by samples, and later epochs have one machine's
@@ -38,6 +42,8 @@
 - ``torch.set_default_device("cuda")`` is not supported. ``offload=True`` can pin twice the memory that it uses.
 - With NCCL, deep trees may be slower than predicted, and with a device mesh, ``start()`` blocks.
 - ``gossip-isoloco`` with ``qsgd`` drifts apart between CPUs and GPUs, which draw other random numbers. Use ``int:8``.
+- If a Triton kernel fails its check at the first use of a dtype, or cannot be compiled later, topokit warns and uses
+  PyTorch's operations, with the same results. This also applies to the hook for DDP.
 - Capture CUDA graphs before the first round, or with ``capture_error_mode="thread_local"``.
 
 **Modules**
