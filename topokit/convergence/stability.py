@@ -10,8 +10,8 @@ I + s (W - I) use the same links, and have the eigenvalues 1 - s (1 - l).
 
 Other schedules than one symmetric matrix have no such formula. One round of `base-2` on 17 nodes has the eigenvalue
 -0.88, and does no harm, because the next rounds remove what it leaves. They are therefore judged by simulating the
-steps above, at the largest h that a given eigenvalue would allow. Gradient tracking and outer steps use the same
-simulation, `stays_bounded`, with their own equations.
+steps above, at the largest h that a given eigenvalue would allow. Gradient tracking, quasi-global momentum and outer
+steps use the same simulation, `stays_bounded`, with their own equations.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ FEWEST_STEPS = 300  # of a simulation
 PATIENT_STEPS = 1000  # these reveal a growth of 0.5 % per round; random rounds take too long to draw
 MOST_STEPS = 3000
 EXPLODED = 200.0  # with noise of size 1 in each step, stable values stay below about 30
+FLAT = 0.001  # the learning rate times the curvature in a flat direction of the loss
 SHRINK = 0.9  # the ratio of two scales that are tried
 
 POWER_STEPS = 30  # of the iteration that looks for an error that a round amplifies
@@ -222,6 +223,27 @@ def _is_stable(rule: Kind, scale: float, eigenvalue: float, momentum: float) -> 
         return mix(x) - m, m
 
     return stays_bounded(rule, step, 2, scale=scale, steps=FEWEST_STEPS)
+
+
+def quasi_global_instability(rule: Kind, name: str, momentum: float = MOMENTUM, scale: float = 1.0) -> str:
+    """Say that quasi-global momentum can diverge on a schedule, or return an empty string if it is stable.
+
+    This momentum repeats the change that a round has made, so a lower learning rate does not help.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> [bool(quasi_global_instability(design(name, 16).rule, name)) for name in ("ring", "directed-ring")]
+    [False, True]
+    """
+
+    def step(mix: Mix, noise: FloatArray, x: FloatArray, m: FloatArray) -> tuple[FloatArray, FloatArray]:
+        mixed = mix(x - FLAT * x - momentum * m - (1 - momentum) * noise)
+        return mixed, momentum * m + (1 - momentum) * (x - mixed)
+
+    if stays_bounded(rule, step, 2, scale=scale):
+        return ""
+    return f"quasi-global momentum can diverge on the schedule {name}, at any learning rate; keep the momentum local"
 
 
 def stays_bounded(

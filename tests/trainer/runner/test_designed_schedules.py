@@ -164,3 +164,14 @@ def test_a_one_way_trace_is_told_which_weights_train_and_how_many_rounds_it_uses
     loss, notes = run(as_schedule(trace, weights="neighbour-mean"), steps=90)
     assert loss < 0.4
     assert not any("only the first" in note for note in notes)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("name", "diverges"), [("ring", False), ("directed-ring", True)])
+def test_quasi_global_momentum_says_before_the_first_step_where_it_diverges(name, diverges):
+    lines = []
+    task = {"problem": "quadratic:sigma=1,zeta=1", "lr": 1e-4, "steps": 400, "report": lines.append}
+    first, *_, last = train(design(name, 16), **task, **METHODS["quasi-global"]).metrics
+    assert (last["distance_to_optimum"] > first["distance_to_optimum"]) == diverges
+    before = lines[: next(k for k, line in enumerate(lines) if line.startswith("step"))]
+    assert any("quasi-global momentum can diverge" in line for line in before) == diverges

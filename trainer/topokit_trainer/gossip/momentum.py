@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
+from topokit.convergence.stability import quasi_global_instability
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundUnderWay
@@ -100,6 +101,9 @@ class QuasiGlobalGroup(GossipGroup):
         self, world: World, schedule: Schedule, replica: Replica, buffers: MomentumBuffers, **options: Any
     ) -> None:
         super().__init__(world, schedule, replica, **options)
+        beta = max(float(group["momentum"]) for _, group, _ in buffers.groups())
+        if note := quasi_global_instability(schedule.rule, schedule.name, beta):
+            warn(note)
         self._buffers = buffers
         self._momentum = StateRows(replica.rows, wide=True)
         self._descent = StateRows(replica.rows, wide=True)  # x - x+ since the last update of the momentum

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from topokit.convergence.stability import quasi_global_instability
 from topokit.errors import InputError
 from topokit.schedule import Schedule
 from topokit_trainer.common.mixing.consensus import node_mean, sum_type
@@ -38,8 +39,10 @@ class QuasiGlobalMomentum(Wrapper):
         require_momentum(optimizer, "quasi-global")
 
     def prepare(self, nodes: Nodes, step: int) -> None:
-        """Initialize the momentum to zero."""
+        """Initialize the momentum to zero, and check the stability on the schedule."""
         self.base.prepare(nodes, step)
+        schedule, beta = nodes.schedule, max(nodes.hyperparameter("momentum"))
+        self.instability = quasi_global_instability(schedule.rule, schedule.name, beta, nodes.scale)
         self.momentum = nodes.keep_zeros("quasi-global momentum")
 
     def step(self, nodes: Nodes, step: int) -> None:
