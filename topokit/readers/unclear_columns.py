@@ -17,6 +17,7 @@ from topokit.text.times import form_of, read_times
 IDENTIFIER = re.compile(r"(?i)((edge|link|row)[ _]?)?(id|index|key|label|name)|unnamed: 0|column 1")
 START = re.compile("(?i)start|begin|onset")
 LASTS = re.compile("(?i)duration|until|finish|(?<![a-z])end(?![a-z])")
+MENTIONS_RATES = re.compile("(?i)(?<![a-z])(delivery|pdr|prr|loss)(?![a-z])")
 POSITIONS = (
     "the rows seem to be the positions of nodes, but topokit needs their links; list those as source,target, or "
     "create them with networkx.random_geometric_graph(nodes, radius, pos=positions)"
@@ -39,6 +40,9 @@ class Doubt(NamedTuple):
 def unclear(rows: list[Row], columns: list[Column], reason: str) -> GraphError:
     """Return the error for a table whose columns of nodes are unknown."""
     row = " ".join(rows[0][1])[:60]
+    if rated := [each.heading for each in columns if each.role == IGNORED and MENTIONS_RATES.search(each.heading)]:
+        nodes = "name the role of each column in --header, with source and target for the nodes"
+        return GraphError(f"{reason}; {nodes}. {rated[0]!r} may hold rates, so {ROLE_OF_RATES}")
     guess = suggestion(columns) if len(columns) > 1 else "--header source,target"
     if guess is None:
         are_positions = any({*axes} <= {column.heading.lower() for column in columns} for axes in AXES)
