@@ -121,10 +121,15 @@ def untimed_engines():
 
 
 @pytest.fixture
-def short_searches(request, monkeypatch):
+def short_searches(request):
+    """Like `always_short_searches`, except in integration tests, which have time for the searches that users get."""
+    if not request.node.get_closest_marker("integration"):
+        request.getfixturevalue("always_short_searches")
+
+
+@pytest.fixture
+def always_short_searches(monkeypatch):
     """Take few moves in searches for rounds, and few draws of random rounds. For tests that do not judge quality."""
-    if request.node.get_closest_marker("integration"):  # these have time for the searches that users get
-        return
     for name, value in {"STAGES": 2, "MOVES": 3, "WEIGHT_STEPS": 1}.items():
         monkeypatch.setattr(f"topokit.learned.rounds.search.{name}", value)
     monkeypatch.setattr("topokit.skew.steady.MOST_DRAWS", 32)

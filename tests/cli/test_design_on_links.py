@@ -40,7 +40,7 @@ def test_one_peer_beats_the_simple_rules_and_matcha_and_analyze_agrees(run):
 @pytest.mark.integration
 def test_the_terminal_shows_the_baselines_within_80_columns(screen):
     lines = screen(*DESIGN, "--link-failures", EXAMPLES / "sensor-losses.csv").stdout.splitlines()
-    assert [line.split()[0] for line in lines if "(baseline)" in line] == ["matcha", "all-links"]
+    assert [line.split()[0] for line in lines if " baseline " in line] == ["matcha", "all-links"]
     assert max(map(len, lines)) <= 80
 
 

@@ -37,7 +37,7 @@ def test_the_error_for_an_isolated_node_prints_the_option_that_gives_a_design(ru
     pairs = np.argwhere(np.triu(sum(W.to_dense() for W in schedule.rounds), 1))
     assert {frozenset(schedule.labels[k] for k in pair) for pair in pairs} <= LINKS
     # The files still list the removed radio.
-    failures = shlex.split(re.search(r"pass (--link-failures \S+) to `topokit train`", done.stderr)[1])
+    failures = shlex.split(re.search(r"topokit train rounds.json (.*--link-failures \S+)", done.stderr)[1])
     report = json.loads(run("analyze", "rounds.json", *failures, "--label-counts", "counts.csv", "--json").stdout)
     assert report["failures"]["link_failures"] == 0.36
 
@@ -129,3 +129,10 @@ def test_an_error_suggests_no_role_that_the_cells_do_not_show(run, lines, advice
     error = run("design", "table.csv", "--for", "training").stderr
     assert advice in error
     assert not re.search(r"--header[ =]", error)
+
+
+def test_no_header_is_suggested_that_drops_a_column_of_rates(run):
+    rows = "Radio A,Radio B,Delivery A->B (%),Delivery B->A (%)\nRoof,Barn,95,91\nBarn,Mill,80,71\nMill,Roof,60,77\n"
+    Path("mesh.csv").write_text(rows)
+    assert "write either twice" in run("design", "mesh.csv").stderr
+    assert run("design", "mesh.csv", "--header", "source,target,delivery,delivery").status == 0

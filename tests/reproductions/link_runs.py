@@ -1,4 +1,4 @@
-"""Train on given graphs with the recommended rounds and with their rivals, each at its best learning rate."""
+"""Train on given graphs with the recommended rounds and with their rivals."""
 
 import json
 import time
@@ -10,20 +10,23 @@ from functools import cache, partial
 import networkx as nx
 import numpy as np
 from topology_runs import small_images, small_model
-from torch.optim.lr_scheduler import CosineAnnealingLR
+from torch import nn
 from torch.utils.data import TensorDataset
 from training_runs import RESULTS_FOLDER, Result, Run, rounded
 
 from topokit import Schedule, design, recommend, with_failures
+from topokit.convergence.drift import UncorrectableError
 from topokit.graphs.edge_colouring import decompose
 from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
 from topokit.learned.rounds.weights import mixing_matrix
 from topokit_trainer import Data, TrainConfig, train
 
 RESULTS = RESULTS_FOLDER / "links.jsonl"
-STEPS, CLASSES, SAMPLES, TESTED = 300, 10, 50_000, 2000
+STEPS, CLASSES, SAMPLES, TESTED = 1000, 10, 50_000, 2000
 SIMPLE_RULES = tuple(f"{rule} {weight}" for rule in ("colouring", "random-pairs") for weight in (0.5, 0.7, 0.85))
 ALL_LINKS = ("metropolis", "fmmc", "fdla", "learned")
+ALL_REDUCE, ADVISED, REFUSED = "all-reduce", "advised", "refused"
+REMEDIES = {"plain": {}, "corrected": {"correct_drift": True}, "quasi-global": {"momentum_mixing": "quasi-global"}}
 
 
 def sensors(nodes: int, radius: float, seed: int) -> nx.Graph:
@@ -52,6 +55,10 @@ def by_region(graph: nx.Graph) -> np.ndarray:
     return balanced(np.exp(-((positions[:, None] - centres) ** 2).sum(axis=2) / 0.04) + 1e-9)
 
 
+def equal(graph: nx.Graph) -> np.ndarray:
+    return np.full((len(graph), CLASSES), 1 / CLASSES)
+
+
 def in_order(graph: nx.Graph) -> np.ndarray:
     return np.eye(CLASSES).repeat(len(graph), axis=0).reshape(len(graph), CLASSES, CLASSES).mean(axis=1)
 
@@ -61,32 +68,27 @@ class Setting:
     """A graph, its nodes' labels, and how they train. Tuning starts at `lr`."""
 
     make_graph: Callable[[], nx.Graph]
-    shares: Callable[[nx.Graph], np.ndarray] | None
+    shares: Callable[[nx.Graph], np.ndarray]
     lr: float
     options: dict = field(default_factory=lambda: {"momentum": 0.9})
     model: str = "mlp"
     lossy: bool = False
 
 
-# The search's constants were chosen on seven other graphs, before any of these had been run.
+ADAMW = {"optimizer": "adamw"}
+# The search's constants and the rule for the settings were chosen on other graphs.
 SETTINGS = {
-    "karate club, AdamW": Setting(nx.karate_club_graph, dirichlet, 0.01, {"optimizer": "adamw"}),
-    "Southern women, CNN": Setting(nx.davis_southern_women_graph, dirichlet, 0.04, model="cnn"),
-    "Les Misérables": Setting(nx.les_miserables_graph, dirichlet, 0.04),
-    "sensors, labels by region": Setting(partial(sensors, 48, 0.26, 11), by_region, 0.04),
-    "sensors, overlapped": Setting(partial(sensors, 28, 0.35, 7), dirichlet, 0.04, {"momentum": 0.9, "order": "awc"}),
-    "grid, sorted labels": Setting(partial(nx.grid_2d_graph, 10, 10), in_order, 0.04),
-    "ring, no momentum": Setting(partial(nx.cycle_graph, 24), dirichlet, 0.4, {}),
-    "scale-free, mixed momentum": Setting(
-        partial(nx.barabasi_albert_graph, 30, 2, seed=1), dirichlet, 0.08, {"momentum": 0.9, "momentum_mixing": "mixed"}
+    "Southern women": Setting(nx.davis_southern_women_graph, dirichlet, 0.16),
+    "Les Misérables": Setting(nx.les_miserables_graph, dirichlet, 0.16),
+    "Florentine families, BatchNorm": Setting(nx.florentine_families_graph, dirichlet, 0.04, model="batch-norm"),
+    "cliques, CNN": Setting(partial(nx.connected_caveman_graph, 4, 5), dirichlet, 0.08, model="cnn"),
+    "sensors by region, AdamW": Setting(partial(sensors, 40, 0.28, 101), by_region, 0.04, ADAMW),
+    "sensors, 10 to 70 % lost": Setting(partial(sensors, 32, 0.32, 201), dirichlet, 0.16, lossy=True),
+    "scale-free, overlapped": Setting(
+        partial(nx.barabasi_albert_graph, 36, 2, seed=2), dirichlet, 0.16, {"momentum": 0.9, "order": "awc"}
     ),
-    "small world, quadratic": Setting(
-        partial(nx.connected_watts_strogatz_graph, 60, 6, 0.1, seed=1),
-        None,
-        0.004,
-        {"problem": "quadratic:sigma=3,zeta=3"},
-    ),
-    "sensors, 10 to 70 % lost": Setting(partial(sensors, 36, 0.3, 31), dirichlet, 0.04, lossy=True),
+    "triangular lattice, sorted labels": Setting(partial(nx.triangular_lattice_graph, 4, 8), in_order, 0.16),
+    "small world, equal data": Setting(partial(nx.connected_watts_strogatz_graph, 30, 4, 0.1, seed=2), equal, 0.16),
 }
 
 
@@ -100,9 +102,9 @@ def graph_of(name: str) -> nx.Graph:
 
 
 @cache
-def counts_of(name: str) -> np.ndarray | None:
-    shares, graph = SETTINGS[name].shares, graph_of(name)
-    return None if shares is None else (shares(graph) * SAMPLES / len(graph)).astype(int)
+def counts_of(name: str) -> np.ndarray:
+    graph = graph_of(name)
+    return (SETTINGS[name].shares(graph) * SAMPLES / len(graph)).astype(int)
 
 
 @cache
@@ -133,8 +135,8 @@ def soft_dsgd(edges: np.ndarray, losses: np.ndarray) -> Schedule:
 
 
 @cache
-def recommended(name: str, peers: int | None, seed: int):
-    known = {"label_counts": counts_of(name), "link_failures": losses_of(name)}
+def recommended(name: str, peers: int, seed: int, blind: bool = False):
+    known = {} if blind else {"label_counts": counts_of(name), "link_failures": losses_of(name)}
     return recommend(graph_of(name), goal="training", max_degree=peers, seed=seed, **known)
 
 
@@ -145,13 +147,21 @@ def matcha(name: str, seed: int) -> Schedule:
     return design("matcha", len(graph), graph=graph, budget=max(1 / len(decompose(graph)), same_bytes), seed=seed)
 
 
+def candidate(name: str, method: str, seed: int):
+    """Return topokit's recommendation for "peers K", or for "blind K" without the labels and the loss rates."""
+    rule, peers = method.split()
+    return (recommended(name, int(peers), seed) if rule == "peers" else recommended(name, int(peers), seed, True)).best
+
+
 @cache
 def schedule_of(name: str, method: str, seed: int) -> Schedule:
     graph = graph_of(name)
     nodes, edges = len(graph), np.array(sorted(map(sorted, graph.edges)))
     rule, _, number = method.partition(" ")
-    if rule == "peers":
-        return recommended(name, int(number), seed).best.schedule
+    if rule in ("peers", "blind"):
+        return candidate(name, method, seed).schedule
+    if rule == ALL_REDUCE:
+        return design("ring", nodes)  # which only gives the number of nodes
     if rule == "matcha":
         return matcha(name, seed)
     if rule == "colouring":
@@ -168,13 +178,21 @@ def schedule_of(name: str, method: str, seed: int) -> Schedule:
     return design(graph, weights=rule)
 
 
-def first_run(name: str, method: str) -> Run:
+def first_run(name: str, method: str, remedy: str) -> Run:
+    """Return the run at which tuning starts. `remedy` is one of `REMEDIES`, or `ADVISED` for the design's settings."""
     setting, nodes = SETTINGS[name], len(graph_of(name))
-    common = {"algorithm": "dsgd", "steps": STEPS, "every": 1000, "batch_size": 8, "partition": "counts", "seed": 0}
+    common = {
+        "steps": STEPS,
+        "every": STEPS,
+        "batch_size": 8,
+        "partition": "counts",
+        "seed": 0,
+        "data": "fashion-mnist",
+    }
     hidden = 32 if setting.model == "mlp" else 8
     return Run(
-        experiment=name, method=setting.model, topology=method, nodes=nodes, lr=setting.lr, hidden=hidden, **common,
-        data=setting.options.get("problem", "fashion-mnist"),
+        experiment=name, method=setting.model, topology=method, algorithm=remedy, nodes=nodes, lr=setting.lr,
+        hidden=hidden, **common,
     )  # fmt: skip
 
 
@@ -184,22 +202,32 @@ def images() -> Data:
     return Data(data.train, TensorDataset(*(tensor[:TESTED] for tensor in data.test.tensors)))
 
 
+def new_model(kind: str, width: int) -> nn.Module:
+    if kind != "batch-norm":
+        return small_model(kind, images(), width)
+    features = nn.Conv2d(1, width, 3), nn.BatchNorm2d(width), nn.ReLU(), nn.Flatten()
+    return nn.Sequential(*features, nn.Linear(25 * width, CLASSES))
+
+
 def perform(run: Run) -> Result:
-    """Train one run. Its "loss" is the mean test loss of the nodes' own models, or their distance to the optimum."""
-    name = run.experiment
-    steps = run.steps + run.seed  # so that the seeds end in different rounds of a period
-    settings = {"lr": run.lr, "seed": run.seed, "steps": steps, "eval_every": run.every, "checkpoint_every": 0}
-    settings |= SETTINGS[name].options
-    # The rate decays to a tenth. At zero, the last steps would only gossip, which hides the nodes' disagreement.
-    given = {"scheduler": partial(CosineAnnealingLR, T_max=steps, eta_min=run.lr / 10)}
-    columns = {"loss": "distance_to_optimum", "averaged": "excess_loss", "bytes": "bytes_sent_per_node"}
-    if "problem" not in settings:
-        settings |= {"batch_size": run.batch_size, "partition": counts_of(name), "exact_eval": True}
-        given |= {"data": images(), "model": partial(small_model, run.method, images(), run.hidden)}
-        columns |= {"loss": "node_loss_mean", "averaged": "loss"}
-    schedule = with_failures(schedule_of(name, run.topology, run.seed), link_failures=losses_of(name), seed=run.seed)
-    started = time.process_time()
-    final = train(schedule, TrainConfig(**settings), **given).final
+    """Train one run, with a rate that decays to zero. Its "loss" is the mean test loss of the nodes' own models."""
+    name, schedule = run.experiment, schedule_of(run.experiment, run.topology, run.seed)
+    settings = {"lr": run.lr, "lr_schedule": "cosine", "seed": run.seed, "steps": run.steps, "eval_every": run.every}
+    settings |= {"batch_size": run.batch_size, "partition": counts_of(name), "checkpoint_every": 0}
+    settings |= {"gradients": "loop" if run.method == "batch-norm" else "vmap", **SETTINGS[name].options}
+    if run.topology == ALL_REDUCE:
+        settings |= {"algorithm": "allreduce", "order": "atc"}
+    else:
+        is_advised = run.algorithm == ADVISED
+        settings |= candidate(name, run.topology, run.seed).settings if is_advised else REMEDIES[run.algorithm]
+        schedule = with_failures(schedule, link_failures=losses_of(name), seed=run.seed)
+    columns = {"loss": "node_loss_mean", "averaged": "loss", "bytes": "bytes_sent_per_node"}
+    given = {"data": images(), "model": partial(new_model, run.method, run.hidden), "report": lambda note: None}
+    started, notes = time.process_time(), []
+    try:
+        final = train(schedule, TrainConfig(**settings), **given).final
+    except UncorrectableError:
+        final, notes = dict.fromkeys(columns.values()), [REFUSED]
     seconds = round(time.process_time() - started, 2)
     values = {column: [rounded(final[metric])] for column, metric in columns.items()}
-    return Result(json.loads(run.key), values, teams={}, notes=[], seconds=seconds, day=date.today().isoformat())
+    return Result(json.loads(run.key), values, teams={}, notes=notes, seconds=seconds, day=date.today().isoformat())

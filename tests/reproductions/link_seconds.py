@@ -1,55 +1,40 @@
-"""Seconds to a target loss: the recommended schedule against the other candidates, RING, MST and the complete graph.
+"""Seconds to a target loss: the advice of `design`'s first sentence against all others in its race.
 
-``make reproduce NAME=links OPTIONS="--networks FOLDER"`` trains the cases that results/link-seconds.jsonl lacks,
-and writes the tables. Delete that file to repeat all cases. The steps are measured, and the seconds per step are
-predicted. The folder holds two links files:
+results/link-seconds.jsonl has the steps, which are measured, and the seconds per step, which are predicted. Delete it
+to repeat the races. That needs ``MNIST=FOLDER OPTIONS="--networks FOLDER"``, with these links files:
 
-- aws-10-regions.csv, from Yuan et al., Decentralized training of foundation models in heterogeneous environments, 2022.
+- gaia.csv and geant.csv, from Marfoq et al., Throughput-optimal topology design for cross-silo FL, 2020.
 - three-clouds.csv, from Jain et al., Skyplane, 2023. Every third region is used, with an assumed latency of 50 ms.
+- gcp-20-regions.csv, the pings of github.com/vitorenesduarte/fantoch, with an assumed bandwidth of 1 Gbit/s.
 
-The constants of the ranking were fitted on eight other cases, before any of these had been run. Those used the same
-models and targets. Three of them also used these files, with other labels and model sizes, and other cloud regions.
+link_costs.py fits the constants of the ranking on other networks, and only with SGD. The lead that an all-reduce
+needs to be advised was set after a race on the first cluster; the second was added to test it.
 """
 
 import json
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from functools import cache, partial
-from itertools import pairwise
-from math import ceil, inf, prod
+from functools import partial
+from math import ceil, inf
 from pathlib import Path
-from statistics import mean
+from statistics import geometric_mean
 
-import numpy as np
+from link_steps import FASHION, MNIST_ADAMW, MOST_STEPS, Entry, generated, label_shares, mean_steps
 from results_page import documented
-from topology_runs import small_images, small_model
-from torch import nn
-from torch.utils.data import TensorDataset
-from training_runs import COMMON, DOCS, RESULTS_FOLDER, Table, rounded
+from training_runs import DOCS, RESULTS_FOLDER, Table, rounded
 
-from topokit import recommend
-from topokit.network import Host, Link, Network, parse_rate, without_hosts
-from topokit.request.fast_links import COMPLETE, RING, TREE
-from topokit_trainer import Data, TrainConfig, train
+from topokit import design, recommend
+from topokit.network import Network, without_hosts
+from topokit.network.names import node_names
 
 PAGE = DOCS / "network.md"
 RESULTS = RESULTS_FOLDER / "link-seconds.jsonl"
-SEEDS, CLASSES, SAMPLES, TESTED = 3, 10, 50_000, 1000
-# Each model's learning rate, which is halved for as long as that helps, and its two targets. The MLP has momentum.
-MODELS = {"linear": (0.6, (0.85, 0.75)), "mlp": (0.12, (0.75, 0.65))}
-MOST_STEPS, MOST_BASELINE_STEPS, EVERY = 240, 1500, 8
-PATIENCE = 2  # RING and the MST get this many times the recommendation's seconds
-
-
-def generated(nodes: int, regions: int, card: str, seed: int, _folder: Path | None) -> Network:
-    """Scatter sites around the centres of regions, in a square that a signal crosses in 120 ms."""
-    rng = np.random.default_rng(seed)
-    places = rng.random((regions, 2))[np.arange(nodes) % regions] + rng.normal(0, 0.04, (nodes, 2))
-    latency = 0.002 + 0.12 * np.linalg.norm(places[:, None] - places, axis=2)
-    hosts = tuple(Host(f"site{k}", (k,), parse_rate(card), parse_rate(card)) for k in range(nodes))
-    pairs = np.argwhere(~np.eye(nodes, dtype=bool)).tolist()
-    return Network(hosts, tuple(Link(i, j, parse_rate(card), float(latency[i, j])) for i, j in pairs))
+SEEDS = 3
+TASKS = {"Fashion-MNIST, SGD": FASHION, "MNIST, AdamW": MNIST_ADAMW}
+ALL_REDUCE = "all-reduce"
+FACTORS = 1, 0.5, 2, 0.25  # on the rate of a task; tuning goes on from the best
+PATIENCE = 1.25  # a rival trains for this many times the best seconds so far
+LUCK = 0.7  # no method is expected to need less than this share of the all-reduce's steps
 
 
 def from_file(name: str, folder: Path | None, **options) -> Network:
@@ -60,7 +45,7 @@ def from_file(name: str, folder: Path | None, **options) -> Network:
 
 def clouds(folder: Path | None) -> Network:
     network = replace(from_file("three-clouds.csv", folder, latency="50ms"), window=inf)  # it has 64 connections
-    return without_hosts(network, [host.name for k, host in enumerate(network.hosts) if k % 3 != 1])
+    return without_hosts(network, [host.name for k, host in enumerate(network.hosts) if k % 3 != 2])
 
 
 @dataclass(frozen=True)
@@ -72,197 +57,106 @@ class Case:
     size: str = "5.6MB"
     step: str = "25ms"
 
+    def known(self, folder: Path | None) -> dict:
+        """Return the arguments of `recommend`."""
+        network = self.network(folder)
+        counts = dict(zip(node_names(network), label_shares(network.nodes, self.alpha).tolist(), strict=True))
+        return {"network": network, "message_bytes": self.size, "step_seconds": self.step, "label_counts": counts}
+
 
 CASES = {
-    "AWS, 20 MB": Case(partial(from_file, "aws-10-regions.csv"), 0.1, "20MB", "100ms"),
-    "AWS, 1 MB": Case(partial(from_file, "aws-10-regions.csv"), 1, "1MB"),
-    "three clouds, 200 MB": Case(clouds, 0.1, "200MB", "1s"),
-    "4 regions, 300 Mbit/s": Case(partial(generated, 20, 4, "300Mbit/s", 11), 0.1),
-    "scattered, 1 Gbit/s": Case(partial(generated, 14, 14, "1Gbit/s", 12), 0.1),
-    "scattered, 200 Mbit/s": Case(partial(generated, 20, 20, "200Mbit/s", 13), 0.3),
-    "3 regions, 10 Gbit/s": Case(partial(generated, 12, 3, "10Gbit/s", 14), 1),
-    "6 regions, 1 Gbit/s": Case(partial(generated, 18, 6, "1Gbit/s", 15), 100),
+    "Gaia": Case(partial(from_file, "gaia.csv"), 0.3, "20MB", "100ms"),
+    "Géant": Case(partial(from_file, "geant.csv"), 1),
+    "Google Cloud": Case(partial(from_file, "gcp-20-regions.csv", bandwidth="1Gbit/s"), 0.1),
+    "three clouds": Case(clouds, 0.1, "200MB", "1s"),
+    "5 regions, 500 Mbit/s": Case(lambda _: generated(15, 5, "500Mbit/s", 21), 100, "20MB", "50ms"),
+    "scattered, 100 Mbit/s": Case(lambda _: generated(13, 13, "100Mbit/s", 22), 0.03),
+    "2 regions, 10 Gbit/s": Case(lambda _: generated(16, 2, "10Gbit/s", 23), 0.3, "1MB", "200ms"),
+    "one cluster, 10 Gbit/s": Case(lambda _: Network.uniform(16, "10Gbit/s", "0.1ms"), 0.3, "100MB", "100ms"),
+    "one cluster, 25 Gbit/s": Case(lambda _: Network.uniform(12, "25Gbit/s", "0.05ms"), 0.1, "400MB", "150ms"),
 }
 
 
-def label_counts(nodes: int, alpha: float) -> np.ndarray:
-    """Draw label shares, and scale them so that all nodes, and all classes, have equally many samples."""
-    shares = np.random.default_rng([nodes, 1]).dirichlet([alpha] * CLASSES, nodes) + 1e-6
-    for _ in range(500):
-        shares = shares / shares.sum(axis=0)
-        shares = shares / shares.sum(axis=1, keepdims=True)
-    return (shares * SAMPLES / nodes).astype(int)
+def entries(ranking) -> Iterator[tuple[str, object, dict]]:
+    """Yield the label, the schedule and the settings of each row of the race. The advice follows the all-reduce."""
+    yield ALL_REDUCE, design("ring", ranking.nodes), {"algorithm": "allreduce"}
+    rows = [(c.label, c.schedule, c.settings) for c in ranking.finalists]
+    if (plan := ranking.plan) is not None and plan.algorithm != "allreduce":
+        row = plan.label, plan.schedule, {"algorithm": plan.algorithm, **plan.options}
+        rows.insert(0 if ranking.advises_plan else 1, row)
+    yield from rows
 
 
-@cache
-def images() -> Data:
-    data = small_images("fashion-mnist")
-    return Data(data.train, TensorDataset(*(tensor[:TESTED] for tensor in data.test.tensors)))
+def raced(ranking, advice: str, case: Case, network: Network, entry: Callable[..., Entry]) -> dict[str, dict]:
+    """Train the all-reduce and the advice, and each other row until it can no longer win at either target."""
+    rows: dict[str, dict] = {}
+    for label, schedule, settings in entries(ranking):
+        one = entry(schedule, settings)
+        step, limit = one.seconds_per_step(network, case.size, case.step), 3 * MOST_STEPS
+        if label not in (ALL_REDUCE, advice):
+            enough = [min(seconds(row, k) for row in rows.values()) / step for k in range(len(one.task.targets))]
+            may_win = any(n > LUCK * mean_steps(run) for n, run in zip(enough, rows[ALL_REDUCE]["runs"], strict=True))
+            limit = ceil(min(PATIENCE * max(enough), limit)) if may_win else 0
+        rows[label] = {"step": rounded(step), "runs": one.tuned(SEEDS, limit, FACTORS) if limit else []}
+    return rows
 
 
-def new_model(kind: str) -> nn.Module:
-    if kind == "mlp":
-        return small_model(kind, images(), 32)
-    return nn.Sequential(nn.Flatten(), nn.Linear(prod(images().sample_shape), CLASSES))
-
-
-class Arrived(Exception):  # noqa: N818
-    """Ends a run at its last target."""
-
-
-def steps_to_targets(schedule, counts: np.ndarray, model: str, lr: float, seed: int, limit: int) -> list[float | None]:
-    """Return the steps to each target, interpolated between evaluations, or None for more than `limit`."""
-    targets, curve = MODELS[model][1], []
-
-    def observe(row: dict) -> None:
-        curve.append((row["step"], row["node_loss_mean"] or inf))
-        if curve[-1][1] <= min(targets):
-            raise Arrived
-
-    settings = {"lr": lr, "momentum": 0.9 * (model == "mlp"), "batch_size": 32, "seed": seed, "partition": counts}
-    config = TrainConfig(**COMMON, **settings, steps=limit, eval_every=EVERY)
-    with suppress(Arrived):
-        train(schedule, config, data=images(), model=partial(new_model, model), on_evaluation=observe)
-
-    def first(target: float) -> float | None:
-        for (start, above), (end, loss) in pairwise(curve):
-            if loss <= target:
-                return round(float(np.interp(target, (loss, above), (end, start))), 1)
-        return None
-
-    return [first(target) for target in targets]
-
-
-def trained(schedule, counts: np.ndarray, model: str, limit: int) -> list[dict]:
-    """Return for each target the steps of all seeds, at the rate that is best for the first seed."""
-    run = cache(partial(steps_to_targets, schedule, counts, model))
-    first, most = {}, limit
-    for lr in (MODELS[model][0] / 2**k for k in range(4)):
-        first[lr] = run(lr, 0, most)
-        most = min(most, EVERY * ceil((first[lr][-1] or most) / EVERY))  # other rates matter only if they are faster
-        before = first.get(2 * lr)
-        if before and not any((new or inf) < (old or inf) for new, old in zip(first[lr], before, strict=True)):
-            break
-    found = []
-    for target in range(len(MODELS[model][1])):
-        steps, lr = min((steps[target] or inf, lr) for lr, steps in first.items())
-        others = [] if steps == inf else [run(lr, seed, 2 * limit)[target] for seed in range(1, SEEDS)]
-        found.append({"limit": limit, "lr": lr if others else None, "steps": [first[lr][target], *others]})
-    return found
-
-
-def mean_steps(run: dict) -> float:
-    """Return the mean over the seeds, which is infinite if one did not arrive."""
-    return mean(steps or inf for steps in run["steps"])
-
-
-def raced(record: dict, runs_of: Callable[[str, int], list[dict]]) -> dict[str, list[dict]]:
-    """Train the recommendation and the complete graph, and then the others until they can no longer be the best.
-
-    A candidate is left out if it would lose even with the steps of the complete graph.
-    """
-    winner, candidates = record["recommended"], record["candidates"]
-    runs = {label: runs_of(label, MOST_STEPS) for label in dict.fromkeys([winner, COMPLETE])}
-
-    def seconds(label: str) -> np.ndarray:
-        return np.array([mean_steps(run) for run in runs[label]]) * candidates[label]["seconds"]
-
-    for label, candidate in candidates.items():
-        is_baseline = label in (RING, TREE)
-        to_beat = PATIENCE * seconds(winner) if is_baseline else np.min([seconds(other) for other in runs], axis=0)
-        may_win = any(to_beat / candidate["seconds"] > [mean_steps(run) + 1e-6 for run in runs[COMPLETE]])
-        if label not in runs and (is_baseline or may_win):
-            most = MOST_BASELINE_STEPS if is_baseline else MOST_STEPS
-            runs[label] = runs_of(label, ceil(min(max(to_beat) / candidate["seconds"], most)))
-    return runs
-
-
-def perform(name: str, folder: Path | None) -> dict:
-    """Design the candidates of a case, and race them with each model to each target."""
+def perform(name: str, folder: Path | None, mnist: Path | None) -> dict:
+    """Design a case, and race its finalists on each task."""
     case = CASES[name]
-    network = case.network(folder)
-    counts = label_counts(network.nodes, case.alpha)
-    known = {"network": network, "message_bytes": case.size, "step_seconds": case.step, "label_counts": counts}
-    ranking = recommend(**known, time_limit=3600)
-    ranked = {c.label: c for c in ranking.candidates if c.ranked}
-    record = {
-        "case": name,
-        "nodes": network.nodes,
-        "distance_cost": ranking.distance_cost,
-        "candidates": {
-            label: {"distance": rounded(c.steady_distance), "seconds": rounded(c.seconds)}
-            for label, c in ranked.items()
-        },
-        "recommended": ranking.best.label,
-        "races": [],
+    known = case.known(folder)
+    ranking, network = recommend(**known, time_limit=3600), known["network"]
+    advice = ranking.plan.label if ranking.advises_plan else ranking.best.label
+    advice = ALL_REDUCE if advice == "allreduce" else advice
+    shares = label_shares(network.nodes, case.alpha)
+    races = {
+        title: raced(ranking, advice, case, network, partial(Entry, task, shares, mnist=mnist))
+        for title, task in TASKS.items()
     }
-    for model, (_, targets) in MODELS.items():
-        runs = raced(record, lambda label, limit, model=model: trained(ranked[label].schedule, counts, model, limit))
-        for k, target in enumerate(targets):
-            record["races"].append({"model": model, "target": target, "runs": {n: r[k] for n, r in runs.items()}})
-    return record
+    return {"case": name, "nodes": network.nodes, "best": ranking.best.label, "advice": advice, "races": races}
 
 
 def stored() -> list[dict]:
     return [json.loads(line) for line in RESULTS.read_text().splitlines()] if RESULTS.exists() else []
 
 
-@dataclass(frozen=True)
-class Race:
-    """The predicted seconds of one case, with one model and one target."""
-
-    record: dict
-    model: str
-    target: float
-    runs: dict
-
-    def seconds(self, label: str) -> float:
-        return mean_steps(self.runs[label]) * self.record["candidates"][label]["seconds"]
-
-    def at_least(self, label: str) -> float:
-        """Return the seconds. A seed that did not arrive counts with the steps that it was given."""
-        run = self.runs[label]
-        given = run["limit"] if run["lr"] is None else 2 * run["limit"]
-        return mean(steps or given for steps in run["steps"]) * self.record["candidates"][label]["seconds"]
-
-    @property
-    def best(self) -> str:
-        return min(self.runs, key=self.seconds)
-
-    def over(self, label: str) -> float:
-        """Return at least how many times the recommendation's seconds a candidate needs."""
-        return self.at_least(label) / self.seconds(self.record["recommended"])
+def seconds(row: dict, target: int) -> float:
+    """Return the mean seconds of a row to a target, which are infinite unless all seeds arrived."""
+    return row["step"] * mean_steps(row["runs"][target]) if row["runs"] else inf
 
 
-def races(record: dict) -> list[Race]:
-    return [Race(record, **race) for race in record["races"]]
+def results(record: dict) -> Iterator[tuple[str, float, str, list[float]]]:
+    """Yield each race's task, target and winner, and the seconds of the advice, the winner and the all-reduce."""
+    for title, rows in record["races"].items():
+        for k, target in enumerate(TASKS[title].targets):
+            winner = min(rows, key=lambda label, rows=rows, k=k: seconds(rows[label], k))
+            shown = (rows[label] for label in (record["advice"], winner, ALL_REDUCE))
+            yield title, target, winner, [seconds(row, k) for row in shown]
 
 
-def tables(records: list[dict] | None = None) -> dict[str, Table]:
-    """Return the manual's table, which has each case's worst race, and one with all races."""
-    worst, details = [], []
-    for record in records or stored():
-        name, winner, found = record["case"], record["recommended"], races(record)
-        excess = max(race.seconds(winner) / race.seconds(race.best) for race in found)
-        gains = [min(race.over(rival) for race in found for rival in rivals) for rivals in ((RING, TREE), (COMPLETE,))]
-        worst.append([name, str(record["nodes"]), f"{CASES[name].alpha:g}", *(f"{x:.2f}" for x in (excess, *gains))])
-        for race in found:
-            labels = winner, race.best, RING, TREE, COMPLETE
-            seconds = [f"{'over ' * (race.seconds(label) == inf)}{race.at_least(label):.4g}" for label in labels]
-            details.append([name, race.model, str(race.target), winner, race.best, *seconds])
-    head = ["case", "model", "target", "recommended", "best"]
-    head += [f"{name} [predicted s]" for name in ("recommended", "best", "RING", "MST", "complete")]
-    return {
-        "link-seconds": Table(["network", "sites", "α", "ours / best", "RING or MST / ours", "complete / ours"], worst),
-        "link-seconds-all": Table(head, details),
-    }
+def tables() -> dict[str, Table]:
+    """Return the manual's table, which has one row per case, and one with all races."""
+    cases, details = [], []
+    for record in stored():
+        name, advice, found = record["case"], record["advice"], list(results(record))
+        arrived = [times for *_, times in found if times[0] < inf]
+        means = (f"{geometric_mean(times[0] / times[k] for times in arrived):.2f}" for k in (1, 2))
+        worst = f"{max(ours / best for ours, best, _ in arrived):.2f}" if len(arrived) == len(found) else "missed"
+        ratios = next(means), worst, next(means)
+        way = "outer steps" if advice.startswith("outer") else advice.split()[0]
+        cases.append([name, str(record["nodes"]), f"{CASES[name].alpha:g}", way, *ratios])
+        details += [[name, task, str(to), advice, won, *(f"{x:.4g}" for x in times)] for task, to, won, times in found]
+    head = ["case", "task", "target", "advice", "winner"]
+    head += [f"{name} [predicted s]" for name in ("advice", "winner", ALL_REDUCE)]
+    brief = ["network", "sites", "α", "advice", "over the winner", "at worst", "over the all-reduce"]
+    return {"link-seconds": Table(brief, cases), "link-seconds-all": Table(head, details)}
 
 
-def main(folder: Path | None = None) -> None:
+def main(folder: Path | None = None, mnist: Path | None = None) -> None:
     """Train the cases that are missing, and write the tables."""
     for name in CASES:
         if name not in {record["case"] for record in stored()}:
-            line = json.dumps(perform(name, folder))
+            line = json.dumps(perform(name, folder, mnist))
             with RESULTS.open("a") as file:
                 print(line, file=file)
             print(f"finished {name}", flush=True)

@@ -1,98 +1,155 @@
-"""Training on given links: the recommended rounds against MATCHA, simple rules and all links.
+"""Training on given links: the recommended rounds and their settings against MATCHA, simple rules and all links.
 
 ``make reproduce NAME=links`` trains the runs that results/links.jsonl lacks, and writes the tables into README,
 docs/links.md or, where those have no marks for them, tests/reproductions/results. Delete that file to repeat all runs,
-which takes about 20 minutes. It needs Fashion-MNIST's files, as `topokit train --data fashion-mnist` does.
+which takes over an hour. It needs Fashion-MNIST's files, as `topokit train --data fashion-mnist` does.
 
-It then does the same for the seconds to a target loss, which link_seconds.py describes. To repeat those races, pass
-``OPTIONS="--networks FOLDER"``.
+It then does the same for the cost of the distance (link_costs.py) and the seconds to a target loss (link_seconds.py).
 """
 
 import argparse
+from collections.abc import Iterator
 from dataclasses import replace
-from math import inf
+from math import inf, log, nan
 from pathlib import Path
-from statistics import mean, median
+from statistics import mean
 from typing import NamedTuple
 
+import link_costs
 import link_seconds
-from link_runs import ALL_LINKS, RESULTS, SETTINGS, SIMPLE_RULES, first_run, perform
+from link_runs import (
+    ADVISED,
+    ALL_LINKS,
+    ALL_REDUCE,
+    REFUSED,
+    REMEDIES,
+    RESULTS,
+    SETTINGS,
+    SIMPLE_RULES,
+    equal,
+    first_run,
+    perform,
+)
 from reproduce_ways import Runs, scaled
 from results_page import documented
-from training_runs import DOCS, Results, Spread, Table
+from training_runs import DOCS, Results, Run, Spread, Table
 
 PAGE = DOCS / "links.md"
 README = DOCS.parent / "README.md"
-SEEDS = 3
-COLUMNS = {
-    "MATCHA": ("matcha",),
-    "simple rule": SIMPLE_RULES,
-    "one peer": ("peers 1",),
-    "two peers": ("peers 2",),
-    "all links": ALL_LINKS,
-}
+SEEDS, HALVINGS = 3, 2
+UNTRAINED = log(10)  # a run with a higher loss has diverged
+SKEWED = [name for name, setting in SETTINGS.items() if setting.shares is not equal]
+BASELINES = {"MATCHA": ("matcha",), "simple rule": SIMPLE_RULES, "all links": ALL_LINKS}
 
 
 class Outcome(NamedTuple):
     """The means over the seeds of one method, at its best rate."""
 
-    method: str
-    lr: float
+    run: Run
     loss: Spread
     averaged: float
     bytes: float
 
 
-def outcome(runs: Runs, name: str, method: str) -> Outcome:
-    """Tune the rate on the first seed, until it beats both twice and half that rate. No seed may diverge."""
-    start = runs.tuned(first_run(name, "peers 1"))
-    run = runs.tuned(replace(start, topology=method))
-    while runs.loss(run, SEEDS).mean == inf:
-        run = scaled(run, 0.5)
-    loss, averaged, sent = (runs.loss(run, SEEDS, column) for column in ("loss", "averaged", "bytes"))
-    return Outcome(method, run.lr, loss, averaged.mean, sent.mean)
+def tuned(runs: Runs, run: Run) -> Run:
+    """Tune the rate on the first seed, until it beats both twice and half that rate, unless low rates diverge too."""
+    for k in range(HALVINGS + 1):
+        if runs.loss(lower := scaled(run, 0.5**k), 1).mean < UNTRAINED:
+            return runs.tuned(lower)
+    return run
 
 
-def best_outcomes(runs: Runs, name: str) -> dict[str, Outcome]:
-    """Return for each column the method with the lowest loss in training."""
-    found = {column: [outcome(runs, name, method) for method in methods] for column, methods in COLUMNS.items()}
-    return {column: min(outcomes, key=lambda each: each.loss.mean) for column, outcomes in found.items()}
+def outcome(runs: Runs, start: Run) -> Outcome:
+    """Train all seeds at the tuned rate, or at a lower one if a seed diverges. If none helps, the loss is inf."""
+    run = tuned(runs, start)
+    for lower in (scaled(run, 0.5**k) for k in range(HALVINGS + 1)):
+        if all(runs.of(lower, seeds)[-1].last("loss") < UNTRAINED for seeds in range(1, SEEDS + 1)):
+            loss, averaged, sent = (runs.loss(lower, SEEDS, column) for column in ("loss", "averaged", "bytes"))
+            return Outcome(lower, loss, averaged.mean, sent.mean)
+    return Outcome(run, Spread([inf]), inf, nan)
 
 
-def ratios(runs: Runs, ours: str, other: str) -> dict[str, float]:
-    """Return the ratio of two columns' losses in each setting."""
-    best = {name: best_outcomes(runs, name) for name in SETTINGS}
-    return {name: row[ours].loss.mean / row[other].loss.mean for name, row in best.items()}
+def remedies(name: str) -> list[str]:
+    return [remedy for remedy in REMEDIES if remedy != "quasi-global" or "momentum" in SETTINGS[name].options]
 
 
-def tables(runs: Runs) -> dict[str, Table]:
-    """Return the manual's table of the nodes' losses, and one with all methods and figures."""
-    losses, details = [], []
-    for name, setting in SETTINGS.items():
-        best = best_outcomes(runs, name)
-        more_bytes = best["all links"].bytes / best["one peer"].bytes
-        cells = [f"{each.loss.mean:#.3g}" for each in best.values()]
-        losses.append([name, str(first_run(name, "").nodes), *cells, f"{more_bytes:.1f}"])
-        methods = [method for group in COLUMNS.values() for method in group] + ["soft-dsgd"] * setting.lossy
-        for each in (outcome(runs, name, method) for method in methods):
-            figures = each.lr, each.loss.mean, each.loss.deviation, each.averaged, each.bytes / 1e6
-            details.append([name, each.method, *(f"{figure:.4g}" for figure in figures)])
+def best_of(runs: Runs, start: Run, methods: tuple[str, ...]) -> Outcome:
+    """Choose the best schedule at the rate of `start`, and then its best remedy, each at its own rate."""
+
+    def loss(run: Run) -> float:
+        return runs.loss(run, 1).mean
+
+    def allowed(method: str, remedies: list[str]) -> Iterator[Run]:
+        tried = (replace(start, topology=method, algorithm=remedy) for remedy in remedies)
+        return (run for run in tried if REFUSED not in runs.of(run, 1)[0].notes)
+
+    method = min((next(allowed(method, ["corrected", "plain"])) for method in methods), key=loss).topology
+    first, *others = sorted((tuned(runs, run) for run in allowed(method, remedies(start.experiment))), key=loss)
+    best = outcome(runs, first)
+    for run in others:
+        if loss(run) < best.loss.mean:  # the other seeds of the first did worse
+            best = min(best, outcome(runs, run), key=lambda each: each.loss.mean)
+    return best
+
+
+def outcomes(runs: Runs, name: str) -> dict[str, Outcome]:
+    """Return the outcome of each column. Our designs have their advised settings, and each baseline its best remedy."""
+    start = tuned(runs, first_run(name, "peers 1", ADVISED))
+    chosen = {ALL_REDUCE: replace(start, topology=ALL_REDUCE, algorithm="plain"), "one peer": start}
+    chosen |= {f"one peer, {one}": replace(start, algorithm=one) for one in remedies(name) if one != "corrected"}
+    chosen |= {"one peer, blind": replace(start, topology="blind 1"), "two peers": replace(start, topology="peers 2")}
+    found = {column: outcome(runs, run) for column, run in chosen.items()}
+    tried = (each for each in found.values() if each.run.topology == "peers 1")
+    found["one peer, best"] = min(tried, key=lambda each: runs.loss(each.run, 1).mean)
+    baselines = BASELINES | ({"Soft-DSGD": ("soft-dsgd",)} if SETTINGS[name].lossy else {})
+    found |= {column: best_of(runs, start, methods) for column, methods in baselines.items()}
+    return found | {"all links, plain": outcome(runs, replace(found["all links"].run, algorithm="plain"))}
+
+
+def extra_losses(runs: Runs) -> dict[str, dict[str, float]]:
+    """Return for each setting and column by how many percent its loss lies above the all-reduce's."""
+    found = {name: outcomes(runs, name) for name in SETTINGS}
     return {
-        "links": Table(["setting", "nodes", *COLUMNS, "times the bytes"], losses),
-        "links-all": Table(["setting", "method", "lr", "loss", "deviation", "averaged model", "MB per node"], details),
+        name: {column: 100 * (each.loss.mean / row[ALL_REDUCE].loss.mean - 1) for column, each in row.items()}
+        for name, row in found.items()
     }
 
 
+def tables(runs: Runs) -> dict[str, Table]:
+    """Return the manual's table of extra losses, and one with all figures."""
+    columns = {"plain": "one peer, plain", "advised": "one peer", "quasi-global": "one peer, quasi-global"}
+    columns |= {"blind": "one peer, blind", "two peers": "two peers"} | dict(zip(BASELINES, BASELINES, strict=True))
+    losses, details = [], []
+    for name, extra in extra_losses(runs).items():
+        found = outcomes(runs, name)
+        cells = (
+            f"{extra[column]:z.0f}".replace("inf", "diverges") if column in extra else "" for column in columns.values()
+        )
+        losses.append([name, str(found[ALL_REDUCE].run.nodes), *cells])
+        for column, (run, loss, averaged, sent) in found.items():
+            figures = (f"{figure:.4g}" for figure in (run.lr, loss.mean, loss.deviation, averaged, sent / 1e6))
+            details.append([name, column, run.topology, run.algorithm, *figures])
+    head = ["setting", "column", "schedule", "settings", "lr", "loss", "deviation", "averaged model", "MB per node"]
+    return {"links": Table(["setting", "nodes", *columns], losses), "links-all": Table(head, details)}
+
+
 def summary(runs: Runs) -> dict[str, Table]:
-    """Return README's table of ratios to MATCHA. It takes medians, because the quadratic's ratios dominate a mean."""
-    best = [best_outcomes(runs, name) for name in SETTINGS]
-    figures = (lambda each: each.loss.mean, lambda each: each.averaged, lambda each: each.bytes)
-    labels = {"one peer": "**topokit, one peer**", "two peers": "**topokit, two peers**"}
+    """Return README's table of the means over the settings in which the labels differ."""
+    extra, found = extra_losses(runs), [outcomes(runs, name) for name in SKEWED]
+    labels = {
+        "MATCHA": ("MATCHA", "best of three"),
+        "simple rule": ("simple rule", "best of three"),
+        "all links": ("all links", "best of three"),
+        "one peer, plain": ("topokit, one peer", "plain"),
+        "one peer": ("**topokit, one peer**", "advised"),
+        "one peer, best": ("topokit, one peer", "best of three"),
+        "two peers": ("**topokit, two peers**", "advised"),
+    }
     rows = []
-    for column in ("MATCHA", "all links", "one peer", "two peers"):
-        medians = (median(figure(row[column]) / figure(row["MATCHA"]) for row in best) for figure in figures)
-        rows.append([labels.get(column, column), *(f"{value:.2f}" for value in medians)])
-    return {"links-summary": Table(["schedule", "nodes' loss", "averaged model's loss", "bytes"], rows)}
+    for column, words in labels.items():
+        sent = mean(row[column].bytes / row["one peer, plain"].bytes for row in found)
+        rows.append([*words, f"{mean(extra[name][column] for name in SKEWED):.1f} %", f"{sent:.1f}"])
+    return {"links-summary": Table(["schedule", "settings", "extra loss", "bytes"], rows)}
 
 
 def pages(runs: Runs) -> dict[Path, str]:
@@ -103,13 +160,11 @@ def pages(runs: Runs) -> dict[Path, str]:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--networks", type=Path, help="the folder of the links files that link_seconds.py names")
-    networks = parser.parse_args().networks
+    parser.add_argument("--mnist", type=Path, help="the folder of MNIST's files")
+    options = parser.parse_args()
     runs = Runs(Results(RESULTS), perform)
     for path, text in pages(runs).items():
         path.write_text(text)
-    for ours, other in (("one peer", "MATCHA"), ("one peer", "simple rule"), ("two peers", "all links")):
-        changes = [ratio - 1 for ratio in ratios(runs, ours, other).values()]
-        print(
-            f"{ours} against {other}: {mean(changes):+.1%} on average, from {min(changes):+.1%} to {max(changes):+.1%}"
-        )
-    link_seconds.main(networks)
+    print(tables(runs)["links"].markdown)
+    link_costs.main(options.mnist)
+    link_seconds.main(options.networks, options.mnist)

@@ -1,12 +1,14 @@
-"""The manual shows the stored races on networks, and the ranking would still choose the same schedules."""
+"""The manual shows the stored races on networks, and the ranking's constants follow from the stored steps."""
 
+from math import inf
+
+import link_costs
 import pytest
-from link_seconds import CASES, PAGE, Race, label_counts, stored, tables
+from link_seconds import CASES, PAGE, results, stored, tables
+from link_steps import crossing
 from results_page import documented
 
-from topokit.network import Network
-from topokit.request import Request
-from topokit.request.on_network import TrainingOnNetwork
+from topokit.request.on_network import CLEARLY_FASTER, CORRECTED, PLAIN
 
 pytestmark = pytest.mark.integration
 
@@ -17,21 +19,22 @@ def test_the_page_shows_the_stored_results():
         assert path.read_text() == text
 
 
-def test_the_stored_recommendations_follow_from_the_current_constants():
-    for record in stored():
-        nodes = record["nodes"]
-        counts = label_counts(nodes, CASES[record["case"]].alpha)
-        cost = TrainingOnNetwork(Request.of(network=Network.uniform(nodes, 1e9), label_counts=counts)).distance_cost
-        assert cost == pytest.approx(record["distance_cost"], rel=0.01)
-        scores = {label: c["seconds"] * (1 + cost * c["distance"]) for label, c in record["candidates"].items()}
-        assert scores[record["recommended"]] == pytest.approx(min(scores.values()), rel=1e-3)
+def test_the_constants_are_those_of_the_fit():
+    records = link_costs.stored()
+    assert link_costs.fitted(records, "plain") == pytest.approx(PLAIN, rel=0.1)
+    assert link_costs.fitted(records, "corrected") == pytest.approx(CORRECTED, rel=0.1)
+    assert round(link_costs.plan_factor(records)) == CLEARLY_FASTER
 
 
-def test_a_run_that_does_not_arrive_gives_a_lower_bound_and_cannot_be_the_best():
-    record = {"recommended": "dense", "candidates": {"dense": {"seconds": 2}, "sparse": {"seconds": 0.5}}}
-    runs = {
-        "dense": {"limit": 240, "lr": 0.1, "steps": [10, 20, 30]},
-        "sparse": {"limit": 60, "lr": None, "steps": [None]},
-    }
-    race = Race(record, "mlp", 0.7, runs)
-    assert (race.best, race.over("sparse")) == ("dense", 30 / 40)
+def test_a_row_with_a_seed_that_does_not_arrive_cannot_win():
+    def row(step, *steps):
+        return {"step": step, "runs": [{"steps": steps}] * 2}
+
+    rows = {"all-reduce": row(2, 10, 20, 30), "sparse": row(0.1, 5, None, 5), "skipped": {"step": 0.1, "runs": []}}
+    (*_, winner, seconds), _ = results({"advice": "sparse", "races": {"MNIST, AdamW": rows}})
+    assert (winner, seconds) == ("all-reduce", [inf, 40, 40])
+
+
+def test_the_steps_to_a_target_are_interpolated():
+    curve = [(0, 2.0), (10, 1.0), (20, 0.5)]
+    assert [crossing(curve, target) for target in (0.75, 0.4)] == [15, None]

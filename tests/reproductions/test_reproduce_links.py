@@ -3,8 +3,8 @@
 from statistics import mean
 
 import pytest
-from link_runs import RESULTS, first_run, perform
-from reproduce_links import outcome, pages, ratios
+from link_runs import RESULTS, perform
+from reproduce_links import SKEWED, extra_losses, outcomes, pages
 from reproduce_ways import Runs
 from training_runs import Results
 
@@ -18,19 +18,14 @@ def test_the_manual_shows_the_stored_runs():
         assert path.read_text() == text
 
 
-@pytest.mark.parametrize("other", ["MATCHA", "simple rule"])
-def test_one_peer_has_a_lower_loss_on_average(other):
-    assert mean(ratios(STORED, "one peer", other).values()) < 1
-
-
-def test_learned_weights_match_soft_dsgd():
-    ours, theirs = (
-        outcome(STORED, "sensors, 10 to 70 % lost", method).loss.mean for method in ("learned", "soft-dsgd")
-    )
-    assert ours <= theirs
+def test_the_settings_remove_half_of_the_extra_loss_and_never_do_harm():
+    extra = extra_losses(STORED)
+    advised, plain = (mean(extra[name][column] for name in SKEWED) for column in ("one peer", "one peer, plain"))
+    assert advised < min(plain / 2, 12)
+    assert all(100 + row["one peer"] < 1.02 * (100 + row["one peer, plain"]) for row in extra.values())
 
 
 @pytest.mark.slow
 def test_a_stored_run_can_be_repeated():
-    run = STORED.tuned(first_run("small world, quadratic", "peers 1"))
-    assert perform(run).last("loss") == pytest.approx(STORED.loss(run, 1).mean, rel=0.2)
+    run = outcomes(STORED, "triangular lattice, sorted labels")["one peer"].run
+    assert perform(run).last("loss") == pytest.approx(STORED.loss(run, 1).mean, rel=0.05)

@@ -6,7 +6,7 @@ from typing import Any
 
 from topokit.analysis.table import Comparison
 from topokit.errors import InputError
-from topokit.pictures.figures import CAPTIONS, add_legend, canvas, scale_to
+from topokit.pictures.figures import CAPTIONS, add_legend, canvas, scale_to, topology_styles
 from topokit.pictures.style import MUTED, line_styles
 from topokit.request.ranking import Recommendation
 
@@ -30,14 +30,20 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
     >>> plot_steady_distance(compare(["ring", "torus"], 9, columns=["steady"])).axes[0].get_ylabel()
     'steady distance'
     """
-    named, others = (_of_comparison(result), {}) if isinstance(result, Comparison) else _of_ranking(result)
+    if isinstance(result, Comparison):
+        named = _of_comparison(result)
+        others: Points = {}
+        styles = line_styles(len(named))
+    else:
+        named, others, styles = _of_ranking(result)
     if not named:
         raise InputError("there is nothing to plot: no schedule has a steady distance")
     is_timed = hasattr(result, "distance_cost")
     with canvas(ax, width, min(3.6, 0.7 * width)) as (axes,):
         marks = {}
-        for (label, point), style in zip(named.items(), line_styles(len(named)), strict=True):
-            (marks[label],) = axes.plot(*point, linestyle="", markersize=7, zorder=3, **style)
+        for (label, point), style in zip(named.items(), styles, strict=True):
+            style.update(linestyle="", markersize=7, zorder=3)
+            (marks[label],) = axes.plot(*point, **style)
         if others:
             (marks["other candidates"],) = axes.plot(*zip(*others.values(), strict=True), ".", color=MUTED)
         messages, distances = zip(*(named | others).values(), strict=True)
@@ -64,16 +70,15 @@ def _of_comparison(table: Comparison) -> Points:
     }
 
 
-def _of_ranking(ranking: Recommendation) -> tuple[Points, Points]:
-    """Return the candidates that get a label, and the others."""
-    from topokit.request.on_network import NetworkRecommendation
+def _of_ranking(ranking: Recommendation) -> tuple[Points, Points, list[dict[str, Any]]]:
+    """Return the finalists, the other candidates, and the styles that the finalists also have in a race."""
     from topokit.request.training import TrainingRecommendation  # slow to import
 
     if not isinstance(ranking, TrainingRecommendation):
         raise InputError("expected the result of topokit.compare, or of topokit.recommend with goal='training'")
-    if isinstance(ranking, NetworkRecommendation):
-        points = {c.label: (c.seconds, c.steady_distance or 0) for c in ranking.candidates if c.seconds is not None}
-        shown = {c.label: " (recommended)" * (c is ranking.best) for c in ranking.front + ranking.baselines}
-        return {label + remark: points.pop(label) for label, remark in shown.items()}, points
-    points = {c.label: (c.messages_per_round or 0, c.steady_distance or 0) for c in ranking.candidates if c.ranked}
-    return {c.label: points.pop(c.label) for c in ranking.by_peers}, points
+    finalists, baselines = ranking.finalists, {c.label for c in ranking.baselines}
+    measured = (c for c in ranking.candidates if c.ranked or c.label in baselines)
+    points = {c.label: (c.seconds or c.messages_per_round or 0, c.steady_distance or 0) for c in measured}
+    roles = dict.fromkeys(baselines, " (baseline)") | {c.label: " (recommended)" for c in finalists[:1]}
+    named = {c.label + roles.get(c.label, ""): points.pop(c.label) for c in finalists}
+    return named, points, topology_styles([c.schedule for c in finalists])

@@ -41,6 +41,9 @@ LIGHT = (0, 1, 2, 3, 4, 5)  # indices into COLOURS
 BLACK = len(COMMON)  # for the user's own topology
 UNCOMMON = range(BLACK + 1, len(COLOURS))  # the colours of all other topologies, which no common topology takes
 GREY = COMMON.index("all-reduce")
+# Grey and black are not free: grey marks the all-reduce and the legend's "worst case", and black the user's topology.
+FREE = (*LIGHT, *UNCOMMON, *range(GREY + 1, BLACK))
+RIVALS = {f"rival {k}": colour for k, colour in enumerate(FREE, start=1)}  # of a design, as its ranking numbers them
 PLAIN = {"linewidth": 1.2, "markersize": 4.5}
 BOLD = {"linewidth": 2.4, "markersize": 8, "linestyle": "-", "zorder": 1.9}  # below the lines that it would hide
 HANDLE, HANDLE_PAD, COLUMN_GAP = 1.8, 0.5, 1.0  # spacing of a legend below the curves, in units of the font size
@@ -135,7 +138,7 @@ def topology_styles(schedules: Sequence[Schedule | None]) -> list[dict[str, Any]
 def _is_own(topology: str) -> bool:
     """Return whether a topology is the user's function, graph or matrix, or was designed for the user's links."""
     if not TOPOLOGIES.knows(topology):
-        return topology not in COMMON
+        return topology not in (*COMMON, *RIVALS)
     return not TOPOLOGIES.resolve(topology)[0].build.__module__.startswith("topokit.")
 
 
@@ -146,17 +149,17 @@ def _colour_key(schedule: Schedule | None) -> tuple[str, bool, str, str, int]:
     name = str(schedule.provenance.get("topology"))
     weights = schedule.provenance.get("weights")
     usual = TOPOLOGIES[name].weights if name in TOPOLOGIES else "metropolis-hastings"
+    if name not in COMMON and (rival := f"rival {schedule.provenance.get('rival')}") in RIVALS:
+        name = rival
     return name, weights != usual, str(weights), str(schedule.provenance.get("parameters")), schedule.nodes
 
 
 def _preferred(topology: str) -> list[int]:
     """Return indices into `COLOURS`, in the order of a topology's preference."""
-    # Grey and black come last: grey marks the all-reduce and the legend's "worst case", and black the user's topology.
-    free = [*LIGHT, *UNCOMMON, *range(GREY + 1, BLACK)]
     if topology in COMMON:
-        return [COMMON.index(topology), *free]
-    usual = UNCOMMON[crc32(ascii(topology).encode()) % len(UNCOMMON)]
-    return [BLACK, usual, *free] if _is_own(topology) else [usual, *free]
+        return [COMMON.index(topology), *FREE]
+    usual = RIVALS.get(topology, UNCOMMON[crc32(ascii(topology).encode()) % len(UNCOMMON)])
+    return [BLACK, usual, *FREE] if _is_own(topology) else [usual, *FREE]
 
 
 def require_few(count: int, what: str) -> None:

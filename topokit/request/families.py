@@ -143,7 +143,7 @@ def exact_sequence(judge: Agreement) -> Iterator[Candidate]:
         yield judge.best_of(found)
 
 
-def packed_trees(judge: Agreement) -> Iterator[Candidate]:
+def packed_trees(judge: Judge) -> Iterator[Candidate]:
     """Yield trees for the network, unless it is too large or is not connected by links in both directions."""
     request = judge.request
     judge.say("packing trees")

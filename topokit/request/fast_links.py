@@ -24,6 +24,7 @@ from topokit.schedule import Schedule
 RING, TREE, COMPLETE = BASELINES = "shortest-ring", "spanning-tree", "complete"
 DELAYS = 6  # from the least delay that connects the nodes to the largest, in equal ratios
 PEERS = (1, 2, 4)
+LUCK = 0.8  # the search does not know the delays, so slower links shorten its step only by chance, to about this share
 
 
 def baselines(judge: Judge) -> Iterator[Candidate]:
@@ -53,11 +54,17 @@ def searched_rounds(judge: Judge) -> Iterator[Candidate]:
         wanted = {*(peers for peers in PEERS if peers < most), most}
         searches += [(peers < possible, peers, limit, edges) for peers in wanted]
     # Weights for all links are found quickly and often win, so they come first, in case that the time runs out.
+    seconds: dict[int | None, float] = {}  # of the last step with each number of peers, or with all links
     for has_rounds, peers, limit, edges in sorted(searches, key=lambda search: search[:3]):
         name, parameters = (LEARNED_ROUNDS, {"peers": peers}) if has_rounds else (ALL_LINKS, {})
         delay = np.format_float_positional(1000 * limit, precision=4, fractional=False, trim="-")
-        search = partial(learned_rounds, request, peers, edges=edges)
-        yield judge.try_search(name, {**parameters, "delay": f"{delay}ms"}, search, 0.5)
+        named = {**parameters, "delay": f"{delay}ms"}
+        kind = parameters.get("peers")
+        if LUCK * seconds.get(kind, 0) >= min((c.score for c in judge.found if c.ranked and c.score), default=np.inf):
+            yield Candidate(name, named, False, "not searched: its step was too slow to win even on faster links")
+            continue
+        yield (found := judge.try_search(name, named, partial(learned_rounds, request, peers, edges=edges), 0.5))
+        seconds[kind] = found.seconds or 0
 
 
 def _delays(request: Request) -> FloatArray:

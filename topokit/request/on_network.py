@@ -1,14 +1,14 @@
 """The ranking for training on a network, by the predicted seconds to a target loss.
 
-The steps to a target grow like 1 + c D, where D is the steady distance, and c grows with the skew of the labels.
+The steps to a target grow like 1 + c D, where D is the steady distance, and c grows with the skew of the labels. The
+drift correction lowers c.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -17,12 +17,33 @@ from topokit.network import seconds_per_step
 from topokit.request.fast_links import BASELINES
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate
-from topokit.request.training import Training, TrainingRecommendation
+from topokit.request.settings import heterogeneity
+from topokit.request.training import Training, TrainingRecommendation, with_names
 from topokit.schedule import Schedule
 
-# These were fitted to eight cases with two small models; `make reproduce NAME=links` tests them on other cases.
-NOISE_COST, SKEW_COST = 3, 2000  # c = NOISE_COST + SKEW_COST * heterogeneity^2
-UNKNOWN_COST = 15  # c without label counts, where D is that of the worst bias
+if TYPE_CHECKING:
+    from topokit.planner import Plan
+
+
+class DistanceCost(NamedTuple):
+    """The constants of c = noise + skew * heterogeneity, and c without label counts, where D is the worst bias's."""
+
+    noise: float
+    skew: float
+    unknown: float
+
+    def of(self, request: Request) -> float:
+        """Return the further steps per unit of the steady distance, relative to the steps of exact averaging."""
+        counts = request.label_counts
+        return self.unknown if counts is None else self.noise + self.skew * heterogeneity(counts)
+
+
+# `make reproduce NAME=links` fits these on two datasets, and tests them on other networks.
+PLAIN, CORRECTED = DistanceCost(11, 270, 20), DistanceCost(8.1, 29, 6.8)
+UNKNOWN_SKEW = 0.3  # about the mean heterogeneity of the cases to which the unknown costs were fitted
+# A plan is advised if it is predicted to be this many times as fast. The planner predicts long runs, and local steps
+# lose about that factor in short ones. The steps of an all-reduce are certain.
+CLEARLY_FASTER, CLEARLY_FASTER_ALL_REDUCE = 3, 1.25
 SHOWN = 5  # candidates of the front
 
 
@@ -30,19 +51,32 @@ SHOWN = 5  # candidates of the front
 class NetworkRecommendation(TrainingRecommendation):
     """A ranking by the predicted time to a target loss.
 
-    A candidate's ``seconds`` are those of one step. Its ``score`` is ``seconds * (1 + distance_cost *
-    steady_distance)``: the seconds for the progress that exact averaging makes in one step.
+    A candidate's ``seconds`` are those of one step. Its ``score`` is ``seconds * (1 + c * steady_distance)``: the
+    seconds for the progress that exact averaging makes in one step.
+
+    Attributes
+    ----------
+    distance_cost, corrected_cost : float
+        The value of c for plain steps, and for candidates whose settings correct the drift.
+    plan : Plan or None
+        The fastest plan of `topokit.plan` that averages all nodes exactly, usually in outer steps. There is none if the
+        request has a graph, a limit on the peers or failures, which such a plan would not respect.
     """
 
     distance_cost: float
+    corrected_cost: float = 0.0
+    plan: Plan | None = None
 
     @property
     def front(self) -> list[Candidate]:
-        """The best five of the candidates that no other beats in both seconds per step and distance, best first."""
-        ranked = [(c, c.seconds or 0, c.steady_distance or 0) for c in self.candidates if c.ranked]
+        """The best five of the candidates that no other beats in both seconds per step and steps, best first."""
+        ranked = [(c, c.seconds or 0, _steps(c)) for c in self.candidates if c.ranked]
         # Whatever beats a candidate in both has a better score, and so comes before it.
         unbeaten = (c for k, (c, s, d) in enumerate(ranked) if not any(t <= s and e <= d for _, t, e in ranked[:k]))
         return list(unbeaten)[:SHOWN]
+
+    def _rivals(self) -> list[Candidate]:
+        return self.front
 
     @property
     def baselines(self) -> list[Candidate]:
@@ -53,15 +87,32 @@ class NetworkRecommendation(TrainingRecommendation):
         """Return the predicted time to a target loss, divided by that of the recommended candidate."""
         return candidate.score and candidate.score / (self.candidates[0].score or 1)
 
+    @property
+    def plan_speedup(self) -> float:
+        """How many times as fast as the recommended candidate `plan` is predicted to be, or 0 without a plan."""
+        return 0.0 if self.plan is None else _speedup(self.plan, self.candidates[0])
+
+    @property
+    def advises_plan(self) -> bool:
+        """Whether `plan` is predicted to be clearly faster than any schedule that averages in every step."""
+        return self.plan is not None and _is_clearly_faster(self.plan, self.candidates[0])
+
     def sentence(self) -> str:
-        """Return one sentence that names the recommended schedule."""
+        """Return one sentence that names the fastest way to train: `plan`, or the recommended schedule."""
         if self.best is None:
             return super().sentence()
+        if self.plan is not None and self.advises_plan:
+            every = self.plan.method.local_steps
+            way = f"averaging all models once in {every} steps" if every > 1 else "an all-reduce"
+            way = f"outer steps, {way}, are" if self.plan.method.has_outer_momentum else f"{way} is"
+            gain = f"{self.plan_speedup:.1f} times as fast as the best schedule, {self.best.label}"
+            return f"{way} predicted to reach a target loss soonest, {gain}"
         step = f"with {self.best.seconds:.3g} s per step{self.doubt}"
         return f"{self.best.label} is predicted to reach a target loss soonest{self.condition}, {step}"
 
     def _with_error(self, c: Candidate) -> tuple[float, float]:
-        return c.score or 0, (c.seconds or 0) * self.distance_cost * (c.steady_distance_error or 0)
+        cost = self.corrected_cost if c.settings else self.distance_cost
+        return c.score or 0, (c.seconds or 0) * cost * (c.steady_distance_error or 0)
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
@@ -69,6 +120,18 @@ class NetworkRecommendation(TrainingRecommendation):
             [k if c.ranked else "out", c.label, c.max_degree, c.seconds, c.distance_cell, self.relative_time(c), c.why]
             for k, c in enumerate(self.candidates, start=1)
         ]
+
+
+def _steps(candidate: Candidate) -> float:
+    return round((candidate.score or 1) / (candidate.seconds or 1), 9)
+
+
+def _speedup(plan: Plan, best: Candidate) -> float:
+    return (best.score or 0) / (plan.step_seconds * plan.steps)
+
+
+def _is_clearly_faster(plan: Plan, best: Candidate) -> bool:
+    return _speedup(plan, best) >= (CLEARLY_FASTER if plan.method.local_steps > 1 else CLEARLY_FASTER_ALL_REDUCE)
 
 
 class TrainingOnNetwork(Training):
@@ -79,12 +142,6 @@ class TrainingOnNetwork(Training):
         """The limit on the peers. Without one, the seconds decide how many are worth it."""
         return self.request.max_degree or self.request.nodes - 1
 
-    @property
-    def distance_cost(self) -> float:
-        """The further steps per unit of the steady distance, relative to the steps of exact averaging."""
-        is_known = self.request.label_counts is not None
-        return NOISE_COST + SKEW_COST * heterogeneity(self.request) ** 2 if is_known else UNKNOWN_COST
-
     def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key. It is rounded, so that all machines let a baseline win against an equal schedule."""
         return not candidate.ranked, float(f"{candidate.score or np.inf:.5g}"), candidate.name not in BASELINES
@@ -92,24 +149,28 @@ class TrainingOnNetwork(Training):
     def measured(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule, with its steady distance, its seconds per step and its score."""
         request = self.request
-        if request.names is not None:  # `topokit train` finds the hosts and the label counts by these names
-            schedule = replace(schedule, provenance={**schedule.provenance, "labels": list(request.names)})
         found = super().measured(name, parameters, schedule)
-        if found.steady_distance is None:
+        if found.steady_distance is None or found.schedule is None:
             return found
-        seconds = seconds_per_step(schedule, *_timing(request), waiting=request.waiting)
-        return replace(found, seconds=seconds, score=seconds * (1 + self.distance_cost * found.steady_distance))
+        seconds = seconds_per_step(found.schedule, *_timing(request), waiting=request.waiting)
+        cost = (CORRECTED if found.settings else PLAIN).of(request)
+        return replace(found, seconds=seconds, score=seconds * (1 + cost * found.steady_distance))
 
     def ranking(self) -> NetworkRecommendation:
-        """Rank the candidates that were added."""
+        """Rank the candidates that were added, and ask the planner for a faster way."""
+        self.say("comparing with outer steps")
+        candidates, plans = sorted(self.found, key=self.sort_key), _exact_plans(self.request)
+        advised = [plan for plan in plans if _is_clearly_faster(plan, candidates[0])]
         return NetworkRecommendation(
             self.request.nodes,
-            tuple(sorted(self.found, key=self.sort_key)),
+            tuple(candidates),
             on_links=True,
             peers_tried=self.peer_counts,
             failures=self.request.failures,
             memory=self.memory,
-            distance_cost=self.distance_cost,
+            distance_cost=PLAIN.of(self.request),
+            corrected_cost=CORRECTED.of(self.request),
+            plan=next(iter(advised or plans), None),
         )
 
 
@@ -117,29 +178,23 @@ def _timing(request: Request) -> tuple[Any, Any, Any]:
     return request.network, request.message_bytes, request.step_seconds
 
 
-def heterogeneity(request: Request) -> float:
-    """Return the skew of the labels, from 0 (equal or unknown) to 1 (one class per node), as in `topokit.plan`."""
-    if request.label_counts is None:
-        return 0.0
-    bias = request.label_counts.bias
-    return min(float(np.square(bias).sum(axis=1).mean() / (1 - 1 / max(bias.shape[1], 2))), 1.0)
-
-
-def outer_speedup(request: Request, best: Candidate) -> float | None:
-    """Return how many times sooner `topokit.plan` predicts outer steps on all nodes to reach the target loss.
-
-    Return None if the request has a limit or failures, which that plan would not respect.
-    """
+def _exact_plans(request: Request) -> list[Plan]:
+    """Return the plans that average all nodes exactly and that `topokit train` can run, the fastest first."""
     from topokit.planner import plan  # slow to import
 
-    if not request.form.is_free or request.max_degree or any(request.failures):
-        return None
+    is_limited = request.max_degree is not None and request.max_degree < request.nodes - 1
+    if not request.form.is_free or is_limited or any(request.failures) or not request.trees:
+        return []
     network, size, step = _timing(request)
-    with suppress(InputError):  # the planner refuses steps without computation, for example
-        plans = plan(
-            request.nodes, network=network, message_bytes=size, step_seconds=step, heterogeneity=heterogeneity(request)
+    skew = UNKNOWN_SKEW if request.label_counts is None else heterogeneity(request.label_counts)
+    try:
+        # With a list of schedules, it tries no gossip of its own, and keeps the order of the nodes.
+        found = plan(
+            request.nodes, network=network, message_bytes=size, step_seconds=step, heterogeneity=skew, schedules=[]
         )
-        for one in plans.plans:
-            if one.method.has_outer_momentum and len(one.machines) == request.nodes:
-                return (best.score or 0) / (one.step_seconds * one.steps)
-    return None
+    except InputError:  # the planner refuses steps without computation, for example
+        return []
+    # With overlapped fragments, the nodes never have the same model, and their own losses stay high.
+    known = (one for one in found.plans if one.checked and one.method.ends_equal and not one.method.extrapolated)
+    runnable = (one for one in known if one.schedule.nodes == request.nodes and one.command())
+    return [replace(one, schedule=with_names(one.schedule, request)) for one in runnable]

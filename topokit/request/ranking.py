@@ -54,6 +54,10 @@ class Candidate:
         messages that a node sends in a round.
     steady_distance_error : float or None
         How far a sampled distance may be off; tables show it if it is above 5 %.
+    settings : mapping
+        In a ranking for training, how to train with the schedule: ``train(best.schedule, **best.settings)``. They
+        correct the drift, unless the labels are equal, every round averages exactly, or the correction is unstable on
+        the schedule with its failures. They are computed on first access.
     """
 
     name: str
@@ -73,6 +77,7 @@ class Candidate:
     steady_distance: float | None = None
     messages_per_round: float | None = None
     steady_distance_error: float | None = None
+    settings: Mapping[str, Any] = field(default_factory=dict, repr=False)
 
     def _release_schedule(self) -> None:
         """Free the memory of the schedule; `__getattribute__` builds it again on demand."""
@@ -84,7 +89,7 @@ class Candidate:
     if not TYPE_CHECKING:  # if type checkers saw `__getattribute__`, they would accept any attribute name
 
         def __getattribute__(self, name: str) -> Any:
-            if name == "schedule" and isinstance(build := vars(self)[name], partial):
+            if name in ("schedule", "settings") and isinstance(build := vars(self)[name], partial):
                 vars(self)[name] = build()
             return super().__getattribute__(name)
 
@@ -104,7 +109,7 @@ class Candidate:
         if (failures := found.pop("failures")) is not None:
             found["failures"] = failures.to_dict()
         if self.steady_distance is None:
-            del found["steady_distance"], found["messages_per_round"], found["steady_distance_error"]
+            del found["steady_distance"], found["messages_per_round"], found["steady_distance_error"], found["settings"]
         return found | {"parameters": dict(self.parameters)}
 
 

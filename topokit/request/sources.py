@@ -52,6 +52,8 @@ def _no_trees(request: Request) -> str | None:
         return "not tried: trees are designed for specific hosts, so they cannot be renumbered"
     if any(request.failures):
         return "not tried with failures"
+    if not request.form.is_free:
+        return "not tried: trees may use any link of the network"
     return None if request.trees else "not tried: only gossip topologies were requested"
 
 
@@ -78,6 +80,9 @@ SOURCES = (
     Source(on_links.topologies, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),
     Source(on_links.simple_rules, Task.AGREEMENT | Task.TRAINING, Scope.GIVEN_LINKS),
     Source(fast_links.baselines, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS),
+    Source(
+        families.packed_trees, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS, TREE_PACKING, _no_trees
+    ),
     Source(fast_links.searched_rounds, Task.TRAINING_ON_NETWORK, Scope.ANY_LINKS | Scope.GIVEN_LINKS, searches=True),
     Source(chosen_candidate, ~Task.LEARN, Scope.OWN_CHOICE),
 )

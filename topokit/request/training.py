@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from math import ceil, log2
 from typing import Any
 
@@ -14,9 +15,10 @@ from topokit.errors import ConvergenceError, InputError, count
 from topokit.kinds.failing import Failing, failure_words
 from topokit.kinds.link_losses import LinkLosses
 from topokit.request.judge import Judge
-from topokit.request.model import Task
+from topokit.request.model import Request, Task
 from topokit.request.on_links import ALL_LINKS, MATCHA
 from topokit.request.ranking import Candidate, Recommendation, described, misfit
+from topokit.request.settings import settings_for
 from topokit.schedule import Schedule
 from topokit.skew.memories import LINKS_MEMORY, MEMORY
 from topokit.skew.steady import EQUAL, estimate_distance
@@ -69,6 +71,23 @@ class TrainingRecommendation(Recommendation):
         found = (next((c for c in measured if c.name == name), None) for name in names)
         return [candidate for candidate in found if candidate is not None]
 
+    @property
+    def finalists(self) -> list[Candidate]:
+        """The recommended candidate, its rivals and the baselines, each once. ``topokit design`` lets them race.
+
+        The others' schedules have their place here as ``provenance["rival"]``, which sets their colour in all figures.
+        """
+        if self.best is None:
+            return []
+        best, *others = {c.label: c for c in (self.best, *self._rivals(), *self.baselines)}.values()
+        numbered = ((c, c.schedule, {"rival": k}) for k, c in enumerate(others, start=1))
+        return [best, *(replace(c, schedule=replace(s, provenance={**s.provenance, **k})) for c, s, k in numbered if s)]
+
+    def _rivals(self) -> list[Candidate]:
+        """Return the best candidate for each number of peers, and the best other topology with as few peers."""
+        best, *others = (c for c in self.candidates if c.ranked)
+        return [*self.by_peers, *[c for c in others if c.name != best.name and _peers(c) <= _peers(best)][:1]]
+
     def equals(self, candidate: Candidate) -> list[Candidate]:
         """Return the other candidates that have no more peers, and at most 10 % more distance."""
         others = (c for c in self.candidates if c.ranked and c is not candidate and _peers(c) <= _peers(candidate))
@@ -105,6 +124,12 @@ def sort_key(c: Candidate) -> tuple[object, ...]:
     return not c.ranked, _distance(c), _peers(c), not c.symmetric, len(c.parameters), c.name != "complete"
 
 
+def with_names(schedule: Schedule, request: Request) -> Schedule:
+    """Add the nodes' names, by which `topokit train` finds the hosts and the label counts."""
+    names = request.names
+    return schedule if names is None else replace(schedule, provenance={**schedule.provenance, "labels": list(names)})
+
+
 class Training(Judge):
     """Ranks by the steady distance. Without a limit on the peers, it recommends those after which more hardly help."""
 
@@ -137,6 +162,8 @@ class Training(Judge):
 
     def measured(self, name: str, parameters: Mapping[str, Any], schedule: Schedule) -> Candidate:
         """Return the candidate of a schedule, with its steady distance for the label counts and the failures."""
+        if self.request.form.is_free or self.request.network is not None:  # otherwise, it has the graph's names
+            schedule = with_names(schedule, self.request)
         if self.memory != MEMORY:  # `analyze` and `compare` then measure the schedule in the same way
             schedule = replace(schedule, provenance={**schedule.provenance, "memory": self.memory})
         request, found, rule = self.request, described(name, parameters, schedule), schedule.rule
@@ -156,7 +183,9 @@ class Training(Judge):
         else:
             messages, why = float(expected_messages(rule).mean()), "new peers in every round"
         found = replace(found, steady_distance=distance, steady_distance_error=margin, messages_per_round=messages)
-        return replace(found, ranked=against is None, why=against or why)
+        # The settings need a simulation of their own, so they wait until they are read.
+        settings: Any = partial(settings_for, failing, request.label_counts) if distance else {}
+        return replace(found, ranked=against is None, why=against or why, settings=settings)
 
     def ranking(self) -> TrainingRecommendation:
         """Rank the candidates that were added."""

@@ -13,7 +13,7 @@ from topokit.errors import EdgeWeightsWarning, InputWarning
 from topokit.system.search import News, Progress
 from topokit.text.tables import format_table, is_terminal, show
 from topokit_cli.printing.spinner import Spinner
-from topokit_cli.printing.terminal import bold, fitted_table, width, wrapped
+from topokit_cli.printing.terminal import COMMAND, bold, fitted_table, width, wrapped, wrapped_code
 
 EVERY = 1.0  # seconds between two lines of progress in a log
 
@@ -70,6 +70,10 @@ class Output:
     def text(self, text: str = "") -> None:
         """Print a human-readable result."""
         self.data(f"{_fitted(text, self._stream)}\n")
+
+    def code(self, line: str) -> None:
+        """Print an indented command or line of Python. On a terminal, it is broken so that it still runs."""
+        self.text(wrapped_code(line, width()) if self.terminal and not COMMAND.match(line) else line)
 
     def data(self, text: str) -> None:
         """Write a result unchanged."""

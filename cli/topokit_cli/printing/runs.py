@@ -55,6 +55,10 @@ class RunsResult(TableResult):
         out.text(f"\nSee {len(headings) - 1 - len(main)} more columns with --all.")
 
     def _print_best(self) -> None:
+        last = [run.rows[-1] for run in self.runs.records]
+        if self.runs.has(SECONDS_TO_TARGET) and all(row.get(TO_TARGET) is None for row in last):
+            out.answer("No run reached its target; raise --steps, or pass a target that is easier to reach.\n")
+            return  # the losses after equally many steps say nothing about the seconds
         for metric, maximize in self._criteria():
             finals = {}
             for name, label in self.runs.labels.items():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import textwrap
 from collections.abc import Iterator, Sequence
 from itertools import product
 from typing import Any, TextIO
@@ -15,6 +16,7 @@ GAP = 2  # spaces between two columns
 SHORT = 26  # cells up to this length stay on one line
 WORD = re.compile(r"\s*(?:`[^`]*`|(?<=: )topokit .*|\S)+")  # a quoted or advised command counts as one word
 COMMAND = re.compile(r" +(?:\w+=\S+ )*(?:topokit|torchrun|python) |topokit [a-z-]+ -")
+CODE_PIECE = re.compile(r'#.*|(?:"(?:\\.|[^"\\])*"|[^,#"])+(?:, )?')  # a comment, or code up to a comma outside strings
 SHELL_WORD = re.compile(r"""\s*(?:-[\w-]+ (?!-))?(?:'[^']*'|"[^"]*"|\S)+""")  # an option stays with its value
 
 
@@ -151,3 +153,19 @@ def _rendered(renderable: Any, stream: TextIO) -> str:
     with console.capture() as captured:
         console.print(renderable)
     return "\n".join(line.rstrip() for line in captured.get().splitlines())
+
+
+def wrapped_code(line: str, columns: int) -> str:
+    """Break a long line of Python between its arguments, and move its comment above it."""
+    if len(line) <= columns:
+        return line
+    indent = " " * (len(line) - len(line.lstrip()))
+    pieces = CODE_PIECE.findall(line.lstrip())
+    comment = pieces.pop()[2:] if pieces[-1].startswith("#") else ""
+    lines = textwrap.wrap(comment, columns, initial_indent=f"{indent}# ", subsequent_indent=f"{indent}# ")
+    code = [indent + piece for piece in pieces[:1]]
+    for piece in pieces[1:]:
+        if len((code[-1] + piece).rstrip()) > columns and "(" in code[0]:
+            code.append(f"{indent}    ")
+        code[-1] += piece
+    return "\n".join(map(str.rstrip, lines + code))

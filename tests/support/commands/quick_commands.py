@@ -31,7 +31,7 @@ def rank_once(monkeypatch):
             return rank(request)
         limits = (request.nodes, request.max_degree, request.undirected, request.form.for_training, request.fewest)
         key = (*limits, request.trees, request.seed, request.failures, request.network, request.message_bytes)
-        key += (search.MOVES,)  # which the fixture short_searches lowers
+        key += (request.step_seconds, request.waiting, search.MOVES)  # the fixture short_searches lowers the last
         if key not in RANKINGS:
             RANKINGS[key] = rank(request)
         return RANKINGS[key]

@@ -20,9 +20,9 @@ def test_the_best_for_each_number_of_peers():
         assert steady_distance(best.schedule) == pytest.approx(min(map(steady_distance, rivals)))
     assert [c.label for c in ranking.equals(ranking.best)] == ["epidemic peers=3", "random-matching peers=3"]
     *marks, _ = plot_steady_distance(ranking).axes[0].lines
-    assert [tuple(mark.get_xydata()[0]) for mark in marks] == [
-        (c.max_degree, c.steady_distance) for c in ranking.by_peers
-    ]
+    shown = [tuple(mark.get_xydata()[0]) for mark in marks]
+    assert shown == [(c.messages_per_round, c.steady_distance) for c in ranking.finalists]
+    assert {(c.max_degree, c.steady_distance) for c in ranking.by_peers} < set(shown)
 
 
 def test_without_a_limit_it_stops_where_more_peers_hardly_help():

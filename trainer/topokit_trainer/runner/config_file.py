@@ -22,6 +22,7 @@ SCHEDULE = {"schedule": str, "nodes": int, "weights": str, **READING, **FAILURES
 # These settings apply to the whole command, and are not passed to individual runs.
 COMMAND = {"processes": int, "survive": bool, "restarts": int}
 COMMAND |= {"plot": str, "metric": str, "against": str, "figure_width": float}
+COMMAND |= {"links": str, "model_size": str, "step_time": str, "waiting": str}
 # The settings that a sweep cannot vary; a list in `metric` names several metrics to plot.
 SINGLE = ("out", "overwrite", *COMMAND)
 KEYS = TYPES | SCHEDULE | COMMAND
@@ -173,6 +174,28 @@ def write_run(path: Path, config: TrainConfig, schedule: Path, processes: int) -
     write_bytes(path, "\n".join([*lines, ""]).encode(errors="replace"))
 
 
+def settings_text(shared: Mapping[str, Any], methods: Mapping[str, Mapping[str, Any]]) -> str:
+    """Return a settings file with one table for each method.
+
+    Examples
+    --------
+    >>> print(settings_text({"lr": [0.1, 0.3]}, {"A": {"local_steps": 2}}), end="")
+    lr = [0.1, 0.3]
+    <BLANKLINE>
+    [methods."A"]
+    local-steps = 2
+    """
+    tables = {"": shared} | {f"\n[methods.{_text(label)}]\n": own for label, own in methods.items()}
+    return "".join(
+        heading + "".join(f"{_line(flag(name)[2:], value)}\n" for name, value in settings.items())
+        for heading, settings in tables.items()
+    )
+
+
 def _line(key: str, value: Any) -> str:
-    r"""Return a line of TOML. Values are written as in JSON, except that TOML also needs DEL escaped."""
-    return f"{key} = {json.dumps(value, ensure_ascii=False)}".replace("\x7f", "\\u007f")
+    return f"{key} = {_text(value)}"
+
+
+def _text(value: Any) -> str:
+    """Return a value in TOML. It is written as in JSON, except that TOML also needs DEL escaped."""
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

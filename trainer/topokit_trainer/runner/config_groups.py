@@ -169,7 +169,7 @@ class OptimizerSettings:
 
     def _check_optimizer(self) -> None:
         if self.momentum and self.optimizer != "sgd":
-            raise InputError(f"--momentum only applies to sgd; {self.optimizer} would ignore it")
+            raise InputError(f"--momentum only applies to sgd; {self.optimizer} would ignore it, so pass --momentum 0")
         if self.optimizer == "sgd" and (self.scale_beta2 or self.beta2 != OptimizerSettings.beta2):
             raise InputError("--beta2 and --scale-beta2 only apply to adam, adamw and muon; sgd would ignore them")
         if self.nesterov and not self.momentum:

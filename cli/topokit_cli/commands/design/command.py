@@ -5,13 +5,13 @@ from __future__ import annotations
 import shlex
 from dataclasses import fields
 from itertools import pairwise
-from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from topokit.request.caller import RefusedError
 from topokit.text.columns import names_rates
-from topokit_cli.commands.design.on_network import NetworkResult, save_race
+from topokit_cli.commands.design.on_network import NetworkResult
 from topokit_cli.commands.design.options import DesignOptions
+from topokit_cli.commands.design.race import RACE, race_folder, save_race
 from topokit_cli.commands.design.ranking import RankingResult
 from topokit_cli.commands.design.request import check_plan_or_design, read_request
 from topokit_cli.commands.design.result import ScheduleResult
@@ -66,8 +66,9 @@ def design(options: DesignOptions) -> None:
     losses. Without --max-degree, it tries up to log2 N peers, and stops where more hardly help. On given links, or with
     --label-counts, it also searches for rounds. All searches share --time-limit (default: 60 s).
 
-    With --for training, a network and --step-time, it ranks by the predicted time to a target loss. With -o, it also
-    saves the winner's rivals in a folder beside that file, and prints the command that races them.
+    With --for training, a network and --step-time, it ranks by the predicted time to a target loss, and says if outer
+    steps are clearly faster. Every ranking for training prints the settings to train with. With -o best.json, it also
+    writes best-race/race.toml, on which `topokit train` compares the winner with its rivals and the baselines.
 
     With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
     weights sdp, fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. After Ctrl-C or
@@ -107,7 +108,9 @@ def _design(options: DesignOptions) -> None:
     if found.schedule.labels and found.schedule.names.has_names and not options.form.on_terminal:
         out.note(f"nodes were numbered: {numbered(found.schedule.labels)} (all in provenance.labels)")
     if options.form.out is not None and (passed := _failure_options(found, request, options)):
-        out.note(f"the saved schedule has no failures; to simulate them, pass {shlex.join(passed)} to `topokit train`")
+        is_corrected = found.ranking is not None and found.ranking.candidates[0].settings.get("correct_drift", False)
+        command = shlex.join(["topokit", "train", options.form.out, *["--correct-drift"] * is_corrected, *passed])
+        out.advise("the saved schedule has no failures; to simulate them, run", command)
     _save_and_show(found, request, options)
     if found.interrupted:
         raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
@@ -141,31 +144,38 @@ def _save_and_show(found: Answer, request: Request, options: DesignOptions) -> N
             _advise_placing(schedule, options)
     if form.on_terminal:
         out.note("\nSee the mixing matrix with --all." if form.is_brief and has_small_matrix(schedule) else "")
-        _advise_next(schedule, form.out, options, _failure_options(found, request, options))
+        if form.out is None:
+            out.advise("Save it", f"{out.command} -o schedule.json")
+        else:
+            out.note(f"wrote {form.out}")
     elif form.out is not None:
         write_schedule(schedule, form.out)
     else:
         out.note("no file was written: add -o FILE to save the schedule")
         if ranking is not None and not ranking.on_links:
             out.advise("to create the best schedule directly, run", _command(ranking.candidates[0], options))
-    if timed is not None and form.out not in (None, "-"):
-        save_race(timed, request, Path(str(form.out)))
+    if form.out is not None and form.out != "-":
+        if ranking is not None and request.form.for_training:
+            _save_race(cast("TrainingRecommendation", ranking), request, form.out)
+        elif form.on_terminal:
+            _advise_next(schedule, form.out, options, _failure_options(found, request, options))
     if ranking is not None and options.plot is not None:
         from topokit.pictures import plot_steady_distance
 
         write_figure(plot_steady_distance(ranking), options.plot)
 
 
-def _advise_next(schedule: Schedule, file: str | None, options: DesignOptions, failures: list[str]) -> None:
+def _save_race(ranking: TrainingRecommendation, request: Request, file: str) -> None:
+    folder, names = race_folder(file), save_race(ranking, request, file)
+    out.note(f"wrote {folder}/" if out.terminal else f"wrote {folder}/: {', '.join(names)}")
+    path = f"./{folder / RACE}" if str(folder).startswith("-") else str(folder / RACE)
+    out.advise("Race it; add your own --model and --data", shlex.join(["topokit", "train", path]))
+
+
+def _advise_next(schedule: Schedule, file: str, options: DesignOptions, failures: list[str]) -> None:
     """Suggest the next command. The winner of a ranking has no failures, so that command must add them."""
     from topokit.convergence.stability import amplifies
 
-    if file is None:
-        out.advise("Save it", f"{out.command} -o schedule.json")
-        return
-    out.note(f"wrote {file}")
-    if options.task.step_time is not None:
-        return  # `save_race` prints the next command
     counts = options.label_counts
     is_readable = counts != "-" and not header_for("label_counts", options.header)  # by --partition
     is_trainable = schedule.mixing == "doubly-stochastic" and not amplifies(schedule.rule)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import shlex
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +19,9 @@ if TYPE_CHECKING:
     from topokit import Schedule
     from topokit.request import Request
     from topokit.request.training import TrainingRecommendation
+
+QUASI_GLOBAL = "With SGD's momentum, also try --momentum-mixing quasi-global"
+EXACT_WITH_ADAM = "With Adam and different labels, average the gradients instead: use DDP, or topokit_trainer.ddp."
 
 
 @dataclass(frozen=True)
@@ -37,6 +42,7 @@ class TrainingResult(Result):
         found = {
             "best": ranking.candidates[0].name,
             "why": ranking.sentence(),
+            "settings": ranking.candidates[0].settings,
             **self._summary(),
             "ranking": [keys | candidate.to_dict() for candidate in ranking.candidates],
         }
@@ -46,19 +52,54 @@ class TrainingResult(Result):
         """Print the whole ranking."""
         out.table(*self.ranking.table(), keys=2)
         out.text(self.ranking.sentence())
+        self._print_faster_way()
         self._print_advice()
+        self._print_settings()
 
     def print_answer(self, everything: bool) -> None:
         """Print the winner, its closest rivals and the baselines, or else all candidates."""
-        out.answer(f"{self._verdict()}.\n")
+        out.answer(f"{self._verdict()}.")
+        self._print_faster_way()
+        out.text()
         headings, rows = self.ranking.table() if everything else self._short_table()
         out.table(headings, rows, keys=2 if everything else 1)
         out.text(f"\n{self.legend}")
         self._print_advice()
         if everything:
             show_matrix(self.schedule)
-        elif hidden := len(self.ranking.candidates) - len(rows):
+        elif hidden := len({c.label for c in self.ranking.candidates} - {row[0] for row in rows}):
             out.text(f"See {hidden} more with --all.")
+        out.text()
+        self._print_settings()
+
+    @property
+    def _file(self) -> str:
+        """The schedule's file in the printed commands. Without one, the command suggests this name."""
+        file = "schedule.json" if self.file is None or self.file == "-" else self.file
+        return f"./{file}" if file.startswith("-") else file
+
+    @property
+    def _instead(self) -> str:
+        """Words that set the recommended schedule apart from a faster way to train."""
+        return ""
+
+    def _print_faster_way(self) -> None:
+        """Print the commands of a way to train that is faster than any schedule, if the ranking knows one."""
+
+    def _print_settings(self) -> None:
+        """Print how to train with the recommended schedule, in the command and in the user's own loop."""
+        from topokit.convergence.stability import quasi_global_instability
+
+        best = self.ranking.candidates[0]
+        is_corrected = best.settings.get("correct_drift", False)
+        arguments = ", optimizer=optimizer, correct_drift=True" * is_corrected
+        out.text(f"To train with {best.label}{self._instead}{', correct the drift' * is_corrected}:")
+        out.code(f"  topokit train {shlex.quote(self._file)}{' --correct-drift' * is_corrected}")
+        out.code(f"  mixer = GossipMixer(model, {json.dumps(self._file, ensure_ascii=False)}{arguments})")
+        if best.steady_distance and not quasi_global_instability(self.schedule.rule, best.label):
+            out.text(f"{QUASI_GLOBAL}{' instead' * is_corrected}.")
+        elif best.steady_distance == 0:
+            out.text(EXACT_WITH_ADAM)
 
     def _summary(self) -> dict[str, Any]:
         ranking = self.ranking
@@ -70,11 +111,11 @@ class TrainingResult(Result):
 
     def _short_table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the best topology for each number of peers, and the usual baselines."""
-        shown = {c.label: (c, count(c.max_degree or 0, "peer")) for c in self.ranking.by_peers}
+        shown = {c.label: (c, f"best with {count(c.max_degree or 0, 'peer')}") for c in self.ranking.by_peers}
         for candidate in self.ranking.baselines:
-            shown.setdefault(candidate.label, (candidate, "(baseline)"))
+            shown.setdefault(candidate.label, (candidate, "baseline"))
         rows = [[c.label, role, c.messages_per_round, c.distance_cell] for c, role in shown.values()]
-        return ["topology", "best with", "messages per round", "distance"], rows
+        return ["topology", "role", "messages", "distance"], rows
 
     @property
     def _was_cut_short(self) -> bool:

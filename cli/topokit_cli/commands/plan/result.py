@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-import textwrap
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -17,12 +15,10 @@ from topokit_cli.commands.plan.instructions import (
 from topokit_cli.commands.plan.options import TaskOptions
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
-from topokit_cli.printing.terminal import COMMAND, width
 
 if TYPE_CHECKING:
     from topokit.planner import Plans
 
-CODE_PIECE = re.compile(r'#.*|(?:"(?:\\.|[^"\\])*"|[^,#"])+(?:, )?')  # a comment, or code up to a comma outside strings
 TERMS = {
     "allreduce": "is plain DDP",
     "dsgd": "is gossip with neighbours",
@@ -71,7 +67,7 @@ class PlansResult(Result):
             if not line.startswith(" "):
                 out.text(f"\n{line}")
             else:
-                out.text(line if COMMAND.match(line) else _wrapped_code(line, width()))
+                out.code(line)
 
     def _remarks(self) -> list[str]:
         return [*(self.plans.explanation().splitlines() if self.task.explain else ()), *self.plans.caveats()]
@@ -87,19 +83,3 @@ def _legend(labels: Iterable[str]) -> str:
     shown = f" {' '.join(labels)} "
     meanings = [f"`{term}` {meaning}." for term, meaning in TERMS.items() if f" {term} " in shown]
     return " ".join(["Steps and speed-up are relative to one machine.", *meanings, "See `topokit list algorithms`."])
-
-
-def _wrapped_code(line: str, columns: int) -> str:
-    """Break a long line of Python between its arguments, and move its comment above it."""
-    if len(line) <= columns:
-        return line
-    indent = " " * (len(line) - len(line.lstrip()))
-    pieces = CODE_PIECE.findall(line.lstrip())
-    comment = pieces.pop()[2:] if pieces[-1].startswith("#") else ""
-    lines = textwrap.wrap(comment, columns, initial_indent=f"{indent}# ", subsequent_indent=f"{indent}# ")
-    code = [indent + piece for piece in pieces[:1]]
-    for piece in pieces[1:]:
-        if len((code[-1] + piece).rstrip()) > columns and "(" in code[0]:
-            code.append(f"{indent}    ")
-        code[-1] += piece
-    return "\n".join(map(str.rstrip, lines + code))

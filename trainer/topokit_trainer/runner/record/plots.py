@@ -25,7 +25,7 @@ from topokit_trainer.runner.record.criteria import (
     further_metrics,
     in_words,
 )
-from topokit_trainer.runner.record.predicted import averaging_of, rounds_key, with_predicted_seconds
+from topokit_trainer.runner.record.predicted import is_reduced, rounds_key, with_predicted_seconds
 from topokit_trainer.runner.record.runs import Record, Runs, at_common_steps, column
 from topokit_trainer.runner.record.telemetry import Metrics, is_of_problem, quality_of, read_metrics
 
@@ -218,6 +218,9 @@ def _over_time(runs: Runs, against: str) -> list[_Method]:
     methods = []
     for (name, seeds), label, style in zip(runs.methods.items(), _labels(runs), styles, strict=True):
         rows = at_common_steps(seeds)
+        if TO_TARGET in rows[0][-1] and len({len(run.rows) for run in seeds}) > 1:
+            # The fastest seed stops above the others' mean, so the curve goes on to the mean of their last points.
+            rows = [[*common, run.rows[-1]] for common, run in zip(rows, seeds, strict=True)]
         x = np.mean([_places(seeds[0], some, against) for some in rows], axis=0).tolist()
         style["label"] = runs.labels[name]
         at_x = list(zip(*rows, strict=True))
@@ -293,7 +296,9 @@ def _styles(firsts: Sequence[Record]) -> list[dict[str, Any]]:
     ranks = [(run.config.algorithm not in BASELINES, run.config.acid, Path(run.name).name) for run in firsts]
     order = sorted(range(len(firsts)), key=ranks.__getitem__)
     # All-reduce runs count as their own topology: their schedule only sets the number of nodes.
-    schedules = [None if averaging_of(run.config) == "all-reduce" else run.schedule for run in firsts]
+    schedules = [
+        None if run.schedule is None or is_reduced(run.config, run.schedule) else run.schedule for run in firsts
+    ]
     styles = topology_styles([schedules[k] for k in order])
     return [styles[order.index(k)] for k in range(len(order))]
 

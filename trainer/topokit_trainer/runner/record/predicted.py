@@ -88,6 +88,11 @@ def rounds_key(config: TrainConfig) -> str:
     return "step" if in_every_step else "round"
 
 
+def is_reduced(config: TrainConfig, schedule: Schedule) -> bool:
+    """Return whether a run averages with an all-reduce, and not with the rounds or the trees of its schedule."""
+    return averaging_of(config) == "all-reduce" and (schedule.trees is None or rounds_key(config) == "step")
+
+
 def require_links(name: str, config: TrainConfig, schedule: Schedule, network: Network) -> None:
     """Raise `InputError` if the seconds of a run cannot be predicted, for instance because a link is missing."""
     if config.for_data != "no":
@@ -138,10 +143,9 @@ def _exchange_seconds(
 ) -> float:
     """Return the seconds that an exchange of `sent` bytes per node adds to the computation of `pause` seconds."""
     averaging, n = averaging_of(config), network.nodes
-    is_reduced = averaging == "all-reduce" and (schedule.trees is None or rounds_key(config) == "step")
     if averaging == "gather":
         return Exchanges(network_of(schedule, network), 0).gather_bytes(schedule, sent / (n - 1))
-    if is_reduced:
+    if is_reduced(config, schedule):
         size = sent * n / (2 * (n - 1))
         ring = allreduce_seconds(network, size) if waiting == "published" else Exchanges(network, size).ring()
         return all_reduce_step(pause, ring, size) - pause if rounds_key(config) == "step" else ring

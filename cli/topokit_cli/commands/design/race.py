@@ -1,0 +1,149 @@
+"""The folder that ``topokit design --for training -o FILE`` writes, so that ``topokit train`` races the finalists."""
+
+from __future__ import annotations
+
+import csv
+import errno
+import io
+import json
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from topokit.errors import InputError
+from topokit.text.files import write_text
+from topokit_trainer.runner.config_file import settings_text
+
+if TYPE_CHECKING:
+    from topokit.planner import Plan
+    from topokit.request import Request
+    from topokit.request.training import TrainingRecommendation
+    from topokit.schedule import Schedule
+
+RACE, PLAN = "race.toml", "plan.json"
+FILES = "# `topokit design` replaces this file and these: "
+ADVICE = """\
+# Run `topokit train` on this file, from the folder in which it was designed. Options override it:
+#   --model package.module:function --data package.module:function    your own task
+#   --optimizer adamw --momentum 0 --lr 0.001,0.003,0.01               another optimizer
+#   --seed 0,1,2 --latex                                               a table for a paper
+# To try quasi-global momentum, replace correct-drift = true with momentum-mixing = "quasi-global".
+"""
+# These suit the default model and dataset. Without exact_eval, a plotted estimate could cross the target too early.
+TO_THE_END = {"lr": [0.03, 0.1, 0.3, 1.0], "lr_schedule": "cosine", "steps": 300}
+TO_THE_END |= {"metric": "node_loss_mean", "against": "bytes"}
+TO_A_TARGET = {"lr": [0.01, 0.03, 0.1, 0.3], "steps": 600, "target_loss": 0.4, "exact_eval": True}
+BATCH, SAMPLES = 8, 1000  # many nodes get smaller batches, so that the default dataset has one for each
+EVERY = 10  # steps between two evaluations of a race to a target
+
+Settings = dict[str, Any]
+
+
+def race_folder(file: str) -> Path:
+    """Return the folder of the race that belongs to a schedule's file."""
+    return Path(file).with_name(f"{Path(file).stem}-race")
+
+
+def plan_label(plan: Plan) -> str:
+    """Return a plan's name in the ranking and in the race."""
+    return "all-reduce" if plan.algorithm == "allreduce" else f"{plan.algorithm} every={plan.method.local_steps}"
+
+
+def save_race(ranking: TrainingRecommendation, request: Request, file: str) -> list[str]:
+    """Replace the race beside the winner's `file`, and return the names of its files."""
+    folder = race_folder(file)
+    try:
+        folder.mkdir(exist_ok=True)
+        _remove_last_race(folder)
+    except OSError as error:
+        raise InputError(f"{file} was saved, but not its race in {folder}: {error.strerror}") from None
+    methods, written = {}, []
+    for label, name, schedule, settings in _rivals(ranking):
+        written.append(name)
+        schedule.save(folder / name)
+        methods[label] = {"schedule": str(folder / name), **settings}
+    winner = ranking.candidates[0]
+    methods = {winner.label: {"schedule": file, **winner.settings}, **methods}
+    methods |= _limit(request, file)
+    inputs = dict(_save_inputs(request, folder))
+    written += [path.name for path in inputs.values()]
+    shared = {"momentum": 0.9, "batch_size": max(1, min(BATCH, SAMPLES // request.nodes))} | _course(request)
+    shared |= {key: str(path) for key, path in (*inputs.items(), ("plot", folder / "race.pdf"))}
+    write_text(folder / RACE, f"{FILES}{json.dumps(written)}\n{ADVICE}{settings_text(shared, methods)}")
+    return [RACE, *written]
+
+
+def _remove_last_race(folder: Path) -> None:
+    """Remove the files that the first line of the last race lists. The user's own files and the figure stay."""
+    if not (folder / RACE).exists():
+        return
+    first = (folder / RACE).read_bytes().decode("utf-8-sig", "replace").partition("\n")[0]
+    if not first.startswith(FILES):
+        raise FileExistsError(
+            errno.EEXIST, f"`topokit design` did not write its {RACE}; rename that, or pass another -o"
+        )
+    for path in folder.iterdir():
+        if json.dumps(path.name) in first:
+            path.unlink()
+
+
+def _rivals(ranking: TrainingRecommendation) -> Iterator[tuple[str, str, Schedule, Settings]]:
+    """Yield the label, the file's name, the schedule and the settings of the other finalists, and of the plan."""
+    _, *others = ranking.finalists
+    for rival in others:
+        assert rival.schedule is not None
+        name = re.sub(r"[^\w.-]+", "-", re.sub(r" [a-z]+=", "-", rival.label))
+        yield rival.label, f"{name}.json", rival.schedule, dict(rival.settings)
+    plan = getattr(ranking, "plan", None)
+    if plan is not None:
+        schedule = replace(plan.schedule, provenance={**plan.schedule.provenance, "rival": len(others) + 1})
+        # Between two averagings, the nodes' own models are worse than after one.
+        every = {"eval_every": plan.method.local_steps * -(-EVERY // plan.method.local_steps)}
+        yield plan_label(plan), PLAN, schedule, {"algorithm": plan.algorithm, **plan.options, **every}
+
+
+def _limit(request: Request, file: str) -> dict[str, Settings]:
+    """Return the all-reduce, which has no failures. Its seconds need a network that links all nodes."""
+    if request.network is not None and request.network.linked.sum() < request.nodes * (request.nodes - 1):
+        return {}
+    reliable = {"link_failures": 0, "node_failures": 0} if any(request.failures) else {}
+    return {
+        "all-reduce" + " without failures" * bool(reliable): {"schedule": file, "algorithm": "allreduce", **reliable}
+    }
+
+
+def _course(request: Request) -> Settings:
+    """Return the length of the race, and the conditions that need no file."""
+    links, nodes = request.failures
+    rates = {"link_failures": links if isinstance(links, float | int) else 0, "node_failures": nodes}
+    failures = {name: rate for name, rate in rates.items() if rate}
+    if request.network is None:
+        return TO_THE_END | failures
+    timing = {"model_size": str(request.message_bytes), "step_time": str(request.step_seconds)}
+    return TO_A_TARGET | {"eval_every": EVERY} | failures | timing | {"waiting": request.waiting}
+
+
+def _save_inputs(request: Request, folder: Path) -> Iterator[tuple[str, Path]]:
+    """Save the labels, the loss rates and the network as the request has read them, and yield each with its key."""
+    names = request.names or range(request.nodes)
+    if (counts := request.label_counts) is not None:
+        # `topokit train` scales proportions to a dataset of any size.
+        shares = (counts.counts / counts.counts.sum(axis=1, keepdims=True) / counts.nodes).tolist()
+        rows = ([name, *row] for name, row in zip(names, shares, strict=True))
+        yield "partition", _saved(folder / "shares.csv", ["node", *(counts.classes or range(len(shares[0])))], rows)
+    if not isinstance(request.link_failures, float | int):
+        links = zip(*request.link_failures.content().values(), strict=True)
+        rows = ([names[source], names[target], loss] for source, target, loss in links)
+        yield "link_failures", _saved(folder / "losses.csv", ["source", "target", "loss"], rows)
+    if request.network is not None:
+        request.network.save(folder / "links.csv")  # `train` lacks options such as --avoid and --sites
+        yield "links", folder / "links.csv"
+
+
+def _saved(path: Path, headings: Sequence[object], rows: Iterable[Sequence[object]]) -> Path:
+    text = io.StringIO()
+    csv.writer(text, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n").writerows([headings, *rows])  # '#1' is a name
+    write_text(path, text.getvalue())
+    return path
