@@ -37,7 +37,9 @@ def test_the_error_for_an_isolated_node_prints_the_option_that_gives_a_design(ru
     pairs = np.argwhere(np.triu(sum(W.to_dense() for W in schedule.rounds), 1))
     assert {frozenset(schedule.labels[k] for k in pair) for pair in pairs} <= LINKS
     # The files still list the removed radio.
-    failures = shlex.split(re.search(r"topokit train rounds.json (.*--link-failures \S+)", done.stderr)[1])
+    failures = shlex.split(
+        re.search(r"topokit train rounds.json --correct-drift (--link-failures \S+)", done.stderr)[1]
+    )
     report = json.loads(run("analyze", "rounds.json", *failures, "--label-counts", "counts.csv", "--json").stdout)
     assert report["failures"]["link_failures"] == 0.36
 
