@@ -312,6 +312,7 @@ MODELS: dict[str, str] = {
     "mlp": "two hidden layers of 128 units",
     "cnn": "two convolutions with GroupNorm, then a linear layer",
     "lenet": "LeNet-5 with GroupNorm, about 44,000 parameters on Fashion-MNIST",
+    "lenet-5": "LeNet-5 of the ring benchmark: no normalization, pixels scaled to [-1, 1], about 62,000 parameters",
     "resnet-20": "ResNet-20 with GroupNorm, about 270,000 parameters",
     "gpt": "a small GPT for text: three layers of width 64 with four heads, about 150,000 parameters",
 }

@@ -105,8 +105,8 @@ class DataSettings:
     validate: bool = option(False, "hold out 10 percent of the training data, and report validation_loss on it")
     model: NameOrCode = option(
         "mlp",
-        "model: 'mlp', 'cnn', 'lenet', 'resnet-20', 'gpt' (for text), or a 'package.module:function' that returns a "
-        "torch module",
+        "model: 'mlp', 'cnn', 'lenet', 'lenet-5', 'resnet-20', 'gpt' (for text), or a 'package.module:function' that "
+        "returns a torch module",
         known=MODELS,
         own="package.module:function",
         everyday=True,

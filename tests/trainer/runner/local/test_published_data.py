@@ -21,7 +21,7 @@ from topokit_trainer import TrainConfig, train
 from topokit_trainer.runner.local import data as datasets
 from topokit_trainer.runner.local import downloads
 from topokit_trainer.runner.local.data import NodeBatches, load_data, split_validation
-from topokit_trainer.runner.local.models import HalvingPool, lenet, resnet20
+from topokit_trainer.runner.local.models import HalvingPool, lenet, lenet5, resnet20
 
 pytestmark = pytest.mark.integration
 
@@ -217,6 +217,18 @@ def test_models_have_their_known_sizes(make, shape, parameters):
     assert model(torch.zeros(2, *shape)).shape == (2, 10)
 
 
+@pytest.mark.parametrize("shape", [(1, 28, 28), (3, 32, 32), (1, 12, 15)])
+def test_lenet5_is_the_benchmarks_model_on_pixels_from_minus_one_to_one(shape):
+    model, pixels = lenet5(shape, 10).double(), torch.randint(256, (4, *shape)).double()
+    first, second, *linear = (layer for layer in model if isinstance(layer, nn.Conv2d | nn.Linear))
+    x = pixels / 127.5 - 1
+    for layer, padding in ((first, 2), (second, 0)):
+        x = torch.max_pool2d(torch.conv2d(x, layer.weight, layer.bias, padding=padding).relu(), 2)
+    expected = linear[2](linear[1](linear[0](x.flatten(1)).relu()).relu())
+    torch.testing.assert_close(model(pixels / 255), expected)
+    assert shape != (1, 28, 28) or sum(p.numel() for p in model.parameters()) == 61_706
+
+
 @pytest.mark.parametrize("sides", [(8, 8), (7, 10), (6, 3)])
 def test_pooling_without_gradients_equals_max_pooling(sides):
     images = torch.randn(2, 3, *sides)
@@ -224,7 +236,9 @@ def test_pooling_without_gradients_equals_max_pooling(sides):
         assert torch.equal(HalvingPool()(images), nn.MaxPool2d(2)(images))
 
 
-@pytest.mark.parametrize(("data", "model"), [("fashion-mnist", "lenet"), ("cifar10", "resnet-20")])
+@pytest.mark.parametrize(
+    ("data", "model"), [("fashion-mnist", "lenet"), ("fashion-mnist", "lenet-5"), ("cifar10", "resnet-20")]
+)
 def test_the_papers_data_and_models_train_by_name(data, model):
     config = TrainConfig(data=data, model=model, steps=2, batch_size=2, lr=0.01, gradients="loop", average_only=True)
     first, last = train("complete", replace(config, algorithm="allreduce"), nodes=2).metrics

@@ -58,14 +58,18 @@ def cnn(shape: tuple[int, ...], classes: int, width: int = 16) -> nn.Module:
     )
 
 
+def _check_size(model: str, sides: list[int], least: int) -> None:
+    if min(sides) < least:
+        raise InputError(
+            f"--model {model} needs images of at least {least} x {least} pixels, but the data has {sides[0]} x "
+            f"{sides[1]}; use --model cnn, or --data fashion-mnist"
+        )
+
+
 def lenet(shape: tuple[int, ...], classes: int) -> nn.Module:
     """LeNet-5 with ReLU, max pooling and GroupNorm. It has 44,470 parameters on Fashion-MNIST."""
     channels, *sides = shape
-    if min(sides) < 16:
-        raise InputError(
-            f"--model lenet needs images of at least 16 x 16 pixels, but the data has {sides[0]} x {sides[1]}; use "
-            "--model cnn, or --data fashion-mnist"
-        )
+    _check_size("lenet", sides, 16)
     # Pooling before the ReLU gives the same result as pooling after it, with a quarter of the ReLU's work.
     return nn.Sequential(
         nn.Conv2d(channels, 6, 5),
@@ -78,6 +82,35 @@ def lenet(shape: tuple[int, ...], classes: int) -> nn.Module:
         nn.GroupNorm(4, 16),
         nn.Flatten(),
         nn.Linear(16 * prod(side // 4 - 3 for side in sides), 120),
+        nn.ReLU(),
+        nn.Linear(120, 84),
+        nn.ReLU(),
+        nn.Linear(84, classes),
+    )
+
+
+class CenterPixels(nn.Module):
+    """Maps pixel values from [0, 1] to [-1, 1]."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return the scaled images."""
+        return 2 * x - 1
+
+
+def lenet5(shape: tuple[int, ...], classes: int) -> nn.Module:
+    """LeNet-5 and the scaling of pixels as in Aketi et al. (2023). It has 61,706 parameters on Fashion-MNIST."""
+    channels, *sides = shape
+    _check_size("lenet-5", sides, 12)
+    return nn.Sequential(
+        CenterPixels(),
+        nn.Conv2d(channels, 6, 5, padding=2),
+        HalvingPool(),
+        nn.ReLU(),
+        nn.Conv2d(6, 16, 5),
+        HalvingPool(),
+        nn.ReLU(),
+        nn.Flatten(),
+        nn.Linear(16 * prod(side // 4 - 2 for side in sides), 120),
         nn.ReLU(),
         nn.Linear(120, 84),
         nn.ReLU(),
@@ -126,5 +159,6 @@ def resnet20(shape: tuple[int, ...], classes: int) -> nn.Module:
 IMAGE_MODELS: dict[str, Callable[[tuple[int, ...], int], nn.Module]] = {
     "cnn": cnn,
     "lenet": lenet,
+    "lenet-5": lenet5,
     "resnet-20": resnet20,
 }
