@@ -55,21 +55,28 @@ def assign(world: World, schedule: Schedule, claims: Sequence[Claim]) -> tuple[W
     nodes = _nodes(schedule, claims, share)
     if nodes is not None and nodes != sorted(nodes):
         world = world.among([rank // share for rank in np.argsort(nodes)[::share].tolist()])
-    if any(claim.has_given_links for claim in claims) and (pairs := pairs_of(schedule, world.size)):
-        linked = np.eye(world.size, dtype=bool)
-        linked[tuple(np.transpose(pairs))] = True
-        working = True if world.routes is None else world.routes.linked
-        world = replace(world, routes=Routes.if_needed((linked | linked.T) & working) or world.routes)
-    if (
-        nodes is not None
-        or any(claim.node for claim in claims)
-        or not (schedule.names.has_names or _placed_hosts(schedule))
-    ):
-        return world, ""
+    if any(claim.has_given_links for claim in claims):
+        world = _along_links(world, schedule)
+    is_chosen = nodes is not None or any(claim.node for claim in claims)
+    has_names = schedule.names.has_names or _placed_hosts(schedule)
+    return world, _note_on_order(schedule, claims, share) if has_names and not is_chosen else ""
+
+
+def _along_links(world: World, schedule: Schedule) -> World:
+    """Return the `World` whose large messages pass only between ranks that the schedule links."""
+    if not (pairs := pairs_of(schedule, world.size)):
+        return world
+    linked = np.eye(world.size, dtype=bool)
+    linked[tuple(np.transpose(pairs))] = True
+    working = True if world.routes is None else world.routes.linked
+    return replace(world, routes=Routes.if_needed((linked | linked.T) & working) or world.routes)
+
+
+def _note_on_order(schedule: Schedule, claims: Sequence[Claim], share: int) -> str:
     own = schedule.names.spellings[0]
     roles = (f"rank {k} on {claim.host} plays {listed(own[k * share :][:share], 3)}" for k, claim in enumerate(claims))
     why = "no host is named like a node" if len({claim.host for claim in claims}) > 1 else "all ranks share one host"
-    return world, f"{why}, so {listed(roles, SHOWN)}; to choose, set {VARIABLE} on each rank"
+    return f"{why}, so {listed(roles, SHOWN)}; to choose, set {VARIABLE} on each rank"
 
 
 def node_name(schedule: Schedule, number: int) -> Name:
@@ -103,6 +110,12 @@ def _nodes(schedule: Schedule, claims: Sequence[Claim], share: int) -> list[int]
     except InputError as error:
         raise InputError(f"{error}{'.' * (not str(error).endswith('?'))} Otherwise, {WAYS}") from None
     nodes = [next(of_named if claim.node else of_hosts) for claim in claims for _ in range(share)]
+    _check_nodes(schedule, nodes, share)
+    return nodes
+
+
+def _check_nodes(schedule: Schedule, nodes: list[int], share: int) -> None:
+    """Raise `InputError` unless each rank has `share` consecutive nodes of its own."""
     if -1 in nodes:
         raise InputError(f"rank {nodes.index(-1) // share} is a node that was removed from {schedule.name}; {WAYS}")
     if nodes.count(node := mode(nodes)) > 1:
@@ -110,7 +123,6 @@ def _nodes(schedule: Schedule, claims: Sequence[Claim], share: int) -> list[int]
         raise InputError(f"{ranks} are the same node, {node_name(schedule, node)}; {WAYS}")
     if any(node // share != nodes[k - k % share] // share for k, node in enumerate(nodes)):
         raise InputError(f"a rank holds consecutive nodes, and those of a host are not; start {len(nodes)} ranks")
-    return nodes
 
 
 def _named(node: Name | None) -> str:
