@@ -26,7 +26,8 @@ LINKS, LABELS = "sensors.gml", "sensor-labels.csv"
 NODES = 32
 STEPS = 100
 TASK = "--batch-size 16 --momentum 0.9 --lr-schedule cosine"
-LR = 0.2  # at or near the best rate of every run
+RACE = "rounds-race"  # the folder that `design` writes beside rounds.json
+LR = 0.2  # one rate for all runs keeps the demo short
 PROBLEM = "--problem quadratic:sigma=3,zeta=3 --target-distance 0.1 --lr 0.003,0.01,0.03"
 
 Parts = dict[str, list[str]]  # each explanation, with its commands
@@ -45,14 +46,14 @@ def _own_links(training: str, processes: int) -> Parts:
             f"--quiet analyze rounds.json --for training --label-counts {LABELS}",
             "plot rounds.json -o rounds.png",
         ],
-        "Train. One process simulates the sensors, which classify digits, and each see mostly a few classes. Compare "
-        "the design with MATCHA, which draws random links, and with all links at their default weights.": [
-            f"--quiet design matcha:budget=0.14 --graph {LINKS} -o matcha.json",
-            f"--quiet train rounds.json matcha.json {LINKS} --partition {LABELS} {training} --out runs "
-            "--plot training.png",
+        "Train. The design comes with settings, and with a race against its rivals. One process simulates the "
+        "sensors, which classify digits, and each see mostly a few classes. MATCHA draws random links. The all-reduce "
+        "shows what the sensors could reach if all of them were linked.": [
+            f"--quiet train {RACE}/race.toml {training} --eval-every 10 --out runs --plot training.png",
         ],
         "Real processes. Repeat the first run with torch.distributed. The accuracy should be about the same.": [
-            f"--quiet train rounds.json --processes {processes} --partition {LABELS} {training} --out processes",
+            f"--quiet train rounds.json --correct-drift --processes {processes} --partition {RACE}/shares.csv "
+            f"{training} --out processes",
         ],
         "Another goal. --for agreement is for values that do not change while they are averaged, and counts the "
         "rounds until the nodes agree. Compare three ways to weight all links. The optimal weights agree soonest, "
@@ -105,19 +106,20 @@ def _run_parts(parts: Parts) -> int:
     return 0
 
 
-def _accuracy(run: Path) -> str:
-    """Return the final test accuracy of a run, in percent."""
-    last = (run / "metrics.jsonl").read_text(encoding="utf-8").splitlines()[-1]
-    return f"{json.loads(last)['accuracy']:.0%}"
+def _accuracy(runs: Path, method: str) -> str:
+    """Return the final test accuracy of the nodes' own models in a run of the race, in percent."""
+    last = next(runs.glob(f"{method}-*=*/metrics.jsonl")).read_text(encoding="utf-8").splitlines()[-1]
+    return f"{json.loads(last)['node_accuracy_mean']:.0%}"
 
 
 def _findings(folder: Path, nodes: int) -> list[str]:
     """Return what the demo has shown, from the files that it wrote."""
-    ours, matcha, every = (_accuracy(folder / "runs" / f"{name}-seed0") for name in ("rounds", "matcha", "sensors"))
+    ours, matcha, every = (_accuracy(folder / "runs", method) for method in ("learned-rounds", "matcha", "all-links"))
     ring = topokit.spectral_gap("ring", nodes)
     learned = topokit.spectral_gap(folder / "learned.json")
     return [
-        f"The design reaches {ours} accuracy with one peer, MATCHA {matcha}, and all links {every}.",
+        f"The nodes' accuracy is {ours} with the design, {matcha} with MATCHA, and {every} with all links, which send "
+        "five times the bytes.",
         f"The learned graph has a spectral gap of {learned:.2g}, and the ring one of {ring:.2g}.",
     ]
 
@@ -132,7 +134,7 @@ def run_demo(folder: Path, steps: int = STEPS, processes: int = 3, nodes: int = 
     for name in (LINKS, LABELS):
         shutil.copy(EXAMPLES / name, folder)
     # One thread: the model is so small that more threads would mostly wait for each other.
-    training = f"--steps {steps} {TASK} --lr {LR} --eval-every 10 --checkpoint-every 0 --threads 1 --overwrite"
+    training = f"--steps {steps} {TASK} --lr {LR} --checkpoint-every 0 --threads 1 --overwrite"
     out.text(f"These commands run in {folder}/, where you can repeat them.")
     with chdir(folder):
         if status := _run_parts(_own_links(training, processes) | _any_links(training, nodes, steps)):

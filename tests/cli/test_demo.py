@@ -3,11 +3,12 @@
 import json
 import shlex
 import shutil
+from pathlib import Path
 
 import pytest
 
 from topokit import Schedule
-from topokit_cli.demo import EXAMPLES, LABELS, LINKS, LR, NODES, STEPS, TASK, run_demo
+from topokit_cli.demo import EXAMPLES, LABELS, LINKS, LR, NODES, RACE, STEPS, TASK, run_demo
 from topokit_cli.main import main
 
 from support.commands.quick_commands import build_once, leave_unpainted
@@ -15,6 +16,8 @@ from support.commands.quick_commands import build_once, leave_unpainted
 pytestmark = pytest.mark.integration
 
 OTHER_SEEDS = range(10, 15)  # the demo's settings were chosen with the seeds 0 to 4
+RUNS = ("learned-rounds-peers=1", "matcha-budget=0.14", "all-links-weights=learned")
+SENT = "bytes_sent_per_node"
 RATES = (LR / 2, LR, 2 * LR)
 
 
@@ -40,13 +43,15 @@ def test_the_demonstration_designs_proves_plots_and_trains(tmp_path, monkeypatch
         assert line.isprintable()
     for picture in ("spectra", "rounds", "training"):
         assert (folder / f"{picture}.png").exists()
-    ours, matcha = (final_metrics(folder / "runs" / f"{name}-seed0") for name in ("rounds", "matcha"))
+    ours, matcha = (final_metrics(folder / "runs" / f"{name}-seed0") for name in RUNS[:2])
     assert {row["step"] for row in (ours, matcha)} == {3}
     assert "Best for training on 30 nodes with these links" in printed
     assert Schedule.load(folder / "active.json").kind == "teleport"
-    accuracies, gaps = printed.splitlines()[-2:]
-    assert gaps.endswith("the ring one of 0.2.")  # 2/3 (1 - cos(2 pi / 8))
-    assert f"{ours['accuracy']:.0%} accuracy with one peer, MATCHA {matcha['accuracy']:.0%}" in accuracies
+    findings = " ".join(printed.split())
+    assert findings.endswith("the ring one of 0.2.")  # 2/3 (1 - cos(2 pi / 8))
+    accuracy = "node_accuracy_mean"
+    assert f"{ours[accuracy]:.0%} with the design, {matcha[accuracy]:.0%} with MATCHA" in findings
+    assert round(final_metrics(folder / "runs" / f"{RUNS[2]}-seed0")[SENT] / ours[SENT]) == 5
     assert ours["consensus_distance"] < matcha["consensus_distance"]
     assert final_metrics(folder / "processes")["loss"] == pytest.approx(ours["loss"], rel=1e-5)
 
@@ -57,19 +62,18 @@ def run(command):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", OTHER_SEEDS[:3])
-def test_the_design_on_links_wins_even_if_only_the_losers_are_tuned(seed, tmp_path, monkeypatch):
+def test_the_design_on_links_beats_matcha_even_if_only_that_is_tuned(seed, tmp_path, monkeypatch):
     def loss(schedule, lr):
-        out = f"{schedule}-{lr}"
-        options = f"--partition {LABELS} {TASK} --steps {STEPS} --seed {seed} --average-only --checkpoint-every 0"
-        run(f"train {schedule} --lr {lr} {options} --out {out}")
-        return final_metrics(tmp_path / out)["loss"]
+        out = f"{Path(schedule).stem}-{lr}"
+        options = f"--partition {RACE}/shares.csv {TASK} --steps {STEPS} --seed {seed} --checkpoint-every 0"
+        run(f"train {schedule} --correct-drift --lr {lr} {options} --out {out}")
+        return final_metrics(tmp_path / out)["node_loss_mean"]
 
     monkeypatch.chdir(tmp_path)
     for name in (LINKS, LABELS):
         shutil.copy(EXAMPLES / name, tmp_path)
     run(f"design {LINKS} --for training --max-degree 1 --label-counts {LABELS} -o rounds.json")
-    run(f"design matcha:budget=0.14 --graph {LINKS} -o matcha.json")
-    assert loss("rounds.json", LR) < min(loss(other, lr) for other in ("matcha.json", LINKS) for lr in RATES)
+    assert loss("rounds.json", LR) < min(loss(f"{RACE}/matcha-0.14.json", lr) for lr in RATES)
 
 
 @pytest.mark.slow
