@@ -1,7 +1,7 @@
 """Training on given links: the recommended rounds and their settings against MATCHA, simple rules and all links.
 
-``make reproduce NAME=links`` trains the runs that results/links.jsonl lacks, and writes the tables into README,
-docs/links.md or, where those have no marks for them, tests/reproductions/results. Delete that file to repeat all runs,
+``make reproduce NAME=links`` trains the runs that results/links.jsonl lacks, and writes the tables into
+docs/links.md or, where that has no marks for them, tests/reproductions/results. Delete that file to repeat all runs,
 which takes over an hour. It needs Fashion-MNIST's files, as `topokit train --data fashion-mnist` does.
 
 It then does the same for the cost of the distance (link_costs.py) and the seconds to a target loss (link_seconds.py).
@@ -35,7 +35,6 @@ from results_page import documented
 from training_runs import DOCS, Results, Run, Spread, Table
 
 PAGE = DOCS / "links.md"
-README = DOCS.parent / "README.md"
 SEEDS, HALVINGS = 3, 2
 UNTRAINED = log(10)  # a run with a higher loss has diverged
 SKEWED = [name for name, setting in SETTINGS.items() if setting.shares is not equal]
@@ -134,7 +133,7 @@ def tables(runs: Runs) -> dict[str, Table]:
 
 
 def summary(runs: Runs) -> dict[str, Table]:
-    """Return README's table of the means over the settings in which the labels differ."""
+    """Return the table of the means over the settings in which the labels differ."""
     extra, found = extra_losses(runs), [outcomes(runs, name) for name in SKEWED]
     labels = {
         "MATCHA": ("MATCHA", "best of three"),
@@ -154,7 +153,7 @@ def summary(runs: Runs) -> dict[str, Table]:
 
 def pages(runs: Runs) -> dict[Path, str]:
     """Return the files that show the results, with their text."""
-    return documented(tables(runs), PAGE) | documented(summary(runs), README)
+    return documented(tables(runs) | summary(runs), PAGE)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,115 @@
+"""A published benchmark: LeNet-5 on Fashion-MNIST, on a ring of 16 nodes with different labels.
+
+``make reproduce NAME=ring`` trains the runs that results/ring.jsonl lacks, and writes the tables into README and
+docs/links.md. Delete that file to repeat all runs, which takes about seven hours of one core. An interrupted run
+resumes from its checkpoint. It needs Fashion-MNIST's files, as `topokit train --data fashion-mnist` does.
+
+Each row's learning rate is chosen on the first seed, in runs of a tenth of the steps that never see the test set: it is
+doubled or halved until neither raises the mean accuracy of the nodes' models on validation data.
+"""
+
+import argparse
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from results_page import command, documented
+from ring_runs import METHODS, MODEL_BYTES, VALIDATION, perform, run_of
+from training_runs import DOCS, RESULTS_FOLDER, Result, Results, Run, Spread, Table, perform_all
+
+RESULTS = RESULTS_FOLDER / "ring.jsonl"
+PAGE, README = DOCS / "links.md", DOCS.parent / "README.md"
+SEEDS, ALPHAS = (0, 1, 2), (0.1, 0.01)
+ROWS = (("advised", 0.01), ("advised", 0.1), *((method, 0.01) for method in METHODS if method != "advised"))
+SCORE = "node_accuracy_mean"
+# Table 1 of Ghaderyan and Werner, arXiv 2611.16871: the messages per node and step, and the accuracies for ALPHAS.
+QUOTED = {
+    "QG-DSGDm": (2, "89.7 ± 0.2", "76.5 ± 3.6"),
+    "DPA-1G": (2, "89.3 ± 0.7", "85.6 ± 2.5"),
+    "DPA": (4, "90.1 ± 0.3", "84.7 ± 4.0"),
+}
+LABELS = {
+    "QG-DSGDm": "QG-DSGDm",
+    "uncorrected": "design, uncorrected",
+    "corrected ring": "ring, corrected",
+    "blind": "blind design, corrected",
+    "advised": "**design, corrected**",
+    "all-reduce": "all-reduce",
+}
+IN_README = (
+    "DPA-1G (quoted)",
+    "DPA (quoted)",
+    *(LABELS[name] for name in ("uncorrected", "corrected ring", "advised")),
+)
+
+
+def tuning(results: Results, method: str, alpha: float) -> tuple[float, list[Run]]:
+    """Return the best rate so far, and the runs that are missing to show that it beats twice and half that rate."""
+
+    def trial(lr: float) -> Run:
+        return run_of(method, alpha, SEEDS[0], lr, VALIDATION)
+
+    def accuracy(lr: float) -> float:
+        return results.found[trial(lr).key].columns[SCORE][-1] or 0.0  # a run that diverged has none
+
+    lr = METHODS[method].lr
+    while True:
+        rates = (lr, lr / 2, lr * 2)
+        if missing := [trial(rate) for rate in rates if trial(rate).key not in results.found]:
+            return lr, missing
+        if (best := max(rates, key=accuracy)) == lr:
+            return lr, []
+        lr = best
+
+
+def full_runs(results: Results, method: str, alpha: float) -> list[Run]:
+    return [run_of(method, alpha, seed, tuning(results, method, alpha)[0]) for seed in SEEDS]
+
+
+def stages(results: Results) -> Iterator[list[Run]]:
+    """Yield the runs to train next. Each list depends on the results of the earlier ones."""
+    while missing := [run for row in ROWS for run in tuning(results, *row)[1]]:
+        yield missing
+    yield [run for row in ROWS for run in full_runs(results, *row)]
+
+
+def finished(results: Results, method: str, alpha: float) -> list[Result]:
+    """Return the runs of a cell, or none if a seed is missing."""
+    done = results.of(full_runs(results, method, alpha))
+    return done if len(done) == len(SEEDS) else []
+
+
+def table(results: Results) -> Table:
+    rows = [[f"{name} (quoted)", *map(str, figures)] for name, figures in QUOTED.items()]
+    for method, label in LABELS.items():
+        cells = [finished(results, method, alpha) for alpha in ALPHAS]
+        if done := cells[-1]:
+            messages = Spread.of(done, "bytes_sent_per_node").mean / (done[0].run["steps"] * MODEL_BYTES)
+            rows.append([label, f"{messages:.2g}", *(Spread.of(c, SCORE, 100).text(1) if c else "" for c in cells)])
+    return Table(["method", "messages", *(f"α = {alpha}" for alpha in ALPHAS)], rows)
+
+
+def pages(results: Results) -> dict[Path, str]:
+    """Return the files that show the results, with their text. README has some rows, without the deviations."""
+    whole = table(results)
+    brief = [[cell.partition(" ± ")[0] for cell in row] for row in whole.rows if row[0] in IN_README]
+    return documented({"ring": whole}, PAGE) | documented({"ring": Table(whole.head, brief)}, README)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--data-path", type=Path, help="the folder of Fashion-MNIST's files")
+    parser.add_argument("--processes", type=int, default=2, help="runs at the same time (default: 2)")
+    options = parser.parse_args()
+    results = Results(RESULTS)
+    for runs in stages(results):
+        if perform_all(runs, results, options.data_path, options.processes, partial(print, flush=True), perform):
+            return 1
+    for path, text in pages(results).items():
+        path.write_text(text)
+    print(table(results).markdown)
+    return 0
+
+
+if __name__ == "__main__":
+    command(main)
