@@ -35,6 +35,7 @@ def test_too_many_nodes_are_refused_with_the_limit_for_training(run):
     assert "5,000 nodes" in run("design", "-n", 10**6, "--for", "training").stderr
 
 
+@pytest.mark.integration
 def test_the_default_ranking_only_points_to_it(run, screen):
     assert "--for training" in screen("design", "-n", 12).stdout
     assert "steady_distance" not in run("design", "-n", 12, "--json").stdout

@@ -16,6 +16,7 @@ SENSORS, LABELS = EXAMPLES / "sensors.gml", EXAMPLES / "sensor-labels.csv"
 DESIGN = ("design", SENSORS, "--for", "training", "--max-degree", 1, "--label-counts", LABELS)
 
 
+@pytest.mark.integration
 def test_one_peer_beats_the_simple_rules_and_matcha_and_analyze_agrees(run):
     found = json.loads(run(*DESIGN, "--json", "-o", "rounds.json").stdout)
     rows = {row["name"]: row for row in found["ranking"]}

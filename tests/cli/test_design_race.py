@@ -43,6 +43,7 @@ def race():
     return tomllib.loads(Path("best-race/race.toml").read_text(encoding="utf-8"))
 
 
+@pytest.mark.integration
 def test_the_race_has_the_finalists_with_their_settings_and_the_conditions_of_the_design(run):
     ranking = json.loads(succeed(run, f"{DESIGN} --node-failures 0.05 --json").stdout)
     assert ranking["settings"] == ranking["ranking"][0]["settings"] == {"correct_drift": True}

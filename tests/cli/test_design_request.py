@@ -45,8 +45,7 @@ LEFT_OUT = {("training", "network"), ("agreement", "both")}  # see test_design_o
 CROSSED = [case for case in product(WHERE, ("agreement", "training"), LIMITS, KNOWN) if case[1::2] not in LEFT_OUT]
 QUICK = [
     ("nodes", "training", "one peer", "failures"),
-    ("file", "agreement", "unlimited", "network"),
-    ("file", "training", "one peer", "both"),
+    ("file", "training", "one peer", "labels"),
     ("named", "agreement", "one peer", "labels"),
     ("named", "training", "undirected", "nothing"),
 ]
@@ -116,6 +115,7 @@ def test_label_counts_follow_the_names_of_any_graph(graph):
     assert best.steady_distance == pytest.approx(steady_distance(best.schedule.rule, rows, memory=0.98))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("as_text", [False, True])
 def test_label_counts_and_loss_rates_follow_the_names_that_a_function_gives(as_text):
     Path("sites.py").write_text("import networkx\ndef path(nodes): return networkx.path_graph('gahbicjdkelf')")
@@ -133,6 +133,7 @@ def test_learned_rounds_carry_the_names_of_the_label_counts():
     assert next(c for c in ranking.candidates if c.name == "learned-rounds").schedule.labels == tuple("gahb")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("name", "nodes"), [("complete", 5), ("de-bruijn", 16), ("wheel.csv", None)])
 def test_the_goal_of_agreement_is_never_worse_than_the_default_weights(run, name, nodes):
     Path("wheel.csv").write_text("".join(f"{u},{v}\n" for u, v in nx.wheel_graph(7).edges))
@@ -150,6 +151,7 @@ def test_after_the_time_limit_the_simple_rules_are_not_tuned():
     assert [c.label for c in ranking.candidates if c.ranked] == ["edge-colouring peers=1 weight=0.5"]
 
 
+@pytest.mark.integration
 def test_the_ranking_for_training_counts_failures():
     # Two nodes agree whenever their link works, so only its failures keep them apart.
     assert recommend(2, goal="training").best.steady_distance == 0

@@ -24,6 +24,7 @@ def write_survey(radios, header="src,dst,pdr"):
     Path("survey.csv").write_text(f"{header}\n" + "".join(f"{u},{v},{p}\n" for u, v, p in rates))
 
 
+@pytest.mark.integration
 def test_the_error_for_an_isolated_node_prints_the_option_that_gives_a_design(run, short_searches):
     write_survey(RADIOS)
     Path("counts.csv").write_text("node,a,b\n" + "".join(f"{name},{name[-1]},7\n" for name in sorted(RADIOS)))
@@ -78,6 +79,7 @@ def test_the_commands_read_the_table_alike(run, header):
     assert "fail at the measured rates" in run("compare", "survey.csv", "all.json", *header).stderr
 
 
+@pytest.mark.integration
 def test_a_run_that_ignored_the_rates_resumes_without_them(run):
     Path("survey.csv").write_text("source,target\na,b\nb,c\na,c\n")
     whole = run("train", "survey.csv", *TRAIN, "--steps", 8).stdout

@@ -181,6 +181,7 @@ def test_the_hint_for_exact_leads_to_an_exact_schedule(run, screen):
     assert "averages exactly" in screen("design", "-n", 4, "--learn", "--period", "auto").stdout
 
 
+@pytest.mark.integration
 def test_the_bound_of_a_search_is_a_gap(screen, rough_bounds):
     text = " ".join(screen("design", "learned:degree=3", "-n", 14, "-o", "a.json").stdout.split())
     bound = topokit.Schedule.load("a.json").provenance["search"]["bound"]

@@ -84,6 +84,7 @@ def test_the_search_for_active_nodes_marks_the_best_and_leaves_its_model(run, tm
     assert found["best"] == min(losses, key=losses.get) == int(best)
 
 
+@pytest.mark.integration
 def test_a_sweep_chooses_the_active_nodes_and_the_rate_by_the_mean_validation_loss(run, tmp_path):
     (tmp_path / "sweep.toml").write_text(
         'schedule = "ring"\nnodes = 4\nseed = [0, 1]\n[methods]\n'
@@ -145,6 +146,7 @@ def test_labels_go_to_rows_by_name_or_in_order(run):
     assert "one label for each of ring, star" in compare("R").stderr
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seeds", ["0", "0,1"])
 def test_an_edited_algorithm_does_not_keep_its_old_results(run, tmp_path, monkeypatch, seeds):
     def train(*more):
@@ -182,6 +184,7 @@ def test_a_single_run_has_a_label_in_latex_and_its_name_in_a_pipe(run):
     assert "teleportation:active=2 " in run(*asked).stdout
 
 
+@pytest.mark.integration
 def test_compare_runs_has_the_names_and_the_order_of_the_methods(run, tmp_path):
     methods = '"ring (ours)" = { schedule = "ring.json" }\n"D-SGD, star" = { schedule = "star.json" }\n'
     (tmp_path / "e.toml").write_text(f"[methods]\n{methods}")

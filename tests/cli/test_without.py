@@ -92,6 +92,7 @@ def test_the_remaining_links_of_a_period_keep_their_rounds(run):
 MET = [f"{600 * t},n{t % 5},n{(t + 1) % 5}" for t in range(30)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("header", ["time,source,target", "time,sender,receiver"])
 @pytest.mark.parametrize(
     ("more", "words"), [(["0,x,y"], "x,y"), (["0,x,y"], "strays"), (["0,n2,x", "0,x,n3"], "x"), ([], "strays")]

@@ -11,6 +11,8 @@ import torch
 from support.processes.forked_commands import run_script, said_by
 from support.processes.ranks import run_ranks
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[2]
 PLAIN, GOSSIP, GPT = (ROOT / "docs" / "examples" / name for name in ("plain.py", "gossip.py", "language_model.py"))
 
@@ -49,7 +51,6 @@ def test_ranks_that_gossip_learn_as_one_process_does(tmp_path, monkeypatch, caps
 
 
 @pytest.mark.dist
-@pytest.mark.integration
 def test_squarm_learns_and_skips_some_messages(tmp_path):
     script = PLAIN.with_name("squarm.py")
     # A given consensus step saves the trial that tunes it.
@@ -61,7 +62,6 @@ def test_squarm_learns_and_skips_some_messages(tmp_path):
 
 
 @pytest.mark.dist
-@pytest.mark.integration
 def test_acid_learns_and_all_ranks_evaluate_the_same_model(tmp_path):
     script = PLAIN.with_name("acid.py")
     shorten(script, tmp_path, {"steps(900)": "steps(200)"})
@@ -71,7 +71,6 @@ def test_acid_learns_and_all_ranks_evaluate_the_same_model(tmp_path):
 
 
 @pytest.mark.dist
-@pytest.mark.integration
 def test_teleportation_learns_on_two_of_three_ranks(tmp_path):
     script = PLAIN.with_name("teleportation.py")
     shorten(script, tmp_path, {"range(20)": "range(4)"})

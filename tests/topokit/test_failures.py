@@ -141,6 +141,7 @@ def test_the_worst_case_equals_that_of_all_outcomes(name):
     assert f"needs {rounds} rounds instead of {analyze(base).worst_case_rounds} " in answer(report)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("name", "nodes"), [("ring", 40), ("directed-ring", 24)])
 def test_an_extrapolation_agrees_with_the_exact_result(name, nodes, monkeypatch):
     exact = analyze(with_failures(name, nodes, link_failures=0.2, node_failures=0.05))

@@ -161,6 +161,7 @@ def test_a_pin_is_a_name_before_it_is_a_number():
     assert pinned_nodes(Request.of(nx.path_graph(range(1, 7)), pin=["3"])) == [2]
 
 
+@pytest.mark.integration
 def test_a_learned_graph_remembers_the_given_links():
     assert answer(Request.of(nx.wheel_graph(5), learn=True, edges=5)).schedule.names.is_given
 

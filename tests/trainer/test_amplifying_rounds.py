@@ -11,6 +11,7 @@ from topokit_trainer.mixer.combinations import require_schedule
 NAMELESS = Schedule.cyclic([W.to_dense() for W in design("chebyshev", 6, graph="path").rounds])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("algorithm", "warns"), [("dsgd", True), ("allreduce", False)])
 def test_train_notes_it_if_the_algorithm_gossips(tmp_path, capsys, algorithm, warns):
     NAMELESS.save(tmp_path / "own.json")

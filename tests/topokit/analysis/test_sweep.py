@@ -121,6 +121,7 @@ def test_one_graph_with_several_weights():
     assert gaps["laplacian"] < gaps["fdla"]  # none is better on these edges
 
 
+@pytest.mark.integration
 def test_a_learned_graph_is_compared_too():
     [row] = topokit.compare("learned:degree=3", 10, columns=["gap", "weights"]).rows
     assert (row["gap_per_round"], row["weights"]) == (pytest.approx(4 / 7), "laplacian")  # the Petersen graph

@@ -239,6 +239,7 @@ def test_a_large_ranking_builds_the_schedules_of_the_losers_again(monkeypatch):
         assert (one.schedule and one.schedule.content_hash) == (other.schedule and other.schedule.content_hash)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("nodes", "limits"),
     [

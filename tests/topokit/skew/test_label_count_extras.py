@@ -35,6 +35,7 @@ FORMS = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("layout", ["named", "bare", "transposed"])
 def test_an_extra_column_of_any_name_and_place_is_left_out_or_named(read, form, layout):
@@ -61,6 +62,7 @@ def test_an_extra_column_of_any_name_and_place_is_left_out_or_named(read, form, 
     assert refused < 12
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("form", FORMS)
 def test_tables_without_extras_are_read_whole(read, form):
     random = np.random.default_rng(1)

@@ -108,6 +108,7 @@ def test_rare_failures_are_within_the_error():
     assert steady.estimate_distance(with_failures(design("complete", 4), node_failures=1e-6)).is_rough
 
 
+@pytest.mark.integration
 def test_tables_and_json_mark_a_rough_estimate():
     failing = with_failures(design("ring", 4), node_failures=0.1)
     value, error = steady.estimate_distance(failing)
@@ -126,6 +127,7 @@ def test_tables_and_json_mark_a_rough_estimate():
         assert topokit.steady_distance(failing) == value
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("short_searches")
 def test_a_ranking_marks_rough_estimates():
     ranking = topokit.recommend(4, goal="training", max_degree=1, node_failures=0.1)

@@ -60,6 +60,7 @@ def test_small_graphs_accelerate_their_optimal_weights():
     assert Schedule.loads(schedule.dumps()) == schedule
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("graph", "rounds"), [("ring", 100), pytest.param("path", 199, marks=pytest.mark.integration)])
 def test_long_periods_are_exact_up_to_rounding(graph, rounds):
     schedule = design("chebyshev", 200, graph=graph)

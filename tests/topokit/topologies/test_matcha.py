@@ -164,6 +164,7 @@ def test_the_rounds_are_rounded_and_claim_their_contraction():
     assert schedule.claims.expected_contraction == pytest.approx(rho, abs=3e-6)
 
 
+@pytest.mark.integration
 def test_graphs_are_given_or_drawn_with_the_seed():
     one, again, other = (design("matcha", 8, seed=seed) for seed in (1, 1, 2))
     assert one == again != other

@@ -181,6 +181,7 @@ def test_a_run_that_was_stopped_in_a_period_ends_with_the_same_bits(done):
             np.testing.assert_array_equal(stopped[name], expected)
 
 
+@pytest.mark.integration
 @pytest.mark.dist
 def test_mixers_of_some_ranks_do_not_disturb_those_of_all(done):
     expected = np.mean([start_of(rank) for rank in range(4)], axis=0)

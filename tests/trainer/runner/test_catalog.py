@@ -101,6 +101,7 @@ def crossings(schedule, rounds):
         yield {(before[b], after[a], b) for a, b in zip(*np.nonzero(dense), strict=True) if before[b] != after[a]}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_memory_is_what_the_catalogue_says(name):
     trainer = finished(name)

@@ -137,11 +137,13 @@ def test_every_method_trains_or_names_one_that_does(graph, peers, method):
         assert fault_of(designed(graph, peers), rate, options) is None, rate
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("method", "rate"), [("gradient-tracking", 0.5), ("gasloc", 0.001), ("exact-diffusion", 0.5)])
 def test_the_methods_at_risk_name_one_that_trains(method, rate):
     assert fault_of(STAR, rate, METHODS[method]) is None
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("schedule", "method", "rate"),
     [(PATH, "gradient-tracking", 0.5), (PATH, "gradient-tracking, momentum", 0.5), (STAR, "gasloc", 0.001)],

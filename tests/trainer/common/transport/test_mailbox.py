@@ -21,6 +21,8 @@ from support.processes.hosts import Pair, namespaces_allowed, network_hosts
 from support.processes.launched import ROOT, environment
 from support.processes.ranks import mortal_ranks, run_ranks
 
+pytestmark = pytest.mark.integration
+
 SIZE = 4 * WIDTH
 NAMES = ["directed-ring", "one-peer-exponential", "star", "od-equidyn", "failures"]
 METHODS = [{}, {"message_dtype": "int8"}, {"momentum_mixing": "mixed"}, {"correct_drift": True}]
@@ -122,7 +124,6 @@ def test_the_early_buffers_hold_whole_rounds_within_their_bytes():
     assert found(("budget", 5 * SIZE)) == [{SIZE: 4}] * RANKS
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("overlaps", [False, True])
 @pytest.mark.parametrize("name", NAMES)
 def test_each_rank_asks_for_the_messages_of_the_next_rounds(name, overlaps):
@@ -131,7 +132,6 @@ def test_each_rank_asks_for_the_messages_of_the_next_rounds(name, overlaps):
         assert early[SIZE] == sum(W[rank, peer] != 0 for W in rounds for peer in range(RANKS) if peer != rank)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("name", [name for name in FURTHER if name[0] in ("mixer", "run")], ids=str)
 def test_the_results_are_the_same_bit_for_bit(name):
     for with_early, without, posted in found(name):
@@ -139,29 +139,24 @@ def test_the_results_are_the_same_bit_for_bit(name):
         assert posted
 
 
-@pytest.mark.integration
 def test_ranks_of_one_host_still_share_memory():
     assert found("two per host") == [{SIZE: 2 * EARLY_ROUNDS}] * RANKS
 
 
-@pytest.mark.integration
 def test_no_receive_is_early_on_short_links():
     assert found(("round trip", 0.009)) == [0] * RANKS
     assert found(("round trip", 0.011)) == [EARLY_ROUNDS] * RANKS
 
 
-@pytest.mark.integration
 def test_a_failed_run_leaves_no_message_for_the_next():
     for before, after in found("failed run"):
         assert before == after
 
 
-@pytest.mark.integration
 def test_ctrl_c_may_come_at_any_place_of_a_round():
     assert min(found("everywhere")) > 50
 
 
-@pytest.mark.integration
 @pytest.mark.skipif(torch.__version__ < "2.8", reason="gloo connects all pairs at the start")
 def test_an_early_receive_does_not_wait_for_a_connection_behind_a_firewall():
     calls = [(workers.plain, "base-2", False), (workers.plain, "path", True), (workers.plain, "base-2", True)]
@@ -169,12 +164,10 @@ def test_an_early_receive_does_not_wait_for_a_connection_behind_a_firewall():
         assert first == last == {SIZE: EARLY_ROUNDS}
 
 
-@pytest.mark.integration
 def test_a_mixer_between_hosts_begins_with_few_all_gathers():
     assert run_ranks(workers.all_gathers, 2, timeout=TIMEOUT) == [(5, 2)] * 2
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("name", ["directed-ring", "complete"])
 def test_a_lost_rank_is_reported(name):
     with mortal_ranks(through_sockets, RANKS, [(workers.with_lost_rank, name)], timeout=TIMEOUT) as ranks:

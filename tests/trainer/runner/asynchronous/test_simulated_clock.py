@@ -51,6 +51,7 @@ def on_ranks(tmp_path_factory):
     return broken, run_ranks(in_turn, 2, calls)
 
 
+@pytest.mark.integration
 @pytest.mark.dist
 def test_nodes_on_several_ranks_take_the_same_way(on_ranks):
     ranks = [found[0] for found in on_ranks[1]]

@@ -234,6 +234,7 @@ def test_a_schedule_of_learning_rates_stays_that_of_the_first_steps_and_the_run_
     assert result.final["lr"] == pytest.approx(0.001)
 
 
+@pytest.mark.integration
 def test_evaluations_and_checkpoints_are_no_time_spent_training(tmp_path):
     def slow(model):
         time.sleep(0.3)
