@@ -49,11 +49,11 @@ def _own_links(training: str, processes: int) -> Parts:
         "Train. The design comes with settings, and with a race against its rivals. One process simulates the "
         "sensors, which classify digits, and each see mostly a few classes. MATCHA draws random links. The all-reduce "
         "shows what the sensors could reach if all of them were linked.": [
-            f"--quiet train {RACE}/race.toml {training} --eval-every 10 --out runs --plot training.png",
+            f"--quiet train {RACE}/race.toml {training} --eval-every 10 --plot training.png",
         ],
         "Real processes. Repeat the first run with torch.distributed. The accuracy should be about the same.": [
             f"--quiet train rounds.json --correct-drift --processes {processes} --partition {RACE}/shares.csv "
-            f"{training} --out processes",
+            f"{training} --out processes --overwrite",
         ],
         "Another goal. --for agreement is for values that do not change while they are averaged, and counts the "
         "rounds until the nodes agree. Compare three ways to weight all links. The optimal weights agree soonest, "
@@ -79,7 +79,7 @@ def _any_links(training: str, nodes: int, steps: int) -> Parts:
         "Momentum. Train on the exponential graph with data that is sorted by class. Each node either keeps its "
         "momentum local, or mixes it with its peers, which doubles the bytes.": [
             f"--quiet train one-peer-exponential -n {nodes} --partition sorted --momentum-mixing local,mixed "
-            f"{training} --out momentum",
+            f"{training}",
         ],
         "Active nodes. TELEPORTATION trains on a smaller ring, whose nodes it draws at random in each step. Measure "
         "how many nodes reach the optimum of a quadratic soonest, and save that schedule.": [
@@ -106,20 +106,13 @@ def _run_parts(parts: Parts) -> int:
     return 0
 
 
-def _accuracy(runs: Path, method: str) -> str:
-    """Return the final test accuracy of the nodes' own models in a run of the race, in percent."""
-    last = next(runs.glob(f"{method}-*=*/metrics.jsonl")).read_text(encoding="utf-8").splitlines()[-1]
-    return f"{json.loads(last)['node_accuracy_mean']:.0%}"
-
-
 def _findings(folder: Path, nodes: int) -> list[str]:
     """Return what the demo has shown, from the files that it wrote."""
-    ours, matcha, every = (_accuracy(folder / "runs", method) for method in ("learned-rounds", "matcha", "all-links"))
+    last = (folder / "processes" / "metrics.jsonl").read_text(encoding="utf-8").splitlines()[-1]
     ring = topokit.spectral_gap("ring", nodes)
     learned = topokit.spectral_gap(folder / "learned.json")
     return [
-        f"The nodes' accuracy is {ours} with the design, {matcha} with MATCHA, and {every} with all links, which send "
-        "five times the bytes.",
+        f"With one peer per round, the worst sensor reaches {json.loads(last)['node_accuracy_worst']:.0%} accuracy.",
         f"The learned graph has a spectral gap of {learned:.2g}, and the ring one of {ring:.2g}.",
     ]
 
@@ -134,7 +127,7 @@ def run_demo(folder: Path, steps: int = STEPS, processes: int = 3, nodes: int = 
     for name in (LINKS, LABELS):
         shutil.copy(EXAMPLES / name, folder)
     # One thread: the model is so small that more threads would mostly wait for each other.
-    training = f"--steps {steps} {TASK} --lr {LR} --checkpoint-every 0 --threads 1 --overwrite"
+    training = f"--steps {steps} {TASK} --lr {LR} --checkpoint-every 0 --threads 1"
     out.text(f"These commands run in {folder}/, where you can repeat them.")
     with chdir(folder):
         if status := _run_parts(_own_links(training, processes) | _any_links(training, nodes, steps)):

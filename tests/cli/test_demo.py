@@ -16,8 +16,6 @@ from support.commands.quick_commands import build_once, leave_unpainted
 pytestmark = pytest.mark.integration
 
 OTHER_SEEDS = range(10, 15)  # the demo's settings were chosen with the seeds 0 to 4
-RUNS = ("learned-rounds-peers=1", "matcha-budget=0.14", "all-links-weights=learned")
-SENT = "bytes_sent_per_node"
 RATES = (LR / 2, LR, 2 * LR)
 
 
@@ -43,17 +41,18 @@ def test_the_demonstration_designs_proves_plots_and_trains(tmp_path, monkeypatch
         assert line.isprintable()
     for picture in ("spectra", "rounds", "training"):
         assert (folder / f"{picture}.png").exists()
-    ours, matcha = (final_metrics(folder / "runs" / f"{name}-seed0") for name in RUNS[:2])
-    assert {row["step"] for row in (ours, matcha)} == {3}
+    ours = final_metrics(folder / "processes")
+    assert ours["step"] == 3
     assert "Best for training on 30 nodes with these links" in printed
     assert Schedule.load(folder / "active.json").kind == "teleport"
-    findings = " ".join(printed.split())
-    assert findings.endswith("the ring one of 0.2.")  # 2/3 (1 - cos(2 pi / 8))
-    accuracy = "node_accuracy_mean"
-    assert f"{ours[accuracy]:.0%} with the design, {matcha[accuracy]:.0%} with MATCHA" in findings
-    assert round(final_metrics(folder / "runs" / f"{RUNS[2]}-seed0")[SENT] / ours[SENT]) == 5
-    assert ours["consensus_distance"] < matcha["consensus_distance"]
-    assert final_metrics(folder / "processes")["loss"] == pytest.approx(ours["loss"], rel=1e-5)
+    accuracy, gaps = printed.splitlines()[-2:]
+    assert gaps.endswith("the ring one of 0.2.")  # 2/3 (1 - cos(2 pi / 8))
+    assert accuracy.endswith(f"{ours['node_accuracy_worst']:.0%} accuracy.")
+    race = printed.partition("[3/")[2].partition("[4/")[0]
+    rows = {line.split()[0]: line.split()[-4:] for line in race.splitlines() if line.strip()}
+    assert {"matcha", "all-links", "all-reduce"} <= rows.keys()
+    repeated = [ours["step"], ours["accuracy"], ours["node_accuracy_worst"], ours["bytes_sent_per_node"] / 1e6]
+    assert list(map(float, rows["learned-rounds"])) == pytest.approx(repeated, abs=0.005)
 
 
 def run(command):
