@@ -15,6 +15,7 @@ import torch
 
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks
 from topokit_trainer.gossip import GossipMixer, Round
+from topokit_trainer.mixer.sampling import RandomStates
 
 from support.callbacks import example_script, invariants, page_workers
 from support.callbacks.recorded_regression import ACCUMULATED, STEPS, by_hand
@@ -276,7 +277,9 @@ def check_the_example(ranks):
         np.testing.assert_array_equal(one["in plain peft"], one["undisturbed"])
         assert one["loss"] < one["loss of the base"]
         assert one["saved words"] == set(example_script.SENTENCE.split())
-    assert sum(one["bytes before the first step"] for one in ranks) < 2 * ranks[0]["undisturbed"].nbytes
+    # The ranks exchange their random states, which are almost as large as this adapter.
+    random_states = len(RandomStates.current().dumps())
+    assert sum(one["bytes before the first step"] - random_states for one in ranks) < ranks[0]["undisturbed"].nbytes
 
 
 @pytest.mark.slow
