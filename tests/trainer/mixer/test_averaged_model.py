@@ -42,7 +42,7 @@ WITHIN_TWO_ROUNDS = FAST | {
 COARSE = {"sparse": Case("sparseloco", None), "sign": Case("diloco", "sign"), "low rank": Case("diloco", "low-rank:4")}
 CASES = WITHIN_TWO_ROUNDS | COARSE | {"gossip": Case("gossip-diloco", None, "ring")}
 EVENTS = ("load", "rounding", "one rank's keyword", "NaN", "explosion")
-FINGERPRINTS = 4000  # bytes
+FINGERPRINTS = 2000  # bytes for each other rank
 
 
 def named(names):
@@ -94,9 +94,11 @@ def test_all_ranks_get_the_same_model_with_every_step(name):
 @pytest.mark.dist
 @pytest.mark.parametrize("name", named(WITHIN_TWO_ROUNDS))
 def test_the_averaged_model_costs_at_most_two_rounds(name):
-    for each in found(name):
+    ranks = found(name)
+    for each in ranks:
         one_round = sum(each["reported"][0][-EVERY:])
-        assert 0.5 * one_round < max(average.sent for average in each["cheap"]) <= 2 * one_round
+        most = max(average.sent for average in each["cheap"])
+        assert 0.5 * one_round < most <= 2 * one_round + (len(ranks) - 1) * FINGERPRINTS
 
 
 @pytest.mark.dist
@@ -104,7 +106,7 @@ def test_the_averaged_model_costs_at_most_two_rounds(name):
 def test_coarse_compressors_pay_for_one_mean_in_four_bits(name):
     for each in found(name):
         in_four_bits = 2 * 3 / 4 * len(each["start"]) * (4 / 8 + 4 / 64)
-        assert each["cheap"][-1].sent == pytest.approx(in_four_bits, abs=FINGERPRINTS)
+        assert each["cheap"][-1].sent == pytest.approx(in_four_bits, abs=3 * FINGERPRINTS)
 
 
 @pytest.mark.dist

@@ -178,9 +178,9 @@ class Mixer(Generic[G]):
 
         If outer steps compute an exact mean, all replicas share the slow weights, and only their differences from these
         are sent, in at least 4 bits per value. That costs at most two rounds' bytes, unless the rounds are sparse or
-        coarser than ``int:2``, or more than four sites with fragments or overlap all enter the block. With gossip, and
-        on fixed ranks whose hardware rounds outer steps differently, the whole models are sent. The training's state
-        does not change.
+        coarser than ``int:2``, or more than four sites with fragments or overlap all enter the block. Fixed ranks also
+        send about 2 kB of checks to each other rank. With gossip, and on fixed ranks whose hardware rounds outer steps
+        differently, the whole models are sent. The training's state does not change.
 
         Parameters
         ----------
