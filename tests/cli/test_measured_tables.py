@@ -155,3 +155,30 @@ def test_one_error_names_the_headers_of_both_tables_and_both_apply(run, short_se
         assert done.status == 0
         assert "bus as count; ignored: region" in done.stderr
         assert "--header=source,target,delivery" in done.stderr
+
+
+@pytest.mark.integration
+def test_train_applies_the_header_of_the_graph_and_that_of_the_links(run):
+    pairs = ["a,b", "b,c", "c,a"]
+    Path("graph.csv").write_text("".join(f"7,{pair}\n" for pair in pairs))
+    Path("links.csv").write_text("".join(f"1Mbit/s,{pair}\n1Mbit/s,{pair[::-1]}\n" for pair in pairs))
+    Path("named.csv").write_text("bandwidth,source,target\n" + Path("links.csv").read_text())
+    train = ("train", "graph.csv", "--steps", "2", "--step-time", "1ms", "--json")
+    of_graph, of_links = "--header=-,source,target", "--header=bandwidth,source,target"
+    expected = json.loads(run(*train, of_graph, "--links", "named.csv").stdout)["predicted_seconds"]
+    for order in ((of_graph, of_links), (of_links, of_graph)):
+        assert json.loads(run(*train, *order, "--links", "links.csv").stdout)["predicted_seconds"] == expected
+
+
+@pytest.mark.integration
+def test_train_refuses_headers_for_both_the_graph_and_the_rates_and_its_advice_works(run):
+    pairs = ["a,b", "b,c", "c,a"]
+    Path("graph.csv").write_text("".join(f"7,{pair}\n" for pair in pairs))
+    Path("rates.csv").write_text("".join(f"{pair},0.5\n" for pair in pairs))
+    of_graph = "--header=-,source,target"
+    options = ("--steps", "2", "--link-failures", "rates.csv", "--header=source,target,delivery")
+    refused = run("train", "graph.csv", of_graph, *options)
+    assert refused.status != 0
+    assert "-o graph.json" in refused.stderr
+    assert run("design", "graph.csv", of_graph, "-o", "graph.json").status == 0
+    assert run("train", "graph.json", *options).status == 0

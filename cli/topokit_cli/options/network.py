@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal
@@ -197,9 +198,10 @@ class TimingOptions:
         if self.model_size is not None:
             out.note(f"note: seconds are predicted for a model of {self.model_size}, but bytes are those of the run")
 
-    def network(self, nodes: int) -> Network | None:
-        """Return the network, or None if the options describe none."""
+    def network(self, nodes: int, headers: Sequence[str] = ()) -> Network | None:
+        """Return the network, or None if the options describe none. `headers` are the values of ``--header``."""
         given: dict[str, Any] = {f.name: getattr(self, f.name, None) for f in fields(NetworkOptions)}
+        given["header"] = headers
         given["model_size"] = "1MB"  # the runs know the size of their model, so any size will do here
         return NetworkOptions(**given).read(nodes)
 

@@ -21,7 +21,16 @@ from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, explain
 from topokit_cli.options.formats import Format, LatexFormat
 from topokit_cli.options.help import Command, show_all
 from topokit_cli.options.network import TimingOptions
-from topokit_cli.options.shared import FIGURE_WIDTH, WEIGHTS, LinkOptions, argument, option, refuse
+from topokit_cli.options.shared import (
+    FIGURE_WIDTH,
+    WEIGHTS,
+    LinkOptions,
+    argument,
+    header_for,
+    header_of_rates,
+    option,
+    refuse,
+)
 from topokit_cli.options.sources import check_figure, write_figure
 from topokit_cli.options.training import settings_options
 from topokit_cli.printing.output import out
@@ -255,24 +264,36 @@ def train(
     curves.check()
     timing.check(curves.against)
     options = {"nodes": nodes, "weights": weights, **vars(edges), **vars(settings)}
-    options["header"] = edges.header[-1] if edges.header else None  # a run stores one header
     given = {name: value for name, value in options.items() if _was_typed(context, name)}
+    given |= _header_of_run(given.pop("header", ()))
     given |= {_switch(word): [False, True] for word in vary}
     if not is_settings_file(schedules[0]):
         given["schedule"] = schedules
     runs = plan(methods_of(context.meta.get(FILE, {}), given), plotted=curves.plot is not None)
     if runs[0].config.search_active and (curves.plot or form.latex or timing.step_time):
         refuse("--search-active", "it only supports --plot, --latex and a network in a sweep, such as one over seeds")
-    timed = partial(timing.added_to, network=_network_of(runs, timing))
+    timed = partial(timing.added_to, network=_network_of(runs, timing, edges.header))
     if len(runs) == 1:
         _train_one(runs[0], launch, curves, form, timed)
     else:
         _train_several(runs, launch, curves, form, timed)
 
 
-def _network_of(runs: Sequence[Run], timing: TimingOptions) -> Network | None:
+def _header_of_run(headers: Sequence[str]) -> dict[str, str]:
+    """Return the option ``header`` of a run, which stores only one for its graph and its loss rates."""
+    of_edges = [header for header in headers if header_for("edges", [header])]
+    if len({bool(header_of_rates([header])) for header in of_edges}) > 1:
+        refuse(
+            "--header",
+            "a run takes one for its graph or for its loss rates, but not both; "
+            "first save the graph with `topokit design FILE --header ROLES -o graph.json`, and train with that file",
+        )
+    return {"header": of_edges[-1]} if of_edges else {}
+
+
+def _network_of(runs: Sequence[Run], timing: TimingOptions, headers: Sequence[str]) -> Network | None:
     """Return the network for predicted seconds. A run that does not fit it is refused before any training."""
-    network = timing.network(runs[0].schedule.nodes)
+    network = timing.network(runs[0].schedule.nodes, headers)
     if network is not None:
         from topokit_trainer.runner.record.predicted import require_links
 
