@@ -165,7 +165,8 @@ def test_a_rank_that_was_stopped_catches_up(tmp_path):
         ranks.signal(1, signal.SIGCONT)
         results = ranks.results()
     assert [result["error"] for result in results] == [None] * 4
-    assert [event["kind"] for event in summary_of(config.out)["events"]] == ["lost", "back", "fetched"]
+    first, *later = (event["kind"] for event in summary_of(config.out)["events"])
+    assert (first, sorted(later)) == ("lost", ["back", "fetched"])  # different ranks log these two, in any order
     assert read_metrics(config.out)[-1]["living"] == 4
     assert "rank 1 came back" in results[0]["lines"]
 
