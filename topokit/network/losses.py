@@ -196,7 +196,9 @@ def _columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]
             columns[k] = column
     columns = filled(columns, rows)
     if header is not None or (not first and len(columns) == len(PLAIN)):
-        columns = with_roles(columns, header or ",".join(PLAIN), LOSSES)
+        # The same header may describe this table as a graph, whose weights are not needed here.
+        columns = with_roles(columns, header or ",".join(PLAIN), (*LOSSES, "weight"))
+        columns = [column._replace(role=IGNORED) if column.role == "weight" else column for column in columns]
     elif first and len(columns) > len(headings):  # as with decimal commas without quotes
         line, cells = next(row for row in rows if len(row[1]) > len(headings))
         raise InputError(f"line {line} has {len(cells)} cells, but the header has {len(headings)}")
