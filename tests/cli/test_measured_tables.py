@@ -182,3 +182,25 @@ def test_train_refuses_headers_for_both_the_graph_and_the_rates_and_its_advice_w
     assert "-o graph.json" in refused.stderr
     assert run("design", "graph.csv", of_graph, "-o", "graph.json").status == 0
     assert run("train", "graph.json", *options).status == 0
+
+
+@pytest.mark.integration
+def test_train_takes_the_headers_that_design_took(run, short_searches):
+    rows = "".join(f"{RADIOS[k]},{RADIOS[(k + 1) % 4]},{k + 2.5},0.8\n" for k in range(4))
+    Path("links.csv").write_text(f"sensor_a,sensor_b,distance_m,delivery_rate\n{rows}")
+    classes = ",".join("jihgfedcba")
+    counts = [",".join(str((3 * k + label) % 7) for label in range(10)) for k in range(4)]
+    for name, heading, region in (("counts.csv", "region,", "north,"), ("clean.csv", "", "")):
+        rows = "".join(f"{radio},{region}{row}\n" for radio, row in zip(RADIOS, counts, strict=False))
+        Path(name).write_text(f"node,{heading}{classes}\n{rows}")
+    design = ("design", "links.csv", "--for", "training", "--max-degree", "1", "-o", "rounds.json")
+    advice = run(*design, "--header", "source,target,weight,delivery").stderr
+    train = [*shlex.split(re.search(r"topokit (train .*--link-failures.*)", advice)[1]), "--steps", "3", "--json"]
+    expected = json.loads(run(*train, "--partition", "clean.csv").stdout)["loss"]
+
+    header = re.search(r"--header \S+", run(*train, "--partition", "counts.csv").stderr)[0].split()
+    assert "with --partition" in run(*train, *header).stderr
+    assert json.loads(run(*train, *header, "--partition", "counts.csv", "--out", "run").stdout)["loss"] == expected
+    assert json.loads(run("train", "run/run.toml", "--json").stdout)["loss"] == expected
+    on_ranks = run(*train, *header, "--partition", "counts.csv", "--processes", "2")
+    assert json.loads(on_ranks.stdout)["loss"] == pytest.approx(expected, rel=1e-6)

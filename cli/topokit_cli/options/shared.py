@@ -105,7 +105,7 @@ HEADER = option(
     "--header",
     "Role of each column of a table, such as time,source,target,- (a '-' ignores one). Further roles: weight, "
     "delivery, loss, connected, round, date, end, duration, state; for --links, bandwidth, latency, rtt; for "
-    "--label-counts, node, label, count. Pass it once per kind of table.",
+    "label counts, node, label, count. Pass it once per kind of table.",
     "ROLES",
 )
 ROUND_LENGTH = option(
@@ -158,7 +158,7 @@ def header_of_rates(headers: Sequence[str]) -> str | None:
 def _check_header(values: Mapping[str, Any]) -> None:
     """Refuse a header for a kind of table that was not passed. The readers of edge lists check their own."""
     headers = values.get("header")
-    for table in ("links", "label_counts"):
+    for table in ("links",) if "partition" in values else ("links", "label_counts"):  # train checks its partition
         if header_for(table, headers) and not values.get(table):
             flag = f"--{table.replace('_', '-')}"
             refuse("--header", f"these roles are for the file of {flag}; in an edge list, write - for such columns")

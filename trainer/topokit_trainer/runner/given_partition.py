@@ -6,16 +6,21 @@ hash of that content. A run saves the file in its folder.
 
 from __future__ import annotations
 
+import csv
 import hashlib
+import io
 import json
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path, PurePath
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
 from topokit.text.files import write_bytes
 from topokit.text.frames import is_frame
+
+if TYPE_CHECKING:
+    from topokit.skew import LabelCounts
 
 NAME = re.compile(r"partition-[0-9a-f]{16}\.(json|csv)")
 FORMS = "each node's sample indices or label counts, as lists, arrays or a dictionary"
@@ -39,6 +44,16 @@ def as_partition(value: Any) -> str:
     if not isinstance(plain, list | dict) or not plain:
         raise InputError(f"partition must be a name, a file, or {FORMS}; got {plain}")
     return _named(json.dumps(plain).encode(), "json")
+
+
+def partition_of_counts(found: LabelCounts) -> GivenPartition:
+    """Return the setting for label counts that were already read."""
+    text = io.StringIO()
+    writer = csv.writer(text, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n")
+    writer.writerow(["node", *(found.classes or range(found.counts.shape[1]))])
+    names = found.names or range(found.nodes)
+    writer.writerows([name, *row] for name, row in zip(names, found.counts.tolist(), strict=True))
+    return _named(text.getvalue().encode(), "csv")
 
 
 def _named(content: bytes, extension: str) -> GivenPartition:

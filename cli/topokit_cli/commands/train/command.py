@@ -31,13 +31,14 @@ from topokit_cli.options.shared import (
     option,
     refuse,
 )
-from topokit_cli.options.sources import check_figure, write_figure
+from topokit_cli.options.sources import check_figure, read_label_counts, write_figure
 from topokit_cli.options.training import settings_options
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.runs import RunsResult
 from topokit_trainer.runner.config import TYPES, TrainConfig
 from topokit_trainer.runner.config_file import COMMAND, SINGLE, is_settings_file, read_settings, require_schedule
+from topokit_trainer.runner.given_partition import is_given, partition_of_counts, save_partition
 from topokit_trainer.runner.record.criteria import OF_MIXING, OF_MODELS, OF_PROBLEMS, PREDICTED
 from topokit_trainer.runner.settings import flag
 from topokit_trainer.runner.sweeps.execution import Evaluations, check_all, record_of, train_missing
@@ -89,7 +90,7 @@ class Launch:
         """
         from topokit_trainer.runner.launch.command import run_schedule
         from topokit_trainer.runner.launch.forked import start_server
-        from topokit_trainer.runner.record.telemetry import read_metrics
+        from topokit_trainer.runner.record.telemetry import make_folder, read_metrics
 
         config = run.config
         say = None if out.quiet else partial(_say, noted)
@@ -109,6 +110,9 @@ class Launch:
 
                 file = str(Path(scratch, "schedule.json"))
                 run.schedule.save(file)
+                if is_given(config.partition):  # the ranks get only its name
+                    make_folder(folder)
+                    save_partition(config.partition, folder)
                 if out.terminal and not brief:
                     out.note(f"starting {count(self.processes, 'rank')}")
                 out.status("")  # rank 0 shows the progress
@@ -265,7 +269,7 @@ def train(
     timing.check(curves.against)
     options = {"nodes": nodes, "weights": weights, **vars(edges), **vars(settings)}
     given = {name: value for name, value in options.items() if _was_typed(context, name)}
-    given |= _header_of_run(given.pop("header", ()))
+    given |= _header_of_run(given.pop("header", ())) | _partition_by_header(given.get("partition"), edges.header)
     given |= {_switch(word): [False, True] for word in vary}
     if not is_settings_file(schedules[0]):
         given["schedule"] = schedules
@@ -289,6 +293,15 @@ def _header_of_run(headers: Sequence[str]) -> dict[str, str]:
             "first save the graph with `topokit design FILE --header ROLES -o graph.json`, and train with that file",
         )
     return {"header": of_edges[-1]} if of_edges else {}
+
+
+def _partition_by_header(path: str | None, headers: Sequence[str]) -> dict[str, list[str]]:
+    """Read label counts whose columns ``--header`` names. The run then saves the counts, and needs no header."""
+    if header_for("label_counts", headers) is None:
+        return {}
+    if (found := read_label_counts(path, headers)) is None:
+        refuse("--header", "these roles are for label counts; pass their file with --partition")
+    return {"partition": [partition_of_counts(found)]}
 
 
 def _network_of(runs: Sequence[Run], timing: TimingOptions, headers: Sequence[str]) -> Network | None:
