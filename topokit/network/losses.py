@@ -181,6 +181,12 @@ def _of_table(origin: str, table: Table, header: str | None) -> LossTable:
     return LossTable(origin, tuple((u, v, loss) for (u, v), loss in losses.items()), tuple(filter(None, notes)))
 
 
+def _with_header(columns: list[Column], header: str) -> list[Column]:
+    """Give the columns their roles. The header may also describe the table as a graph, whose weights are ignored."""
+    named = with_roles(columns, header, (*LOSSES, "weight"))
+    return [column._replace(role=IGNORED) if column.role == "weight" else column for column in named]
+
+
 def _columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]:
     """Return the rows below the header, and the columns with their roles."""
     first, named = edge_columns(table) if table.rows else (0, [])
@@ -196,9 +202,7 @@ def _columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]
             columns[k] = column
     columns = filled(columns, rows)
     if header is not None or (not first and len(columns) == len(PLAIN)):
-        # The same header may describe this table as a graph, whose weights are not needed here.
-        columns = with_roles(columns, header or ",".join(PLAIN), (*LOSSES, "weight"))
-        columns = [column._replace(role=IGNORED) if column.role == "weight" else column for column in columns]
+        columns = _with_header(columns, header or ",".join(PLAIN))
     elif first and len(columns) > len(headings):  # as with decimal commas without quotes
         line, cells = next(row for row in rows if len(row[1]) > len(headings))
         raise InputError(f"line {line} has {len(cells)} cells, but the header has {len(headings)}")
