@@ -53,14 +53,14 @@ def test_arguments_that_cannot_apply_are_refused():
         ("0,1\n1,2\n2,0", True),
         ("0,1\n1,0\n1,0\n0,1", False),
         ("1,0\n0,1\n.5,.5\n.5,.5", False),
-        ("from,to,bandwidth\na,b,1Gbit/s", False),
+        ("from,to,bandwidth\na,b,1Gbit/s", True),
         ("a,b\nb,c\nc,d\nd,e\ne,a", True),
         ("source,target\n0.1,0.2\n0.2,0.3", True),
         ("u,v\n.5,.5\n.5,.5", False),
         ("", False),
     ],
 )
-def test_edges_are_told_from_matrices_and_links(text, is_graph):
+def test_edges_are_told_from_matrices(text, is_graph):
     assert holds_edges("file.csv", text.encode()) is is_graph
 
 

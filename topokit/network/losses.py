@@ -20,7 +20,8 @@ from topokit.matrix import FloatArray, IntArray
 from topokit.node_names import NodeNames, spelled
 from topokit.readers.edge_tables import edge_columns, is_matrix
 from topokit.readers.matrix_files import BINARY, read_matrices, suffix_of, table_of, unpacked
-from topokit.readers.rates import ONE_RATE, link_losses, measured, repeats_losses
+from topokit.readers.rate_matrices import RateMatrix, is_matrix_header, read_rate_matrix
+from topokit.readers.rates import AS_DELIVERY, ONE_RATE, Measured, Rated, link_losses, measured, repeats_losses
 from topokit.readers.table_extras import explained, totals_row, units_row
 from topokit.text.columns import IGNORED, LOSSES, RATES, Column, by_headings, filled, summary, with_roles
 from topokit.text.files import Row, Table, as_text, read_bytes, read_number
@@ -100,10 +101,18 @@ def name_of_losses(what: Any) -> str:
     return os.fspath(origin) if isinstance(origin, str | os.PathLike) else "own rates"
 
 
-def read_losses(path: str | os.PathLike[str], header: str | None = None) -> LossTable:
-    """Read a matrix of loss rates, or a table of links with rates, whose roles `header` may give."""
+def read_losses(path: str | os.PathLike[str] | Frame | ArrayLike, header: str | None = None) -> LossTable:
+    """Read a matrix or a table of rates, whose roles `header` may give. An array needs it, unlike a file or a frame."""
+    if not isinstance(path, str | os.PathLike):
+        if header and is_matrix_header(header):
+            return _of_cells("the matrix of rates", read_rate_matrix(path, header))
+        if not is_frame(path):
+            raise InputError(f"the header of a matrix of rates must be 'delivery' or 'loss', got {header!r}")
+        return _of_frame(path, header)
     data, origin = unpacked(read_bytes(Path(path))), os.fspath(path)
     with located(origin):
+        if header and is_matrix_header(header):
+            return _of_cells(origin, read_rate_matrix(data, header, suffix_of(origin)))
         if suffix_of(origin) not in BINARY:
             table = table_of(as_text(data))
             if header is not None or not is_matrix(table):
@@ -113,7 +122,17 @@ def read_losses(path: str | os.PathLike[str], header: str | None = None) -> Loss
             raise InputError(f"expected one matrix of loss rates, got {len(others) + 1}")
         rates = np.asarray(sparse.coo_array(matrix).toarray(), dtype=np.float64)
         rows = [(names[u], names[v], rate) for (u, v), rate in np.ndenumerate(rates)] if names else ()
-        return LossTable(origin, tuple(rows), tuple(notes), None if names else rates)
+        return LossTable(origin, tuple(rows), (*notes, f"read as loss rates; {AS_DELIVERY}"), None if names else rates)
+
+
+def _of_cells(origin: str, found: RateMatrix) -> LossTable:
+    table = _of_directions(origin, measured(found.cells, [], is_given=True), [])
+    if not isinstance(found.nodes, range):
+        return table
+    matrix = np.full((len(found.nodes),) * 2, np.nan)
+    for u, v, loss in table.rows:
+        matrix[u, v] = loss
+    return LossTable(origin, notes=table.notes, matrix=matrix)
 
 
 def _is_plain_matrix(frame: Any) -> bool:
@@ -152,15 +171,15 @@ def _require_one_order(matrix: FloatArray, names: NodeNames, links: IntArray) ->
         )
 
 
-def _of_frame(frame: Any) -> LossTable:
+def _of_frame(frame: Any, header: str | None = None) -> LossTable:
     origin = "the frame of loss rates"
     with located(origin):
-        if not has_same_names(frame):
+        if header or not has_same_names(frame):
             table = table_of_frame(frame)
             headless = table._replace(rows=table.rows[1:], header_rows=0)
-            return _of_table(origin, headless if is_numbered(frame.columns) else table, None)
+            return _of_table(origin, headless if is_numbered(frame.columns) else table, header)
         cells = [(u, v, Column("", "loss", cells=[str(cell)])) for v in frame for u, cell in frame[v].dropna().items()]
-        rows = (measured(u, v, [cell], 0, f"row {u}") for u, v, cell in cells)
+        rows = measured((Rated(u, v, [cell], 0, f"row {u}") for u, v, cell in cells), [], is_given=True)
         return LossTable(origin, tuple((row.source, row.target, float(1 - row.delivery)) for row in rows))
 
 
@@ -168,16 +187,19 @@ def _of_table(origin: str, table: Table, header: str | None) -> LossTable:
     rows, columns = _columns(table, header)
     source, target = (next(each.cells for each in columns if each.role == role) for role in ("source", "target"))
     rates = [column for column in columns if column.role in RATES]
+    pairs = enumerate(zip(map(spelled, source), map(spelled, target), strict=True))
+    cells = [Rated(u, v, rates, k, f"line {rows[k][0]}") for k, (u, v) in pairs if not u or u != v]  # no self-loops
+    is_plain = [column.heading.lower() for column in columns] == PLAIN
+    notes = [*table.notes, "" if is_plain else summary(columns)]
+    may_repeat = bool(header) and any(column.role == IGNORED for column in columns)
     with explained(table.rows, units_row, totals_row):
-        found = [
-            measured(spelled(u), spelled(v), rates, k, f"line {line}")
-            for k, ((line, _), u, v) in enumerate(zip(rows, source, target, strict=True))
-            if not u or u != v  # a self-loop has no rate
-        ]
+        return _of_directions(origin, measured(cells, notes, is_given=bool(header), may_repeat=may_repeat), notes)
+
+
+def _of_directions(origin: str, found: list[Measured], notes: list[str]) -> LossTable:
     is_repeated = repeats_losses(found)  # the rows are then links, so one is enough
     losses, left_out = link_losses(found, one_way=is_repeated)
-    is_plain = [column.heading.lower() for column in columns] == PLAIN
-    notes = [*table.notes, "" if is_plain else summary(columns), ONE_RATE if is_repeated else left_out]
+    notes = [*notes, ONE_RATE if is_repeated else left_out]
     return LossTable(origin, tuple((u, v, loss) for (u, v), loss in losses.items()), tuple(filter(None, notes)))
 
 
@@ -194,9 +216,7 @@ def _columns(table: Table, header: str | None) -> tuple[list[Row], list[Column]]
     if not rows:
         raise InputError("the table has no links; expected rows of source,target,loss")
     headings = table.rows[first - 1][1] if first else []
-    columns = by_headings(headings, ["delivery"])
-    if all(column.role == IGNORED for column in columns):
-        columns = by_headings(headings, ["loss"])
+    columns = by_headings(headings, RATES)
     for k, column in enumerate(named):
         if column.role in ("source", "target"):
             columns[k] = column

@@ -1,4 +1,4 @@
-"""Check the lines of an ``.adjlist`` file, which networkx splits at spaces whatever they contain."""
+"""Check lists of neighbours. networkx splits the lines of an ``.adjlist`` file at spaces, whatever they contain."""
 
 from __future__ import annotations
 
@@ -8,6 +8,16 @@ from collections.abc import Sequence
 from topokit.errors import GraphError
 
 BY_NETWORKX = re.compile(r"#.*\n# GMT ")  # the header of `networkx.write_adjlist`
+
+
+def other_names(keys: Sequence[object], neighbours: Sequence[object]) -> str:
+    """Describe lists of neighbours in which each node may have two names, such as node1 and 1."""
+    if len(keys) < 2 or not neighbours or not set(keys).isdisjoint(neighbours):
+        return ""
+    return (
+        f"no neighbour (such as {neighbours[0]!s:.40}) is a key (such as {keys[0]!s:.40}), which makes "
+        f"{len({*keys, *neighbours})} nodes; use the same names for both, or if they are other nodes, give each a list"
+    )
 
 
 def require_spaces(rows: Sequence[Sequence[str]], text: str) -> None:

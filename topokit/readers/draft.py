@@ -33,16 +33,19 @@ from topokit.matrix import Graph
 from topokit.node_names import integer_of
 from topokit.readers.edge_tables import MEASURED, Reading
 from topokit.readers.matrix_files import NUMBER, Matrices
+from topokit.readers.rate_matrices import RateMatrix
 from topokit.readers.rates import (
+    AS_DELIVERY,
     ONE_RATE,
-    Measured,
+    Rated,
     has_both_directions,
     link_losses,
     measured,
     rate_named,
     repeats_losses,
+    require_directions,
 )
-from topokit.text.columns import Column
+from topokit.text.columns import IGNORED, Column
 from topokit.text.files import MISSING, read_number
 
 IDENTIFIERS = {"id", "index", "key", "label", "name"}  # edge attributes whose numbers are no quantities
@@ -59,7 +62,8 @@ class Draft:
     rounds: list[Edges] = field(default_factory=list)
     nodes: dict[Hashable, dict[str, Any]] = field(default_factory=dict)
     edges: list[tuple[Hashable, Hashable, str, Any]] = field(default_factory=list)
-    measured: list[Measured] = field(default_factory=list)
+    rated: list[Rated] = field(default_factory=list)
+    roles: Sequence[str] = ()  # those that the user gave to the columns
     unread: set[str] = field(default_factory=set)  # the edge attributes that may have been meant as weights
     has_zeros: bool = False
     notes: list[str] = field(default_factory=list)
@@ -82,8 +86,15 @@ class Draft:
 
     def add_rates(self, u: Hashable, v: Hashable, place: str, columns: Sequence[Column], row: int = 0) -> None:
         """Add the delivery rate from u to v, if any of the columns has one."""
-        if columns and u != v:
-            self.measured.append(measured(u, v, columns, row, place))
+        if columns and u != v and self.how.uses_rates:
+            self.rated.append(Rated(u, v, columns, row, place))
+
+    def add_rate_matrix(self, found: RateMatrix) -> None:
+        """Add an edge for each cell of a matrix of rates."""
+        self.form, self.rated, self.roles = "matrix of rates", found.cells, [str(self.how.header)]
+        self.nodes = {node: {} for node in found.nodes}
+        self.edges = [(each.source, each.target, each.place, None) for each in found.cells]
+        self.provenance["columns"] = {"used": {}, "ignored": []}
 
     def add_matrices(self, found: Matrices) -> None:
         """Add the edges of the only matrix in a file, which is an adjacency matrix or a mixing matrix."""
@@ -97,6 +108,8 @@ class Draft:
         self.add_matrix(matrix.T if mixes else matrix, found.names)
         self.form = "graph" if mixes else "adjacency matrix"
         self.notes += found.notes
+        if not mixes and (matrix.data != 1).any():
+            self.notes.append(AS_DELIVERY)
         if self.directed and mixes:
             self.notes.append("its sums are 1, so it was read as a mixing matrix: W[i, j] is what i receives from j")
         elif self.directed:
@@ -119,19 +132,25 @@ class Draft:
         if not self.edges:
             raise GraphError("the file contains no edges")
         self.notes += [NO_LINK] if self.has_zeros else []
-        self._drop_plain_loops()
-        losses = self._keep_working_links() if self.measured else {}
         names = self._typed_names()
+        self.edges = [(names[u], names[v], place, weight) for u, v, place, weight in self.edges]
+        self.rated = [each._replace(source=names[each.source], target=names[each.target]) for each in self.rated]
+        self._drop_plain_loops()
+        losses, left_out = self._keep_working_links() if self.rated else ({}, "")
         graph = self._graph(names)
-        nx.set_edge_attributes(graph, {(names[u], names[v]): loss for (u, v), loss in losses.items()}, "loss")
+        nx.set_edge_attributes(graph, losses, "loss")
+        warn_of(left_out)
         self._note_spellings(names.values())
         self._note_single_directions(graph)
         unweighted = [f"{place}: the edge {u} - {v}" for u, v, place, weight in self.edges if weight is None]
         if 0 < len(unweighted) < len(self.edges):
             self.notes.append(f"{unweighted[0]} has no weight, unlike other edges")
         if what := " and ".join(sorted(self.unread & MEASURED)):
+            if "*" in self.nodes:
+                raise GraphError("* stands for all hosts only in a network; pass this file with --links FILE")
             self.notes.append(f"the {what} of its edges was ignored; pass latencies and bandwidths with --links")
-        unread = sorted(name for name in self.unread - MEASURED - IDENTIFIERS if not (losses and rate_named(name)))
+        rates = set(filter(rate_named, self.unread)) if losses or not self.how.uses_rates else set()
+        unread = sorted(self.unread - MEASURED - IDENTIFIERS - rates)
         if what := listed(map(repr, unread), most=4):
             self.notes.append(
                 f"the numbers in {what} were ignored; edge weights must have the name 'weight', rounds 'round', and "
@@ -146,14 +165,16 @@ class Draft:
         rounds = renumbered(self.rounds, {name: order[typed] for name, typed in names.items()})
         return Links(result, rounds, self.form, self.notes + self.summary, provenance=self.provenance)
 
-    def _keep_working_links(self) -> dict[tuple[Hashable, Hashable], float]:
-        """Keep one edge for each measured link that works, and return the loss rates of the pairs."""
-        self.directed = bool(self.how.directed) or (self.directed and not has_both_directions(self.measured))
-        losses, note = link_losses(self.measured, one_way=self.directed)
+    def _keep_working_links(self) -> tuple[dict[tuple[Hashable, Hashable], float], str]:
+        """Keep one edge for each measured link that works, and return the result of `link_losses`."""
+        rows = measured(self.rated, self.notes, is_given=bool(self.roles), may_repeat=IGNORED in self.roles)
+        if not (self.roles or self.how.directed):
+            require_directions(rows)
+        self.directed = bool(self.how.directed) or (self.directed and not has_both_directions(rows))
+        losses, note = link_losses(rows, one_way=self.directed)
         self.notes = [each for each in (*self.notes, note) if each and (self.directed or each != ONE_WAY_HEADER)]
-        self.notes += [ONE_RATE] if repeats_losses(self.measured) else []
+        self.notes += [ONE_RATE] if repeats_losses(rows) else []
         self.provenance["loss_rates"] = "read"
-        warn_of(note)
         kept: dict[object, tuple[Hashable, Hashable, str, Any]] = {}
         for u, v, place, weight in self.edges:
             if u != v and (u, v) not in losses:
@@ -163,7 +184,7 @@ class Draft:
         self.edges = list(kept.values())
         if not self.edges:
             raise GraphError(f"no link works: {note}")
-        return losses
+        return losses, note
 
     def _drop_plain_loops(self) -> None:
         """Drop the self-loops without a weight, such as the ones on the diagonal of an adjacency matrix."""
@@ -202,8 +223,7 @@ class Draft:
         graph.add_nodes_from((names[name], data) for name, data in self.nodes.items())
         places: dict[Any, str] = {}
         again: list[str] = []
-        for one, other, place, weight in self.edges:
-            u, v = names[one], names[other]
+        for u, v, place, weight in self.edges:
             data = {} if weight is None else {"weight": weight}
             if not graph.has_edge(u, v):
                 graph.add_edge(u, v, **data)
@@ -211,8 +231,8 @@ class Draft:
                 continue
             before = places.get((u, v)) or places[v, u]
             if graph.edges[u, v] != data:
-                raise GraphError(f"{place}: the edge {one} - {other} was given with another weight before, in {before}")
-            again.append(f"{one} - {other}" + (f", in {before} and {place}" if before != place else ""))
+                raise GraphError(f"{place}: the edge {u} - {v} was given with another weight before, in {before}")
+            again.append(f"{u} - {v}" + (f", in {before} and {place}" if before != place else ""))
         if again and not self.rounds:
             self.notes.append(
                 f"{count(len(again), 'edge')} given more than once, the first {again[0]}: duplicates were merged"

@@ -36,6 +36,7 @@ class Reading(NamedTuple):
     is_graph: bool = False  # whether the user passed it as a graph, or with a rule for its weights
     merges: bool = False  # whether only the union of all rounds is needed
     may_be_apart: bool = False  # whether one doubly stochastic matrix need not connect its nodes
+    uses_rates: bool = True  # whether headings and attributes such as "loss" give the links' rates
 
 
 def edge_columns(table: Table) -> tuple[int, list[Column]]:
@@ -161,7 +162,9 @@ def _given(rows: list[Row], columns: list[Column], header: str) -> EdgeTable:
     if len(roles & {"end", "duration", "state"}) > 1 or ("round" in roles and roles & {"time", "date"}):
         raise GraphError("--header may name either rounds or times, and only one of end, duration and state")
     if _has_clock(given) and not roles.isdisjoint(RATES):
-        raise GraphError("--header may name either times or rates, because a link has the same rate in all rounds")
+        raise GraphError(
+            "--header may name either times or rates; for the mean rate of each link, write - for the times"
+        )
     if not _has_clock(given):
         given = [column._replace(role="connected") if column.role == "state" else column for column in given]
     return EdgeTable(rows, given, has_header=True, is_given=True, one_way="sender" in header.lower())
@@ -203,9 +206,8 @@ def _role_in(table: EdgeTable, column: Column, how: Reading) -> str:
         case "connected":  # at several times, true and false may also be events
             meanings = set(map(is_on, table.values(column)))
             fits = None not in meanings and (not (times or has_rounds) or table.lists_all_pairs)
-        case "delivery" | "loss":  # a trace has no rates, and one of the two columns says everything
-            is_needed = column.role == "delivery" or "delivery" not in table.used
-            fits = is_needed and not (times or has_rounds) and rate_named(column.heading) is not None
+        case "delivery" | "loss":  # a trace has no rates
+            fits = how.uses_rates and not (times or has_rounds) and rate_named(column.heading) is not None
         case "weight":
             fits = column.heading.lower() != "value" or any(map(form_of, column.cells))
         case _:
@@ -224,13 +226,11 @@ def is_long_list(table: Table) -> bool:
 
 
 def lists_edges(table: Table) -> bool:
-    """Return whether the first rows of a table can only be edges, and neither matrices nor measured links."""
+    """Return whether the first rows of a table can only be edges, and not matrices."""
     rows = table.rows
     if named_rows(rows):
         return False
-    if columns := _edge_header(table):
-        return _has_clock(columns) or not MEASURED & {column.heading.lower() for column in columns}
-    if is_long_list(table) and not _has_unusual_weights(rows):
+    if _edge_header(table) or (is_long_list(table) and not _has_unusual_weights(rows)):
         return True
     body = rows[find_header(table, numbers_columns, of_numbers=True) :] or rows
     is_narrow = all(len(cells) <= 3 or has_attributes(cells) for _, cells in body)

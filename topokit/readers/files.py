@@ -16,20 +16,21 @@ from typing import Any
 
 import networkx as nx
 
-from topokit.errors import GraphError, InputError, count, located
+from topokit.errors import GraphError, InputError, count, located, warn_of
 from topokit.graphs.links import (
     Links,
     relabel,
 )
 from topokit.matrix import Graph
 from topokit.readers import matrix_files
-from topokit.readers.adjacency_lists import require_spaces
+from topokit.readers.adjacency_lists import other_names, require_spaces
 from topokit.readers.draft import Draft
 from topokit.readers.edge_rows import EdgeTable, attributes_in, has_attributes, is_directed
 from topokit.readers.edge_tables import Reading, edge_table, is_matrix, table_with_header
 from topokit.readers.matrix_files import Matrices, named_numbers
 from topokit.readers.objects import converted, needs_conversion
 from topokit.readers.pajek import Pajek
+from topokit.readers.rate_matrices import RateMatrix, is_matrix_header, read_rate_matrix
 from topokit.readers.rates import rates_among
 from topokit.readers.table_extras import explained, refuse, totals_row
 from topokit.readers.traces import LASTING, rounds_of_table
@@ -102,24 +103,48 @@ def _graph_suffix(path: str | Path) -> str:
 def links_of_file(path: str | Path, data: bytes, how: Reading, *, is_edges: bool = False) -> Links:
     """Read the content of a graph file. If it `is_edges` for sure, an unknown suffix means a table."""
     read = READERS.get(matrix_files.suffix_of(path), _read_table) if is_edges else READERS[_graph_suffix(path)]
-    draft = Draft(how)
-    # The rows of a long table form no cycles, but the collector would search them again and again.
-    with located(str(path), GraphError), collector_paused():
-        read(draft, matrix_files.unpacked(data))
+
+    def fill(draft: Draft) -> None:
+        content = matrix_files.unpacked(data)
+        if how.header and is_matrix_header(how.header) and matrix_files.holds_matrices(path, content):
+            draft.add_rate_matrix(read_rate_matrix(content, how.header, matrix_files.suffix_of(path)))
+            return
+        read(draft, content)
         if read is not _read_table and how.directed not in (None, draft.directed):
             raise GraphError(f"a {_graph_suffix(path)} file already specifies whether it is directed; omit the option")
+
+    # The rows of a long table form no cycles, but the collector would search them again and again.
+    with located(str(path), GraphError), collector_paused():
+        return _links(fill, how)
+
+
+def links_of_object(what: Matrices | RateMatrix | Table | Graph, how: Reading) -> Links:
+    """Read a matrix, a table or a networkx graph as its file would be read."""
+    return _links(partial(_add_object, what=what), how)
+
+
+def _links(fill: Callable[[Draft], None], how: Reading) -> Links:
+    """Read links. If values are only named like rates, and do not work as such, warn and read the links alone."""
+    fill(draft := Draft(how))
+    try:
         return draft.finish()
+    except GraphError as error:
+        if draft.roles or not draft.rated:
+            raise
+        note = f"{draft.rated[0].columns[0].heading!r} was not used as the links' rates: {error}"
+        try:
+            fill(draft := Draft(how._replace(uses_rates=False), notes=[note]))
+        except InputError:  # the column cannot be ignored either, as when its zeros may mean that there is no link
+            raise error from None
+    links = draft.finish()
+    warn_of(note)
+    return links
 
 
-def links_of_object(what: Matrices | Table | Graph, how: Reading) -> Links:
-    """Read an adjacency or mixing matrix, a table or a networkx graph as its file would be read."""
-    draft = Draft(how)
-    _add_object(draft, what)
-    return draft.finish()
-
-
-def _add_object(draft: Draft, what: Matrices | Table | Graph) -> None:
-    if isinstance(what, Matrices):
+def _add_object(draft: Draft, what: Matrices | RateMatrix | Table | Graph) -> None:
+    if isinstance(what, RateMatrix):
+        draft.add_rate_matrix(what)
+    elif isinstance(what, Matrices):
         draft.add_matrices(what)
     elif isinstance(what, Table):
         _add_table(draft, what)
@@ -137,7 +162,8 @@ def _read_adjlist(draft: Draft, data: bytes) -> None:
     kind: Any = nx.DiGraph if draft.how.directed else nx.Graph
     _read_by_networkx(draft, "adjacency list", lambda: nx.parse_adjlist(lines, create_using=kind))
     draft.form = "adjacency list"
-    require_spaces([line.partition("#")[0].split() for line in lines], text)
+    require_spaces(rows := [line.partition("#")[0].split() for line in lines], text)
+    warn_of(other_names([row[0] for row in rows], [word for row in rows for word in row[1:]]))
 
 
 def _text_of_nodes(data: bytes) -> str:
@@ -191,6 +217,7 @@ def _read_edges(draft: Draft, table: EdgeTable, separator: str) -> None:
 
 
 def _note_columns(draft: Draft, table: EdgeTable) -> None:
+    draft.roles = [column.role for column in table.columns if table.is_given]
     draft.has_zeros |= bool(table.zeros)
     if len(table.columns) > 2 or table.is_given:
         draft.summary = [summary(table.columns)]

@@ -11,9 +11,10 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
-from topokit.errors import GraphError, InputError
+from topokit.errors import GraphError, InputError, warn_of
 from topokit.graphs.links import is_zero, numbers_of_texts
 from topokit.matrix import Graph
+from topokit.readers.adjacency_lists import other_names
 from topokit.readers.edge_tables import edge_columns, lists_edges
 from topokit.text.files import Table, read_number
 from topokit.text.frames import has_same_names, is_frame, is_numbered, table_of_frame
@@ -242,6 +243,9 @@ def _listing(neighbours: Mapping[Any, Any]) -> tuple[list[Any], dict[tuple[Any, 
 
 def _of_neighbours(neighbours: Mapping[Any, Any], directed: bool | None) -> Graph:
     nodes, listing = _listing(neighbours)
+    if (doubt := other_names(nodes, [peer for _, peer in listing])) and directed is None:
+        raise GraphError(doubt if all(data is None for data in listing.values()) else f"{doubt}; {AS_MATRIX}")
+    warn_of(doubt)
     absent = {pair for pair, data in listing.items() if is_zero(_attributes(data).get("weight"))}
     edges = {pair: data for pair, data in listing.items() if pair not in absent}
     if all(isinstance(data, Number | np.bool_) and data == 1 for data in edges.values()):

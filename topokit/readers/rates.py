@@ -6,16 +6,30 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from functools import lru_cache
 from math import prod
+from statistics import mean
 from typing import Any, NamedTuple, TypeAlias
+
+import networkx as nx
 
 from topokit.errors import GraphError, count, listed
 from topokit.matrix import Graph
-from topokit.text.columns import PERCENT, RATES, Column, column_of
+from topokit.text.columns import PERCENT, RATES, Column, column_of, has_other_unit
 from topokit.text.files import read_number
 
 Pair: TypeAlias = tuple[Hashable, Hashable]
 COUNTED = ("lost", "losses", "failures")  # beside other columns of a graph, these hold numbers of events
 ONE_RATE = "each link has the same loss in both directions, and got that rate; to multiply them, pass a column delivery"
+AS_DELIVERY = "if its entries are delivery rates, pass --header delivery (in Python, header=)"
+
+
+class Rated(NamedTuple):
+    """Where the rate from one node to another is. Two columns hold the two directions of a link."""
+
+    source: Hashable
+    target: Hashable
+    columns: Sequence[Column]
+    row: int
+    place: str
 
 
 class Measured(NamedTuple):
@@ -28,10 +42,26 @@ class Measured(NamedTuple):
     role: str = "delivery"  # how the user gave the rate
 
 
-def measured(source: Hashable, target: Hashable, columns: Sequence[Column], row: int, place: str) -> Measured:
-    """Read the rate in one row of the columns of `RATES`. Two columns hold the two directions of a link."""
-    delivery = prod((_delivery(column, column.cells[row], place) for column in columns), start=Decimal(1))
-    return Measured(source, target, delivery, place, columns[0].role)
+def measured(cells: Iterable[Rated], notes: list[str], *, is_given: bool, may_repeat: bool = False) -> list[Measured]:
+    """Read one rate for each direction. The columns' role `is_given` by ``--header``, or else by their headings.
+
+    Pairs `may_repeat` if the user has left out a column, such as a time, that tells their rows apart.
+    """
+    found: dict[Pair, list[Measured]] = {}
+    for u, v, columns, row, place in cells:
+        if not is_given and has_other_unit(columns[0]):
+            raise GraphError(f"{columns[0].heading!r} is in {columns[0].unit}; expected a share of the messages")
+        delivery = prod((_delivery(column, column.cells[row], place) for column in columns), start=Decimal(1))
+        (rows := found.setdefault((u, v), [])).append(Measured(u, v, delivery, place, columns[0].role))
+        if delivery != rows[0].delivery and not may_repeat:
+            raise GraphError(
+                f"{place}: {u} - {v} has another rate than in {rows[0].place}; give it one row, or for the mean of "
+                "its rows, pass --header with - for the column that tells them apart"
+            )
+    if may_repeat and any(rows[1:] for rows in found.values()):
+        notes.append("pairs with several rows got the mean of their rates")
+        return [rows[0]._replace(delivery=mean(row.delivery for row in rows)) for rows in found.values()]
+    return [rows[0] for rows in found.values()]
 
 
 def _delivery(column: Column, cell: str, place: str) -> Decimal:
@@ -69,7 +99,8 @@ def rate_named(name: str) -> Column | None:
 def rates_among(attributes: Mapping[Any, Any]) -> list[Column]:
     """Return the first attribute of an edge that is a rate, as a column with one cell, or nothing."""
     found = ((rate_named(str(name)), value) for name, value in attributes.items())
-    return [column._replace(cells=[str(value)]) for column, value in found if column is not None][:1]
+    columns = [column._replace(cells=[str(value)]) for column, value in found if column is not None]
+    return sorted(columns, key=has_other_unit)[:1]
 
 
 def has_rates(graph: Graph) -> bool:
@@ -81,6 +112,20 @@ def has_both_directions(rows: Iterable[Measured]) -> bool:
     """Return whether the rows are directions and not links, because some pair has a row for each direction."""
     pairs = {(row.source, row.target) for row in rows}
     return any((v, u) in pairs for u, v in pairs)
+
+
+def require_directions(rows: Sequence[Measured]) -> None:
+    """Refuse to take rows for directions if most pairs have only one, and the others do not connect the nodes."""
+    pairs = {row[:2] for row in rows}
+    twice = [row[:2] for row in rows if (row.target, row.source) in pairs]
+    if twice and len(twice) <= 2 * (len(pairs) - len(twice)):
+        graph: Graph = nx.Graph(twice)
+        graph.add_nodes_from(node for pair in pairs for node in pair)
+        if not nx.is_connected(graph):
+            raise GraphError(
+                f"{twice[0][0]} - {twice[0][1]} is listed in both directions, but too few other pairs are; list each "
+                "link once, or all in both directions, or for one-way links, pass --directed"
+            )
 
 
 def repeats_losses(rows: Sequence[Measured]) -> bool:
@@ -101,13 +146,7 @@ def link_losses(rows: Sequence[Measured], *, one_way: bool = False) -> tuple[dic
     >>> link_losses([Measured(u, v, Decimal(rate), "") for u, v, rate in heard])[0]
     {('a', 'b'): 0.55, ('b', 'a'): 0.55, ('a', 'c'): 1.0}
     """
-    found: dict[Pair, Measured] = {}
-    for row in rows:
-        if (first := found.setdefault((row.source, row.target), row)).delivery != row.delivery:
-            raise GraphError(
-                f"{row.place}: {row.source} - {row.target} has another rate than in {first.place}; give it one row, "
-                "such as with the mean of its measurements"
-            )
+    found = {(row.source, row.target): row for row in rows}
     needs_reverse = not one_way and has_both_directions(rows)
     is_repeated = repeats_losses(rows)
     losses, halves = {}, []

@@ -22,11 +22,11 @@ POSITIONS = (
     "the rows seem to be the positions of nodes, but topokit needs their links; list those as source,target, or "
     "create them with networkx.random_geometric_graph(nodes, radius, pos=positions)"
 )
-
-ROLE_OF_RATES = (
-    "give that column a role in --header: delivery if it is the share of messages that arrive, or loss if it is the "
-    "share that is lost (write either twice if each direction has a column); connected if only 0 means no link; or - "
-    "to ignore it"
+ROLES = (
+    "give each column a role in --header: source and target for the nodes; delivery if it is the share of messages "
+    "that arrive, or loss if it is the share that is lost (write either twice if each direction has a column); "
+    "connected if only 0 means no link; time for rounds without rates; or - to ignore it. A pair with several rows "
+    "then gets the mean of its rates"
 )
 
 
@@ -40,9 +40,8 @@ class Doubt(NamedTuple):
 def unclear(rows: list[Row], columns: list[Column], reason: str) -> GraphError:
     """Return the error for a table whose columns of nodes are unknown."""
     row = " ".join(rows[0][1])[:60]
-    if rated := [each.heading for each in columns if each.role == IGNORED and MENTIONS_RATES.search(each.heading)]:
-        nodes = "name the role of each column in --header, with source and target for the nodes"
-        return GraphError(f"{reason}; {nodes}. {rated[0]!r} may hold rates, so {ROLE_OF_RATES}")
+    if advice := _advice_on_rates(columns):
+        return GraphError(f"{reason}; {advice}")
     guess = suggestion(columns) if len(columns) > 1 else "--header source,target"
     if guess is None:
         are_positions = any({*axes} <= {column.heading.lower() for column in columns} for axes in AXES)
@@ -50,6 +49,13 @@ def unclear(rows: list[Row], columns: list[Column], reason: str) -> GraphError:
         return GraphError(f"{reason}; {POSITIONS if are_positions else f'for rows such as {row!r}, {roles}'}")
     times = ", and for rounds of equal length, --round-length 5min or the like" if "time" in guess else ""
     return GraphError(f"{reason}; name the role of each column: for {row!r}, pass {guess} (- ignores one){times}")
+
+
+def _advice_on_rates(columns: Sequence[Column]) -> str:
+    """List the roles if an unused column may hold rates. A suggested header would drop them, and link dead pairs."""
+    unused = (each for each in columns if each.role == IGNORED)
+    rated = [each.heading for each in unused if MENTIONS_RATES.search(each.heading) or _may_be_rates(each.cells)]
+    return f"{rated[0]!r} may hold rates, so {ROLES}" if rated else ""
 
 
 def require_clear(table: EdgeTable, notes: list[str], *, is_graph: bool, needs_times: bool) -> None:
@@ -77,8 +83,8 @@ def _ways_out(table: EdgeTable, doubt: Doubt) -> str:
     columns = [each._replace(role=IGNORED) if each.role in doubted else each for each in table.columns]
     guess = suggestion(columns, table.one_way)
     ignoring = f"{as_option(roles, table.one_way)} to take every row as a link"
-    if any(each.role == IGNORED and each.heading in doubt.reason and _may_be_rates(each.cells) for each in columns):
-        return ROLE_OF_RATES
+    if (advice := _advice_on_rates(columns)) or table.rates:
+        return advice or ROLES
     if guess is None or guess == as_option(roles, table.one_way):
         return f"pass {ignoring}, or give that column a role such as time, duration, connected or state"
     if "connected" in guess and "connected" not in roles:
@@ -266,8 +272,6 @@ def _likely_time(column: Column, start: Sequence[str]) -> str | None:
 def _likely_value(cells: Sequence[str], pairs_differ: bool) -> str:
     if set(map(str.lower, cells)) <= EVENTS.keys():
         return "state"
-    if _may_be_rates(cells):
-        return IGNORED
     if _are_switches(set(cells)) or (pairs_differ and set(map(is_on, cells)) == {True, False}):
         return "connected"
     return ("weight" if pairs_differ else "time") if form_of(cells[0]) else IGNORED

@@ -30,7 +30,8 @@ from topokit.readers.edge_tables import is_matrix as is_matrix_table
 from topokit.readers.files import READERS, links_of_file, links_of_object
 from topokit.readers.matrix_files import Matrices, holds_matrices, read_matrices, suffix_of, unpacked
 from topokit.readers.objects import SAMPLE, converted, has_rows, needs_conversion, require_matrix
-from topokit.readers.rates import has_rates
+from topokit.readers.rate_matrices import is_matrix_header, read_rate_matrix
+from topokit.readers.rates import AS_DELIVERY, has_rates
 from topokit.readers.traces import links_of_graphs
 from topokit.registry import TOPOLOGIES
 from topokit.schedule.model import Schedule
@@ -41,7 +42,7 @@ from topokit.text.times import RoundLength
 
 OTHER_FILES = (
     "expected a schedule, a matrix or an edge list; pass bandwidths and latencies with --links FILE, or name the "
-    "columns of an edge list as in --header source,target,-"
+    "columns of an edge list as in --header source,target,-; for a matrix of rates, pass --header delivery"
 )
 ONES_ARE_LINKS = "if the ones are mixing weights, pass --weights given (in Python, weights='given')"
 NEARLY_ONE = 0.1  # twenty weights with two decimals can miss the sum of 1 by this much
@@ -128,6 +129,8 @@ def _read_graph(graph: Graph, how: Reading) -> Links:
 
 def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule | Links:
     """Read a table, edges, neighbours, a list of graphs, or matrices."""
+    if how.header and is_matrix_header(how.header):
+        return links_of_object(read_rate_matrix(what, how.header), how)
     has_roles = how.header is not None
     if needs_conversion(what) or (has_roles and (is_frame(what) or has_rows(what))):
         _refuse_pairs_with_schedules(what)
@@ -204,6 +207,8 @@ def _read_file(path: str, how: Reading, weights: str | None, as_graph: bool) -> 
         return links_of_file(path, data, how, is_edges=is_edges)
     if not holds_matrices(path, data):
         return Schedule.load(path)
+    if is_matrix_header(how.header):
+        return links_of_file(path, data, how)
     try:
         found = read_matrices(unpacked(data), suffix_of(path))
     except InputError as error:
@@ -310,4 +315,4 @@ def _schedule_of_weights(
 def _advice_on_sums(rounds: Sequence[MixingMatrix]) -> str:
     if all(min(W.sum_errors) < NEARLY_ONE for W in rounds):
         return "; if the weights are rounded, write them with at least four decimals, or as fractions such as 1/3"
-    return "; if this is a graph, pass a rule such as --weights metropolis (in Python, weights=)"
+    return f"; {AS_DELIVERY}; if this is a graph, pass a rule such as --weights metropolis (in Python, weights=)"

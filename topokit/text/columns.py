@@ -51,6 +51,7 @@ LONG_UNIT = re.compile(r"(?i)(?<![a-z])((milli)?second|minute|hour|day)s$|^(minu
 NUMERIC = re.compile(rf"[-+]?[0-9.][-+0-9.,:/eTZ ]*(?i:{RATE}|{TIME})?")  # a number, a quantity, a date or a time
 THOUSANDS = re.compile(r"[1-9][0-9]{0,2}([.,'\u2019\s])[0-9]{3}(\1[0-9]{3})*")
 PERCENT = re.compile(r"(?i)%|percent|pct")
+SHARE_UNIT = re.compile(rf"(?i)({SHARE}|fraction|share|proportion|pdr|prr|plr|per|p|to|[\W01])*")  # as in "loss (0-1)"
 TITLES = 4  # the most rows above a header
 
 
@@ -88,12 +89,17 @@ def name_and_unit(heading: str) -> tuple[str, str]:
 
 
 def by_headings(headings: Sequence[str], roles: Collection[str]) -> list[Column]:
-    """Give each role to one column: the first of those with the plainest heading."""
+    """Give each role to one column: the first of those with the plainest heading. One column of rates is enough."""
     columns = [column_of(heading, roles) for heading in headings]
     best: dict[str, Column] = {}
-    for column in sorted(columns, key=_vagueness):
-        best.setdefault(column.role, column)
-    return [column if best[column.role] is column else Column(column.heading) for column in columns]
+    for column in sorted(columns, key=lambda each: (has_other_unit(each), each.role == "loss", _vagueness(each))):
+        best.setdefault("rates" if column.role in RATES else column.role, column)
+    return [column if any(column is each for each in best.values()) else Column(column.heading) for column in columns]
+
+
+def has_other_unit(column: Column) -> bool:
+    """Return whether a column is named like a rate, but has a unit such as dB or ms."""
+    return column.role in RATES and not (PERCENT.search(column.unit) or SHARE_UNIT.fullmatch(column.unit))
 
 
 def _vagueness(column: Column) -> int:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 import topokit
 from topokit.errors import InputError, InputWarning
+from topokit.network.losses import read_losses
 from topokit.request import Request
 from topokit.schedule.given import read_input
 
@@ -103,12 +104,107 @@ def test_other_measurements_beside_the_rates_raise_no_doubt(tmp_path):
 @pytest.mark.filterwarnings("ignore::topokit.errors.InputWarning")
 def test_bad_rates_are_named(tmp_path, rows, message):
     with pytest.raises(InputError, match=message):
-        read_input(table(tmp_path, "src,dst,pdr", rows))
+        read_input(table(tmp_path, "src,dst,pdr", rows), header="source,target,delivery")
 
 
-def test_an_edge_without_a_rate_is_named():
-    with pytest.raises(InputError, match="the edge 1 - 2 has no delivery or loss rate"):
-        read_input(nx.Graph([(0, 1, {"loss": 0.1}), (1, 2)]))
+RING = ["ab", "bc", "cd", "da", "ba"]
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "reason"),
+    [
+        ("loss", [80, 71, 66, 90], "the loss is '80'"),
+        ("loss", [0.1, -0.2, 0.3, 0.1], "the loss is '-0.2'"),
+        ("loss", [0.1, None, 0.3, 0.2], "b - c has no delivery or loss rate|line 3: the loss is ''"),
+        ("delivery", ["air", "sea", "air", "rail"], "the delivery is 'air'"),
+        ("delivery_ms", [0.5, 0.2, 0.1, 0.3], "is in ms"),
+        ("loss (dB)", [0.5, 0, 1, 0.3], "is in dB"),
+        ("loss", [0.1, 0.2, 0.1, 0.3, 0.1], "a - b is listed in both directions"),
+        ("pdr", [0.1, 0.2, 0.1, 0.3, 0.4], "a - b is listed in both directions"),
+    ],
+)
+def test_unclear_rates_leave_the_links_and_give_one_note(tmp_path, name, values, reason):
+    graph = nx.DiGraph((*pair, {} if p is None else {name: p}) for pair, p in zip(RING, values, strict=False))
+    nx.write_graphml(graph, tmp_path / "g.graphml")
+    (frame := nx.to_pandas_edgelist(graph)).to_csv(tmp_path / "g.csv", index=False)
+    forms = (graph, tmp_path / "g.graphml", frame, tmp_path / "g.csv")
+    for form, kind in zip(forms, (nx.DiGraph, nx.DiGraph, nx.Graph, nx.Graph), strict=True):
+        with pytest.warns(InputWarning, match=reason) as caught:
+            schedule = topokit.with_failures(form)
+        assert schedule == topokit.design(kind(list(graph.edges)))
+        assert [note for note in schedule.notes if repr(name) in note] == [str(each.message) for each in caught]
+    if len(values) == 4:
+        with pytest.raises(InputError, match=reason):
+            read_losses(tmp_path / "g.csv")
+
+
+def test_directions_with_their_own_weights_stay_directed():
+    with pytest.warns(InputWarning, match="'loss' was not used"):
+        assert read_input(nx.DiGraph((k, 1 - k, {"loss": 0.1, "weight": k + 1}) for k in range(2))).directed
+
+
+def test_percentages_with_zeros_do_not_link_dead_pairs(tmp_path):
+    with pytest.raises(InputError, match="the delivery is '90'"):
+        read_input(table(tmp_path, "src,dst,pdr", HEARD, lambda p: round(100 * p)))
+
+
+@pytest.mark.parametrize("headings", ["delivery_ms,loss", "loss (dB),loss_rate", "x,loss (0-1)", "x,loss [fraction]"])
+def test_a_share_comes_before_another_unit(tmp_path, headings):
+    path = table(tmp_path, f"source,target,{headings}", [("a", "b", "0.5,0.1")])
+    assert losses_of(path) == losses_of(nx.from_pandas_edgelist(pd.read_csv(path), edge_attr=True)) == {"ab": 0.1}
+    assert read_losses(path).rows == (("a", "b", 0.1),)
+
+
+def test_a_column_of_floats_names_the_same_nodes(tmp_path):
+    rows = [(ord(u) - 97, ord(v) - 97.0, p) for u, v, p in [*HEARD, ("a", "a", 1)]]
+    with pytest.warns(InputWarning, match="left out 1 pair with no delivery and 2 pairs"):
+        assert losses_of(table(tmp_path, "src,dst,pdr", rows)) == {"01": 0.55, "12": 0.2, "23": 0.75}
+
+
+@pytest.mark.parametrize("as_graph", [False, True])
+@pytest.mark.parametrize("heading", ["latency", "rtt", "bandwidth"])
+def test_a_table_with_latencies_is_an_edge_list(tmp_path, heading, as_graph):
+    path = table(tmp_path, f"source,target,{heading},loss", [(k, k + 1, f"{9 - k},0.{k}") for k in range(4)])
+    assert losses_of(path, as_graph=as_graph) == {"01": 0, "12": 0.1, "23": 0.2, "34": 0.3}
+    assert f"the {heading} of its edges was ignored" in " ".join(read_input(path, as_graph=as_graph).notes)
+
+
+def test_a_network_with_wildcards_is_no_edge_list(tmp_path):
+    with pytest.raises(InputError, match="--links FILE"):
+        read_input(table(tmp_path, "from,to,bandwidth", [("*", "a", "1Gbit/s"), ("a", "b", "1Mbit/s")]))
+
+
+@pytest.mark.parametrize("heading", ["time", "channel"])
+def test_a_repeated_survey_lists_the_roles_and_then_takes_the_mean(tmp_path, heading):
+    rows = [(u, v, f"{11 + k},{p + (0 < p < 1) * (k - 0.5) / 5:.1f}") for k in range(2) for u, v, p in HEARD]
+    path = table(tmp_path, f"src,dst,{heading},pdr", rows)
+    with pytest.raises(InputError, match="delivery if it is the share") as error:
+        read_input(path)
+    assert "source,target" not in str(error.value)
+    with pytest.warns(InputWarning, match=LEFT_OUT):
+        assert losses_of(path, header="source,target,-,delivery") == LOSSES
+    assert ("a", "b", 0.55) in read_losses(path, "source,target,-,delivery").rows
+    with pytest.raises(InputError, match="another rate"):
+        read_losses(path)
+
+
+@pytest.mark.filterwarnings("ignore::topokit.errors.InputWarning")
+def test_a_matrix_of_delivery_rates_is_read_like_its_list(tmp_path):
+    right = topokit.with_failures(table(tmp_path, "src,dst,pdr", HEARD))
+    frame = pd.DataFrame(HEARD, columns=["src", "dst", "pdr"]).pivot_table("pdr", "src", "dst")
+    frame.iloc[::-1].to_csv(tmp_path / "m.csv")
+    (100 * frame).round().to_csv(tmp_path / "m.tsv", sep="\t", na_rep="-", index_label="pdr %")
+    np.save(tmp_path / "m.npy", array := frame.to_numpy())
+    np.savetxt(tmp_path / "m.txt", array)
+    for form in (frame, array, array.tolist(), pd.DataFrame(array), *tmp_path.glob("m.*")):
+        assert topokit.with_failures(read_input(form, header="delivery")) == right
+        assert topokit.with_failures(nx.path_graph("abcd"), link_failures=read_losses(form, "delivery")) == right
+    assert losses_of((1 - frame).round(1), header="loss") == LOSSES
+    for found in (read_input(tmp_path / "m.csv", as_graph=True), read_losses(tmp_path / "m.csv")):
+        assert "--header delivery" in " ".join(found.notes)
+    for form, message in ((100 * frame, "row a, column b: the delivery is '90"), (tmp_path / "survey.csv", "square")):
+        with pytest.raises(InputError, match=message):
+            read_input(form, header="delivery")
 
 
 def test_directions_without_rates_are_counted(tmp_path):
@@ -144,7 +240,12 @@ def test_the_losses_are_those_of_the_matrix_times_its_transpose(cells, lists_zer
     random.shuffle(rows)
     both = np.triu(heard * heard.T)
     right = {f"{u}{v}": 1 - both[u, v] for u, v in np.argwhere(both)}
-    assert losses_of(pd.DataFrame(rows, columns=["src", "dst", "pdr"])) == right
+    frame = pd.DataFrame(rows, columns=["src", "dst", "pdr"])
+    assert losses_of(frame, header="source,target,delivery") == losses_of(heard, header="delivery") == right
+    listed = nx.DiGraph(row[:2] for row in rows)
+    twice = listed.to_undirected(reciprocal=True)
+    if nx.is_connected(twice) or 2 * twice.size() > listed.to_undirected().size():  # otherwise, rows may be links
+        assert losses_of(frame) == right
 
 
 def test_a_loss_that_repeats_in_both_directions_is_the_links_rate_in_every_argument(tmp_path):

@@ -1,0 +1,73 @@
+"""Read a matrix of rates, with one row for each sender, as the list of its cells."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+from scipy import sparse
+
+from topokit.errors import InputError, count
+from topokit.readers.matrix_files import BINARY, named_rows, numbers_columns, read_matrices, table_of
+from topokit.readers.rates import Rated
+from topokit.readers.table_extras import refuse, totals_row, units_row
+from topokit.text.columns import PERCENT, RATES, column_of, find_header
+from topokit.text.files import MISSING, Table, as_text
+from topokit.text.frames import is_frame, is_numbered, table_of_frame
+
+EXPECTED = (
+    "one role in --header needs a square matrix, with the same names for its rows and columns, or with none; for a "
+    "list of links, name every column, as in source,target,delivery"
+)
+
+
+class RateMatrix(NamedTuple):
+    """The nodes, which are a range if they have no names, and the filled cells outside the diagonal."""
+
+    nodes: list[str] | range
+    cells: list[Rated]
+
+
+def is_matrix_header(header: str | None) -> bool:
+    """Return whether ``--header`` has only one role, delivery or loss, which then applies to all cells."""
+    return header is not None and "," not in header and column_of(header.strip(), RATES).role in RATES
+
+
+def read_rate_matrix(what: Any, header: str, suffix: str = "") -> RateMatrix:
+    """Read an array, a frame, or the bytes of a file with this `suffix`."""
+    table = _as_table(what, suffix)
+    refuse(units_row(table.rows) or totals_row(table.rows))
+    nodes: list[str] | range
+    if named := named_rows(table.rows):
+        nodes, rows = [cells[0] for _, cells in named], [cells[1:] for _, cells in named]
+    else:
+        first = find_header(table, numbers_columns, of_numbers=True)
+        rows = [cells for _, cells in table.rows[first:]]
+        nodes = table.rows[first - 1][1] if first else range(len(rows))
+    width = max(map(len, rows), default=0)
+    if len(set(nodes) - {""}) != len(rows) or width > len(rows) or (width < len(rows) and not named):
+        raise InputError(f"found {count(len(rows), 'row')} of {count(width, 'cell')}; {EXPECTED}")
+    column = column_of(header.strip(), RATES)
+    if named and PERCENT.search(table.rows[-len(rows) - 1][1][0]):
+        column = column._replace(unit="%")
+    cells = [
+        Rated(u, v, [column._replace(cells=row)], k, f"row {u}, column {v}")
+        for u, row in zip(nodes, rows, strict=True)
+        for k, v in enumerate(nodes[: len(row)])
+        if u != v and row[k] and row[k].lower() not in MISSING
+    ]
+    return RateMatrix(nodes, cells)
+
+
+def _as_table(what: Any, suffix: str) -> Table:
+    if isinstance(what, bytes):
+        if suffix not in BINARY:
+            return table_of(as_text(what))
+        rounds = read_matrices(what, suffix).rounds
+        what = rounds[0] if len(rounds) == 1 else rounds
+    if is_frame(what) and not (is_numbered(what.index) and is_numbered(what.columns)):
+        return table_of_frame(what)
+    matrix = np.asarray(what.toarray() if sparse.issparse(what) else what, dtype=object)
+    if matrix.ndim != 2:
+        raise InputError(EXPECTED)
+    return Table([(k, list(map(str, row))) for k, row in enumerate(matrix, 1)], ",", [], header_rows=0)
