@@ -119,7 +119,8 @@ class NodeNames:
     def match(self, names: Sequence[Name] | None, what: str) -> Match:
         """Match the nodes with the rows of `what`. `names` are the rows' distinct names, or None for one row per node.
 
-        The names 0 to n - 1, and 1 to n, count as positions if the other side has other names.
+        The names 0 to n - 1, and 1 to n, count as positions if the other side has other names. Rows whose names are
+        numbers are then sorted.
 
         Raises
         ------
@@ -139,6 +140,12 @@ class NodeNames:
 
     def _in_order(self, what: str) -> Match:
         rows = list(range(self.nodes))
+        numbers = _without_stem(own := self.spellings[0])
+        if self.is_given and _is_numbering(numbers) and _ascending(numbers) != rows:
+            raise InputError(
+                f"{what}: the rows have no names, and could follow the numbers in the nodes' names, or the graph's "
+                f"order ({_shown(own)}); name each row like its node"
+            )
         if self.listing:
             order = f"the sorted nodes, although the graph lists them as {_shown(self.listing)}"
             return Match(rows, f"{what}: matched by position with {order}; name the rows to be sure")
@@ -151,9 +158,11 @@ class NodeNames:
             return None
         if not (_is_numbering(rows) or (_is_numbering(own) and len(self.spellings) == 1)):
             return None
-        order = [row for _, row in sorted(zip(_ascending(own), _ascending(rows), strict=True))]
+        nodes = _ascending(own) if _is_numbering(own) else range(self.nodes)
+        order = [row for _, row in sorted(zip(nodes, _ascending(rows), strict=True))]
         paired = [rows[row] for row in order]
-        if _disagree(_without_stem(paired) if self.is_given else paired, _without_stem(own)):
+        are_free_ids = not (self.is_given or self.has_names) and _are_ids(rows)
+        if not are_free_ids and _disagree(_without_stem(paired) if self.is_given else paired, _without_stem(own)):
             return None
         return Match(order, _note(what, paired, own))
 
@@ -177,10 +186,14 @@ def _is_numbering(names: Sequence[str]) -> bool:
     return any(set(names) == set(map(str, range(start, start + len(names)))) for start in (0, 1))
 
 
+def _are_ids(names: Iterable[str]) -> bool:
+    return all(name.isdecimal() and len(name) < 10 for name in names)
+
+
 def _ascending(names: Sequence[str]) -> list[int]:
-    """Return the places of the names: sorted if they only count, and otherwise in their own order."""
+    """Return the places of the names: sorted if they are numbers, and otherwise in their own order."""
     places = range(len(names))
-    return sorted(places, key=lambda k: int(names[k])) if _is_numbering(names) else list(places)
+    return sorted(places, key=lambda k: int(names[k])) if _are_ids(names) else list(places)
 
 
 def _without_stem(names: Sequence[str]) -> Sequence[str]:

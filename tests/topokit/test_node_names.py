@@ -17,6 +17,7 @@ from topokit.node_names import NodeNames
 from topokit.request import Request, answer
 from topokit.request.on_links import learned_rounds
 from topokit.request.placing import pinned_nodes
+from topokit.skew.counts import as_label_counts
 from topokit.skew.partitions import SampleLists
 
 N = 24
@@ -68,6 +69,38 @@ def test_rows_without_names_warn_only_if_the_nodes_have_names_or_another_order()
     with pytest.warns(InputWarning, match="sorted nodes, although the graph lists them as 0, 1, 7"):
         found = topokit.steady_distance(ring(int), label_counts=ARCS, memory=0.98)
     assert found == pytest.approx(RIGHT, abs=5e-5)
+
+
+@pytest.mark.parametrize("start", [0, 1])
+def test_an_unnamed_row_does_not_go_to_another_node_than_its_client(start):
+    graph = ring(lambda i: client(start + i))
+    with pytest.raises(InputError, match="label counts: the rows have no names"):
+        topokit.steady_distance(graph, label_counts=ARCS)
+    with pytest.raises(InputError, match="loss rates: the rows have no names"):
+        topokit.with_failures(graph, link_failures=np.full((N, N), 0.1))
+    with pytest.warns(InputWarning, match=f"0 is client_{start}"):
+        topokit.steady_distance(nx.cycle_graph(client(start + i) for i in range(N)), label_counts=ARCS)
+
+
+@pytest.mark.parametrize("ids", [["101", "9", "17"], ["02", "00", "01"], ["5", "0", "2"]])
+def test_sample_indices_and_counts_are_both_sorted_by_id(ids):
+    names = topokit.design("ring", 3).names
+    with pytest.warns(InputWarning, match=f"{ids[1]} is 0"):
+        shares, _ = SampleLists(list(np.arange(3.0)[:, None]), ids).of_nodes(names, 3)
+    with pytest.warns(InputWarning, match=f"{ids[1]} is 0"):
+        counts = as_label_counts(dict(zip(ids, np.eye(3), strict=True))).of_nodes(3, names)
+    assert np.concatenate(shares).tolist() == counts.counts.argmax(axis=1).tolist() == [1, 2, 0]
+
+
+def test_neighbours_need_the_names_of_the_keys(tmp_path):
+    neighbours = {f"node{k}": [(k + 1) % 3, (k + 2) % 3] for k in range(3)}
+    with pytest.raises(InputError, match=r"no neighbour \(such as 1\) is a key") as error:
+        topokit.as_schedule(neighbours)
+    assert "directed" not in str(error.value)
+    (path := tmp_path / "g.adjlist").write_text("".join(f"{key} {u} {v}\n" for key, (u, v) in neighbours.items()))
+    for form in (neighbours, path):
+        with pytest.warns(InputWarning, match="makes 6 nodes"):
+            topokit.as_schedule(form, directed=False)
 
 
 def site(i):
