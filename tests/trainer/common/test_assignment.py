@@ -48,7 +48,8 @@ def test_hosts_play_their_own_nodes_in_every_order():
         assert [CITIES[world.rank] for world in worlds] == list(hosts)
         assert [world.process for world in worlds] == [world.by_process().rank for world in worlds] == [0, 1, 2, 3]
         assert links(worlds[0]) == [(0, 1), (1, 2), (2, 3)]
-        assert not note
+        assert all(f"rank {k} on {host} plays {host}" in note for k, host in enumerate(hosts))
+        assert "TOPOKIT_NODE" not in note
 
 
 @pytest.mark.parametrize(
@@ -95,6 +96,14 @@ def test_one_of_the_machines_can_try_the_whole_schedule():
         assert [world.rank for world in worlds] == [0, 1, 2, 3]
         assert note.startswith("all ranks share one host, so rank 0")
     assert played(placed, "wxyz", ["b:0", "b:1", "a:1", "a:0"]) == [2, 3, 1, 0]
+
+
+def test_a_numbered_graph_says_which_host_plays_which_node():
+    hosts = sorted(f"host{k}" for k in range(12))  # as torchrun orders them
+    note = assigned(path(12), hosts)[1]
+    assert all(part in note for part in ("host10 plays 2,", "host9 plays 11;", "set TOPOKIT_NODE"))
+    assert "host10 plays 10," in assigned(path(12), hosts, [host.removeprefix("host") for host in hosts])[1]
+    assert not assigned(path(2), ["laptop"] * 2)[1]
 
 
 def test_a_schedule_without_names_has_no_note():

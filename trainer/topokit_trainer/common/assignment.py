@@ -23,6 +23,7 @@ from topokit_trainer.common.transport.broadcast import pairs_of
 
 VARIABLE = "TOPOKIT_NODE"
 BY_RANK = "by-rank"
+SHOWN_HOSTS = 32
 WAYS = f"set {VARIABLE} (or node=) to each rank's own node, or to {BY_RANK} to give the nodes to the ranks in order"
 
 
@@ -43,7 +44,7 @@ class Claim(NamedTuple):
 
 
 def assign(world: World, schedule: Schedule, claims: Sequence[Claim]) -> tuple[World, str]:
-    """Return the `World` whose ranks are in the order of their nodes, and a note if names could not decide that.
+    """Return the `World` whose ranks are in the order of their nodes, and a note on who plays which.
 
     All ranks pass the same `claims`, so all raise the same errors.
     """
@@ -57,9 +58,7 @@ def assign(world: World, schedule: Schedule, claims: Sequence[Claim]) -> tuple[W
         world = world.among([rank // share for rank in np.argsort(nodes)[::share].tolist()])
     if any(claim.has_given_links for claim in claims):
         world = _along_links(world, schedule)
-    is_chosen = nodes is not None or any(claim.node for claim in claims)
-    has_names = schedule.names.has_names or _placed_hosts(schedule)
-    return world, _note_on_order(schedule, claims, share) if has_names and not is_chosen else ""
+    return world, _note_on_order(schedule, claims, nodes, share)
 
 
 def _along_links(world: World, schedule: Schedule) -> World:
@@ -72,11 +71,18 @@ def _along_links(world: World, schedule: Schedule) -> World:
     return replace(world, routes=Routes.if_needed((linked | linked.T) & working) or world.routes)
 
 
-def _note_on_order(schedule: Schedule, claims: Sequence[Claim], share: int) -> str:
-    own = schedule.names.spellings[0]
+def _note_on_order(schedule: Schedule, claims: Sequence[Claim], nodes: list[int] | None, share: int) -> str:
+    """Say which host plays which node, if the nodes stand for particular machines."""
+    is_chosen = nodes is not None or any(claim.node for claim in claims)
+    has_names = schedule.names.has_names or _placed_hosts(schedule)
+    is_spread = len({claim.host for claim in claims}) > 1
+    if not ((has_names or schedule.names.is_given) if is_spread else (has_names and not is_chosen)):
+        return ""
+    own = [schedule.names.spellings[0][node] for node in nodes or range(schedule.nodes)]
     roles = (f"rank {k} on {claim.host} plays {listed(own[k * share :][:share], 3)}" for k, claim in enumerate(claims))
-    why = "no host is named like a node" if len({claim.host for claim in claims}) > 1 else "all ranks share one host"
-    return f"{why}, so {listed(roles, SHOWN)}; to choose, set {VARIABLE} on each rank"
+    shown = listed(roles, SHOWN_HOSTS if is_spread else SHOWN)
+    why = "no host is named like a node" if is_spread else "all ranks share one host"
+    return shown if is_chosen else f"{why}, so {shown}; to choose, set {VARIABLE} on each rank"
 
 
 def node_name(schedule: Schedule, number: int) -> Name:
