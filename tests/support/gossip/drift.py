@@ -44,6 +44,8 @@ def by_equations(case, start, batches):
         G = np.stack([problem.gradient(X[node], batches[step][node]) for node in range(nodes)])
         if case.special == "unfrozen" and step < LATE:
             G[:, SIZES[0] :] = 0
+        if case.reloads and step == LATE:
+            D = 0 * D
         if case.overlap:
             X, D, V = mix(W)
         D = D * np.minimum(1, rate / (previous + 1e-300))

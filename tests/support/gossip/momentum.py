@@ -38,7 +38,8 @@ LATE = 4  # the step in which the bias is unfrozen
 class Case(NamedTuple):
     """`special` is "hooks", "callback", "resumed", "masters", "FSDP2", "unfrozen" or "two optimizers".
 
-    `mixing` is a `momentum_mixing`, or "drift" for the drift correction, which alone uses the last three fields.
+    `mixing` is a `momentum_mixing`, or "drift" for the drift correction, which alone uses the last four fields.
+    With `reloads`, ranks load their present weights before step `LATE`.
     """
 
     mixing: str
@@ -51,6 +52,7 @@ class Case(NamedTuple):
     adam: bool = False
     topology: str = TOPOLOGY
     weights: str | None = None
+    reloads: bool = False
 
     @property
     def nodes(self):
@@ -177,6 +179,8 @@ class Run:
             for part, state in zip(parts, saved, strict=False):
                 part.load_state_dict(state)
             for step in steps:
+                if step == LATE and self.case.reloads:
+                    self.model.load_state_dict(self.model.state_dict())
                 if step == LATE:
                     self.model.requires_grad_(True)
                 if calls and self.case.overlap:

@@ -37,6 +37,7 @@ MORE = [Case("drift", way, adam=adam, special=special) for way, adam, special in
 MORE += [Case("drift", way, adam=True, dtype=dtype) for way, dtype in product(BOTH, ("int8", "bfloat16"))]
 MORE += [Case("drift", way, special="unfrozen") for way in BOTH]
 MORE += [Case("drift", False, adam=True, special="callback")]
+RELOADS = [Case("drift", way, special=special, reloads=True) for way, special in product(BOTH, (*SPECIAL, "unfrozen"))]
 BAD_BATCHES = list(product((nan, 1e30), BOTH))  # the second overflows only in Adam's second moment
 
 
@@ -46,6 +47,8 @@ BAD_BATCHES = list(product((nan, 1e30), BOTH))  # the second overflows only in A
     [
         pytest.param(MAIN, "cpu", id="main"),
         pytest.param(MORE, "cpu", id="more"),
+        pytest.param(RELOADS, "cpu", id="reloads"),
+        pytest.param(RELOADS[::5], "cuda", id="reloads-gpu", marks=[pytest.mark.gpu, pytest.mark.slow]),
         pytest.param(MAIN, "cuda", id="gpu", marks=pytest.mark.gpu),
     ],
 )
@@ -54,7 +57,7 @@ def test_ranks_equal_the_equations_and_the_runner(cases, device):
     calls = {case: (on_ranks, case, case.schedule(), *problem, device) for case in cases}
     for case, found in run_all(RANKS, calls, gpus=RANKS if device == "cuda" else 0, timeout=300).items():
         np.testing.assert_allclose(found, drift.by_equations(case, *problem), rtol=0, atol=1e-10, err_msg=str(case))
-        if case.special not in ("FSDP2", "unfrozen"):
+        if case.special not in ("FSDP2", "unfrozen") and not case.reloads:
             runner = runner_of(case)
             runner.run()
             np.testing.assert_allclose(found, final_parameters(runner), rtol=0, atol=1e-10, err_msg=str(case))

@@ -26,7 +26,7 @@ def has_second_moment(optimizer: Optimizer, option: str) -> bool:
     if not isinstance(optimizer, SGD | Adam | AdamW):
         raise InputError(
             f"{option} needs SGD, Adam or AdamW from torch.optim, and got {type(optimizer).__name__}; use one of "
-            "these, or remove the option"
+            "these (for a wrapper, pass its inner optimizer), or remove the option"
         )
     return not isinstance(optimizer, SGD)
 

@@ -4,9 +4,14 @@
 
 - ``message_dtype="int8"`` rounds outliers, such as masks of -10000, separately. Values below 1/8000 of the largest
   remaining one in their group are not mixed. ``"bfloat16"``, the same cast as ``compressor="bf16"``, has no such limit.
-- Loading weights keeps the state of ``correct_drift``, so load the mixer too when you roll back. Inside ``join()``, a
-  rank without data stops following the learning rate, which shifts the mean if that rate falls. With Adam, a GPU keeps
-  another copy for the second moment, and AMSGrad's maximum stays local.
+- ``correct_drift`` starts anew if all ranks with data call ``load_state_dict`` on the model or the optimizer after the
+  same step, unless they load the mixer too, or swap their weights back. A rank that loads waits for the others to reach
+  that step. Only loading the mixer cancels a round that ``start()`` has begun.
+- ``correct_drift`` needs equal learning rates, which ``start()`` reads. Inside ``join()``, ranks without data follow
+  the others' rates, but their schedulers do not; with several uneven epochs, compute the rate from the epoch or from
+  ``mixer.rounds``. With Adam, a GPU keeps another copy for the second moment, and AMSGrad's maximum stays local.
+- ``correct_drift`` and ``momentum_mixing`` unwrap the optimizers of Accelerate, Lightning and Opacus. They refuse
+  ``SparseAdam``.
 - Asynchronous ranks may save at different steps. If one ends, the others train on, but have no averaged model.
 - On given links, sums of models block, and follow a tree of those links. So do the exact outer means. The only models
   that leave the links are those of a Lightning checkpoint that ranks without the file fetch from rank 0.

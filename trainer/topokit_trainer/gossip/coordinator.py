@@ -2,7 +2,8 @@
 
 A rank that leaves its training loop sets a key, which the watchdog threads of the other ranks poll. From then on, the
 other ranks publish each step that they begin. The rank that has left shadows these steps: it takes part in their
-communication without training on a batch, until all ranks have left their loops.
+communication without training on a batch, until all ranks have left their loops. A step may have a description, such as
+its learning rates, which is published with it.
 
 With NCCL, only the GPU waits for a message, and the program continues until it reads a value from the GPU. If the GPU
 waits for a rank that has exited, the watchdog aborts the process group, so that the program can report the lost rank.
@@ -15,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from threading import Event, Lock, Thread, current_thread
+from threading import Event, RLock, Thread, current_thread
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -44,6 +45,7 @@ ON_ALL_RANKS = {  # actions that all ranks must take together, with the two part
 CATCH_UP = 10  # the maximum number of rounds that a rank shadows outside of `GossipMixer.join`
 COLLECTIVE = "averaged(), average_state_dict() and save_average() must be called on all ranks, not only on rank 0"
 SHARED = 16  # the number of a rank's shared values that the store keeps, because gossiping ranks can be rounds apart
+DESCRIBED = 256  # the number of a rank's last steps whose descriptions are kept, for the same reason
 BACKOFF = 1e-3, 0.1  # the initial and the maximum seconds between two polls of the store
 
 
@@ -93,7 +95,9 @@ class Coordinator:
         # Whether some rank has left its loop, and needs this rank's counters to shadow its steps.
         self._shadowed = False
         self._compared = False
-        self._lock = Lock()  # the main thread and the watchdog both publish the counters
+        self._lock = RLock()  # the main thread, the watchdog and a finalizer publish the counters
+        self._descriptions: dict[int, object] = {}  # those that are not published yet
+        self._ahead = 0  # during `join`, a rank that has begun this rank's next step
         self._publish()
         self._shared: deque[tuple[int, object]] = deque([(0, None)], maxlen=SHARED)  # numbered from 1
         self._write("shared", list(self._shared))
@@ -178,6 +182,8 @@ class Coordinator:
             # A thread that is still inside a store call when Python exits would abort the process.
             self._watchdog.join(STALL)
         with suppress(dist.DistError, RuntimeError):  # the process that hosted the store has exited
+            if self._descriptions:
+                self._publish()
             self._store.set(f"ended {self.world.rank}", str(self._round))
         if (mailbox := mailbox_of(self.world)) is not None and mailbox.sent:
             wait_until_delivered()
@@ -229,6 +235,7 @@ class Coordinator:
                 self._require_alive(rank, name)
             raise
         self._shadowed = True
+        self._publish()
         self._store.set(f"left {self._joins}", "")
         with waiting():
             arrivals = self._shadow(name, what, rounds, take_step, measure)
@@ -255,6 +262,7 @@ class Coordinator:
                 if what != JOIN and rounds - first_round >= CATCH_UP:
                     raise InputError(_left_behind(what, self.world.rank, came, first_round, steps.index(max(steps))))
                 self.overlapped = max(each.overlapped for each in counters)
+                self._ahead = steps.index(min(count for count in steps if count > self._own.steps))
                 rounds = take_step()
             elif latest.measured > self._own.measured:
                 measure(latest.sample)
@@ -328,17 +336,45 @@ class Coordinator:
     def shared_by_others(self, timeout: float) -> list[Any]:
         """Wait until the other ranks have called `share` as often as this rank, and return their values."""
         number = self._shared[-1][0]
+        everyone = self._wait_for("shared", lambda shared: shared[-1][0] >= number, "a comparison of updates", timeout)
+        del everyone[self.world.rank]
+        return [next(value for k, value in shared if k >= number) for shared in everyone]
+
+    # Descriptions of steps
+
+    def describe_next_step(self, value: object) -> None:
+        """Attach a JSON value to the step that this rank begins next. It is sent only if another rank needs it."""
+        with self._lock:
+            self._descriptions[(self._own.steps + 1) % DESCRIBED] = value
+
+    def description_to_shadow(self) -> Any:
+        """During `join`, return another rank's description of the step that this rank begins next."""
+        return json.loads(self._store.get(f"step {(self._own.steps + 1) % DESCRIBED} {self._ahead}"))
+
+    def descriptions(self, timeout: float) -> list[Any]:
+        """Wait until all ranks have begun this rank's step, and return their descriptions. They need not call this."""
+        self._shadowed = True
+        with collective("a comparison of steps"):
+            self._publish()
+            self._store.set(f"left {self._joins + 1}", "")
+        self._wait_for("begun", lambda own: own[0] >= self._own.steps, "a comparison of steps", timeout)
+        return self._read(f"step {self._own.steps % DESCRIBED}")
+
+    # The store
+
+    def _wait_for(self, name: str, is_ready: Callable[[list[Any]], bool], purpose: str, timeout: float) -> list[Any]:
+        """Return all ranks' values under `name`, once each of them `is_ready`."""
         deadline = time.monotonic() + timeout
         pause = BACKOFF[0]
         ended = None
-        with collective("a comparison of updates"):
+        with collective(purpose):
             while True:
-                found = [[value for k, value in shared if k >= number] for shared in self._read("shared")]
-                if all(found):
-                    return [values[0] for rank, values in enumerate(found) if rank != self.world.rank]
-                late = found.index([])
+                found = self._read(name)
+                late = next((rank for rank, value in enumerate(found) if not is_ready(value)), None)
+                if late is None:
+                    return found
                 if late == ended or time.monotonic() > deadline:
-                    raise PeerLostError("a comparison of updates", RuntimeError("it has not reached the round"), late)
+                    raise PeerLostError(purpose, RuntimeError("it has not reached the round"), late)
                 # Read once more after an exit, because the rank may have shared its value just before.
                 ended = late if self._store.check([f"ended {late}"]) else None
                 time.sleep(pause)
@@ -353,6 +389,10 @@ class Coordinator:
 
     def _publish(self) -> None:
         with self._lock:
+            if self._descriptions:
+                keys = [f"step {step} {self.world.rank}" for step in self._descriptions]
+                self._store.multi_set(keys, list(map(json.dumps, self._descriptions.values())))
+                self._descriptions = {}
             self._write("begun", self._own)
 
     def _write(self, name: str, value: Sequence[object]) -> None:

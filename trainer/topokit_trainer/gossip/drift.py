@@ -24,9 +24,10 @@ from topokit_trainer.common.messages import logger
 from topokit_trainer.common.mixing.rounding import Rounding
 from topokit_trainer.common.parameters.rows import StateRows, real_values
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.common.torch_private import copy_each_, scale_each_
+from topokit_trainer.common.torch_private import copy_each_, scale_each_, zero_each_
 from topokit_trainer.gossip.group import GossipGroup
-from topokit_trainer.gossip.optimizer_state import LearningRates, OptimizerBuffers
+from topokit_trainer.gossip.optimizer_state import LearningRates, OptimizerBuffers, call_after_loads
+from topokit_trainer.gossip.ranks import TIMEOUTS
 from topokit_trainer.mixer.checks.equal_rates import EqualRates
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
@@ -96,10 +97,46 @@ class SecondMoments(OptimizerBuffers):
         self._counts = {}
 
 
+class Rollback:
+    """Notices if the model or an optimizer is loaded, and the mixer is not."""
+
+    def __init__(self, optimizers: Sequence[Optimizer], replica: Replica) -> None:
+        self._replica = replica
+        self._is_noted = False
+        self._is_resuming = False
+        replica.watch_loads().take()
+        call_after_loads(self, optimizers, self._after_load)
+
+    def _after_load(self, _: Optimizer) -> None:
+        self._is_noted |= not self._is_resuming
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether there was such a load since the last `take`."""
+        assert self._replica.loaded is not None
+        return self._is_noted or self._replica.loaded.peek() is not None
+
+    def take(self) -> bool:
+        """Return `is_pending`, and clear it."""
+        assert self._replica.loaded is not None
+        was_pending = self.is_pending
+        self._replica.loaded.take()
+        self._is_noted = self._is_resuming = False
+        return was_pending
+
+    def resume(self, *, is_pending: bool) -> None:
+        """Restore `is_pending`. Loads before the next `take` belong to the mixer's checkpoint."""
+        assert self._replica.loaded is not None
+        self._replica.loaded.resume(None)
+        self._is_noted = is_pending
+        self._is_resuming = True
+
+
 class CorrectedGroup(GossipGroup):
     """One of several ranks that correct their drift. `GossipMixer` documents the arguments.
 
-    Loading weights keeps the correction. If only some ranks reset theirs, the others would move the mean of the models.
+    The corrections must sum to zero, or they move the mean of the models in every step. So ranks without data follow
+    the learning rates of the others, and a rollback discards the corrections only if all ranks with data roll back.
     """
 
     def __init__(
@@ -112,6 +149,9 @@ class CorrectedGroup(GossipGroup):
         self._correction = StateRows(replica.rows, wide=True)
         self._step_rates = [LearningRates(optimizer) for optimizer in moments.optimizers]
         self._rates: dict[tuple[int, int], float] = {}  # of each parameter group, when the correction was last added
+        self._new_rates: dict[tuple[int, int], float] = {}  # those of the present step
+        self._rollback = Rollback(moments.optimizers, replica)
+        self._has_rolled_back = False  # before the present step
         self._equal_rates = EqualRates(self.coordinator)
         self._overlaps = False
         if moments.exist and world.global_rank(world.rank) == 0:
@@ -120,8 +160,38 @@ class CorrectedGroup(GossipGroup):
     def _roundings(self) -> list[Rounding] | None:
         return with_second_moments(super()._roundings(), self._moments.stacks)
 
+    def _follow_loaded(self) -> None:
+        self._has_rolled_back = self._rollback.take() and bool(self._rates)  # the first step has nothing to discard
+
+    def _count_unchanged_step(self) -> bool:
+        self._describe_step(overlaps=False)
+        return super()._count_unchanged_step()
+
+    def _start_round(self) -> None:
+        self._describe_step(overlaps=True)
+        super()._start_round()
+
+    def _describe_step(self, *, overlaps: bool) -> None:
+        """Set the learning rates of the next step, and offer them to the ranks without data."""
+        self._overlaps = overlaps
+        self._new_rates = {
+            (number, index): float(group["lr"]) if overlaps else self._step_rates[number].of_last_step(index)
+            for number, optimizer in enumerate(self._moments.optimizers)
+            for index, group in enumerate(optimizer.param_groups)
+        }
+        if self._is_shadowing:
+            self._has_rolled_back, rates = self.coordinator.description_to_shadow()
+            self._new_rates |= {tuple(key): rate for key, rate in rates}
+        self.coordinator.describe_next_step([self._has_rolled_back, list(self._new_rates.items())])
+
+    def _have_all_rolled_back(self) -> bool:
+        with self.coordinator.waiting(self.rounds + 1):
+            return all(has_rolled_back for has_rolled_back, _ in self.coordinator.descriptions(TIMEOUTS["cpu"]))
+
     def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
-        self._overlaps = keep
+        if self._has_rolled_back and self._have_all_rolled_back():
+            zero_each_(self._correction.stacks)
+            self._moments = SecondMoments(self._moments.optimizers, self._replica)
         self._correction.follow(self._replica.rows)
         if not self._overlaps:
             self._correct(stacks)
@@ -132,7 +202,8 @@ class CorrectedGroup(GossipGroup):
         if not self._finite.is_failing:  # this comes first, because the parameters may be the round's own messages
             under_way.add_to(self._correction.stacks, self._finite)
         super()._apply_round(under_way, stacks + self._moments.stacks)
-        self._moments.scatter(replaced=self._finite.replaced)
+        if not self._rollback.is_pending:  # a load during the round has made its moments out of date
+            self._moments.scatter(replaced=self._finite.replaced)
         if self._finite.replaced:
             for stack in self._correction.stacks:
                 stack.nan_to_num_(0.0, 0.0, 0.0)  # a GPU notices NaN some rounds late
@@ -146,15 +217,15 @@ class CorrectedGroup(GossipGroup):
         if not self._is_shadowing:
             self._equal_rates.after_round(self.rounds + 1, self._rates.values())
         for x, correction in zip(stacks, self._correction.stacks, strict=True):
-            correct_(x, correction, gain, LEAK, factor)
+            correct_(x, correction, 0.0 if self._rollback.is_pending else gain, LEAK, factor)
 
     def _follow_rates(self) -> float:
         """Return a factor for the whole correction, and shrink the groups whose learning rates have fallen further."""
         factors = []
-        for (number, index), group, parameters in self._moments.groups():
-            rate = float(group["lr"]) if self._overlaps else self._step_rates[number].of_last_step(index)
-            factors.append((shrinkage(rate, self._rates.get((number, index), 0.0)), parameters))
-            self._rates[number, index] = rate
+        for key, _, parameters in self._moments.groups():
+            rate = self._new_rates.get(key, 0.0)  # a group may have been added during the round
+            factors.append((shrinkage(rate, self._rates.get(key, 0.0)), parameters))
+            self._rates[key] = rate
         common = max(factor for factor, _ in factors)
         for factor, parameters in factors:
             if factor < common:
@@ -165,13 +236,15 @@ class CorrectedGroup(GossipGroup):
         """Return this rank's state."""
         stacks = [x.to("cpu", copy=True) for x in self._correction.stacks]
         rates = [[*key, rate] for key, rate in self._rates.items()]
-        return super().state_dict() | {"drift": {"stacks": stacks, "rates": rates, "relayed": self._moments.relayed()}}
+        drift = {"stacks": stacks, "rates": rates, "relayed": self._moments.relayed()}
+        return super().state_dict() | {"drift": drift, "rolled back": self._rollback.is_pending}
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
         super()._load_tensors(state)
         self._correction = StateRows(self._replica.rows, wide=True)
         self._moments = SecondMoments(self._moments.optimizers, self._replica)
         self._rates = {}
+        self._rollback.resume(is_pending=state.get("rolled back", False))
         if saved := state.get("drift"):
             check_resumed({"model": state["parameters"]}, {"model": self._memory.layout()})
             copy_each_(self._correction.stacks, saved["stacks"])

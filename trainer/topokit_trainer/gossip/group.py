@@ -431,6 +431,7 @@ class GossipGroup(FixedGroup):
 
     def _shadow_step(self) -> int:
         """Take part in one step's communication without training; return the number of completed rounds."""
+        self._is_shadowing = True
         if self.under_way is None:
             if self._memory.is_new or not self._memory.has_shared_load():  # a shared load needs all ranks
                 self._follow_loaded()

@@ -49,7 +49,7 @@ class Arrival(NamedTuple):
 
 
 def optimizers_of(given: Optimizer | Sequence[Optimizer] | None) -> list[Optimizer]:
-    """Return the mixer's argument ``optimizer`` as a list, without the wrappers of Accelerate and Lightning."""
+    """Return the mixer's argument ``optimizer`` as a list, without the wrappers of other libraries."""
     if given is None:
         return []
     optimizers = [innermost_optimizer(one) for one in (given if isinstance(given, Sequence) else [given])]

@@ -161,7 +161,7 @@ class Memory:
     def state_dict(self) -> dict[str, Any]:
         """Return this object's entries of `GossipMixer.state_dict`."""
         replica = self._replica
-        if replica.loaded is None:
+        if replica.loaded is None or not replica.settings.needs_state:
             return {"parameters": self.layout()}
         replica.loaded.compare_with_start()
         loaded = replica.loaded.peek()
@@ -186,7 +186,7 @@ class Memory:
         replica.wait_for_messages()
         if replica.unfreeze(state["unfrozen"]):
             self._restart(replica.rows.gather())  # the saved tensors replace the new ones
-        if replica.loaded is None:
+        if replica.loaded is None or not replica.settings.needs_state:
             return
         if state["parameters"] is not None:
             check_resumed({"model": state["parameters"]}, {"model": self.layout()})

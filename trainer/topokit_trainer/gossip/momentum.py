@@ -16,11 +16,11 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundUnderWay
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.momentum import BUFFER, update_quasi_global_
-from topokit_trainer.common.parameters.rows import StateRows
+from topokit_trainer.common.parameters.rows import StateRows, real_values
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import copy_each_, zero_each_
 from topokit_trainer.gossip.group import GossipGroup
-from topokit_trainer.gossip.optimizer_state import OptimizerBuffers
+from topokit_trainer.gossip.optimizer_state import OptimizerBuffers, call_after_loads
 from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
@@ -79,15 +79,22 @@ class MixedMomentumGroup(GossipGroup):
         super().__init__(world, schedule, replica, **options)
         self._buffers = buffers
         self._momentum = StateRows(replica.rows)
+        self._was_loaded = False  # since the round began, which makes its momentum out of date
+        call_after_loads(self, buffers.optimizers, self._after_load)
+
+    def _after_load(self, _: Optimizer) -> None:
+        self._was_loaded = True
 
     def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
         self._momentum.follow(self._replica.rows)
+        self._was_loaded = False
         zero_each_(self._buffers.read(self._momentum))
         return super()._start_gossip(stacks + self._momentum.stacks, keep=keep)
 
     def _finish_gossip(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
         super()._finish_gossip(under_way, stacks + self._momentum.stacks)
-        self._buffers.write(self._momentum)
+        if not self._was_loaded:
+            self._buffers.write(self._momentum)
 
 
 class QuasiGlobalGroup(GossipGroup):
@@ -95,6 +102,7 @@ class QuasiGlobalGroup(GossipGroup):
 
     Only the changes by optimizer steps and by rounds are summed, so that loaded weights do not count as a huge step.
     The optimizer's hooks only observe: without calls of the mixer, SGD continues with its own momentum.
+    If a script loads or clears the optimizer's state without loading the mixer, the momentum restarts from that state.
     """
 
     def __init__(
@@ -110,10 +118,29 @@ class QuasiGlobalGroup(GossipGroup):
         self._rates: dict[tuple[int, int], float] = {}  # each group's sum of learning rates since then
         self._earlier_rates: dict[tuple[int, int], tuple[float, float]] = {}  # its last and its largest such sum
         self._is_stepping = False
+        self._is_resuming = False
+        self._with_state: set[Optimizer] = set()
+        call_after_loads(self, buffers.optimizers, self._restart)
         for optimizer in buffers.optimizers:
             before = optimizer.register_step_pre_hook(WeakHook(self._before_step))
             after = optimizer.register_step_post_hook(WeakHook(self._after_step))
             weakref.finalize(self, remove_lone_hooks, before, after)
+
+    def _restart(self, optimizer: Optimizer) -> None:
+        if self._is_resuming:
+            return
+        self._with_state.discard(optimizer)
+        for key, _, held in self._buffers.groups():
+            if self._buffers.optimizers[key[0]] is optimizer:
+                self._rates.pop(key, None)
+                zero_each_([rows.places[p] for rows in (self._momentum, self._descent) for p in held])
+                for parameter, x in held.items():
+                    if (buffer := optimizer.state.get(x, {}).get(BUFFER)) is not None:
+                        self._momentum.places[parameter].copy_(real_values(buffer))
+
+    def _restart_cleared(self) -> None:
+        for optimizer in [each for each in self._with_state if not each.state]:
+            self._restart(optimizer)
 
     def _add_to_descent(self, stacks: list[Tensor], sign: int) -> None:
         for descent, x in zip(self._descent.stacks, stacks, strict=True):
@@ -123,6 +150,7 @@ class QuasiGlobalGroup(GossipGroup):
         # The hooks run twice if a subclass calls the step of its base class.
         if self._is_stepping or not self._replica.training.is_mixed:
             return
+        self._restart_cleared()
         self._is_stepping = True
         self._add_to_descent(self._replica.rows.gather(), 1)
         number = self._buffers.optimizers.index(optimizer)
@@ -152,6 +180,7 @@ class QuasiGlobalGroup(GossipGroup):
     def _start_round(self) -> None:
         # The last round was complete only after the optimizer's step that followed its `finish_round`.
         if self._saved_messages is None and not self._is_stepping:
+            self._restart_cleared()
             self._update_momentum()
         super()._start_round()
 
@@ -180,6 +209,8 @@ class QuasiGlobalGroup(GossipGroup):
     def end_step(self) -> None:
         """Let the optimizer's next step start from the quasi-global momentum."""
         super().end_step()
+        self._is_resuming = False
+        self._with_state.update(each for each in self._buffers.optimizers if each.state)
         self._buffers.write(self._momentum)
 
     def _follow_model(self) -> None:
@@ -199,6 +230,8 @@ class QuasiGlobalGroup(GossipGroup):
         self._descent = StateRows(self._replica.rows, wide=True)
         self._rates = {}
         self._is_stepping = False
+        self._is_resuming = True
+        self._with_state.clear()
         if saved := state.get("quasi-global"):
             check_resumed({"model": state["parameters"]}, {"model": self._memory.layout()})
             copy_each_(self._momentum.stacks + self._descent.stacks, saved["stacks"])

@@ -1,9 +1,9 @@
-"""Access to the user's optimizers: their learning rates, and the state that ranks mix with their parameters."""
+"""Access to the user's optimizers: their learning rates, their loads, and the state that ranks mix."""
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from typing import Any
 
@@ -12,8 +12,15 @@ from torch.optim import Optimizer
 
 from topokit_trainer.common.parameters.rows import StateRows, real_values
 from topokit_trainer.common.torch_private import copy_each_
+from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.model_tensors import calls_step_hooks
 from topokit_trainer.mixer.replica import Replica
+
+
+def call_after_loads(owner: object, optimizers: Sequence[Optimizer], method: Callable[[Optimizer], None]) -> None:
+    """Call a method of `owner` after each ``load_state_dict`` of the optimizers, without keeping `owner` alive."""
+    hooks = [optimizer.register_load_state_dict_post_hook(WeakHook(method)) for optimizer in optimizers]
+    weakref.finalize(owner, remove_lone_hooks, *hooks)
 
 
 class LearningRates:

@@ -60,7 +60,8 @@ class Mixer(Generic[G]):
         self._group = group
         every_step = replica.settings.steps_per_round == 1
         self._undone = UndoneRounds(replica.mixed_parameters(), replica.training, every_step=every_step)
-        may_leave_range = replica.mixed_parameters() if replica.settings.needs_state else []  # a plain mean cannot
+        is_mean = not (replica.settings.needs_state or replica.settings.correct_drift)
+        may_leave_range = [] if is_mean else replica.mixed_parameters()
         self._clamped = ClampedWeights(may_leave_range, replica.training, replica.tensors)
         self._holds_average = False
         self._reported_wait = group.waited

@@ -141,9 +141,10 @@ def calls_step_hooks(optimizer: Any) -> bool:
 
 
 def innermost_optimizer(wrapper: Any) -> Any:
-    """Return the optimizer inside the wrappers of Accelerate and Lightning, or `wrapper` if it holds no optimizer."""
-    while isinstance(within := getattr(wrapper, "optimizer", None), torch.optim.Optimizer):
-        wrapper = within
+    """Return the optimizer inside the wrappers of Accelerate, Lightning and Opacus, or else `wrapper` itself."""
+    for name in ("optimizer", "original_optimizer"):
+        if isinstance(within := getattr(wrapper, name, None), torch.optim.Optimizer):
+            return innermost_optimizer(within)
     return wrapper
 
 

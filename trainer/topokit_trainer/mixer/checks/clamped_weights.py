@@ -88,6 +88,6 @@ class ClampedWeights:
         name = next(name for name, each in self._tensors.named_parameters().items() if each is parameter)
         warn(
             f"the loop seems to clamp the parameter {name} at {bound:g}, but a round has moved it to {value:g}, and "
-            "the next forward pass has used that value. Outer steps and compressors do not keep a range; clamp again "
-            "after mix(), and inside averaged()"
+            "the next forward pass has used that value. Outer steps, compressors and the drift correction do not keep "
+            "a range; clamp again after mix(), and inside averaged()"
         )
