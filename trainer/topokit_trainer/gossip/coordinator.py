@@ -391,7 +391,7 @@ class Coordinator:
         with self._lock:
             if self._descriptions:
                 keys = [f"step {step} {self.world.rank}" for step in self._descriptions]
-                self._store.multi_set(keys, list(map(json.dumps, self._descriptions.values())))
+                self._store.multi_set(keys, list(map(json.dumps, self._descriptions.values())))  # type: ignore[attr-defined]
                 self._descriptions = {}
             self._write("begun", self._own)
 
