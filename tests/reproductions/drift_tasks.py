@@ -1,15 +1,17 @@
 """Small tasks on which nodes have different data."""
 
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from functools import cache
 from pathlib import Path
+from random import Random
 
 import torch
-from outer_tasks import LENGTH, Task, largest_files
+from outer_tasks import ENCODER, LENGTH, Task, largest_files
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+from topokit.errors import InputError
 from topokit_trainer import Data
 from topokit_trainer.runner.local.data import fashion_mnist
 from topokit_trainer.runner.local.gpt import GPT
@@ -20,6 +22,10 @@ WORDS = 1000
 PASSAGE = 12  # words
 ASCII = 128
 SAMPLES_PER_KIND = 20_000
+NOUNS = Path("/usr/share/wordnet/data.noun")
+CATEGORIES = 10
+SAMPLES_PER_CATEGORY = 1500
+DEFINITION = 12  # tokens
 
 
 def divided(inputs: Tensor, targets: Tensor, labels: Tensor, validates: bool, held_out: int = HELD_OUT) -> Data:
@@ -66,6 +72,62 @@ def three_kinds(folder: Path, validates: bool) -> Data:
     return divided(windows[:, :-1], windows[:, 1:], labels, validates, held_out=512)
 
 
+@cache
+def encoded_definitions() -> tuple[Tensor, Tensor]:
+    """Return the inputs of MiniLM's last layer for WordNet's definitions of nouns, and categories such as animals."""
+    from transformers import AutoModel, AutoTokenizer
+
+    if not NOUNS.exists():
+        raise InputError(f"{NOUNS} is missing; install Debian's package wordnet-base")
+    entries = [line for line in NOUNS.read_text().splitlines() if " | " in line]
+    Random(0).shuffle(entries)
+    texts = [entry.partition(" | ")[2] for entry in entries]
+    tokenized = AutoTokenizer.from_pretrained(ENCODER)(texts, truncation=True, max_length=DEFINITION).input_ids
+    categories = defaultdict(dict)  # a dict drops repeated definitions
+    for entry, tokens in zip(entries, tokenized, strict=True):
+        if len(tokens) == DEFINITION:
+            categories[entry.split()[1]][tuple(tokens)] = None
+    largest = sorted(categories.values(), key=len)[-CATEGORIES:]
+    samples = torch.tensor([list(category)[:SAMPLES_PER_CATEGORY] for category in largest]).flatten(0, 1)
+    model = AutoModel.from_pretrained(ENCODER).requires_grad_(False)
+    del model.encoder.layer[-1]
+    hidden = torch.cat([model(batch).last_hidden_state for batch in samples.split(128)])
+    return hidden, torch.arange(CATEGORIES).repeat_interleave(SAMPLES_PER_CATEGORY)
+
+
+@cache
+def definitions(folder: Path, validates: bool) -> Data:
+    hidden, labels = encoded_definitions()
+    return divided(hidden, labels, labels, validates)
+
+
+class LastLayer(nn.Module):
+    """A BERT's last layer and a new classifier. Only the first token's output is needed, so no other is computed."""
+
+    def __init__(self, layer: nn.Module) -> None:
+        super().__init__()
+        self.layer = layer
+        self.head = nn.Linear(layer.output.dense.out_features, CATEGORIES)
+
+    def forward(self, hidden: Tensor) -> Tensor:
+        attention, first = self.layer.attention.self, hidden[:, :1].contiguous()
+        projected = attention.query(first), attention.key(hidden), attention.value(hidden)
+        query, key, value = (x.unflatten(2, (attention.num_attention_heads, -1)) for x in projected)
+        weights = ((query * key).sum(3, keepdim=True) / query.shape[3] ** 0.5).softmax(1)
+        first = self.layer.attention.output((weights * value).sum(1, keepdim=True).flatten(2), first)
+        return self.head(self.layer.feed_forward_chunk(first)[:, 0])
+
+
+def last_layer_with_lora(data: Data) -> nn.Module:
+    """Return MiniLM's last layer with LoRA of rank 8 on the queries and values."""
+    from peft import LoraConfig, inject_adapter_in_model
+    from transformers import AutoModel
+
+    config = LoraConfig(r=8, lora_alpha=16, target_modules=["query", "value"])
+    model = inject_adapter_in_model(config, AutoModel.from_pretrained(ENCODER, hidden_dropout_prob=0.0))
+    return LastLayer(model.encoder.layer[-1])
+
+
 def mlp(data: Data) -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(196, 32), nn.ReLU(), nn.Linear(32, 32), nn.ReLU(), nn.Linear(32, 10))
 
@@ -91,4 +153,5 @@ TASKS = {
     "BatchNorm": Task(small_images, with_batch_norm),
     "words": Task(passages, BagOfWords),
     "GPT": Task(three_kinds, lambda data: GPT(ASCII, LENGTH, layers=2, heads=2, width=32)),
+    "LoRA": Task(definitions, last_layer_with_lora),
 }

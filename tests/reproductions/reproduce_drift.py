@@ -1,7 +1,8 @@
 """Gossip on different data: the drift correction beside shared momentum, exact diffusion and gradient tracking.
 
 Each method's learning rate is doubled or halved until neither lowers the averaged model's validation loss on the first
-seed. The table has the test losses of three seeds. It needs TEXT=FOLDER, and takes about half a CPU hour.
+seed. The table has the test losses of three seeds. A second one has Adam's validation losses on sorted labels.
+The script needs TEXT=FOLDER and Debian's wordnet-base, downloads MiniLM, and takes about 45 CPU minutes.
 """
 
 import argparse
@@ -12,9 +13,10 @@ from functools import partial
 from pathlib import Path
 
 from drift_tasks import TASKS
-from outer_tasks import OPTIMIZERS, train_on
+from outer_tasks import OPTIMIZERS, train_on, trained
 from reproduce_ways import Runs, Setup
 from results_page import FOLDERS, command, documented, folder_of
+from torch import nn, optim
 from training_runs import RESULTS_FOLDER, Result, Results, Run, Table
 
 from topokit.errors import InputError
@@ -73,10 +75,22 @@ ROWS = (
 )
 
 
+SORTED = (
+    Setup("MLP", "MLP", STEPS, 128, 0.001, {"partition": "sorted"}),
+    Setup("MiniLM with LoRA", "LoRA", 300, 64, 0.001, {"partition": "sorted"}),
+)
+RATES = [0.001 * 2**k for k in range(7)]  # from Adam's default
+BY_RATE = {"DDP": ("allreduce", {}), "plain": METHODS["plain"], "corrected": METHODS["corrected"]}
+
+
+def adam(model: nn.Module, lr: float) -> optim.Optimizer:
+    return optim.Adam(trained(model), lr, fused=True)
+
+
 def perform(run: Run, text: str) -> Result:
     task = TASKS[run.data]
     data = task.data(folder_of(text, "reproduce NAME=drift", "TEXT"), run.experiment == VALIDATION)
-    result = train_on(data, task, run, OPTIMIZERS[run.method], columns=("loss", OWN_LOSS))
+    result = train_on(data, task, run, (OPTIMIZERS | {"Adam": adam})[run.method], columns=("loss", OWN_LOSS))
     what = f"{run.data}, {run.method}, {run.algorithm}, lr {run.lr:g}, seed {run.seed}"
     print(f"{what}: loss {result.last('loss'):.4f}, {result.seconds:.0f} s", flush=True)
     return result
@@ -107,19 +121,39 @@ def table(runs: Runs) -> Table:
     return Table(["task", "nodes", *METHODS], rows)
 
 
+def by_rate(runs: Runs, setup: Setup, method: str) -> dict[float, float]:
+    """Return the averaged model's validation loss at each of Adam's learning rates, on a ring of 16."""
+    algorithm, options = BY_RATE[method]
+    run = replace(setup.virtual("Adam", 16, algorithm, clip=None, **options), topology="ring", experiment=VALIDATION)
+    return {lr: runs.loss(replace(run, lr=lr), SEEDS).mean for lr in RATES}
+
+
+def rates_table(runs: Runs) -> Table:
+    rows = [
+        [setup.label, method, *(f"{loss:.3f}" for loss in by_rate(runs, setup, method).values())]
+        for setup in SORTED
+        for method in BY_RATE
+    ]
+    return Table(["task", "method", *(f"{lr:g}" for lr in RATES)], rows)
+
+
+def tables(runs: Runs) -> dict[str, Table]:
+    return {"drift": table(runs), "drift-rates": rates_table(runs)}
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--text", default="", help=FOLDERS["TEXT"])
     parser.add_argument("--results", type=Path, default=RESULTS, help="with another file, the manual is not changed")
     options = parser.parse_args(arguments)
     try:
-        made = table(Runs(Results(options.results), partial(perform, text=options.text)))
+        made = tables(Runs(Results(options.results), partial(perform, text=options.text)))
     except InputError as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
-    print(made.markdown)
+    print(*(each.markdown for each in made.values()), sep="\n\n")
     if options.results.resolve() == RESULTS.resolve():
-        for path, text in documented({"drift": made}).items():
+        for path, text in documented(made).items():
             path.write_text(text)
     return 0
 
