@@ -11,8 +11,9 @@ import numpy as np
 
 from topokit.errors import InputError, count, located, warn_of
 from topokit.matrix import FloatArray, IntArray
-from topokit.node_names import NodeNames
+from topokit.node_names import NodeNames, spelled
 from topokit.skew.counts import FEWEST_INDICES, LabelCounts, as_label_counts
+from topokit.text.columns import counts_up
 from topokit.text.files import as_text, read_bytes, read_json, read_number, read_table
 
 NPY, ZIP, PICKLE = b"\x93NUMPY", b"PK", b"\x80"  # the first bytes of these files
@@ -26,6 +27,13 @@ class SampleLists:
 
     lists: Sequence[FloatArray]
     names: Sequence[str] | None = None
+
+    def unsorted(self, names: NodeNames) -> SampleLists:
+        """Return lists that match as in topokit 0.10, in which ids such as 101, 17 and 9 kept the file's order."""
+        ids = list(map(spelled, self.names or ()))
+        if counts_up(sorted(sorted(ids), key=len)) or not names.match(ids, "sample indices").note:
+            return self
+        return SampleLists(self.lists, [f"id {name}" for name in ids])
 
     def of_nodes(self, names: NodeNames, samples: int) -> tuple[list[IntArray], str]:
         """Check that the lists split a dataset of `samples` samples.

@@ -16,13 +16,15 @@ from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
-from topokit.text.files import write_bytes
+from topokit.text.files import read_bytes, write_bytes
 from topokit.text.frames import is_frame
 
 if TYPE_CHECKING:
     from topokit.skew import LabelCounts
 
 NAME = re.compile(r"partition-[0-9a-f]{16}\.(json|csv)")
+RULE_FILE = ".partition-rule"
+RULE = "0.11"
 FORMS = "each node's sample indices or label counts, as lists, arrays or a dictionary"
 
 
@@ -66,6 +68,20 @@ def save_partition(partition: str, folder: Path) -> None:
     """Write the file of a split that a script has passed."""
     if isinstance(partition, GivenPartition):
         write_bytes(folder / partition, partition.content)
+
+
+def matching_rule(folder: Path | None, overwrite: bool) -> str:
+    """Return the release whose rule matches a split's rows with the nodes: that with which the run began."""
+    if folder is None or overwrite or not (folder / "config.json").exists():
+        return RULE
+    if (folder / RULE_FILE).exists():
+        return read_bytes(folder / RULE_FILE).decode()
+    return "0.10" if b'"node": null' in read_bytes(folder / "config.json") else "0.9"  # 0.10 added this setting
+
+
+def save_rule(folder: Path, overwrite: bool) -> None:
+    """Record `matching_rule`, before the run rewrites its settings."""
+    write_bytes(folder / RULE_FILE, matching_rule(folder, overwrite).encode())
 
 
 def is_given(partition: str) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sized
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -21,7 +22,7 @@ from topokit.text.files import read_bytes
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.config import TrainConfig
-from topokit_trainer.runner.given_partition import GivenPartition, is_given
+from topokit_trainer.runner.given_partition import RULE, GivenPartition, is_given, matching_rule
 from topokit_trainer.runner.local.data import Data, labels_of, validation_samples
 from topokit_trainer.runner.local.samples import Samples
 
@@ -46,12 +47,14 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_example: b
         is_held[validation_samples(data)] = True
     found = _read(config, lambda: _count_classes(data.train))
     name = "partition" if isinstance(config.partition, GivenPartition) else config.partition
+    rule = matching_rule(config.out, config.overwrite)
+    names = schedule.names if rule == RULE else replace(schedule.names, is_given=False)  # older rules refused less
     with located(name):
         if isinstance(found, LabelCounts):
-            counts = found.of_nodes(schedule.nodes, schedule.names)
+            counts = found.of_nodes(schedule.nodes, names)
             shares, notes = _drawn(counts, data.train, is_held, config.seed, is_example)
         else:
-            shares, note = found.of_nodes(schedule.names, size)
+            shares, note = (found.unsorted(names) if rule == "0.10" else found).of_nodes(names, size)
             notes = ["read sample indices", *filter(None, [note])]
         position = np.cumsum(~is_held) - 1  # of each sample, once the validation samples are removed
         shares = [position[share[~is_held[share]]] for share in shares]

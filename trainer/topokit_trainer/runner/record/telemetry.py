@@ -16,7 +16,8 @@ from topokit.text.files import read_bytes, write_text
 from topokit.text.tables import to_csv
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_file import write_run
-from topokit_trainer.runner.given_partition import save_partition
+from topokit_trainer.runner.given_partition import save_partition, save_rule
+from topokit_trainer.runner.option_values import PARTITIONS
 
 if TYPE_CHECKING:
     from torch import nn
@@ -140,6 +141,8 @@ class RunFolder:
         if self.path is None:
             return
         make_folder(self.path)
+        if config.partition not in PARTITIONS:
+            save_rule(self.path, config.overwrite)
         config = config.canonical()
         settings = config.to_dict() | {"engine": engine} | ({"given": dict(given)} if given else {})
         settings[CODE] = self.code
