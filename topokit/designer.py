@@ -140,7 +140,7 @@ def _of_built(
     """Create the schedule of what a topology's function returned: links, a graph, matrices or a kind of rounds."""
     if isinstance(built, Links):
         schedule = design_links(built, weights, weight_options)
-        return replace(schedule, provenance={**schedule.provenance, **provenance})
+        return schedule.recording(**provenance)
     if isinstance(built, (nx.Graph, sparse.sparray)):
         default = entry.weights or "metropolis-hastings"
         if default == "metropolis-hastings" and isinstance(built, nx.DiGraph):
@@ -212,16 +212,14 @@ def design_links(links: Links, weights: str | None = None, weight_options: Mappi
         advice = advice_on_strays(links) if links.form else []
         raise GraphError("; ".join([str(error), *advice, *links.notes])) from None
     if not links.form:
-        return (
-            replace(schedule, provenance={**schedule.provenance, **links.provenance}) if links.provenance else schedule
-        )
+        return schedule.recording(**links.provenance)
     form = f"a directed {links.form}" if links.directed else f"an undirected {links.form}"
     rounds = f" and {count(len(links.rounds), 'round')}" if links.rounds else ""
-    reading = f"read as {form} of {count(links.nodes, 'node')}{rounds}, with {schedule.provenance['weights']} weights"
+    reading = f"read as {form} of {count(links.nodes, 'node')}{rounds}, with {schedule.origin.weights} weights"
     if form in ("an undirected edge list", "an undirected adjacency list") and not links.losses:
         reading += "; for one-way links, pass --directed"
     notes = [reading, *links.notes, *schedule.notes]
-    return replace(schedule, provenance={**schedule.provenance, **links.provenance, "notes": notes})
+    return schedule.recording(**links.provenance, notes=notes)
 
 
 def _design_rounds(links: Links, weights: str | None, options: Mapping[str, Any] | None) -> Schedule:
@@ -401,7 +399,7 @@ def _repeated(rounds: Sequence[MatrixLike], mixing: Mixing, provenance: dict[str
 
 def was_interrupted(schedule: Schedule) -> bool:
     """Return whether Ctrl-C interrupted the search or optimisation that produced a schedule."""
-    return "interrupt" in (schedule.provenance.get(part, {}).get("stopped") for part in ("optimality", "search"))
+    return schedule.origin.was_stopped_by("interrupt")
 
 
 def finished(schedule: Schedule) -> Schedule:

@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 
 from topokit.errors import InputError, located
-from topokit.graphs.sketch import links_in
 from topokit.kinds.failing import Failing, check_probability, links_of
 from topokit.matrix import IntArray
 from topokit.names import ScheduleLike, as_schedule, is_name
@@ -96,4 +95,4 @@ def with_failures(
 def _links_of(schedule: Schedule) -> IntArray:
     """Return the links of the user's graph, shape (m, 2), as far as the schedule knows them."""
     used = (links_of(W)[2] for W in schedule.rule.connections() or ())
-    return np.concatenate([links_in(schedule.provenance, schedule.nodes), *used])
+    return np.concatenate([schedule.graph_links, *used])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import wraps
 from typing import Any
@@ -146,8 +146,7 @@ def analyze(
     what = _schedule_of(what, nodes, weights=weights, header=header, round_length=round_length)
     with threads_for(what):
         lazy = lazy_report(what, name or ("matrix" if one_matrix else what.name), seed, label_counts, memory)
-        figures: dict[str, Any] = lazy.figures() | {"hash": None if one_matrix else what.content_hash, "goal": goal}
-    return Report(**figures)  # a new report, because the lazy one keeps all mixing matrices in memory
+        return lazy._completed().having(hash=None if one_matrix else what.content_hash, goal=goal)
 
 
 def threads_for(schedule: Schedule) -> AbstractContextManager[object]:
@@ -171,7 +170,7 @@ def lazy_report(
         ordered = counts.of_nodes(schedule.nodes, schedule.names)
         report = report.having(disagreement=data_disagreement(schedule, ordered), _label_counts=ordered)
         on_counts = [*unseen_notes(counts, label_counts), *ordered.notes[len(counts.notes) :]]
-    if isinstance(rule := schedule.provenance.get("weights"), str) and rule != "given":
+    if (rule := schedule.origin.weights) not in (None, "given"):
         report = report.having(weighting=rule)
     if isinstance(schedule.rule, Failing) and report.failures is not None:
         report = report.having(failures=with_worst_case(schedule.rule, report.failures))
@@ -212,10 +211,10 @@ def _unverified_claims(schedule: Schedule, *, is_certified: bool) -> tuple[str, 
     notes = []
     if unchecked := ", ".join(schedule.unchecked):
         notes.append(f"these claims were not checked, because that would take too long: {unchecked}")
-    for part, told in (("optimality", "weights"), ("search", "learned")):
-        found = schedule.provenance.get(part)
-        if isinstance(found, Mapping) and "summary" in found and not (part == "optimality" and is_certified):
-            notes.append(f"{told}, according to the file: {found['summary']}")
+    if schedule.origin.optimality.summary and not is_certified:
+        notes.append(f"weights, according to the file: {schedule.origin.optimality.summary}")
+    if schedule.origin.search.summary:
+        notes.append(f"learned, according to the file: {schedule.origin.search.summary}")
     return tuple(notes)
 
 
@@ -259,7 +258,7 @@ def spectral_gap(matrix: ScheduleLike, nodes: int | None = None, *, weights: str
     if measured.gap_per_round is None:
         why = measured.notes[-1] if measured.notes else f"its rounds are for {schedule.mixing} methods"
         raise InputError(f"{schedule.name} has no spectral gap: {why}")
-    if LOWER_BOUND in measured.notes:
+    if measured._is_lower_bound:
         warnings.warn(f"{schedule.name}: {LOWER_BOUND}", RuntimeWarning, stacklevel=3)
     return measured.gap_per_round
 

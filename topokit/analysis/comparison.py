@@ -242,8 +242,8 @@ class _Analysis(NamedTuple):
             timed = report.having(worst_case_rounds=None) if failures else report
             report = report.having(prediction=predict(schedule, self.network, self.size, report=timed))
         cells |= {
-            "weights": schedule.provenance.get("weights"),
-            "seed": schedule.provenance.get("seed"),
+            "weights": schedule.origin.weights,
+            "seed": schedule.origin.seed,
             "name": name,
             "bytes_per_node": None if self.size is None else bytes_per_node(schedule, self.size).mean,
         }
@@ -333,9 +333,9 @@ def _notes_on_gaps(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[s
     if chosen and all(column.key != "gap_per_round" for column in chosen):
         return []
     reports = [row.report for row in rows if row.report is not None and row.report.period]
-    doubts = (f"{each.name}: {note}" for each in reports for note in each.notes if note.startswith((LOWER_BOUND, RATE)))
-    notes = list(dict.fromkeys(doubts))
-    counted = [report for report in reports if LOWER_BOUND not in report.notes]
+    doubts = ((each.name, LOWER_BOUND if each._is_lower_bound else each._unknown.get(RATE)) for each in reports)
+    notes = list(dict.fromkeys(f"{name}: {doubt}" for name, doubt in doubts if doubt))
+    counted = [report for report in reports if not report._is_lower_bound]
     for one, other in permutations(counted, 2):
         if one.nodes == other.nodes and _is_underrated(one, other):
             notes.append(
@@ -368,10 +368,10 @@ def _shown_columns(
         chosen += [ROUNDS_TO_AGREE] if goal == "agreement" else []
     failures = [column for column in FAILURES if any(column.key in row.cells for row in rows)]
     shown = [NAME, *(VARIED if swept else ()), *failures, *chosen]
-    weightings = {schedule.provenance.get("weights") for schedule in schedules} - {None}
+    weightings = {schedule.origin.weights for schedule in schedules} - {None}
     if len(weightings) > 1:
         shown += columns_named(["weights"])
-    if any(row.report and LOWER_BOUND in row.report.notes for row in rows):  # tables and plots do not show the notes
+    if any(row.report and row.report._is_lower_bound for row in rows):  # tables and plots do not show the notes
         shown = list(map(_as_bound, shown))
     return tuple(dict.fromkeys(shown))
 

@@ -138,7 +138,7 @@ def remaining_schedule(before: Schedule, lost: Sequence[int]) -> Schedule:
     >>> remaining_schedule(design("ring", 5), [0]) == design("path", 4)
     True
     """
-    rule = before.provenance.get("weights")
+    rule = before.origin.weights
     union = _links(before)
     if before.period == 1:
         living = np.delete(np.arange(before.nodes), lost)

@@ -40,7 +40,7 @@ ROUNDING = 1e-13  # approximate rounding error of a computed norm near 1
 ONE_SIDED_ROUNDING = 1e-11  # a smaller gap from an eigenvalue near 1 has fewer than four correct digits
 CLOSE = 1e-5  # bounds that are closer than this, relative to the spectral gap, are not printed
 LISTED = 8  # maximum number of rounds whose values are printed one by one
-RATE = "the rate"  # begins the note on a gap of push-sum that is not known
+RATE = "the rate"  # the gap of push-sum, in a note that it is not known
 LOWER_BOUND = "the spectral gap may be larger: following the error far enough, with enough digits, takes too long"
 
 
@@ -75,6 +75,12 @@ class Rates(Structure):
             return _dense_rates(W)
         found = self._spectrum_of(W)
         return (None, None, None) if found is None else (found.slem, found.gap, found.beta)
+
+    _is_lower_bound = False  # whether the gap that was computed may be too small
+
+    def _note_lower_bound(self) -> None:
+        vars(self)["_is_lower_bound"] = True
+        self._note(LOWER_BOUND)
 
     @cached_property
     def slem(self) -> float | None:
@@ -140,7 +146,7 @@ class Rates(Structure):
             return f"{gap:.4g} (SLEM {factor(self.slem)}, beta {factor(self.beta)})"
         if self._one_sided:
             return f"{gap:.4g} per round, in the long run"
-        if gap > 1 - (self.contraction_per_round or 0) + CLOSE and LOWER_BOUND not in self.notes:
+        if gap > 1 - (self.contraction_per_round or 0) + CLOSE and not self._is_lower_bound:
             return f"{gap:.4g} per round, on average until the error is {FACTOR} times smaller"
         return f"{gap:.4g} per round"
 
@@ -237,7 +243,7 @@ class Rates(Structure):
         if self.exact_averaging:
             return self._norm.value if self.period == 1 else 0.0  # the root of a rounding error would be meaningless
         if not self._norm.accurate:
-            self._note(LOWER_BOUND)
+            self._note_lower_bound()
         return self._norm.per_round
 
     @cached_property
@@ -279,7 +285,7 @@ class Rates(Structure):
         if gap > 1 - ROUNDING and self._averages and not self.exact_averaging and self._sustained_rate():
             return min(gap, 1 - EPS)  # the gap 1 means exact averaging
         if abs(gap) < (ONE_SIDED_ROUNDING if self._one_sided else ROUNDING) and self._must_converge():
-            self._note(LOWER_BOUND)
+            self._note_lower_bound()
             return 0.0
         return float(round(gap)) if abs(gap - round(gap)) < ROUNDING else gap
 
@@ -298,7 +304,7 @@ class Rates(Structure):
         if not is_small(rounds):
             found = self._attempt("the contraction of several periods", sustained_contraction, rounds, FACTOR)
             if found is None or not found[1]:
-                self._note(LOWER_BOUND)
+                self._note_lower_bound()
             return rate if found is None else found[0]
         if is_normal(product := period_product(rounds)) or self.worst_case_rounds is None:
             return rate

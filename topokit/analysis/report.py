@@ -161,6 +161,11 @@ class Report(Costs):
         found = {each.name: getattr(self, each.name) for each in fields(self)}
         return found | {"notes": self.notes}
 
+    def _completed(self) -> Report:
+        """Compute all metrics. Unlike a lazy report, the result keeps no mixing matrices in memory."""
+        report = Report(**self.figures())
+        return report.having(_memory=self._memory, _is_lower_bound=self._is_lower_bound, _unknown=dict(self._unknown))
+
     def having(self, **figures: Any) -> Self:
         """Return a copy with some metrics replaced. Unlike `dataclasses.replace`, this computes no other metrics."""
         changed = copy(self)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from types import MappingProxyType
 from typing import Any, ParamSpec, Self, TypeVar
 
 import numpy as np
@@ -64,6 +65,7 @@ class Structure:
 
     _rule: Kind
     _cycle: Sequence[MixingMatrix] = ()  # the rounds of a period
+    _unknown: Mapping[str, str] = MappingProxyType({})  # the note on each metric that could not be computed
     _random = False  # whether rounds are random
     _plain = False  # whether rounds are x <- W x with doubly stochastic W, as all convergence rates assume
     _averages = False  # whether the period is `_plain`, or has two copies per node and averages the first
@@ -109,7 +111,8 @@ class Structure:
         try:
             return find(*values, **named)
         except ConvergenceError as error:
-            self._note(f"{what} is not known: {error}")
+            vars(self)["_unknown"] = {**self._unknown, what: f"{what} is not known: {error}"}
+            self._note(self._unknown[what])
             return None
 
     @property

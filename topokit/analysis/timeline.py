@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from topokit.errors import count
@@ -35,11 +34,9 @@ class Timeline:
     def of(cls, schedule: Schedule) -> Timeline | None:
         """Return the timeline of a schedule that was made from a trace, and None for any other."""
         period = (schedule.rule.base if isinstance(schedule.rule, Failing) else schedule.rule).period or 0
-        times = schedule.provenance.get("trace")
-        length = times.get("round_seconds") if isinstance(times, Mapping) else None
-        if period and isinstance(length, int | float) and length > 0:
+        if period and (length := schedule.origin.round_seconds or 0) > 0:
             return cls(period, length)
-        rule = schedule.provenance.get("weights")
+        rule = schedule.origin.weights
         return cls(period) if period > SHORT and rule in RULES and rule != "given" else None
 
     def needing(self, rounds: int | None) -> Timeline:

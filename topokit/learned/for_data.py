@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 from scipy import sparse
@@ -122,7 +122,7 @@ def learn_for_data(
     summary = f"{kind} for the data: disagreement {value:.4g}{ENDINGS.get(searches.stopped, '')}"
     said = {"objective": "disagreement", "value": value, "seed": seed, "stopped": searches.stopped, "summary": summary}
     names = {"labels": list(counts.names)} if counts.names else {}
-    return replace(schedule, provenance={**schedule.provenance, "search": said, **names})
+    return schedule.recording(search=said, **names)
 
 
 def _limits_only_the_degree(limits: Limits) -> bool:

@@ -8,9 +8,6 @@ from typing import Any
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
 
-# Provenance keys that show that a schedule was optimised, searched or modified, or has node labels.
-CHANGED = {"labels", "of", "optimality", "packing", "search", "without"}
-
 
 def design_command(schedule: Schedule) -> str | None:
     """Return the ``topokit design`` command that reproduces a schedule, or None.
@@ -19,16 +16,16 @@ def design_command(schedule: Schedule) -> str | None:
     """
     if schedule.kind == "failures":
         return None
-    told = schedule.provenance
-    name, given, seed = (told.get(key) for key in ("topology", "parameters", "seed"))
-    if not isinstance(name, str) or not isinstance(given, dict) or told.keys() & CHANGED or not TOPOLOGIES.knows(name):
+    origin = schedule.origin
+    name, given, seed = origin.topology, origin.parameters, origin.seed
+    if name is None or given is None or origin.is_changed or not TOPOLOGIES.knows(name):
         return None
     entry, preset = TOPOLOGIES.resolve(name)
     if entry.takes_graph and not TOPOLOGIES.knows(str(given.get("graph"))):  # the user's own graph
         return None
     words = ["topokit", "design", "--topology", name, "--nodes", str(schedule.nodes)]
-    if entry.leaves_weights and told.get("weights") != entry.weights:
-        words += ["--weights", str(told.get("weights"))]
+    if entry.leaves_weights and origin.weights != entry.weights:
+        words += ["--weights", str(origin.weights)]
     for key, value in given.items():
         if key not in preset and _typed(value) != _typed(entry.parameters.get(key)):
             words += ["-p", f"{key}={_typed(value)}"]

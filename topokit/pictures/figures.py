@@ -80,7 +80,7 @@ def labelled(schedules: Schedules, nodes: int | None = None, weights: Weights = 
         if len(rules) == 1 and (isinstance(item, str) or is_name(item)):
             details.append(name_of(item))
         else:
-            details.append(str(schedule.provenance.get("weights", schedule.kind)))
+            details.append(schedule.origin.weights or schedule.kind)
     if not made:
         raise InputError("there is nothing to plot: no schedule was given")
     return dict(zip(distinct(names, details), made, strict=True))
@@ -146,12 +146,12 @@ def _colour_key(schedule: Schedule | None) -> tuple[str, bool, str, str, int]:
     """Return a sort key that starts with the topology's name, so that colours do not depend on the input order."""
     if schedule is None:
         return "all-reduce", False, "", "", 0
-    name = str(schedule.provenance.get("topology"))
-    weights = schedule.provenance.get("weights")
+    name = str(schedule.origin.topology)
+    weights = schedule.origin.weights
     usual = TOPOLOGIES[name].weights if name in TOPOLOGIES else "metropolis-hastings"
-    if name not in COMMON and (rival := f"rival {schedule.provenance.get('rival')}") in RIVALS:
+    if name not in COMMON and (rival := f"rival {schedule.origin.rival}") in RIVALS:
         name = rival
-    return name, weights != usual, str(weights), str(schedule.provenance.get("parameters")), schedule.nodes
+    return name, weights != usual, str(weights), str(schedule.origin.parameters), schedule.nodes
 
 
 def _preferred(topology: str) -> list[int]:

@@ -12,7 +12,6 @@ from scipy.sparse.csgraph import shortest_path
 from scipy.spatial import KDTree
 
 from topokit.errors import InputError
-from topokit.graphs.sketch import links_in, positions_in
 from topokit.kinds import Matchings, Pairwise
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
@@ -50,7 +49,7 @@ def lay_out(schedule: Schedule, layout: str = "auto") -> GraphLayout:
         raise InputError(f"there is no layout {layout!r}; expected one of {', '.join(LAYOUTS)}")
     n, edges = schedule.nodes, union_edges(schedule)
     if layout == "auto":
-        if (given := positions_in(schedule.provenance, n)) is not None:
+        if (given := schedule.positions) is not None:
             return GraphLayout("given", _separated(_normalised(given), HIDDEN))
         if (hosts := _hosts(schedule)) is not None:
             return GraphLayout("hosts", grouped(n, hosts), hosts)
@@ -80,7 +79,7 @@ def _suiting(schedule: Schedule, edges: IntArray) -> str:
         return "star"
     rule = schedule.rule.base if isinstance(schedule.rule, Failing) else schedule.rule
     one_graph = rule.period == 1 or isinstance(rule, (Matchings, Pairwise))
-    one_graph |= len(links_in(schedule.provenance, n)) > 0
+    one_graph |= len(schedule.graph_links) > 0
     # A spring layout turns a dense graph into a ball, in which edges cannot avoid the nodes.
     if not one_graph or 2 * len(edges) > n * max(n / 4, 8):
         return "circle"
@@ -109,7 +108,7 @@ def union_edges(schedule: Schedule) -> IntArray:
     The result is empty for random schedules without a fixed graph, such as random matchings.
     """
     n = schedule.nodes
-    keys = [np.sort(links_in(schedule.provenance, n)) @ (n, 1)]
+    keys = [np.sort(schedule.graph_links) @ (n, 1)]
     for W in schedule.rule.connections() or ():
         u, v = W.target[W.weight != 0] % n, W.source[W.weight != 0] % n
         keys.append((np.minimum(u, v) * n + np.maximum(u, v))[u != v])
@@ -139,9 +138,9 @@ def _hosts(schedule: Schedule) -> tuple[IntArray, ...] | None:
             of.setdefault(place.host, []).append(place.node)
         if None not in of and 1 < len(of) < n:
             return tuple(np.array(sorted(nodes)) for nodes in of.values())
-    if schedule.provenance.get("topology") in ("two-level", "inner-outer-exponential"):
-        given = schedule.provenance.get("parameters")
-        sides = [given.get(side) for side in ("hosts", "gpus")] if isinstance(given, dict) else []
+    if schedule.origin.topology in ("two-level", "inner-outer-exponential"):
+        given = schedule.origin.parameters
+        sides = [given.get(side) for side in ("hosts", "gpus")] if given else []
         # A file's values may be invalid.
         if all(side is None or (isinstance(side, int) and side > 0) for side in sides):
             hosts, gpus = rectangle(n, *sides)

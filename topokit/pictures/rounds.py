@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from topokit.errors import InputError, count
-from topokit.graphs.sketch import links_in
 from topokit.kinds import Matchings, Pairwise, Teleport, Trees
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
@@ -196,7 +195,7 @@ def _prepare(label: str, schedule: Schedule, rounds: Sequence[int] | None, layou
     if weights.size > MAX_EDGES:
         drawn = f"{weights.size} edges in {count(len(rounds), 'round')}"
         raise InputError(f"{label} has {drawn}; at most {MAX_EDGES} edges can be drawn")
-    on_graph = len(links_in(schedule.provenance, schedule.nodes)) > 0
+    on_graph = len(schedule.graph_links) > 0
     has_graph = on_graph or isinstance(schedule.rule, (Matchings, Pairwise))
     possible = union_edges(schedule) if has_graph else np.zeros((0, 2), dtype=np.int64)
     drawing = Drawing(lay_out(schedule, layout), rounds, edges, possible, on_graph=on_graph)

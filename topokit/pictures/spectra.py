@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from topokit.analysis.rates import LOWER_BOUND, RATE
+from topokit.analysis.rates import RATE
 from topokit.analysis.report import Report
 from topokit.convergence.expectation import expected_eigenvalues
 from topokit.convergence.push_sum import reliable_eigenvalues
@@ -133,7 +133,7 @@ def _spectrum(schedule: Schedule, report: Report) -> SpectrumOfPeriod | str:
     if report.doubly_stochastic or reversible_eigenvalues(rounds) is not None:
         normal, values = spectrum_per_round(rounds)
     elif report.gap_per_round is None:
-        why = next((note for note in report.notes if note.startswith(RATE)), "some weights are negative")
+        why = report._unknown.get(RATE, "some weights are negative")
         return f"has no known gap: {why}; plot its consensus instead"
     else:
         normal, values = True, reliable_eigenvalues(rounds)
@@ -175,7 +175,7 @@ def draw_spectra(axes: Axes, spectra: Spectra) -> None:
             shown.append(row.spectrum)
         if (gap := row.report.gap_per_round) is not None:
             _mark_gap(axes, y, row, gap)
-            sign = "≥ " if LOWER_BOUND in row.report.notes else ""
+            sign = "≥ " if row.report._is_lower_bound else ""
             _add_gap_legend(axes, y, row.colour, f"{sign}{gap:.4g}", size)
     reach = 1.03 * max([1.0, *(np.abs(each.values).max(initial=0.0) for each in shown)])
     periodic = any(each.period > 1 for each in shown)

@@ -213,7 +213,7 @@ class Plan:
         margin = HOOK_MARGIN if self.is_pytorch_ddp else MARGIN
         if self.method.overlap:
             margin *= MARGIN
-        if "packing" in self.schedule.provenance:
+        if self.schedule.origin.is_packed:
             margin *= FILE_MARGIN
         return margin
 

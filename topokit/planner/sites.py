@@ -218,7 +218,7 @@ def _with_quorums(cluster: Cluster, plans: Sequence[Plan]) -> Iterator[Plan]:
     """Turn plans for fixed ranks into plans for sites, which need a quorum at both ends and for an outer step."""
     quorum = 2 * cluster.exchanges.longest_latency
     # Sites begin with the even trees, and design others only if links are missing or turn out to be slow.
-    even = [plan for plan in plans if "packing" not in plan.schedule.provenance]
+    even = [plan for plan in plans if not plan.schedule.origin.is_packed]
     for plan in even or plans:
         waiting = 0.0 if plan.algorithm == GRADIENTS else plan.method.fragments * quorum
         yield replace(

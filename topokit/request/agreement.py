@@ -103,7 +103,7 @@ class Agreement(Judge):
         if found.rounds is not None or self.request.form.is_free:
             return self.judged(found)
         found = self.judged(_at_most(found, schedule))
-        return replace(found, why=f"{found.why}; {ONLY_A_BOUND}") if found.ranked else found
+        return replace(found, why=f"{found.why}; {ONLY_A_BOUND}", is_bound=True) if found.ranked else found
 
     def best_of(self, variants: Iterable[Candidate]) -> Candidate:
         """Return the best of some candidates, after adding their seconds and the failures, if there are any."""

@@ -26,7 +26,7 @@ def chosen(request: Request) -> Schedule:
 def chosen_candidate(judge: Judge) -> Iterator[Candidate]:
     """Yield the user's choice, so that it is measured by the goal."""
     schedule, weights = finished(chosen(judge.request)), judge.request.weights
-    yield judge.measured(schedule.provenance["topology"], {"weights": weights} if weights else {}, schedule)
+    yield judge.measured(str(schedule.origin.topology), {"weights": weights} if weights else {}, schedule)
 
 
 def _with_choices(request: Request) -> Schedule:

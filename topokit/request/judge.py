@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any
 
@@ -16,7 +15,7 @@ from topokit.request.links import other_nodes
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, Recommendation
 from topokit.schedule import Schedule
-from topokit.system.search import ENDINGS, Search, deadline_of
+from topokit.system.search import Search, deadline_of
 
 SEARCH_SECONDS = 60.0  # default time limit of all searches of a ranking together
 FEWEST_SECONDS = 1e-3
@@ -65,13 +64,10 @@ class Judge(ABC):
         self.say(f"trying {Candidate(name, parameters, False, '').label}")
         try:
             schedule = finished(build())
-            found = self.measured(
-                name, parameters, replace(schedule, provenance={**schedule.provenance, **self._known})
-            )
+            found = self.measured(name, parameters, schedule.recording(**self._known))
         except (InputError, ConvergenceError) as error:
             return Candidate(name, parameters, False, str(error))
-        stops = (schedule.provenance.get(part, {}).get("stopped") for part in ("optimality", "search"))
-        return replace(found, why=found.why + ENDINGS["time"]) if "time" in stops else found
+        return found.cut_short() if schedule.origin.was_stopped_by("time") else found
 
     def try_search(
         self, name: str, parameters: Mapping[str, Any], search: Callable[[float], Schedule], share: float
@@ -79,7 +75,7 @@ class Judge(ABC):
         """Like `try_build`, for a search that takes a time limit. It does not start if no time is left."""
         seconds = self.seconds(share)
         if seconds == FEWEST_SECONDS:
-            return Candidate(name, parameters, False, "not searched" + ENDINGS["time"])
+            return Candidate(name, parameters, False, "not searched").cut_short()
         return self.try_build(name, parameters, partial(search, seconds))
 
     def seconds(self, share: float) -> float:

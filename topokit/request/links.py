@@ -40,7 +40,7 @@ def links_in_schedule(schedule: Schedule) -> Links:
     """Return the links of a schedule that repeats one round."""
     if schedule.period != 1:
         raise InputError(f"expected the links that exist as one graph, but the rounds of {schedule.name} differ")
-    name = str(schedule.provenance.get("topology", "graph"))
+    name = schedule.origin.topology or "graph"
     return Links(graph_of(schedule), name=name, provenance=other_nodes(schedule.provenance))
 
 

@@ -232,7 +232,7 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
             return None
         sizes.RANKING_ON_LINKS.check(self.nodes)
         graph = graph_of(self.plain) if self.links is None else self.links.merged()
-        return without_values(graph, str(self.plain.provenance["topology"]))
+        return without_values(graph, str(self.plain.origin.topology))
 
     @cached_property
     def possible_peers(self) -> int:

@@ -23,7 +23,6 @@ from topokit.request.ranking import Candidate, misfit
 from topokit.schedule import Schedule
 from topokit.skew.memories import AGREEMENT_MEMORY, MEMORY
 from topokit.spectral import DENSE_LIMIT
-from topokit.system.search import ENDINGS
 
 ALL_LINKS, MATCHA = "all-links", "matcha"
 COLOURING, RANDOM_PAIRS = "edge-colouring", "random-pairs"
@@ -55,7 +54,7 @@ def simple_rules(judge: Judge) -> Iterator[Candidate]:
     for peers in _fewer_than_all(judge):
         yield _with_best_weight(judge, COLOURING, peers, colour_classes(nodes, edges, peers))
         if _is_late(judge):
-            yield Candidate(RANDOM_PAIRS, {"peers": peers}, False, "not tried" + ENDINGS["time"])
+            yield Candidate(RANDOM_PAIRS, {"peers": peers}, False, "not tried").cut_short()
         else:
             yield _with_best_weight(judge, RANDOM_PAIRS, peers, random_pairs(nodes, edges, peers, seed))
 
@@ -84,7 +83,7 @@ def _with_best_weight(judge: Judge, name: str, peers: int, rounds: list[IntArray
         if (best := min(tried, key=judge.sort_key)).ranked and best is not tried[-1]:
             break
         if len(tried) < len(PASSED_ON) and _is_late(judge):
-            return replace(best, why=best.why + ENDINGS["time"])
+            return best.cut_short()
     return best
 
 
@@ -106,7 +105,7 @@ def weightings(judge: Judge) -> Iterator[Candidate]:
     rules = ("balanced",) if graph.is_directed() else rules
     if request.form.for_training and not graph.is_directed():
         yield Candidate(ALL_LINKS, {"weights": ",".join(SIGNED_RULES)}, False, "not tried: they may be negative")
-    if (plain := request.plain) is not None and (own := plain.provenance.get("weights", "own")) not in rules:
+    if (plain := request.plain) is not None and (own := plain.origin.weights or "own") not in rules:
         yield judge.try_build(ALL_LINKS, {"weights": own}, lambda: plain)  # as those of de-bruijn, which no rule finds
     for rule in rules:
         options = {} if WEIGHTS[rule].optimise is None else {"time_limit": judge.seconds(SOLVER_SHARE)}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 
 from topokit.errors import InputError
 from topokit.learned import Placement, keep_links, place, place_for_data
@@ -63,7 +62,7 @@ def placed(schedule: Schedule, request: Request) -> tuple[Schedule, Placement]:
     found = place(schedule, network, size, seed=request.seed, deadline=deadline, tell=caller.progress, pinned=pinned)
     caller.note(found.sentence())
     hosts, moved = {host.name for host in network.hosts}, found.permutation.tolist() != list(range(schedule.nodes))
-    if moved and hosts == set(schedule.provenance.get("labels", ())):
+    if moved and hosts == set(schedule.labels or ()):
         caller.note(
             caller.spelled(
                 "{place} moved machines to other positions in the graph, so its edges now connect different machines; "
@@ -90,7 +89,7 @@ def on_machines(schedule: Schedule, request: Request) -> Schedule:
 
 
 def _named(schedule: Schedule, names: Sequence[int | str]) -> Schedule:
-    return replace(schedule, provenance={**schedule.provenance, "labels": list(names)})
+    return schedule.recording(labels=list(names))
 
 
 def _kept(schedule: Schedule, old: Schedule, request: Request) -> Schedule:

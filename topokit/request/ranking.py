@@ -15,6 +15,7 @@ from topokit.errors import count, listed
 from topokit.kinds.failing import failure_words
 from topokit.schedule import Schedule
 from topokit.skew.steady import distance_cell
+from topokit.system.search import ENDINGS
 from topokit.text.tables import Mean, to_html
 from topokit.topologies.tree_packing import TREE_PACKING
 
@@ -58,6 +59,8 @@ class Candidate:
         In a ranking for training, how to train with the schedule: ``train(best.schedule, **best.settings)``. They
         correct the drift, unless the labels are equal, every round averages exactly, or the correction is unstable on
         the schedule with its failures. They are computed on first access.
+    is_cut_short, is_bound : bool
+        Whether the time limit ended or prevented its search, and whether `rounds` is only an upper bound.
     """
 
     name: str
@@ -78,6 +81,12 @@ class Candidate:
     messages_per_round: float | None = None
     steady_distance_error: float | None = None
     settings: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    is_cut_short: bool = field(default=False, repr=False)
+    is_bound: bool = field(default=False, repr=False)
+
+    def cut_short(self) -> Candidate:
+        """Return the candidate, marked as one whose search the time limit has ended."""
+        return replace(self, why=self.why + ENDINGS["time"], is_cut_short=True)
 
     def _release_schedule(self) -> None:
         """Free the memory of the schedule; `__getattribute__` builds it again on demand."""
@@ -106,6 +115,7 @@ class Candidate:
     def to_dict(self) -> dict[str, Any]:
         """Return all attributes except the schedule as a JSON-serializable dict."""
         found = {part.name: getattr(self, part.name) for part in fields(self) if part.name != "schedule"}
+        del found["is_cut_short"], found["is_bound"]  # `why` says both
         if (failures := found.pop("failures")) is not None:
             found["failures"] = failures.to_dict()
         if self.steady_distance is None:

@@ -71,7 +71,7 @@ def learned(request: Request) -> tuple[Schedule, LearnedGraph | None]:
     if request.links is None:
         return schedule, found
     known = graph_provenance(request.links.merged(), with_links=True) | other_nodes(request.links.provenance)
-    return replace(schedule, provenance={**schedule.provenance, **known}), found
+    return schedule.recording(**known), found
 
 
 def _check_values(request: Request) -> None:

@@ -80,8 +80,8 @@ class TrainingRecommendation(Recommendation):
         if self.best is None:
             return []
         best, *others = {c.label: c for c in (self.best, *self._rivals(), *self.baselines)}.values()
-        numbered = ((c, c.schedule, {"rival": k}) for k, c in enumerate(others, start=1))
-        return [best, *(replace(c, schedule=replace(s, provenance={**s.provenance, **k})) for c, s, k in numbered if s)]
+        rivals = enumerate(others, start=1)
+        return [best, *(replace(c, schedule=c.schedule.recording(rival=k)) for k, c in rivals if c.schedule)]
 
     def _rivals(self) -> list[Candidate]:
         """Return the best candidate for each number of peers, and the best other topology with as few peers."""
@@ -127,7 +127,7 @@ def sort_key(c: Candidate) -> tuple[object, ...]:
 def with_names(schedule: Schedule, request: Request) -> Schedule:
     """Add the nodes' names, by which `topokit train` finds the hosts and the label counts."""
     names = request.names
-    return schedule if names is None else replace(schedule, provenance={**schedule.provenance, "labels": list(names)})
+    return schedule if names is None else schedule.recording(labels=list(names))
 
 
 class Training(Judge):
@@ -165,7 +165,7 @@ class Training(Judge):
         if self.request.form.is_free or self.request.network is not None:  # otherwise, it has the graph's names
             schedule = with_names(schedule, self.request)
         if self.memory != MEMORY:  # `analyze` and `compare` then measure the schedule in the same way
-            schedule = replace(schedule, provenance={**schedule.provenance, "memory": self.memory})
+            schedule = schedule.recording(memory=self.memory)
         request, found, rule = self.request, described(name, parameters, schedule), schedule.rule
         against = misfit(found, self.most_peers, request.undirected)
         if against is not None and request.graph is None:  # on given links, the baselines may break the limits

@@ -20,17 +20,19 @@ from topokit.convergence.averaging import contraction_words
 from topokit.convergence.messages import most_messages
 from topokit.convergence.proofs.exact import LONG
 from topokit.errors import InputError, ScheduleError, count, located
+from topokit.graphs.sketch import links_in, positions_in
 from topokit.kinds import Cyclic, Kind, Mixing, Sampled, Teleport, Tree, Trees
 from topokit.kinds.failing import Failing, failure_words
 from topokit.kinds.faults import check_connected, mixing_fault
 from topokit.kinds.kind import Encoder, round_content
 from topokit.kinds.rounding import given_rounds, notes_on_rounding, repaired
-from topokit.matrix import MatrixLike, MixingMatrix
+from topokit.matrix import FloatArray, IntArray, MatrixLike, MixingMatrix
 from topokit.matrix.trace import Trace, blocks_of
 from topokit.node_names import NodeNames
 from topokit.schedule.claims import Claims, check_claims, compute_claims
 from topokit.schedule.files import from_bytes, from_text, hash_of, hash_of_trace, to_text, write
 from topokit.schedule.formats import ScheduleFile
+from topokit.schedule.origin import Origin
 from topokit.text.files import read_bytes
 
 
@@ -287,7 +289,7 @@ class Schedule:
     @property
     def name(self) -> str:
         """Short display name: the topology and the number of nodes."""
-        name = f"{self.provenance.get('topology') or 'schedule'}-{self.nodes}"
+        name = f"{self.origin.topology or 'schedule'}-{self.nodes}"
         if isinstance(self.rule, Failing):
             return f"{name} ({failure_words(self.rule.link_failures, self.rule.node_failures)} fail)"
         return name
@@ -333,6 +335,31 @@ class Schedule:
     def names(self) -> NodeNames:
         """All that the nodes are called, for matching them with label counts, loss rates, hosts and ranks."""
         return NodeNames.of(self.provenance, self.nodes)
+
+    @property
+    def positions(self) -> FloatArray | None:
+        """The positions of the nodes in the user's graph, shape (n, 2), or None."""
+        return positions_in(self.provenance, self.nodes)
+
+    @property
+    def graph_links(self) -> IntArray:
+        """The links of the user's graph, shape (m, 2), if the schedule keeps them beside its rounds."""
+        return links_in(self.provenance, self.nodes)
+
+    @cached_property
+    def origin(self) -> Origin:
+        """How the schedule was made: the entries of the provenance, such as ``topology``, as typed attributes."""
+        return Origin.of(self.provenance)
+
+    def recording(self, **entries: Any) -> Schedule:
+        """Return the same rounds with further entries in the provenance.
+
+        Examples
+        --------
+        >>> Schedule.cyclic([np.full((2, 2), 0.5)]).recording(labels=["oslo", "lima"]).labels
+        ('oslo', 'lima')
+        """
+        return replace(self, provenance={**self.provenance, **entries}) if entries else self
 
     @property
     def notes(self) -> tuple[str, ...]:

@@ -159,8 +159,8 @@ def memory_for(schedules: Iterable[Schedule], memory: float | None) -> tuple[flo
     if memory is not None:
         check_memory(memory)
         return memory, []
-    stored = (schedule.provenance.get("memory") for schedule in schedules)
-    longest = max((each for each in stored if isinstance(each, float) and MEMORY < each <= MOST_MEMORY), default=None)
+    stored = (schedule.origin.memory for schedule in schedules)
+    longest = max((each for each in stored if each and MEMORY < each <= MOST_MEMORY), default=None)
     if longest is None:
         return MEMORY, []
     return longest, [f"the steady distance has the memory {longest}, as in the design's ranking; --memory changes it"]

@@ -93,4 +93,4 @@ def _label(schedule: topokit.Schedule, origin: str) -> str:
     """Return the name of a schedule, or the name of its file together with its weighting."""
     if not Path(origin).is_file() or schedule.kind == "failures":  # the name states the probabilities
         return schedule.name
-    return f"{Path(origin).name} ({schedule.provenance.get('weights') or schedule.name})"
+    return f"{Path(origin).name} ({schedule.origin.weights or schedule.name})"

@@ -141,7 +141,7 @@ def _with_gap(loss: NodeLoss, before: topokit.Schedule, lost: Sequence[int]) -> 
     if before.kind == "cyclic" and before.nodes <= LARGE:
         with suppress(InputError):  # one node is left, or the period exceeds the limits of a trace
             left = remaining_schedule(before, lost)
-            return replace(loss, remaining_gap=gap_of(left), remaining_weights=left.provenance["weights"])
+            return replace(loss, remaining_gap=gap_of(left), remaining_weights=left.origin.weights)
     return loss
 
 

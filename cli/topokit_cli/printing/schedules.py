@@ -43,7 +43,7 @@ def _got_negative_weights(schedule: Schedule) -> bool:
     from topokit.matrix.trace import blocks_of
     from topokit.registry import WEIGHTS
 
-    if schedule.kind != "cyclic" or schedule.provenance.get("weights", "") not in WEIGHTS:
+    if schedule.kind != "cyclic" or (schedule.origin.weights or "") not in WEIGHTS:
         return False
     return any(W.weight.min() < -ROUNDING for W in blocks_of(schedule.rule.connections() or ()))
 

@@ -87,8 +87,8 @@ def place_for_data(
     before, value = cost(np.arange(schedule.nodes))[0], search.cost[0]
     summary = f"placed for the data: disagreement {value:.4g} (before: {before:.4g}){ENDINGS.get(search.stopped, '')}"
     said = {"objective": "disagreement", "value": value, "before": before, "seed": seed, "stopped": search.stopped}
-    if "amplification" in (earlier := schedule.provenance.get("search", {})):
-        said["amplification"] = earlier["amplification"]
+    if (amplification := schedule.origin.search.amplification) is not None:
+        said["amplification"] = amplification
     placed = renumbered(schedule, search.best, placement=schedule.placement)
     provenance = {**placed.provenance, "search": said | {"summary": summary}}
     if names := schedule.labels or counts.names:

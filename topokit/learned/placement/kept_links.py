@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -105,7 +104,7 @@ def keep_links(
         return KeptLinks(schedule, kept, links)
     made = renumbered(schedule, place, placement=schedule.placement)
     if schedule.labels is not None:
-        made = replace(made, provenance={**made.provenance, "labels": list(schedule.labels)})
+        made = made.recording(labels=list(schedule.labels))
     return KeptLinks(made, kept, links)
 
 

@@ -65,9 +65,9 @@ class Placement:
         where = [replace(places[old], node=new) for new, old in enumerate(np.argsort(self.permutation))]
         made = renumbered(schedule, self.permutation, placement=where)
         hosts = [self.network.hosts[k].name for k in self.network.host_of]
-        if sorted(hosts) != sorted(map(str, made.provenance.get("labels", []))):
+        if sorted(hosts) != sorted(map(str, made.labels or ())):
             return made
-        return replace(made, provenance={**made.provenance, "labels": hosts})  # each node is labelled with its host
+        return made.recording(labels=hosts)  # each node is labelled with its host
 
     def places(self, *, device: str | None = None, nodes_per_rank: int = 1) -> list[Place]:
         """Return the host and rank of each node, indexed by the schedule's original node numbers.

@@ -15,10 +15,10 @@ from topokit.topologies.matcha import matcha_rounds
 def as_released(schedule: Schedule) -> Schedule:
     """Return what topokit 0.4 designed instead of `schedule`: MATCHA always used the matchings of an edge colouring."""
     rule = schedule.rule
-    if schedule.provenance.get("topology") != "matcha" or not isinstance(rule, Matchings):
+    if schedule.origin.topology != "matcha" or not isinstance(rule, Matchings):
         return schedule
     matchings = decompose(graph_of_edges(schedule.nodes, rule.edges))
-    rounds = matcha_rounds(matchings, schedule.nodes, schedule.provenance["parameters"]["budget"], rule.seed)
+    rounds = matcha_rounds(matchings, schedule.nodes, (schedule.origin.parameters or {})["budget"], rule.seed)
     return Schedule.of(rounds, provenance={**schedule.provenance, **rounds.remarks})
 
 

@@ -330,7 +330,7 @@ def _node_optimizer(
 
 def _notes(schedule: Schedule, config: TrainConfig, stacks: NodeStacks, has_local: bool) -> list[str]:
     """Return what the user should know about the schedule and the model's buffers."""
-    notes = [] if config.for_data == "no" else [schedule.provenance["search"]["summary"]]
+    notes = [] if config.for_data == "no" else [str(schedule.origin.search.summary)]
     averaged = [name for name, rows in stacks.buffers.items() if stacks.kinds[name].has_mean(rows)]
     if averaged and not has_local:  # the note on rank-local layers says the same
         notes.append(f"each node keeps its own {averaged[0]}; the averaged model uses their mean")
@@ -352,7 +352,7 @@ def _warn_about(schedule: Schedule, world: World) -> None:
     doubt = misplaced(schedule, world)
     if doubt is not None:
         warn(doubt)
-    amplification = schedule.provenance.get("search", {}).get("amplification", 1.0)
+    amplification = schedule.origin.search.amplification or 1.0
     if amplification > 1 + 1e-9:
         warn(
             f"single rounds of this schedule amplify the consensus error up to {amplification:.3g}-fold, including "

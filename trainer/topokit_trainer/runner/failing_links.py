@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +34,7 @@ def add_failures(
         for text in links.notes:
             note(f"{links.origin}: {text}")
     elif links is None and own is not None:
-        links, schedule = own, replace(schedule, provenance={**schedule.provenance, "loss_rates": "applied"})
+        links, schedule = own, schedule.recording(loss_rates="applied")
         note(f"{options['schedule']}: {MEASURED}")
     return with_failures(schedule, link_failures=links, node_failures=options.get("node_failures") or 0.0, seed=seed)
 

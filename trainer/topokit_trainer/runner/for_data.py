@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -48,7 +47,7 @@ def for_data(
         found = _stored(config, key) or _DESIGNED.get(key) or _search(schedule, counts, config.for_data)
     if was_interrupted(found):
         raise KeyboardInterrupt
-    _DESIGNED[key] = replace(found, provenance={**found.provenance, "designed_for": key})
+    _DESIGNED[key] = found.recording(designed_for=key)
     return _DESIGNED[key]
 
 
@@ -57,7 +56,7 @@ def _stored(config: TrainConfig, key: str) -> Schedule | None:
     if config.out is not None and not config.overwrite:
         with suppress(InputError):  # a new run has no such file
             stored = Schedule.load(config.out / DESIGNED_FILE)
-            return stored if stored.provenance.get("designed_for") == key else None
+            return stored if stored.origin.designed_for == key else None
     return None
 
 

@@ -126,12 +126,12 @@ def plan_search(schedule: Schedule, *, all_powers: bool = False, seed: int = 0) 
         raise InputError(
             "--search-active trains with TELEPORTATION, where a lost message loses a model; omit the failures"
         )
-    name, parameters = schedule.provenance.get("topology"), dict(schedule.provenance.get("parameters") or {})
+    name, parameters = schedule.origin.topology, dict(schedule.origin.parameters or {})
     usual: dict[str, Any] = {}
     if name and TOPOLOGIES.knows(name):
         family, fixed = TOPOLOGIES.resolve(name)  # a name such as base-2 fixes a parameter
         usual = {**family.parameters, **fixed}
-    seed = int(schedule.provenance.get("seed", seed) or 0)
+    seed = (schedule.origin.seed or 0) if schedule.origin.is_drawn else seed
     if name == "teleportation":
         name, parameters = parameters.get("inner", usual["inner"]), {}
     if name is None:
@@ -145,8 +145,8 @@ def plan_search(schedule: Schedule, *, all_powers: bool = False, seed: int = 0) 
             "schedule with --topology teleportation --param inner=NAME"
         )
     TOPOLOGIES.resolve(name)  # `design` would import module:function, which a name from a file must not cause
-    n, weights = schedule.nodes, schedule.provenance.get("weights")
-    if weights is not None and weights != design(name, n).provenance.get("weights"):
+    n, weights = schedule.nodes, schedule.origin.weights
+    if weights is not None and weights != design(name, n).origin.weights:
         raise InputError(
             f"--search-active uses {name} with its default weights for other numbers of nodes, but {schedule.name} "
             f"has {weights} weights; design a schedule with --topology teleportation --param inner={name}"
@@ -235,7 +235,7 @@ def _plan_of_seed(schedule: Schedule, config: TrainConfig, all_powers: bool) -> 
     plan = plan_search(schedule, all_powers=all_powers, seed=config.seed)
     if config.out is None or plan.seed != config.seed:
         return plan
-    first = plan_search(replace(schedule, provenance={**schedule.provenance, "seed": 0}), all_powers=all_powers)
+    first = plan_search(schedule.recording(seed=0), all_powers=all_powers)
     return plan if stored_form(first.together, config.out / "together", config.overwrite) is None else first
 
 

@@ -8,7 +8,6 @@ import io
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -98,7 +97,7 @@ def _rivals(ranking: TrainingRecommendation) -> Iterator[tuple[str, str, Schedul
         yield rival.label, f"{name}.json", rival.schedule, dict(rival.settings)
     plan = getattr(ranking, "plan", None)
     if plan is not None:
-        schedule = replace(plan.schedule, provenance={**plan.schedule.provenance, "rival": len(others) + 1})
+        schedule = plan.schedule.recording(rival=len(others) + 1)
         # Between two averagings, the nodes' own models are worse than after one.
         every = {"eval_every": plan.method.local_steps * -(-EVERY // plan.method.local_steps)}
         yield plan_label(plan), PLAN, schedule, {"algorithm": plan.algorithm, **plan.options, **every}

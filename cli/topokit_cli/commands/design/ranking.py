@@ -107,9 +107,8 @@ def _explain_table(ranking: Recommendation, shown: list[Candidate], hidden: int)
 
 
 def _pace(best: Candidate) -> str:
-    from topokit.request.ranking import ONLY_A_BOUND
 
-    if best.why.endswith(ONLY_A_BOUND):
+    if best.is_bound:
         return f"needs at most {best.rounds} rounds to reduce the consensus error 1000-fold"
     time = "" if best.seconds is None else f" ({best.seconds:.4g} s)"
     if best.failures is not None:

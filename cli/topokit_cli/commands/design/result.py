@@ -48,7 +48,7 @@ class ScheduleResult(Result):
         facts = {
             "peers": None if schedule.kind == "teleport" else f"at most {most_peers(schedule)} per node {when}",
             "period": "none, the rounds are random" if schedule.period is None else count(schedule.period, "round"),
-            "weights": schedule.provenance.get("weights"),
+            "weights": schedule.origin.weights,
             "mixing": None if schedule.mixing == "doubly-stochastic" else schedule.mixing,
             "copies": f"{schedule.copies} per node" if schedule.copies > 1 else None,
             **(dict(topokit.analyze(schedule).lines()) if everything else {}),
@@ -73,7 +73,7 @@ class ScheduleResult(Result):
             return schedule.sentence()
         sentence = gap_sentence(schedule.name, gap, schedule.period)
         # The bound holds only for the weights that the search assumed.
-        if self.search and self.search.stopped == "bound" and self.search.objective == schedule.provenance["weights"]:
+        if self.search and self.search.stopped == "bound" and self.search.objective == schedule.origin.weights:
             return f"{sentence}, the best of any {self.search.rival}"
         return sentence
 
@@ -99,14 +99,13 @@ def _details(schedule: Schedule) -> dict[str, str]:
     from topokit.weights.optimal.recheck import check_optimality
 
     details = {}
-    if schedule.trees is not None and (packing := schedule.provenance.get("packing")):
-        details["predicted"] = (
-            f"{packing['seconds']:.4g} s; the lower bound for any trees on this network is {packing['bound']:.4g} s"
-        )
+    if schedule.trees is not None and schedule.origin.is_packed:
+        seconds, bound = schedule.origin.tree_seconds, schedule.origin.tree_bound
+        details["predicted"] = f"{seconds:.4g} s; the lower bound for any trees on this network is {bound:.4g} s"
     proof = check_optimality(schedule)
-    told = schedule.provenance.get("optimality", {}).get("summary") if proof is None else proof.sentence()
+    told = schedule.origin.optimality.summary if proof is None else proof.sentence()
     if told:
         details["optimal weights"] = told
-    if "summary" in (search := schedule.provenance.get("search", {})):
-        details["learned"] = search["summary"]
+    if schedule.origin.search.summary:
+        details["learned"] = schedule.origin.search.summary
     return details

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import count, listed
-from topokit.system.search import ENDINGS
 from topokit_cli.commands.design.ranking import heading
 from topokit_cli.commands.design.result import described
 from topokit_cli.printing.output import out
@@ -119,7 +118,7 @@ class TrainingResult(Result):
 
     @property
     def _was_cut_short(self) -> bool:
-        return any(candidate.why.endswith(ENDINGS["time"]) for candidate in self.ranking.candidates)
+        return any(candidate.is_cut_short for candidate in self.ranking.candidates)
 
     def _print_if_cut_short(self) -> None:
         if self._was_cut_short:

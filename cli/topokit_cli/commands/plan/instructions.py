@@ -89,7 +89,7 @@ def _topology_name(schedule: Schedule) -> str | None:
     """Return the name from which a mixer builds this schedule without a file, if there is one."""
     from topokit.page.command import design_command
 
-    name = schedule.provenance.get("topology")
+    name = schedule.origin.topology
     plain = f"topokit design --topology {name} --nodes {schedule.nodes} -o {schedule.name}.json"
     return str(name) if design_command(schedule) == plain else None
 

@@ -261,7 +261,7 @@ class Runs:
         name = first.method or folder
         self.notes.append(f"{name}: {reason}")
         if first.active is not None and first.schedule is not None and len(team_sizes(first.schedule)) > 1:
-            inner = first.schedule.provenance["parameters"]["inner"]
+            inner = (first.schedule.origin.parameters or {})["inner"]
             self.notes.append(
                 f"{name}: the bytes and seconds include the candidates that trained at the same time; for those of "
                 f"the best one, train with teleportation:active={first.active},inner={inner}"

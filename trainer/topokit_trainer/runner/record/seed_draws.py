@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 
 from topokit.errors import InputError, listed, located, warn_of
@@ -18,9 +17,6 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.released_schedules import as_released, is_unsorted_form
 
 Draw = Callable[[int], Schedule]  # returns the schedule of a seed
-# This entry of the provenance maps a schedule's hash to that of seed 0's draw. A schedule that is derived from it
-# inherits the entry, but has another hash.
-FIRST_DRAW = "draw_of_seed_0"
 
 
 def stored_form(schedule: Schedule, out: Path | None, overwrite: bool) -> Schedule | None:
@@ -42,10 +38,10 @@ def stored_form(schedule: Schedule, out: Path | None, overwrite: bool) -> Schedu
 def _ignored_rates(stored: Schedule, schedule: Schedule) -> bool:
     """Return whether `stored` is `schedule` as topokit read it up to 0.9: with all listed links, and none failing."""
     rule = schedule.rule
-    is_default = schedule.provenance.get("loss_rates") == "applied" and "loss_rates" not in stored.provenance
+    is_default = schedule.origin.loss_rates == "applied" and stored.origin.loss_rates is None
     if not (is_default and isinstance(rule, Failing) and not rule.node_failures and stored.period == 1):
         return False
-    is_alike = all(stored.provenance.get(key) == schedule.provenance.get(key) for key in ("topology", "labels"))
+    is_alike = (stored.origin.topology, stored.labels) == (schedule.origin.topology, schedule.labels)
     then, now = ({*zip(W.source, W.target, strict=True)} for W in (stored.round(0), rule.base.round(0)))
     return is_alike and stored.nodes == rule.nodes and (stored == Schedule(rule.base) or now < then)
 
@@ -62,12 +58,13 @@ def schedule_of_seed(draw: Draw, seed: int, out: Path | None, overwrite: bool) -
         drawn = draw(seed)
     if drawn is first:
         return first
-    return replace(drawn, provenance={**drawn.provenance, FIRST_DRAW: {drawn.content_hash: first_draw(first)}})
+    # A schedule that is derived from this one inherits the entry, but has another hash.
+    return drawn.recording(draw_of_seed_0={drawn.content_hash: first_draw(first)})
 
 
 def first_draw(schedule: Schedule) -> str:
     """Return a hash that is equal for the schedules that different seeds of runs have drawn."""
-    return str(schedule.provenance.get(FIRST_DRAW, {}).get(schedule.content_hash, schedule.content_hash))
+    return str(schedule.origin.first_draws.get(schedule.content_hash, schedule.content_hash))
 
 
 def notes_on_shared_draws(rows: Mapping[str, Sequence[Schedule | None]]) -> list[str]:
@@ -98,10 +95,10 @@ def _seeds(schedule: Schedule) -> dict[str, int | None]:
     base = rule.base if isinstance(rule, Failing) else rule
     if hasattr(base, "seed"):
         seeds["the active nodes" if base.name == "teleport" else "the rounds"] = base.seed
-    elif "seed" in schedule.provenance:
-        seeds["the graph"] = schedule.provenance["seed"]
-    elif schedule.provenance.get("topology") == "two-level":  # it takes no seed, but its outer graph may be random
-        outer, _ = TOPOLOGIES.resolve(schedule.provenance.get("parameters", {}).get("outer", "exponential"))
+    elif schedule.origin.is_drawn:
+        seeds["the graph"] = schedule.origin.seed
+    elif schedule.origin.topology == "two-level":  # it takes no seed, but its outer graph may be random
+        outer, _ = TOPOLOGIES.resolve((schedule.origin.parameters or {}).get("outer", "exponential"))
         seeds |= {"the graph": 0} if "seed" in outer.parameters else {}
     if isinstance(rule, Failing):
         seeds["the failures"] = rule.seed

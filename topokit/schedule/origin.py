@@ -1,0 +1,102 @@
+"""The typed view of a schedule's provenance. Code reads this, and only files and users see the mapping."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+CHANGES = {"labels", "of", "optimality", "packing", "search", "without"}
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """What a search or an optimization has recorded: its result in words, and why it `stopped`."""
+
+    summary: str | None
+    stopped: str | None
+    amplification: float | None
+
+    @classmethod
+    def of(cls, entry: object) -> Outcome:
+        """Read an entry of the provenance. If there is none, all attributes are None."""
+        return cls(_get(entry, "summary", str), _get(entry, "stopped", str), _get(entry, "amplification", int | float))
+
+
+@dataclass(frozen=True)
+class Origin:
+    """How a schedule was made. An entry that is missing, or has the wrong type in a file, is None or empty.
+
+    Attributes
+    ----------
+    topology, parameters, weights, seed
+        The arguments of `topokit.design`. Only a named topology has parameters.
+    is_drawn, is_changed, is_packed
+        Whether the topology is random; whether the schedule was optimized, searched, modified or given names; and
+        whether its trees were designed for a network.
+    search, optimality
+        The outcomes of the search for its links, and of the optimization of its weights.
+    memory, rival
+        The memory of the steady distance in its ranking, and its place among the winner's rivals.
+    tree_seconds, tree_bound
+        The predicted seconds of packed trees, and their lower bound.
+    round_seconds
+        The length of a trace's rounds.
+    loss_rates, warning
+        "read" if its graph had loss rates, and "applied" if a run took them by default; and a sentence if its weights
+        do badly at these rates.
+    designed_for, first_draws
+        A key of the data that a run designed it for, and the hash of seed 0's draw for the hash of another draw.
+
+    Examples
+    --------
+    >>> origin = Origin.of({"topology": "ring", "weights": 3})
+    >>> origin.topology, origin.weights, origin.search.summary
+    ('ring', None, None)
+    """
+
+    topology: str | None
+    parameters: Mapping[str, Any] | None
+    weights: str | None
+    seed: int | None
+    is_drawn: bool
+    is_changed: bool
+    is_packed: bool
+    search: Outcome
+    optimality: Outcome
+    memory: float | None
+    rival: int | None
+    tree_seconds: float | None
+    tree_bound: float | None
+    round_seconds: float | None
+    loss_rates: str | None
+    warning: str | None
+    designed_for: str | None
+    first_draws: Mapping[str, str]
+
+    @classmethod
+    def of(cls, provenance: Mapping[str, Any]) -> Origin:
+        """Read a provenance."""
+        texts = ("topology", "weights", "loss_rates", "warning", "designed_for")
+        kinds = {"parameters": Mapping, "seed": int, "memory": float, "rival": int, **dict.fromkeys(texts, str)}
+        return cls(
+            **{key: _get(provenance, key, kind) for key, kind in kinds.items()},
+            is_drawn="seed" in provenance,
+            is_changed=not CHANGES.isdisjoint(provenance),
+            is_packed="packing" in provenance,
+            search=Outcome.of(provenance.get("search")),
+            optimality=Outcome.of(provenance.get("optimality")),
+            tree_seconds=_get(provenance.get("packing"), "seconds", int | float),
+            tree_bound=_get(provenance.get("packing"), "bound", int | float),
+            round_seconds=_get(provenance.get("trace"), "round_seconds", int | float),
+            first_draws=_get(provenance, "draw_of_seed_0", Mapping) or {},
+        )
+
+    def was_stopped_by(self, reason: str) -> bool:
+        """Return whether the search or the optimization ended for this reason, such as "time" or "interrupt"."""
+        return reason in (self.search.stopped, self.optimality.stopped)
+
+
+def _get(entries: object, key: str, kind: Any) -> Any:
+    value = entries.get(key) if isinstance(entries, Mapping) else None
+    return value if isinstance(value, kind) else None
