@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeGuard
+from typing import Any, TypeGuard, Unpack
 
 import networkx as nx
 import numpy as np
@@ -15,16 +15,21 @@ from scipy import sparse
 
 from topokit import __version__
 from topokit.compat import moved_names
-from topokit.errors import GraphError, InputError, by_name, count
+from topokit.convergence.failures import warning_on_weights
+from topokit.errors import GraphError, InputError, by_name, count, warn_of
+from topokit.facts import Facts, read_facts
 from topokit.graphs.adjacency import GraphLike
 from topokit.graphs.edge_weights import is_weighted, warn
 from topokit.graphs.links import Links
 from topokit.graphs.messages import require_connected
 from topokit.graphs.sketch import graph_provenance, positions_of
 from topokit.graphs.strays import advice_on_strays
+from topokit.inputs import Inputs, Keywords
 from topokit.kinds import Cyclic, Kind, Mixing, Trees
+from topokit.kinds.failing import Failing
 from topokit.kinds.faults import first_fault
 from topokit.kinds.kind import rounds_of
+from topokit.kinds.link_losses import LinkLosses
 from topokit.kinds.rounding import mixing_of, notes_on_sums
 from topokit.matrix import Graph, MatrixLike, MixingMatrix
 from topokit.network import Network
@@ -34,7 +39,7 @@ from topokit.readers.rates import has_rates
 from topokit.registry import TOPOLOGIES, WEIGHTS, Topology, Weighting
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
-from topokit.schedule.given import is_plain, read_input, require_table
+from topokit.schedule.given import is_plain
 from topokit.system.own_code import is_function
 from topokit.system.search import in_words
 from topokit.text.frames import Frame, is_frame, matrix_names
@@ -88,7 +93,7 @@ def design(
         the graph can be reproduced. Schedules with random rounds require an integer. A seed in the name, as in
         ``"erdos-renyi:seed=3"``, takes precedence.
     **parameters
-        Parameters of the topology, or ``directed``, ``header`` and ``round_length`` as in `topokit.as_schedule`.
+        Parameters of the topology, and the keywords of `topokit.as_schedule` for the input, such as ``without``.
 
     Raises
     ------
@@ -105,8 +110,30 @@ def design(
     >>> design("ring", 5, weights="uniform").round(0).fractions()[0]
     Fraction(1, 3)
     """
-    if not is_name(topology):
-        return design_links(_links(topology, nodes, weights, parameters), weights, weight_options)
+    own = find_topology(topology)[0].parameters if is_name(topology) else {}
+    inputs = Inputs.of(
+        {name: parameters.pop(name) for name in (Keywords.__optional_keys__ - set(own)) & set(parameters)}
+    )
+    if is_name(topology):
+        schedule = _design_named(topology, nodes, weights, weight_options, seed, parameters, inputs)
+        facts = read_facts(schedule, inputs)
+    else:
+        facts = read_facts(_links(topology, nodes, weights, inputs), inputs)
+        if parameters:
+            raise InputError(f"a graph has no parameters, got {next(iter(parameters))!r}")
+        schedule = design_facts(facts, weights, weight_options)
+    return facts.unmeasured().failing(schedule, seed if isinstance(seed, int) else 0)[0]
+
+
+def _design_named(
+    topology: Named,
+    nodes: int | None,
+    weights: str | None,
+    weight_options: Mapping[str, Any] | None,
+    seed: Seed | None,
+    parameters: Mapping[str, Any],
+    inputs: Inputs,
+) -> Schedule:
     entry, preset = find_topology(topology)
     if nodes is None:
         raise InputError(f"{name_of(topology)} is a topology: specify the number of nodes, for instance nodes=8")
@@ -118,13 +145,16 @@ def design(
         )
     # Defaults are included, so that the schedule file records them.
     arguments = entry.arguments({**preset, **parameters}, seed)
-    if entry.takes_graph:
-        arguments["graph"] = _as_graph(arguments["graph"], size)
+    removed: Sequence[int | str] = ()
+    if entry.takes_graph and not isinstance(arguments["graph"], str | int | None):
+        arguments["graph"], removed = _as_graph(arguments["graph"], size, inputs)
+    else:
+        inputs.require_use([], name_of(topology))
     entry.require(size, **arguments)
     provenance: dict[str, Any] = {"topology": entry.label(arguments), "parameters": _recorded(arguments)}
     if "seed" in arguments:
         provenance["seed"] = None if isinstance(arguments["seed"], np.random.Generator) else arguments["seed"]
-    provenance |= graph_provenance(arguments.get("graph"), with_links=True)
+    provenance |= graph_provenance(arguments.get("graph"), with_links=True) | ({"removed": removed} if removed else {})
     built = entry.build(size, **arguments) if entry.edges is None else entry.adjacency(size, **arguments)
     return _of_built(built, entry, arguments, weights, weight_options, provenance)
 
@@ -166,39 +196,57 @@ def _names(built: GraphLike) -> dict[str, Any]:
     return {"labels": labels} if labels and all(isinstance(label, str) for label in labels) else {}
 
 
-def _as_graph(what: Any, nodes: int) -> Any:
-    """Read the parameter ``graph`` of a topology such as MATCHA, unless it is a name or a numbered graph."""
+def _as_graph(what: Any, nodes: int, inputs: Inputs) -> tuple[Graph, Sequence[int | str]]:
+    """Read the parameter ``graph`` of a topology such as MATCHA. Also return the nodes that were removed."""
     if is_function(what):
         entry, _ = find_topology(what)
         what = entry.build(nodes, **entry.arguments({}))
-    is_numbered = isinstance(what, nx.Graph) and set(what) == set(range(len(what))) and not has_rates(what)
-    if isinstance(what, str | int | None) or is_numbered:
-        return what
-    links = _links(what, None, "metropolis-hastings", {})  # with a rule, an adjacency matrix may have any values
+    if isinstance(what, nx.Graph) and set(what) == set(range(len(what))) and not (has_rates(what) or inputs.without):
+        return what, ()
+    # With a rule, an adjacency matrix may have any values.
+    facts = read_facts(_links(what, None, "metropolis-hastings", inputs), inputs).unmeasured()
+    links = facts.links
+    assert links is not None
     if isinstance(links.graph, nx.Graph):
-        return links.merged()
-    return nx.from_scipy_sparse_array(links.graph, create_using=nx.DiGraph if links.directed else nx.Graph)
+        return links.merged(), facts.names.removed
+    return nx.from_scipy_sparse_array(links.graph, create_using=nx.DiGraph if links.directed else nx.Graph), ()
 
 
-def _links(what: Any, nodes: int | None, weights: str | None, parameters: Mapping[str, Any]) -> Links:
+def _links(what: Any, nodes: int | None, weights: str | None, inputs: Inputs) -> Links:
     """Read the arguments of `design` if the first one is not a name."""
-    reading: dict[str, Any] = {name: parameters.get(name) for name in ("directed", "header", "round_length")}
     links: Links | Schedule | None = None
     if isinstance(what, sparse.sparray | sparse.spmatrix) and is_weighted(what):  # as in `design_graph`
         links = Links(what)
     elif not isinstance(what, int | None):
-        links = read_input(what, weights=weights, **reading)
+        links = inputs.read(what, weights)
     if not isinstance(links, Links):
         raise InputError(
             f"expected the name of a topology or a graph, as in design('ring', 8), got {type(what).__name__}; "
             "topokit.as_schedule converts mixing matrices and their files, and topokit.recommend chooses a topology"
         )
-    require_table([links], reading["header"], reading["round_length"])
-    if unknown := [name for name in parameters if name not in reading]:
-        raise InputError(f"a graph has no parameters, got {unknown[0]!r}")
+    inputs.require_use([links])
     if nodes not in (None, links.nodes):
         raise InputError(f"the graph has {links.nodes} nodes, but the argument nodes is {nodes!r}; omit it")
     return links
+
+
+def design_facts(facts: Facts, weights: str | None = None, options: Mapping[str, Any] | None = None) -> Schedule:
+    """Give the user's links their weights, and judge the chosen `weights` at the links' own loss rates."""
+    assert facts.links is not None
+    schedule = design_links(facts.links, weights, options)
+    return schedule if weights is None else judged(schedule, facts.links, facts.link_failures[-1])
+
+
+def judged(schedule: Schedule, links: Links, rates: float | LinkLosses) -> Schedule:
+    """Warn if the weights diverge at the links' own rates, or are much slower than the default. Record the warning."""
+    if not isinstance(rates, LinkLosses) or schedule.mixing != "doubly-stochastic" or was_interrupted(schedule):
+        return schedule
+    rules = (str(schedule.origin.weights), "balanced" if links.directed else "metropolis-hastings")
+    if rules[0] == rules[1]:
+        return schedule
+    chosen, default = (Failing(each.rule, rates, 0, 0) for each in (schedule, design_links(links, rules[1])))
+    warn_of(warning := warning_on_weights(chosen, default, *rules))
+    return schedule.recording(warning=warning) if warning else schedule
 
 
 def design_links(links: Links, weights: str | None = None, weight_options: Mapping[str, Any] | None = None) -> Schedule:
@@ -288,6 +336,7 @@ def design_graph(
     *,
     weight_options: Mapping[str, Any] | None = None,
     name: str | None = None,
+    **keywords: Unpack[Keywords],
 ) -> Schedule:
     """Create a schedule that repeats one round on a graph. Raises the same errors as `design`.
 
@@ -306,6 +355,8 @@ def design_graph(
         Options for optimal weights; see `design`.
     name : str, optional
         Name of the topology. Default: the name of the graph, or ``"graph"``.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without``.
 
     Examples
     --------
@@ -315,9 +366,11 @@ def design_graph(
     >>> design_graph(triangle, "uniform", name="triangle").claims.exact_averaging
     True
     """
-    if is_frame(graph) or needs_conversion(graph) or (isinstance(graph, nx.Graph) and not is_plain(graph)):
-        links = _links(graph, None, weights, {})
-        return design_links(replace(links, name=name or links.name), weights, weight_options)
+    if keywords or is_frame(graph) or needs_conversion(graph) or (isinstance(graph, nx.Graph) and not is_plain(graph)):
+        inputs = Inputs.of(keywords)
+        links = _links(graph, None, weights, inputs)
+        facts = read_facts(replace(links, name=name or links.name), inputs)
+        return facts.unmeasured().failing(design_facts(facts, weights, weight_options))[0]
     return _design_plain_graph(graph, weights, weight_options, name)
 
 

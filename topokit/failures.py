@@ -2,21 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Unpack
 
-import numpy as np
-
-from topokit.errors import InputError, located
-from topokit.kinds.failing import Failing, check_probability, links_of
-from topokit.matrix import IntArray
-from topokit.names import ScheduleLike, as_schedule, is_name
-from topokit.network.losses import LinkFailuresLike, as_link_failures, measured_losses
+from topokit.inputs import Inputs, Reading
+from topokit.names import ScheduleLike, Source
+from topokit.network.losses import LinkFailuresLike
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
-from topokit.schedule.claims import compute_claims
-from topokit.schedule.given import read_input
-
-OUTDATED = ("optimality", "search")  # these parts of the provenance hold only without failures
 
 
 @checks_positions
@@ -27,6 +19,7 @@ def with_failures(
     link_failures: LinkFailuresLike | None = None,
     node_failures: float = 0.0,
     seed: int = 0,
+    **reading: Unpack[Reading],
 ) -> Schedule:
     """Return a random schedule in whose rounds links and nodes fail independently.
 
@@ -68,6 +61,8 @@ def with_failures(
         The probability that a node fails in a round, below 1. If nothing fails, the schedule is unchanged.
     seed : int, default 0
         The seed and the round's number determine what fails, so all ranks draw the same failures.
+    **reading
+        ``directed``, ``header``, ``round_length`` and ``without``, as in `topokit.as_schedule`.
 
     Raises
     ------
@@ -79,20 +74,6 @@ def with_failures(
     >>> [with_failures(name, 8, link_failures=0.1).mixing for name in ("ring", "one-peer-exponential")]
     ['doubly-stochastic', 'row-stochastic']
     """
-    given: Any = schedule if is_name(schedule) else read_input(schedule)
-    base = as_schedule(given, nodes)
-    if link_failures is None:
-        link_failures = measured_losses(given) or 0.0
-    losses = as_link_failures(link_failures, base.names, _links_of(base) if base.names.listing else ())
-    if check_probability(node_failures, "node") == 0 and losses == 0:
-        return base
-    with located(base.name, InputError):
-        rule = Failing(base.rule, losses, node_failures, seed)
-    provenance = {key: value for key, value in base.provenance.items() if key not in OUTDATED}
-    return Schedule(rule, provenance, compute_claims(rule), base.placement)
-
-
-def _links_of(schedule: Schedule) -> IntArray:
-    """Return the links of the user's graph, shape (m, 2), as far as the schedule knows them."""
-    used = (links_of(W)[2] for W in schedule.rule.connections() or ())
-    return np.concatenate([schedule.graph_links, *used])
+    inputs = Inputs.of({**reading, "link_failures": link_failures, "node_failures": node_failures})
+    base, facts = Source.alone(schedule, inputs).design(nodes)
+    return facts.failing(base, seed)[0]

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass
-from functools import lru_cache
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, Unpack
 
-from topokit.designer import design, design_links, was_interrupted
+from topokit.designer import design, design_facts, was_interrupted
 from topokit.errors import GraphError, InputError
+from topokit.facts import Facts, read_facts
 from topokit.graphs.links import Links
+from topokit.inputs import Inputs, Keywords
 from topokit.matrix import Graph, MatrixLike
 from topokit.registry import PARAMETERS, TOPOLOGIES, Topology
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
-from topokit.schedule.given import read_input, require_table
 from topokit.text.frames import Frame
-from topokit.text.times import RoundLength
 from topokit.topologies.own import LEARNED, Named, find_topology, is_name, name_of, own_path
 
 if TYPE_CHECKING:
@@ -38,12 +38,12 @@ def as_schedule(
     nodes: int | None = None,
     *,
     weights: str | None = None,
-    directed: bool | None = None,
-    header: str | None = None,
-    round_length: RoundLength | None = None,
     seed: int | None = None,
+    **keywords: Unpack[Keywords],
 ) -> Schedule:
-    """Turn anything that describes a schedule into a `Schedule`. Every function that takes a schedule calls this.
+    """Turn anything that describes a schedule into a `Schedule`.
+
+    The keywords from `directed` to `node_failures` describe the input, and the other top-level functions take them too.
 
     Parameters
     ----------
@@ -64,12 +64,13 @@ def as_schedule(
         The rule for the weights of a named topology or a graph, as in `topokit.design`.
     directed : bool, optional
         Whether the links of an edge list are one-way. Default: only below the header ``sender,receiver``.
-    header : str, optional
+    header : str or list of str, optional
         The role of each column of an edge list, such as ``"time,source,target,-"``, whether or not the file has a
         header. The roles are ``source`` and ``target`` (or ``sender`` and ``receiver``), ``weight``, ``connected``,
         ``round``, ``date``, ``time`` (or ``start``), ``end``, ``duration``, ``state``, and ``delivery`` or ``loss``,
-        twice if each direction has a column; ``-`` ignores a column. Links that never deliver are left out, and
-        `topokit.with_failures` adds the failures of the others.
+        twice if each direction has a column; ``-`` ignores a column. Links that never deliver are left out.
+        For a matrix of rates from each row to each column, pass ``"delivery"`` or ``"loss"`` alone. A list has one
+        header for each table: the graph, the loss rates and the label counts.
         A row is no link if ``connected`` is 0, false, no or empty. A skipped ``round``, or a row without nodes, is an
         empty round. A ``time`` is seconds, a time of day on its ``date``, or a date and time (by default UTC);
         ``time_ms`` or ``time[h]`` sets another unit. A link exists until just before its ``end``, or forever if that is
@@ -79,8 +80,20 @@ def as_schedule(
         start at the first time, and have every link that exists at any moment in them. Intervals and events need
         it; otherwise, each distinct time is by default one round. A trace has at most 200,000 rounds and 20 million
         rounds times nodes. Its intervals may add 5 million links, and it cannot have ``laplacian`` or ``sdp`` weights.
+    without : str or list, optional
+        Nodes to remove from a graph before it gets weights, or ``"strays"`` for all outside its largest part. Label
+        counts and loss rates may still list them.
+    link_failures, node_failures : optional
+        Failures to add, as in `topokit.with_failures`.
     seed : int, optional
-        The seed of a random topology, unless its name has one, as in ``"erdos-renyi:seed=3"``.
+        The seed of the failures, and of a random topology, unless its name has one, as in ``"erdos-renyi:seed=3"``.
+
+    Warns
+    -----
+    InputWarning
+        If the graph has loss rates: the schedule is meant for the real links, and does not simulate their failures.
+        Pass ``link_failures=0`` to accept that. Also if `weights` diverge at these rates, or need over 1.5 times the
+        rounds of the default weights. Above about 1,500 nodes, only a fast divergence is found.
 
     Examples
     --------
@@ -89,21 +102,80 @@ def as_schedule(
     >>> as_schedule([[0.333] * 3] * 3).claims.exact_averaging
     True
     """
-    if is_name(what):
-        name = Name.read(what)
-        if nodes is None:
-            raise InputError(f"{name_of(what)} is a topology: specify the number of nodes, for instance nodes=8")
-        if directed is not None:
-            raise InputError(f"directed= applies only to edge lists; {name_of(what)} has its own direction")
-        require_table([], header, round_length)
-        return name.schedule(nodes, seed, weights)
-    found = read_input(what, directed=directed, header=header, round_length=round_length, weights=weights)
-    require_table([found], header, round_length)
-    if isinstance(found, Links):
-        return design_links(found, weights)
-    if weights not in (None, "given"):
-        raise InputError("weights= applies only to graphs and named topologies; schedules and matrices have their own")
-    return found
+    schedule, facts = Source.alone(what, Inputs.of(keywords), weights).design(nodes, seed, weights)
+    return facts.unmeasured().failing(schedule, seed or 0)[0]
+
+
+@dataclass(frozen=True, eq=False)
+class Source:
+    """An argument that stands for a schedule: what it is called, what it was read as, and the inputs beside it."""
+
+    text: str
+    content: Name | Links | Schedule
+    inputs: Inputs
+
+    @classmethod
+    def read(cls, what: Any, inputs: Inputs, weights: str | None = None) -> Source:
+        """Read one of several arguments, which must then pass `together`. A rule for `weights` implies a graph."""
+        if is_name(what):
+            return cls(name_of(what), Name.read(what), inputs)
+        content = inputs.read(what, weights)
+        return cls(str(what) if isinstance(what, str | Path) else content.name, content, inputs)
+
+    @classmethod
+    def alone(cls, what: Any, inputs: Inputs, weights: str | None = None) -> Source:
+        """Read the only argument."""
+        return together([cls.read(what, inputs, weights)])[0]
+
+    @cached_property
+    def facts(self) -> Facts | None:
+        """What is known about the nodes. A topology has none before it is designed."""
+        return None if isinstance(self.content, Name) else read_facts(self.content, self.inputs)
+
+    @property
+    def nodes(self) -> int | None:
+        """The number of nodes that remain, or None for a topology."""
+        return None if self.facts is None else self.facts.names.nodes
+
+    @property
+    def takes_weights(self) -> bool:
+        """Whether a rule can choose the weights."""
+        return self.content.entry.leaves_weights if isinstance(self.content, Name) else isinstance(self.content, Links)
+
+    def design(
+        self,
+        nodes: int | None = None,
+        seed: int | None = None,
+        weights: str | None = None,
+        weight_options: Mapping[str, Any] | None = None,
+    ) -> tuple[Schedule, Facts]:
+        """Return the schedule, to which no failures were added yet, and the facts about its nodes."""
+        if isinstance(self.content, Name):
+            if nodes is None and self.inputs.label_counts is not None:
+                nodes = self.inputs.label_counts.nodes
+            if nodes is None:
+                raise InputError(f"{self.text} is a topology: specify the number of nodes, for instance nodes=8")
+            schedule = self.content.schedule(nodes, seed, weights, weight_options)
+            return schedule, read_facts(schedule, self.inputs)
+        assert self.facts is not None
+        if isinstance(self.content, Links):
+            return design_facts(self.facts, weights, weight_options), self.facts
+        if weights not in (None, "given"):
+            raise InputError(
+                "weights= applies only to graphs and named topologies; schedules and matrices have their own"
+            )
+        return self.content, self.facts
+
+
+def together(sources: Sequence[Source]) -> list[Source]:
+    """Refuse inputs that apply to none of the sources. Topologies get the nodes that ``without`` leaves of a graph."""
+    own = [source for source in sources if not isinstance(source.content, Name)]
+    if sources:
+        sources[0].inputs.require_use([s.content for s in own if not isinstance(s.content, Name)], sources[0].text)
+    if not (0 < len(own) < len(sources) and own[0].inputs.without and own[0].facts):
+        return list(sources)
+    remaining = replace(own[0].inputs, without=(), label_counts=own[0].facts.label_counts)
+    return [source if source in own else replace(source, inputs=remaining) for source in sources]
 
 
 @dataclass(frozen=True)

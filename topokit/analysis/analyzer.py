@@ -6,33 +6,32 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import wraps
-from typing import Any
+from typing import Unpack
 
 from topokit.analysis.goals import Goal, check_goal
 from topokit.analysis.rates import LOWER_BOUND
 from topokit.analysis.report import Report, rounds_of_answer
 from topokit.analysis.shortcuts import are_matrices
 from topokit.analysis.timeline import Timeline
+from topokit.analysis.without import losing_later, survivors_of, with_loss
 from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.failures import DIVERGES, diverges, with_worst_case
-from topokit.errors import InputError, ScheduleError, located
-from topokit.failures import with_failures
+from topokit.errors import InputError, ScheduleError, located, warn_of
 from topokit.graphs.edge_weights import warn
+from topokit.inputs import Inputs, Keywords
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import is_matrix
 from topokit.kinds.rounding import unrounded
-from topokit.names import ScheduleLike, as_schedule, is_name
-from topokit.network.losses import measured_losses
+from topokit.names import ScheduleLike, Source
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import P, checks_positions, is_rule
-from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected, read_input
-from topokit.skew import LabelCountsLike, as_label_counts, data_disagreement
+from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
+from topokit.skew import LabelCounts, LabelCountsLike, data_disagreement
 from topokit.skew.counts import unseen_notes
 from topokit.skew.memories import MEMORY
 from topokit.skew.steady import distance_cell, estimate_distance, memory_for
 from topokit.system.threads import few_threads
-from topokit.text.times import RoundLength
 from topokit.trees.proof import prove_trees
 from topokit.weights.optimal.recheck import check_optimality
 
@@ -68,11 +67,10 @@ def analyze(
     seed: int = 0,
     nodes: int | None = None,
     weights: str | None = None,
-    header: str | None = None,
-    round_length: RoundLength | None = None,
     label_counts: LabelCountsLike | None = None,
     goal: Goal | None = None,
     memory: float | None = None,
+    **keywords: Unpack[Keywords],
 ) -> Report:
     """Analyse a mixing schedule, or one mixing matrix that is used in every round.
 
@@ -90,8 +88,6 @@ def analyze(
         Number of nodes. Required if `what` is the name of a topology.
     weights : str, optional
         The rule for the weights of a topology or a graph, such as ``"laplacian"``.
-    header, round_length : optional
-        How to read an edge list; see `topokit.as_schedule`.
     label_counts : array_like of shape (nodes, classes), mapping, str or Path, optional
         Each node's samples per class; see `topokit.skew.as_label_counts`. The steady distance then uses them, and the
         report has the `disagreement`.
@@ -100,6 +96,11 @@ def analyze(
     memory : float, optional
         The memory of the steady distance. Default: 0.98 if `topokit.recommend` designed a schedule on given links, and
         otherwise 0.9.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
+        By default, a graph's links fail at its own rates. A schedule or a connected graph without failures and label
+        counts loses the nodes of ``without`` as in training, which may add links; `Report.without` then also has the
+        gap of the remaining links.
 
     Raises
     ------
@@ -141,12 +142,16 @@ def analyze(
             raise InputError(f"the number of nodes was given twice, as {name} and as nodes={nodes}")
         name, nodes = None, name
     check_goal(goal)
-    nodes = _nodes_for(what, nodes, label_counts)
     one_matrix = are_matrices(what) and is_matrix(what)
-    what = _schedule_of(what, nodes, weights=weights, header=header, round_length=round_length)
-    with threads_for(what):
-        lazy = lazy_report(what, name or ("matrix" if one_matrix else what.name), seed, label_counts, memory)
-        return lazy._completed().having(hash=None if one_matrix else what.content_hash, goal=goal)
+    inputs = Inputs.of(keywords, label_counts)
+    source = losing_later(_source_of(what, inputs, weights))
+    schedule, facts = source.design(nodes, None, weights)
+    schedule, loss = survivors_of(facts.failing(schedule, seed)[0], source, inputs.without)
+    name = name or ("matrix" if one_matrix else schedule.name)
+    with threads_for(schedule):
+        report = lazy_report(schedule, name, seed, facts.label_counts, memory)._completed()
+    notes = (*report.notes, *unseen_notes(inputs.label_counts, label_counts))
+    return with_loss(report, loss).having(hash=None if one_matrix else schedule.content_hash, goal=goal, notes=notes)
 
 
 def threads_for(schedule: Schedule) -> AbstractContextManager[object]:
@@ -154,46 +159,37 @@ def threads_for(schedule: Schedule) -> AbstractContextManager[object]:
     return few_threads(schedule.nodes) if (schedule.period or 0) > MANY_ROUNDS else nullcontext()
 
 
-def lazy_report(
-    schedule: Schedule, name: str, seed: int, label_counts: LabelCountsLike | None, memory: float | None
-) -> Report:
+def lazy_report(schedule: Schedule, name: str, seed: int, counts: LabelCounts | None, memory: float | None) -> Report:
     """Return the report of `analyze` without its hash. It computes most metrics only when they are read."""
     memory, on_memory = memory_for([schedule], memory)
     with located(name, ScheduleError):
         optimality = check_optimality(schedule)
         trees = prove_trees(schedule)
-    counts = None if label_counts is None else as_label_counts(label_counts)
     report = Report.of(schedule.rule, name=name, seed=seed, optimality=optimality, trees=trees, notes=schedule.notes)
     report = report.having(_memory=memory)
-    on_counts = []
     if counts is not None:
-        ordered = counts.of_nodes(schedule.nodes, schedule.names)
-        report = report.having(disagreement=data_disagreement(schedule, ordered), _label_counts=ordered)
-        on_counts = [*unseen_notes(counts, label_counts), *ordered.notes[len(counts.notes) :]]
+        report = report.having(disagreement=data_disagreement(schedule, counts), _label_counts=counts)
     if (rule := schedule.origin.weights) not in (None, "given"):
         report = report.having(weighting=rule)
     if isinstance(schedule.rule, Failing) and report.failures is not None:
         report = report.having(failures=with_worst_case(schedule.rule, report.failures))
     if (timeline := Timeline.of(schedule)) is not None:
         report = report.having(trace=timeline.needing(rounds_of_answer(report)))
-    notes = _advice_on_proof(schedule, report.exact_averaging) + on_memory + on_counts
+    notes = _advice_on_proof(schedule, report.exact_averaging) + on_memory
     notes += _unverified_claims(schedule, is_certified=optimality is not None)
-    return report.having(notes=(*report.notes, *notes))
+    return report.having(
+        notes=tuple(filter(None, (schedule.origin.warning, *report.notes, *notes, counts and counts.by_position)))
+    )
 
 
-def _schedule_of(what: ScheduleLike, nodes: int | None, weights: str | None, **reading: Any) -> Schedule:
-    """Like `as_schedule`, but accept one doubly stochastic matrix that is not connected, such as a single round.
-
-    The links of a graph fail at its own rates.
-    """
+def _source_of(what: ScheduleLike, inputs: Inputs, weights: str | None) -> Source:
+    """Like `Source.alone`, but accept one doubly stochastic matrix that is not connected, such as a single round."""
     try:
-        given: Any = what if is_name(what) else read_input(what, weights=weights, **reading)
-        schedule = as_schedule(given, nodes, weights=weights, **reading)
-        return with_failures(schedule, link_failures=measured_losses(given))
+        return Source.alone(what, inputs, weights)
     except ScheduleError:
         with suppress(InputError):  # the first error names the cause
             if not isinstance(what, Iterator) and isinstance(found := read_disconnected(what), Schedule):
-                return found
+                return Source.alone(found, inputs)
         raise
 
 
@@ -219,7 +215,9 @@ def _unverified_claims(schedule: Schedule, *, is_certified: bool) -> tuple[str, 
 
 
 @checks_positions
-def spectral_gap(matrix: ScheduleLike, nodes: int | None = None, *, weights: str | None = None) -> float:
+def spectral_gap(
+    matrix: ScheduleLike, nodes: int | None = None, *, weights: str | None = None, **keywords: Unpack[Keywords]
+) -> float:
     """Return the spectral gap per round, `Report.gap_per_round`. For one symmetric matrix, that is 1 - SLEM.
 
     In general, it is 1 - ||W^(T-1) ... W^(0) - J||_2^(1/T), where J computes the exact mean, and T counts the rounds of
@@ -237,6 +235,8 @@ def spectral_gap(matrix: ScheduleLike, nodes: int | None = None, *, weights: str
         Anything that `topokit.as_schedule` accepts.
     nodes, weights
         As in `analyze`.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
 
     Raises
     ------
@@ -253,7 +253,7 @@ def spectral_gap(matrix: ScheduleLike, nodes: int | None = None, *, weights: str
     >>> round(spectral_gap("hypercube", nodes=16), 12), spectral_gap("one-peer-exponential", nodes=16)
     (0.4, 1.0)
     """
-    schedule = _schedule_for_number(matrix, nodes, weights)
+    schedule, _ = _schedule_for_number(matrix, nodes, weights, Inputs.of(keywords))
     measured = Report.of(schedule.rule)
     if measured.gap_per_round is None:
         why = measured.notes[-1] if measured.notes else f"its rounds are for {schedule.mixing} methods"
@@ -270,7 +270,8 @@ def steady_distance(
     *,
     weights: str | None = None,
     label_counts: LabelCountsLike | None = None,
-    memory: float = MEMORY,
+    memory: float | None = None,
+    **keywords: Unpack[Keywords],
 ) -> float:
     """Predict how far apart the nodes' models stay in training: 0 for the complete graph, 1 without communication.
 
@@ -283,7 +284,10 @@ def steady_distance(
     nodes, weights, label_counts
         As in `analyze`. With label counts, a name needs no number of nodes.
     memory : float, default 0.9
-        The share of a deviation that survives a step, from 0 to 0.99.
+        The share of a deviation that survives a step, from 0 to 0.99. Omitting it gives a warning if the schedule was
+        ranked with another.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
 
     Raises
     ------
@@ -302,12 +306,13 @@ def steady_distance(
     >>> [round(steady_distance(name, 32), 2) for name in ("ring", "one-peer-exponential", "complete")]
     [0.25, 0.11, 0.0]
     """
-    counts = None if label_counts is None else as_label_counts(label_counts)
-    schedule = _schedule_for_number(what, _nodes_for(what, nodes, counts), weights)
+    schedule, counts = _schedule_for_number(what, nodes, weights, Inputs.of(keywords, label_counts))
+    if memory is None and (ranked := memory_for([schedule], None)[0]) != MEMORY:
+        warn_of(f"this distance has the memory {MEMORY}; for that of the ranking and of analyze, pass memory={ranked}")
     with located(schedule.name):
         if diverges(schedule.rule, thorough=True):
             raise InputError(DIVERGES)
-        found = estimate_distance(schedule, counts, memory=memory)
+        found = estimate_distance(schedule, counts, memory=MEMORY if memory is None else memory)
     if found.is_rough:
         warnings.warn(
             f"{schedule.name}: the steady distance is only an estimate: {distance_cell(*found)}",
@@ -317,14 +322,11 @@ def steady_distance(
     return found.value
 
 
-def _nodes_for(what: ScheduleLike, nodes: int | None, counts: LabelCountsLike | None) -> int | None:
-    """Return the number of nodes that was passed or, for a topology, that the label counts have."""
-    return as_label_counts(counts).nodes if nodes is None and counts is not None and is_name(what) else nodes
-
-
-def _schedule_for_number(what: ScheduleLike, nodes: int | None, weights: str | None) -> Schedule:
-    """Return the schedule, and warn if its matrix was read as links, because a number shows no notes."""
-    schedule = _schedule_of(what, nodes, weights)
-    if ONES_ARE_LINKS in schedule.notes and weights is None and schedule is not what:
+def _schedule_for_number(
+    what: ScheduleLike, nodes: int | None, weights: str | None, inputs: Inputs
+) -> tuple[Schedule, LabelCounts | None]:
+    """Return the schedule and the counts. Warn if a matrix was read as links, because a number shows no notes."""
+    schedule, facts = _source_of(what, inputs, weights).design(nodes, None, weights)
+    if facts.links is not None and facts.links.may_be_weights and weights is None:
         warn(f"{schedule.notes[0]}; {ONES_ARE_LINKS}")
-    return schedule
+    return facts.failing(schedule)[0], facts.label_counts

@@ -4,21 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import permutations, product
+from itertools import permutations, product, zip_longest
 from math import ceil, log, sqrt
-from numbers import Integral, Real
-from typing import Any, NamedTuple
+from numbers import Integral
+from typing import Any, NamedTuple, Unpack
 
-from topokit.analysis.analyzer import analyze
+from topokit.analysis.analyzer import lazy_report, threads_for
 from topokit.analysis.baselines import all_reduce_rows
+from topokit.analysis.conditions import UNEQUAL, Designed, conditions, with_shared_rates
 from topokit.analysis.costs import SIMULATED_DIM
 from topokit.analysis.families import NamedRow, design_all, family_of, named_rows, read_items, sizes_for
-from topokit.analysis.figures import Column
+from topokit.analysis.figures import Column, column_with_memory
 from topokit.analysis.figures import columns as all_columns
 from topokit.analysis.goals import Goal, check_goal
 from topokit.analysis.rates import LOWER_BOUND, RATE
 from topokit.analysis.report import Report
 from topokit.analysis.table import (
+    CONDITIONS,
     FAILURES,
     NAME,
     ROUNDS_TO_AGREE,
@@ -33,20 +35,19 @@ from topokit.convergence import FACTOR
 from topokit.convergence.failures import UnderFailures, under_failures
 from topokit.convergence.transient import transient_iterations
 from topokit.errors import InputError, listed, located
-from topokit.failures import with_failures
+from topokit.facts import Facts
+from topokit.inputs import Inputs, Reading
 from topokit.kinds.failing import Failing
 from topokit.names import ScheduleLike
 from topokit.network import Network, bytes_per_node, parse_size, predict
-from topokit.network.losses import MEASURED, LinkFailuresLike, LossTable, has_own_rates, name_of_losses
+from topokit.network.losses import MEASURED, LinkFailuresLike, has_own_rates, name_of_losses
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
-from topokit.schedule.given import require_table
-from topokit.skew import LabelCounts, LabelCountsLike, as_label_counts
+from topokit.skew import LabelCounts, LabelCountsLike
 from topokit.skew.counts import unseen_notes
 from topokit.skew.steady import memory_for
 from topokit.system.search import Search, Tell
 from topokit.text.tables import Mean
-from topokit.text.times import RoundLength
 
 UNDER_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "drift")  # the default columns
 
@@ -58,9 +59,6 @@ def compare(
     *,
     weights: str | Iterable[str] | None = None,
     weight_options: Mapping[str, Any] | None = None,
-    directed: bool | None = None,
-    header: str | None = None,
-    round_length: RoundLength | None = None,
     link_failures: LinkFailuresLike | Iterable[LinkFailuresLike] | None = None,
     node_failures: float | Iterable[float] | None = None,
     goal: Goal | None = None,
@@ -74,6 +72,7 @@ def compare(
     sigma: float = 1.0,
     zeta: float = 1.0,
     progress: Tell | None = None,
+    **reading: Unpack[Reading],
 ) -> Comparison:
     """Compare topologies, schedules and graphs, with one row per number of nodes, weighting and seed.
 
@@ -90,11 +89,10 @@ def compare(
         Weightings to apply to the graphs. Default: each topology's own default.
     weight_options : mapping, optional
         Options for optimal weights; see `topokit.design`.
-    directed, header, round_length : optional
-        How to read edge lists; see `topokit.as_schedule`.
     link_failures, node_failures : float or iterable of float, optional
         Probabilities as in `topokit.with_failures`, which also describes each link's own rate. Each combination gets a
-        row, by default with the expected rounds, their messages and the drift.
+        row, by default with the expected rounds, their messages and the drift. By default, the loss rates of one graph
+        apply to all schedules that use only its links. If the rows' failures still differ, a column shows them.
     goal : {"agreement", "training"}, optional
         Name the best schedule by the rounds that reduce the error 1000-fold (on a network, by their seconds), or by the
         steady distance. The table always has that column. Default: "training" with `label_counts`, and otherwise none.
@@ -114,6 +112,8 @@ def compare(
         Standard deviations of gradients within a node and between nodes, for the transient iterations.
     progress : callable, optional
         Called with the progress after each schedule is designed or analysed.
+    **reading
+        ``directed``, ``header``, ``round_length`` and ``without``, as in `topokit.as_schedule`.
 
     Raises
     ------
@@ -136,40 +136,45 @@ def compare(
     (17, 'hypercube: 1 of 3 schedules left out:')
     """
     check_goal(goal)
-    counts = None if label_counts is None else as_label_counts(label_counts)
+    keywords = {**reading, "link_failures": link_failures, "node_failures": node_failures}
+    inputs = Inputs.of(keywords, label_counts, several=True)
+    counts = inputs.label_counts
     goal = goal or (None if counts is None else "training")
     sizes = _listed(nodes, Integral)
     rules: list[str | None] = [None] if weights is None else _listed(weights, str)
     swept = len(sizes) > 1 or seeds > 1
-    failures = _failure_grid(link_failures, node_failures)
+    failures = _failure_cells(inputs)
     chosen = _chosen_columns(columns, swept, goal, has_failures=bool(failures), has_network=network is not None)
     _check_constants(chosen, sigma, zeta)
     size = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
     on_network: dict[str, Any] = {} if network is None or size is None else {"network": network, "message_bytes": size}
-    items = read_items(what, rules[0], directed=directed, header=header, round_length=round_length)
-    require_table((item.content for item in items), header, round_length)
+    items = read_items(what, rules[0], inputs)
     sizes = sizes_for(items, sizes, counts)
     families = [family_of(item, sizes, rules, range(seed, seed + seeds), on_network) for item in items]
     search: Search[None] = Search(tell=progress)
     total = sum(len(family.points) for family in families)
 
     made, left_out = design_all(families, weight_options, lambda k: search.say(f"designed {k} of {total} schedules"))
-    schedules = [schedule for _, _, schedule in made]
+    schedules = [each.schedule for each in made]
     memory, on_memory = memory_for(schedules, memory)
-    left_out += on_memory if goal == "training" or not chosen else []
-    analysis = _Analysis(chosen, seed, network, size, counts, memory)
+    left_out += on_memory if _shows_distance(chosen) else []
+    analysis = _Analysis(chosen, seed, network, size, memory)
     rows = []
-    own = [family.losses if link_failures is None else None for family, _, _ in made]
-    left_out += dict.fromkeys(f"{losses.origin}: {MEASURED}" for losses in own if losses)
-    for row in analysis.rows(zip(named_rows(made, swept, len(rules) > 1), own, strict=True), failures):
+    designed = with_shared_rates([(each.schedule, each.facts) for each in made])
+    left_out += _notes_on_conditions(designed)
+    for row in analysis.rows(named_rows(made, swept, len(rules) > 1), designed, failures):
         rows.append(row)
         search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
     left_out += _notes_on_gaps(rows, chosen) + _notes_on_estimates(rows, chosen)
-    if network is not None and size is not None and not failures:  # an all-reduce needs every message
+    if network is not None and size is not None and not (failures or any(facts.measured for _, facts in designed)):
+        # An all-reduce needs every message.
         rows += all_reduce_rows(schedules, network, size, sigma, zeta, left_out)
     notes = (*_notes_on_input(rows), *_notes_on_failures(rows, goal), *left_out, *unseen_notes(counts, label_counts))
-    table = Comparison(tuple(rows), _shown_columns(rows, schedules, chosen, swept, goal), notes, bool(chosen), goal)
+    shown = _shown_columns(rows, schedules, chosen, swept, goal)
+    table = Comparison(
+        tuple(rows), tuple(column_with_memory(column, memory) for column in shown), notes, bool(chosen), goal
+    )
     return replace(table, answer=first_sentence(table))
 
 
@@ -196,12 +201,20 @@ def _listed(given: Any, kind: type) -> list[Any]:
     return [given] if isinstance(given, kind) else list(given)
 
 
-def _failure_grid(link_failures: Any, node_failures: Any) -> list[dict[str, Any]]:
-    """Return the arguments of `with_failures` for each combination of the probabilities that were passed."""
-    links = [link_failures] if has_own_rates(link_failures) else _listed(link_failures, Real)
-    given = {"link_failures": links, "node_failures": _listed(node_failures, Real)}
-    given = {name: values for name, values in given.items() if values}
+def _failure_cells(inputs: Inputs) -> list[dict[str, Any]]:
+    """Return the cells for each combination of the failures that were passed, in the order of `Facts.failing`."""
+    links = [name_of_losses(each) if has_own_rates(each) else each for each in inputs.link_failures]
+    given = {name: each for name, each in (("link_failures", links), ("node_failures", inputs.node_failures)) if each}
     return [dict(zip(given, values, strict=True)) for values in product(*given.values()) if values]
+
+
+def _shows_distance(chosen: Sequence[Column]) -> bool:
+    return not chosen or any(column.key == "steady_distance" for column in chosen)
+
+
+def _notes_on_conditions(designed: Sequence[Designed]) -> list[str]:
+    notes = dict.fromkeys(f"{facts.measured.origin}: {MEASURED}" for _, facts in designed if facts.measured)
+    return [*notes, UNEQUAL] if notes and conditions(designed) else list(notes)
 
 
 def _check_constants(chosen: Sequence[Column], sigma: float, zeta: float) -> None:
@@ -218,22 +231,21 @@ class _Analysis(NamedTuple):
     seed: int
     network: Network | None
     size: float | None
-    counts: LabelCounts | None
     memory: float
 
     def rows(
-        self, named: Iterable[tuple[NamedRow, LossTable | None]], failures: Sequence[Mapping[str, Any]]
+        self, named: Sequence[NamedRow], designed: Sequence[Designed], failures: Sequence[Mapping[str, Any]]
     ) -> Iterator[Compared]:
-        """Yield a row for each schedule, with its graph's own loss rates, and each combination of failures."""
-        for ((name, label, schedule), own), probabilities in product(named, failures or [{}]):
-            yield replace(self._row(name, schedule, probabilities, own), label=label)
+        """Yield a row for each schedule and each combination of failures."""
+        for (name, label, _), (schedule, facts), own in zip_longest(named, designed, conditions(designed)):
+            for failing, cells in zip(facts.failing(schedule, self.seed), failures or [{}], strict=True):
+                row = self._row(name, failing, cells, facts)
+                yield replace(row, label=label, cells=row.cells | ({CONDITIONS.key: own} if own else {}))
 
-    def _row(self, name: str, schedule: Schedule, failures: Mapping[str, Any], own: LossTable | None) -> Compared:
-        schedule = with_failures(schedule, seed=self.seed, **{"link_failures": own, **failures})
-        report = self._report(name, schedule)
-        cells = {key: name_of_losses(value) if has_own_rates(value) else value for key, value in failures.items()}
+    def _row(self, name: str, schedule: Schedule, failures: Mapping[str, Any], facts: Facts) -> Compared:
+        report, cells = self._report(name, schedule, facts.label_counts), dict(failures)
         # Measure the row without failures in the same way as the others.
-        if failures and not (isinstance(schedule.rule, Failing) and (own or any(cells.values()))):
+        if failures and not (isinstance(schedule.rule, Failing) and (facts.measured or any(cells.values()))):
             with located(name):
                 report = report.having(failures=_without_failures(schedule, report))
         if self.network is not None and self.size is not None:
@@ -252,12 +264,12 @@ class _Analysis(NamedTuple):
             row.cell(column)  # computed now, so that the progress report is true
         return row
 
-    def _report(self, name: str, schedule: Schedule) -> Report:
-        with located(name):
-            ordered = None if self.counts is None else self.counts.of_nodes(schedule.nodes, schedule.names)
-        if not self.chosen:
-            return analyze(schedule, name, seed=self.seed, label_counts=self.counts, memory=self.memory)
-        return Report.of(schedule.rule, name=name, seed=self.seed, _label_counts=ordered, _memory=self.memory)
+    def _report(self, name: str, schedule: Schedule, counts: LabelCounts | None) -> Report:
+        if self.chosen:
+            return Report.of(schedule.rule, name=name, seed=self.seed, _label_counts=counts, _memory=self.memory)
+        with threads_for(schedule):
+            report = lazy_report(schedule, name, self.seed, counts, self.memory)
+            return report._completed().having(hash=schedule.content_hash)
 
 
 def _without_failures(schedule: Schedule, report: Report) -> UnderFailures:
@@ -321,7 +333,7 @@ def _notes_on_failures(rows: Sequence[Compared], goal: Goal | None) -> list[str]
 
 def _notes_on_estimates(rows: Sequence[Compared], chosen: Sequence[Column]) -> list[str]:
     """Name the schedules whose steady distance is rough, because CSV, plots and means over seeds do not mark it."""
-    if chosen and all(column.key != "steady_distance" for column in chosen):
+    if not _shows_distance(chosen):
         return []
     rough = list(dict.fromkeys(row.name for row in rows if row.report and isinstance(row.report._distance_cell, Mean)))
     note = "may be off by more than 5 %; in JSON, steady_distance_error says by how much"
@@ -371,6 +383,8 @@ def _shown_columns(
     weightings = {schedule.origin.weights for schedule in schedules} - {None}
     if len(weightings) > 1:
         shown += columns_named(["weights"])
+    if any(CONDITIONS.key in row.cells for row in rows):
+        shown.append(CONDITIONS)
     if any(row.report and row.report._is_lower_bound for row in rows):  # tables and plots do not show the notes
         shown = list(map(_as_bound, shown))
     return tuple(dict.fromkeys(shown))

@@ -22,7 +22,7 @@ from topokit.kinds import Cyclic, Kind
 from topokit.matrix.trace import blocks_of, union_of
 from topokit.network import Prediction
 from topokit.skew import DataDisagreement, LabelCounts
-from topokit.skew.memories import MEMORY
+from topokit.skew.memories import MEMORY, with_memory
 from topokit.skew.steady import Estimate, distance_cell, estimate_distance
 from topokit.spectral import DENSE_LIMIT, fiedler_value, is_symmetric
 from topokit.spectral.periods import squared_symbols
@@ -145,7 +145,8 @@ class Costs(Rates):
         """
         if (cell := self._distance_cell) is None:
             return None
-        return f"{cell if isinstance(cell, Mean) else f'{cell:.3g}'} in training (0 is best, 1 never mixes)"
+        value = with_memory(str(cell) if isinstance(cell, Mean) else f"{cell:.3g}", self._memory)
+        return f"{value} in training (0 is best, 1 never mixes)"
 
     @cached_property
     @figure("effective mixing time", say=lambda found: found.sentence().removeprefix("effective mixing time "))

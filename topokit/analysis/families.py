@@ -12,19 +12,17 @@ import networkx as nx
 from scipy import sparse
 
 from topokit.analysis.shortcuts import are_rounds
-from topokit.designer import design_links, finished
+from topokit.designer import finished
 from topokit.errors import GraphError, InputError, count
-from topokit.graphs.links import Links
+from topokit.facts import Facts
+from topokit.inputs import Inputs
 from topokit.kinds.kind import is_matrix
-from topokit.names import Name, ScheduleLike, is_name, name_in_words, name_of, parameters_in_words
-from topokit.network.losses import LossTable, measured_losses
+from topokit.names import Name, ScheduleLike, Source, name_in_words, parameters_in_words, together
 from topokit.readers.objects import needs_conversion
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
-from topokit.schedule.given import read_input
 from topokit.skew import LabelCounts
 from topokit.text.tables import distinct
-from topokit.topologies.own import Named
 from topokit.topologies.tree_packing import TREE_PACKING
 
 # A row's name; its label for a paper, with parameters in words and without a size that all rows share; its schedule.
@@ -36,26 +34,22 @@ class Item(NamedTuple):
 
     label: str | None
     name: str  # tells it from items whose schedules have the same name
-    content: Named | Schedule | Links
+    source: Source
     is_file: bool = False
 
 
-def read_items(what: Any, weights: str | None, **reading: Any) -> list[Item]:
+def read_items(what: Any, weights: str | None, inputs: Inputs) -> list[Item]:
     """Read the first argument of `topokit.compare`."""
+    pairs = _labelled(what)
+    # As in `design_graph`, a sparse adjacency matrix may have any values.
+    read = [Source.read(each, inputs, weights or ("balanced" if sparse.issparse(each) else None)) for _, each in pairs]
     items = []
-    for label, given in _labelled(what):
-        if is_name(given):
-            items.append(Item(label, name_of(given), given))
-            continue
-        # As in `design_graph`, a sparse adjacency matrix may have any values.
-        rule = weights or ("balanced" if sparse.issparse(given) else None)
-        found = read_input(given, weights=rule, **reading)
-        is_file = isinstance(given, str | Path)
-        items.append(Item(label, Path(str(given)).name if is_file else found.name, found, is_file))
-    names = [item.name for item in items]
-    for k, item in enumerate(items):
-        if names.count(item.name) > 1 and not (item.is_file or isinstance(item.content, str)):
-            items[k] = item._replace(name=f"{item.name} {k + 1}" if is_name(item.content) else f"item {k + 1}")
+    for k, ((label, given), source) in enumerate(zip(pairs, together(read), strict=True), start=1):
+        name, is_text, is_topology = source.text, isinstance(given, str | Path), isinstance(source.content, Name)
+        if not is_text and sum(other.text == name for other in read) > 1:
+            name = f"{name} {k}" if is_topology else f"item {k}"
+        is_file = is_text and not is_topology
+        items.append(Item(label, Path(name).name if is_file else name, source, is_file))
     return items
 
 
@@ -76,11 +70,10 @@ def _labelled(what: Any) -> list[tuple[str | None, ScheduleLike]]:
 
 def sizes_for(items: Sequence[Item], sizes: list[int], counts: LabelCounts | None) -> list[int]:
     """Check the numbers of nodes against the files. Without any, use the first graph or schedule, or the `counts`."""
-    for _, name, content, is_file in items:
-        if is_file and isinstance(content, Schedule) and len(sizes) == 1 and content.nodes != sizes[0]:
-            raise InputError(f"{name} has {content.nodes} nodes, but --nodes asks for {sizes[0]}")
-    given = (*(item.content for item in items), counts)
-    return sizes or [each.nodes for each in given if isinstance(each, Schedule | Links | LabelCounts)][:1]
+    for _, name, source, is_file in items:
+        if is_file and isinstance(source.content, Schedule) and len(sizes) == 1 and source.nodes != sizes[0]:
+            raise InputError(f"{name} has {source.nodes} nodes, but --nodes asks for {sizes[0]}")
+    return sizes or [each.nodes for each in (*(item.source for item in items), counts) if each and each.nodes][:1]
 
 
 class Family(NamedTuple):
@@ -88,9 +81,8 @@ class Family(NamedTuple):
 
     label: str | None  # the user's label for these schedules, if any
     name: str
-    make: Callable[..., Schedule]  # make(nodes, seed, weights=name, weight_options=options)
+    source: Source
     points: Sequence[tuple[int, str | None, int]]  # the (nodes, weights, seed) of each schedule
-    losses: LossTable | None = None  # the rates that came with a user's links
 
 
 def family_of(
@@ -101,45 +93,47 @@ def family_of(
     on_network: Mapping[str, Any],
 ) -> Family:
     """Return an item's schedules for all sizes, rules and seeds that apply to it."""
-    if isinstance(item.content, Schedule | Links):
-        return _own_family(item, item.content, rules)
-    named = Name.read(item.content)
+    source, named = item.source, item.source.content
+    rules = rules if source.takes_weights else [None]
+    if not isinstance(named, Name):
+        return Family(item.label, item.name, source, [(named.nodes, rule, 0) for rule in rules])
     if not sizes:
         raise InputError(f"{item.name} is a topology: specify the number of nodes")
     if named.topology == TREE_PACKING:
         named = replace(named, parameters={**on_network, **named.parameters})
     if len(seeds) > 1:
         named.require_repeatable(max(sizes))
-    points = product(sizes, rules if named.entry.leaves_weights else [None], seeds if named.is_drawn else seeds[:1])
-    return Family(item.label, item.name, named.schedule, list(points))
+    points = product(sizes, rules, seeds if named.is_drawn else seeds[:1])
+    return Family(item.label, item.name, replace(source, content=named), list(points))
 
 
-def _own_family(item: Item, found: Schedule | Links, rules: Sequence[str | None]) -> Family:
-    """Return a user's schedule as it is, or a user's links with each rule for the weights."""
-    if isinstance(found, Schedule):
-        return Family(item.label, item.name, lambda *_, **__: found, [(found.nodes, None, 0)])
-    points = [(found.nodes, rule, 0) for rule in rules]
-    return Family(
-        item.label, item.name, lambda *_, **how: finished(design_links(found, **how)), points, measured_losses(found)
-    )
+class Made(NamedTuple):
+    """One schedule of a family, without added failures, and the facts about its nodes."""
+
+    family: Family
+    rule: str | None
+    schedule: Schedule
+    facts: Facts
 
 
 def design_all(
     families: Sequence[Family], weight_options: Mapping[str, Any] | None, tell: Callable[[int], None]
-) -> tuple[list[tuple[Family, str | None, Schedule]], list[str]]:
+) -> tuple[list[Made], list[str]]:
     """Design all schedules that exist, and list those that do not. Raise an error if a family has none at all."""
-    made: list[tuple[Family, str | None, Schedule]] = []
+    made: list[Made] = []
     left_out = []
     for family in families:
         refused = []
         for nodes, rule, seed in family.points:
             optimal = rule is not None and WEIGHTS[rule].optimise is not None
             try:
-                schedule = family.make(nodes, seed, weights=rule, weight_options=weight_options if optimal else None)
+                schedule, facts = family.source.design(nodes, seed, rule, weight_options if optimal else None)
             except GraphError as error:
                 refused.append(error)
                 continue
-            made.append((family, rule, schedule))
+            made.append(
+                Made(family, rule, schedule if schedule is family.source.content else finished(schedule), facts)
+            )
             tell(len(made))
         if len(refused) == len(family.points):
             is_named = family.name.partition(":")[0] in str(refused[0]).split() or len(families) == 1
@@ -150,14 +144,14 @@ def design_all(
     return made, left_out
 
 
-def named_rows(made: Sequence[tuple[Family, str | None, Schedule]], swept: bool, several_rules: bool) -> list[NamedRow]:
+def named_rows(made: Sequence[Made], swept: bool, several_rules: bool) -> list[NamedRow]:
     """Name each row. In a sweep, the rows of a family share a name, because other columns distinguish them."""
     if swept:
-        return [(each.label or each.name, each.label or name_in_words(each.name), one) for each, _, one in made]
-    schedules = [schedule for _, _, schedule in made]
+        return [(each.label or each.name, each.label or name_in_words(each.name), one) for each, _, one, _ in made]
+    schedules = [each.schedule for each in made]
     suffix = f"-{schedules[0].nodes}" if len({schedule.nodes for schedule in schedules}) == 1 else ""
     names, labels, sources, worded_sources = [], [], [], []
-    for family, rule, schedule in made:
+    for family, rule, schedule, _ in made:
         names.append(family.label or schedule.name)
         labels.append(family.label or name_in_words(schedule.name.removesuffix(suffix)))
         varied = rule if several_rules else None

@@ -8,10 +8,11 @@ definition.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import isfinite
 from typing import Any, NamedTuple, TypeVar
 
+from topokit.skew.memories import with_memory
 from topokit.text.tables import Mean, show
 
 Cell = str | int | float | bool | None
@@ -100,3 +101,10 @@ def figure(label: str, *columns: Column, say: Callable[[Any], str] | None = None
 def columns() -> list[Column]:
     """Return the columns of all metrics."""
     return sorted((column for each in FIGURES for column in each.columns), key=lambda column: column.last)
+
+
+def column_with_memory(column: Column, memory: float) -> Column:
+    """Add the memory to the headings of the steady distance. Other columns stay as they are."""
+    if column.key != "steady_distance":
+        return column
+    return replace(column, heading=with_memory(column.heading, memory), latex=with_memory(column.latex, memory))

@@ -8,6 +8,7 @@ from typing import Literal, TypeAlias, get_args
 
 from topokit.analysis.costs import Costs
 from topokit.errors import InputError, listed
+from topokit.skew.memories import with_memory
 from topokit.skew.steady import EQUAL, distance_cell
 from topokit.text.answers import GOAL, finite_means, winner
 from topokit.text.tables import Mean, show
@@ -49,7 +50,7 @@ def _best_for_training(reports: Mapping[str, Sequence[Costs]]) -> str:
         return f"No schedule has a steady distance in training.{left_out}"
     best = min(distances, key=distances.__getitem__)
     errors = {name: fmean(each.steady_distance_error or 0 for each in fit[name]) for name in distances}
-    sentence = winner(distances, "steady distance in training", "lowest")
+    sentence = winner(distances, with_memory("steady distance in training", fit[best][0]._memory), "lowest")
     if isinstance(distance_cell(distances[best], errors[best]), Mean):
         sentence += f" ± {errors[best]:.2g}"
     equals = [

@@ -11,7 +11,7 @@ from math import inf
 from typing import Any, Self
 
 from topokit.analysis.costs import Costs
-from topokit.analysis.figures import FIGURES, Figure, columns
+from topokit.analysis.figures import FIGURES, Figure, column_with_memory, columns
 from topokit.analysis.goals import AMPLIFY, Goal
 from topokit.analysis.node_loss import NodeLoss
 from topokit.analysis.rates import RoundReport
@@ -28,6 +28,7 @@ from topokit.convergence.proofs.windows import Windows
 from topokit.convergence.transient import MixingTime, Transient
 from topokit.network import Prediction
 from topokit.skew import DataDisagreement
+from topokit.skew.memories import MEMORY
 from topokit.spectral import Spectrum
 from topokit.text.answers import gap_sentence, gap_words, pace
 from topokit.text.tables import show, to_html
@@ -188,7 +189,7 @@ class Report(Costs):
             ``expected_contraction``, with ``expectation_method``, ``expectation_interval`` and
             ``expectation_confidence``. Complex ``eigenvalues`` are lists of two numbers, real and imaginary part.
             Infinity is None. ``spectral_gap`` is 1 - ``slem``, and None without a SLEM; ``gap_per_round`` has the
-            spectral gap of any schedule.
+            spectral gap of any schedule. ``memory`` is that of the steady distance, unless it is the default.
 
         Examples
         --------
@@ -219,7 +220,8 @@ class Report(Costs):
         if (prediction := values.pop("prediction")) is not None:
             values["prediction"] = prediction.to_dict()
         values["failures"] = values["failures"] and values["failures"].to_dict()
-        for key in ("disagreement", "without", "failures", "trace", "goal"):
+        values["memory"] = None if self._memory == MEMORY else self._memory
+        for key in ("disagreement", "without", "failures", "trace", "goal", "memory"):
             if values[key] is None:
                 del values[key]
         for key in ("faults", "notes", "rounds", "eigenvalues"):  # put the long lists last, for readability
@@ -335,7 +337,8 @@ def main_lines(report: Report) -> list[tuple[str, str]]:
 
 def key_figures(r: Report) -> dict[str, str]:
     """Return the metrics that a comparison would show, as a dict from label to text. Missing ones are omitted."""
-    cells = {column.title or column.heading: column.shown(r) for column in columns() if not column.of_row}
+    shown = (column_with_memory(column, r._memory) for column in columns() if not column.of_row)
+    cells = {column.title or column.heading: column.shown(r) for column in shown}
     return {heading: show(value) for heading, value in cells.items() if value is not None}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator
 from os import PathLike
-from typing import Any, cast
+from typing import Any, Unpack, cast
 
 import networkx as nx
 import numpy as np
@@ -13,18 +13,21 @@ from numpy.typing import ArrayLike
 
 from topokit import spectral
 from topokit.analysis.report import Report
-from topokit.convergence import averaging
+from topokit.convergence import FACTOR, averaging
+from topokit.convergence.failures import under_failures, with_worst_case
 from topokit.convergence.push_sum import one_sided, worst_case_of_any
-from topokit.errors import InputError
+from topokit.errors import InputError, warn_of
 from topokit.graphs.edge_weights import warn_if_weighted
 from topokit.graphs.links import Links
+from topokit.inputs import Inputs, Keywords
 from topokit.kinds import Cyclic, Kind
+from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray
-from topokit.names import ScheduleLike, as_schedule
+from topokit.names import ScheduleLike, Source, as_schedule
 from topokit.readers.objects import needs_conversion
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
-from topokit.schedule.given import are_graphs, is_adjacency, read_input
+from topokit.schedule.given import are_graphs, is_adjacency
 from topokit.system.own_code import is_function
 from topokit.text.frames import by_names
 
@@ -59,7 +62,12 @@ def _are_weights(what: Any) -> bool:
 
 @checks_positions
 def prove_exact_averaging(
-    rounds: ScheduleLike, nodes: int | None = None, *, copies: int = 1, max_work: float | None = None
+    rounds: ScheduleLike,
+    nodes: int | None = None,
+    *,
+    copies: int = 1,
+    max_work: float | None = None,
+    **keywords: Unpack[Keywords],
 ) -> averaging.AveragingProof:
     """Decide whether one period averages exactly, in exact arithmetic if the weights are known exactly.
 
@@ -71,6 +79,9 @@ def prove_exact_averaging(
         For matrices, the number of values that each node keeps: row c * n + i is copy c of node i.
     max_work : float, optional
         Raise `ConvergenceError` if the proof takes more multiplications (1e9 take seconds).
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
+        The proof is for reliable links, and a warning says so if the graph has loss rates.
 
     Examples
     --------
@@ -78,8 +89,8 @@ def prove_exact_averaging(
     [True, False]
     """
     period: Any = rounds  # a proof must be about the user's own matrices, even if they hold only 0 and 1
-    if not are_matrices(rounds):
-        period, copies = _period(rounds, nodes, copies)
+    if keywords or not are_matrices(rounds):
+        period, copies = _period(as_schedule(rounds, nodes, **keywords))
     period = list(period) if isinstance(period, Iterator) else period
     _warn_if_one_sided(period, "the proof", copies)
     return averaging.prove_exact_averaging(period, copies=copies, max_work=max_work)
@@ -87,19 +98,37 @@ def prove_exact_averaging(
 
 @checks_positions
 def worst_case_rounds(
-    rounds: ScheduleLike, factor: float = 1000, *, copies: int = 1, nodes: int | None = None
+    rounds: ScheduleLike,
+    factor: float = 1000,
+    *,
+    copies: int = 1,
+    nodes: int | None = None,
+    **keywords: Unpack[Keywords],
 ) -> int | None:
     """Return the smallest t with ||W^(t-1) ... W^(0) - J||_2 <= 1/factor, or None if the search finds none.
 
     The other parameters are those of `prove_exact_averaging`. If only the columns sum to 1, the error is that of
     push-sum. If only the rows do, it is the distance of the nodes from each other.
 
+    If links fail, as they do at a graph's own rates, it counts the rounds for the root of the expected squared error,
+    as `topokit.analyze` does. With another `factor` than 1000, it warns and assumes reliable links.
+
     Examples
     --------
     >>> worst_case_rounds("ring", nodes=12)
     74
     """
-    period, copies = _period(rounds, nodes, copies)
+    if not keywords and _are_weights(rounds):
+        matrices: Any = list(rounds) if isinstance(rounds, Iterator) else rounds
+        return worst_case_of_any(matrices, factor, copies)
+    base, facts = Source.alone(rounds, Inputs.of(keywords)).design(nodes)
+    (schedule,) = (facts if factor == FACTOR else facts.unmeasured()).failing(base)
+    if isinstance(rule := schedule.rule, Failing) and rule.base.period and factor == FACTOR:
+        found = with_worst_case(rule, under_failures(rule))
+        if found.worst_case is None:
+            warn_of(f"the worst case is not known; {schedule.name} {found.pace()}")
+        return found.worst_case
+    period, copies = _period(schedule)
     return worst_case_of_any(period, factor, copies)
 
 
@@ -112,6 +141,7 @@ def simulate_consensus(
     seed: int | np.random.Generator = 0,
     start: ArrayLike | None = None,
     nodes: int | None = None,
+    **keywords: Unpack[Keywords],
 ) -> FloatArray:
     """Mix vectors for `steps` rounds, and return their consensus distance before the first round and after each.
 
@@ -125,13 +155,20 @@ def simulate_consensus(
         Length and seed of each node's initial vector, which is drawn from the standard normal distribution.
     start : array_like, shape (n,) or (n, d), optional
         Initial values to use instead of random ones.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
+        By default, a graph's links fail at its own rates.
 
     Examples
     --------
     >>> simulate_consensus("complete", 1, nodes=2, start=[1, 3]).tolist()
     [1.0, 0.0]
     """
-    rule: Any = rounds if isinstance(rounds, Kind) or _are_weights(rounds) else as_schedule(rounds, nodes).rule
+    rule: Any = rounds
+    if keywords or not (isinstance(rounds, Kind) or _are_weights(rounds)):
+        given = Schedule(rounds) if isinstance(rounds, Kind) else rounds
+        schedule, facts = Source.alone(given, Inputs.of(keywords)).design(nodes)
+        rule = facts.failing(schedule, seed if isinstance(seed, int) else 0)[0].rule
     if not isinstance(rule, Kind):
         rule = Cyclic(rule)
         rule = one_sided(rule.rounds) or rule
@@ -139,17 +176,17 @@ def simulate_consensus(
 
 
 @checks_positions
-def slem(matrix: ScheduleLike, nodes: int | None = None) -> float:
+def slem(matrix: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keywords]) -> float:
     """Return the second largest eigenvalue modulus of a mixing matrix, or of a schedule that repeats one.
 
-    A doubly stochastic matrix must be normal.
+    A doubly stochastic matrix must be normal. The `keywords` are those of `topokit.as_schedule`.
 
     Examples
     --------
     >>> round(slem("hypercube", 16), 12)
     0.6
     """
-    W = _one_matrix(matrix, nodes)
+    W = _one_matrix(matrix, nodes, keywords)
     if (rule := one_sided([W])) is None:
         return spectral.slem(W)
     report = Report.of(rule)
@@ -159,7 +196,7 @@ def slem(matrix: ScheduleLike, nodes: int | None = None) -> float:
 
 
 @checks_positions
-def beta(matrix: ScheduleLike, nodes: int | None = None) -> float:
+def beta(matrix: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keywords]) -> float:
     """Return ||W - J||_2, the worst-case factor by which one round multiplies the consensus error; see `slem`.
 
     Examples
@@ -167,13 +204,13 @@ def beta(matrix: ScheduleLike, nodes: int | None = None) -> float:
     >>> beta(np.eye(3))
     1.0
     """
-    W = _one_matrix(matrix, nodes)
+    W = _one_matrix(matrix, nodes, keywords)
     _warn_if_one_sided([W], "beta")
     return spectral.beta(W)
 
 
 @checks_positions
-def fiedler_value(graph: ScheduleLike, nodes: int | None = None) -> float:
+def fiedler_value(graph: ScheduleLike, nodes: int | None = None, **keywords: Unpack[Keywords]) -> float:
     """Return the algebraic connectivity of the unweighted graph, or of the union of a schedule's rounds.
 
     Examples
@@ -181,11 +218,15 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None) -> float:
     >>> round(fiedler_value(nx.cycle_graph(4)), 12), round(fiedler_value("ring", 4), 12)
     (2.0, 2.0)
     """
-    if isinstance(graph, nx.Graph) or are_matrices(graph):
+    if Inputs.of(keywords).has_failures:
+        raise InputError("the Fiedler value does not depend on failures; omit them, or use topokit.spectral_gap")
+    if isinstance(graph, nx.Graph) or (are_matrices(graph) and not keywords):  # it need not be connected
         warn_if_weighted(graph, "fiedler_value")
-        numbered: Any = cast(Links, read_input(graph)).graph if isinstance(graph, nx.Graph) else graph
+        numbered: Any = graph
+        if isinstance(graph, nx.Graph) and (facts := Source.alone(graph, Inputs.of(keywords)).facts):
+            numbered = cast(Links, facts.unmeasured().links).graph
         return spectral.fiedler_value(by_names([numbered])[0])
-    schedule = as_schedule(graph, nodes)
+    schedule = as_schedule(graph, nodes, **keywords)
     report = Report.of(schedule.rule)
     if report.fiedler_value is None:
         why = report.notes[-1] if report.notes else "it does not mix along a fixed graph"
@@ -193,11 +234,8 @@ def fiedler_value(graph: ScheduleLike, nodes: int | None = None) -> float:
     return report.fiedler_value
 
 
-def _period(what: ScheduleLike, nodes: int | None, copies: int) -> tuple[Any, int]:
-    """Return the rounds of a period and the copies per node. Matrices stay as they are, to allow any weights."""
-    if _are_weights(what):
-        return list(what) if isinstance(what, Iterator) else what, copies
-    schedule = as_schedule(what, nodes)
+def _period(schedule: Schedule) -> tuple[Any, int]:
+    """Return the rounds of a period and the copies per node."""
     if not isinstance(schedule.rule, Cyclic):
         raise InputError(f"{schedule.name} has random rounds and no period; use topokit.analyze instead")
     return schedule.rule.rounds, schedule.copies
@@ -212,10 +250,10 @@ def _warn_if_one_sided(period: Any, what: str, copies: int = 1) -> None:
         )
 
 
-def _one_matrix(what: ScheduleLike, nodes: int | None) -> Any:
-    if _are_weights(what):
+def _one_matrix(what: ScheduleLike, nodes: int | None, keywords: Keywords) -> Any:
+    if not keywords and _are_weights(what):
         return what
-    schedule = as_schedule(what, nodes)
+    schedule = as_schedule(what, nodes, **keywords)
     if schedule.period != 1 or schedule.copies != 1:
         raise InputError(f"{schedule.name} is not a single mixing matrix; use topokit.spectral_gap instead")
     return schedule.rounds[0]

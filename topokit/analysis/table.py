@@ -14,6 +14,7 @@ from topokit.analysis.goals import Goal
 from topokit.analysis.report import Report
 from topokit.errors import InputError
 from topokit.schedule import Schedule
+from topokit.skew.memories import MEMORY
 from topokit.text.tables import Mean, distinct, find_column, format_table, is_number, show, to_csv, to_html, to_latex
 
 NAME = Column("name", "schedule", "topology", of_row=True)
@@ -26,6 +27,7 @@ FAILURES = (
     Column("link_failures", "link failures", "link failures", of_row=True),
     Column("node_failures", "node failures", "node failures", of_row=True),
 )
+CONDITIONS = Column("conditions", "failures", "failures", of_row=True)  # only if the rows' own failures differ
 EIGENVALUES = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
 # Only the goal of agreement adds this column, which is also filled for random rounds.
 ROUNDS_TO_AGREE = Column("rounds_to_agree", "rounds to agree", "rounds")
@@ -102,6 +104,11 @@ class Comparison:
         columns = (*self.columns, DISTANCE_ERROR) if has_distance else self.columns
         return [{column.key: row.cell(column) for column in columns} for row in self.compared]
 
+    @property
+    def memory(self) -> float:
+        """The memory of the steady distance, which is the same in all rows."""
+        return next((row.report._memory for row in self.compared if row.report), MEMORY)
+
     def to_csv(self) -> str:
         """Return the rows as CSV, with numbers at full precision."""
         return to_csv([column.key for column in self.columns], self.rows)
@@ -109,7 +116,7 @@ class Comparison:
     def to_latex(self) -> str:
         """Return the table in LaTeX, for the package booktabs. One metric gets a column per size, if they fit."""
         main = (*MAIN, "steady_distance") if self.goal == "training" else MAIN
-        columns = [column for column in self.columns if self.selected or column.key in main]
+        columns = [column for column in self.columns if self.selected or column.key in (*main, CONDITIONS.key)]
         headings, rows = self._over_seeds(columns, latex=True)
         if columns[:-1] == [NAME, *VARIED] and (by_size := _sizes_as_columns(rows)) is not None:
             return to_latex(*by_size, title=headings[-1])

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from topokit.analysis.goals import best_for
-from topokit.analysis.table import FAILURES, Compared, Comparison
+from topokit.analysis.table import CONDITIONS, FAILURES, Compared, Comparison
 from topokit.text.answers import finite_means, winner
 
 
@@ -43,7 +43,15 @@ def _hardest_rows(table: Comparison) -> tuple[list[Compared], str]:
         if most := max(values, key=lambda value: 1 if isinstance(value, str) else value, default=0):
             rows = [row for row in rows if row.cells[column.key] == most]
             conditions.append(f"{column.heading} {f'as in {most}' if isinstance(most, str) else f'of {100 * most:g}%'}")
+    if CONDITIONS in table.columns:
+        conditions.append("failures that differ between the rows")
+    elif not any(column in table.columns for column in FAILURES) and all(map(_fails, rows)):
+        conditions.append("the same failures in all rows" if rows[1:] else "its failures")
     return rows, f"With {' and '.join(conditions)}, " if conditions else ""
+
+
+def _fails(row: Compared) -> bool:
+    return row.schedule is not None and row.schedule.kind == "failures"
 
 
 def _by_name(rows: Sequence[Compared]) -> dict[str, list[Compared]]:

@@ -33,6 +33,7 @@ DIVERGES = "with these failures, the negative weights make gossip diverge; the w
 MAX_WORK = 3e9  # operations that each method may use, which take a few seconds
 LEAST_ROUNDS = 100  # the exact method is skipped if it cannot afford these rounds, and a simulation always may
 HASTE = 30  # a check for a note does this many times less work
+MUCH_SLOWER = 1.5  # weights that need this many times the rounds of the default ones get a warning
 GROUPS = 8  # independent groups of simulated runs; their spread gives the error
 ROUGH_RUNS = 4  # in each group of a rough simulation
 STUDENT = 2.365  # the half-width of a 95% interval from that many groups, in standard errors
@@ -155,6 +156,19 @@ def diverges(rule: Kind, *, thorough: bool = False) -> bool:
     if exact := exact_limit(rule):
         return _computed(rule, max(LEAST_ROUNDS, exact // HASTE)).diverges
     return any(error > DIVERGED for error in islice(_group_errors(rule, 0, 1), LEAST_ROUNDS))
+
+
+def warning_on_weights(chosen: Failing, default: Failing, name: str, default_name: str) -> str:
+    """Return a sentence if the chosen weights diverge with their failures, or are much slower than the default."""
+    start, advice = f"at the links' loss rates, the weights {name}", f"use the weights {default_name}"
+    if not exact_limit(chosen):  # counting the rounds would take minutes
+        return f"{start} diverge; {advice}" if diverges(chosen) else ""
+    found, usual = under_failures(chosen, rough=True), under_failures(default, rough=True)
+    if found.diverges:
+        return f"{start} diverge; {advice}, which agree in {usual.rounds_text} rounds"
+    if usual.rounds and (found.rounds or found.more_than or 0) > MUCH_SLOWER * usual.rounds:
+        return f"{start} need {found.rounds_text} rounds to agree; {advice}, which need {usual.rounds_text}"
+    return ""
 
 
 def with_worst_case(rule: Failing, found: UnderFailures) -> UnderFailures:

@@ -41,6 +41,8 @@ class Links:
         rounds have a length, ``trace`` has their ``round_seconds``, and the ``start`` of the first one in seconds,
         which count from 1970 if the file is ``dated``. ``loss_rates`` is "read" if the links have any. For ``removed``
         and ``listing``, see `NodeNames`.
+    may_be_weights
+        Whether they were read from matrices of ones that could also be mixing matrices.
     """
 
     graph: GraphLike
@@ -49,6 +51,17 @@ class Links:
     notes: Sequence[str] = ()
     name: str = "graph"
     provenance: Mapping[str, Any] = field(default_factory=dict)
+    may_be_weights: bool = False
+
+    @property
+    def has_columns(self) -> bool:
+        """Whether the links were read from a table, which ``header`` can describe."""
+        return "columns" in self.provenance
+
+    @property
+    def has_times(self) -> bool:
+        """Whether the rounds have a length."""
+        return "trace" in self.provenance
 
     @property
     def nodes(self) -> int:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
+from typing import TypeAlias
 
 import networkx as nx
 
@@ -15,6 +16,8 @@ from topokit.node_names import Name, NodeNames, integer_of, spelled
 
 STRAYS = "strays"  # the word for all of them in --without
 MAX_NAMED = 12
+
+Without: TypeAlias = Name | Iterable[Name]
 
 
 def names_of(links: Links) -> list[int | str]:
@@ -43,35 +46,52 @@ def advice_on_strays(links: Links) -> list[str]:
     strays = [str(names[node]) for node in strays_of(links)]
     if not strays:
         return []
-    words = [*map(str, links.provenance.get("removed", ())), *strays]
+    words = [*map(str, names_in(links).removed), *strays]
     if len(strays) > MAX_NAMED or any("," in name for name in strays):
         words[-len(strays) :] = [STRAYS]
     return [
         f"{links.nodes - len(strays)} nodes are connected, apart from {count(len(strays), 'stray node')} "
-        f"({listed(strays, MAX_NAMED)}): pass --without {shlex.quote(','.join(words))} to design, analyze or plot (in "
-        "Python, without= of recommend), or to `export --to schedule`, which saves the rest for other commands"
+        f"({listed(strays, MAX_NAMED)}): pass --without {shlex.quote(','.join(words))} (in Python, without=)"
     ]
 
 
-def without_named(links: Links, without: str | Iterable[Name], note: Callable[[str], None] = warn_of) -> Links:
-    """Remove the nodes in a list or in comma-separated text. The word "strays" stands for all stray nodes.
+def words_of(without: Without | None) -> tuple[str, ...]:
+    """Return the names in a list or in comma-separated text."""
+    if isinstance(without, str):
+        return tuple(word.strip() for word in without.split(","))
+    return () if without is None else tuple(map(str, without if isinstance(without, Iterable) else [without]))
+
+
+def are_removed(words: Iterable[str], names: NodeNames) -> bool:
+    """Return whether the nodes of ``--without`` were removed before a schedule was designed."""
+    aliases = (names.aliases.get(str(name), name) for name in names.removed)
+    gone = {STRAYS, *map(spelled, (*names.removed, *aliases))}.difference(*names.spellings)
+    return gone.issuperset(map(spelled, words))
+
+
+def without_named(links: Links, words: Collection[str], elsewhere: Iterable[object] = ()) -> Links:
+    """Remove nodes, which may also be listed only `elsewhere`. The word "strays" stands for all stray nodes.
 
     Examples
     --------
-    >>> names_of(without_named(Links(nx.path_graph(5)), "1,strays"))
+    >>> names_of(without_named(Links(nx.path_graph(5)), ["1", "strays"]))
     [2, 3, 4]
     """
+    if not words:
+        return links
     if not isinstance(links.graph, nx.Graph):
         raise GraphError("nodes cannot be removed from a sparse matrix; pass a networkx graph")
-    names = names_in(links)
-    words = [word.strip() for word in without.split(",")] if isinstance(without, str) else list(map(str, without))
-    named = [word for word in words if word != STRAYS or word in names.spellings[0]]
-    left = without_nodes(links, {node_called(names, word, note) for word in named})
-    return left if named == words else without_nodes(left, strays_of(left))
+    names, others = names_in(links), set(map(spelled, elsewhere))
+    unlinked = others.difference(*names.spellings)
+    # If no name is shared, the other table is matched by position, and lists no further nodes.
+    extra = [word for word in words if spelled(word) in unlinked and unlinked != others]
+    gone = {node_called(names, word) for word in words if word not in extra and not are_removed([word], names)}
+    left = without_nodes(replace(links, provenance={**links.provenance, "removed": [*names.removed, *extra]}), gone)
+    return without_nodes(left, strays_of(left)) if STRAYS in words and STRAYS not in names.spellings[0] else left
 
 
-def node_called(names: NodeNames, word: str, note: Callable[[str], None]) -> int:
-    """Find a node of ``--without`` by its name, or else by its number, with a `note`."""
+def node_called(names: NodeNames, word: str) -> int:
+    """Find a node of ``--without`` by its name, or else by its number, with a warning."""
     for spelling in names.spellings:
         if spelled(word) in spelling:
             return spelling.index(spelled(word))
@@ -81,7 +101,7 @@ def node_called(names: NodeNames, word: str, note: Callable[[str], None]) -> int
         raise InputError(f"--without expects comma-separated node numbers{known}, got {word!r}")
     if not 0 <= number < len(own):
         raise InputError(f"there is no node {number} to lose; nodes are numbered 0 to {len(own) - 1}")
-    note(f"no node has the name {word}, so --without {word} was read as the rank of {own[number]}")
+    warn_of(f"no node has the name {word}, so --without {word} was read as the rank of {own[number]}")
     return number
 
 
@@ -105,6 +125,6 @@ def without_nodes(links: Links, gone: Collection[int]) -> Links:
     rounds = [[(number[u], number[v], w) for u, v, w in edges if u in number and v in number] for edges in links.rounds]
     removed = [names[node] for node in sorted(gone)]
     note = f"removed {count(len(removed), 'node')} before computing the weights: {listed(removed, MAX_NAMED)}"
-    provenance = {**links.provenance, "removed": [*links.provenance.get("removed", ()), *removed]}
+    provenance = {**links.provenance, "removed": [*names_in(links).removed, *removed]}
     notes = [*links.notes, note] if gone else links.notes
     return replace(links, graph=graph, rounds=rounds, form=links.form or "graph", notes=notes, provenance=provenance)

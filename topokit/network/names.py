@@ -120,3 +120,8 @@ def _shown(names: Sequence[str]) -> str:
 def are_unnamed(network: Network) -> bool:
     """Return whether the hosts have only the default names host0, host1, ..."""
     return all(host.name == f"host{k}" for k, host in enumerate(network.hosts))
+
+
+def has_own_names(network: Network) -> bool:
+    """Return whether the user has named the hosts. Names such as host0 count if links are listed under them."""
+    return not are_unnamed(network) or any(isinstance(link.source, str) for link in network.links)

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from math import ceil, log
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, Unpack
 
 from topokit.analysis.figures import Column
 from topokit.analysis.table import FAILURES, VARIED, Comparison
 from topokit.errors import InputError
+from topokit.inputs import Keywords
 from topokit.pictures.bands import Band, band_title, draw_mean
 from topokit.pictures.consensus import draw_consensus
 from topokit.pictures.figures import (
@@ -48,12 +49,13 @@ def plot_comparison(
     seed: int = 0,
     width: float = 7.2,
     title: str = "",
+    **keywords: Unpack[Keywords],
 ) -> Figure:
     """Plot consensus curves above spectra. The parameters are those of `plot_consensus`.
 
     If a schedule has no spectrum, its row states the reason. `title` is shown above the figure.
     """
-    named = labelled(schedules, nodes, weights)
+    named = labelled(schedules, nodes, weights, keywords, seed=seed)
     curves_height = min(4.2, 0.66 * width)
     spectra = spectra_of(named)
     rows_height = spectra_height(spectra, width)

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from itertools import accumulate, cycle, islice, takewhile
 from math import ceil
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from topokit.convergence.consensus import is_push_sum, push_sum_error, push_sum_
 from topokit.convergence.failures import exact_limit, expected_errors
 from topokit.convergence.proofs.numerical import product_norm
 from topokit.errors import InputError
+from topokit.inputs import Keywords
 from topokit.kinds import Cyclic
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
@@ -80,6 +81,7 @@ def plot_consensus(
     seed: int = 0,
     width: float = 7.2,
     ax: Axes | None = None,
+    **keywords: Unpack[Keywords],
 ) -> Any:
     """Plot simulated consensus distance by round, with the predicted worst case beside it.
 
@@ -102,6 +104,9 @@ def plot_consensus(
         Width of the figure in inches. Below 6, the legend is placed under the curves.
     ax : matplotlib.axes.Axes, optional
         Axes to draw into, which are then returned instead of a new figure.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
+        By default, a graph's own loss rates apply, as in `topokit.compare`.
 
     Returns
     -------
@@ -111,7 +116,7 @@ def plot_consensus(
         which is a bound after whole periods. For random schedules, that power bounds the root of the expected square.
         The legend tells these apart. A curve that reaches the exact mean ends in a ring on the axis.
     """
-    named = labelled(schedules, nodes, weights)
+    named = labelled(schedules, nodes, weights, keywords, seed=seed)
     with canvas(ax, width, min(4.2, 0.66 * width)) as (axes,):
         draw_consensus(axes, named, own=ax is None, rounds=rounds, seed=seed)
     return axes.figure if ax is None else ax

@@ -9,6 +9,7 @@ from topokit.errors import InputError
 from topokit.pictures.figures import CAPTIONS, add_legend, canvas, scale_to, topology_styles
 from topokit.pictures.style import MUTED, line_styles
 from topokit.request.ranking import Recommendation
+from topokit.skew.memories import MEMORY, with_memory
 
 Points = dict[str, tuple[float, float]]  # messages and distance by label
 
@@ -52,7 +53,8 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
         if min(distances) > 0:
             scale_to(axes.yaxis, distances)
         axes.set(
-            xlabel="predicted seconds per step" if is_timed else "messages per node and round", ylabel="steady distance"
+            xlabel="predicted seconds per step" if is_timed else "messages per node and round",
+            ylabel=with_memory("steady distance", getattr(result, "memory", MEMORY)),
         )
         add_legend(axes, marks, ax is None)
         CAPTIONS[axes] = "A lower steady distance predicts a lower loss of the nodes' own models."

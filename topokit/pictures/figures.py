@@ -14,12 +14,14 @@ from zlib import crc32
 
 import numpy as np
 
+from topokit.analysis.conditions import side_by_side
 from topokit.analysis.report import Report
 from topokit.analysis.shortcuts import is_several
 from topokit.analysis.table import Comparison
 from topokit.errors import InputError
+from topokit.inputs import Inputs, Keywords
 from topokit.matrix import MixingMatrix
-from topokit.names import ScheduleLike, as_schedule, is_name, name_of
+from topokit.names import ScheduleLike, Source, is_name, name_of, together
 from topokit.pictures.style import COLOURS, DASHES, line_styles, new_figure, styled
 from topokit.readers.objects import needs_conversion
 from topokit.registry import TOPOLOGIES
@@ -67,22 +69,32 @@ def reports_of(named: Mapping[str, Schedule]) -> Mapping[str, Report]:
     return {label: Report.of(schedule.rule) for label, schedule in named.items()}
 
 
-def labelled(schedules: Schedules, nodes: int | None = None, weights: Weights = None) -> Mapping[str, Schedule]:
+def labelled(
+    schedules: Schedules,
+    nodes: int | None = None,
+    weights: Weights = None,
+    keywords: Keywords | None = None,
+    *,
+    uses_rates: bool = True,
+    seed: int = 0,
+) -> Mapping[str, Schedule]:
     """Return a mapping from label to schedule, with one schedule for each item and each rule for weights."""
     if isinstance(schedules, Analysed) and schedules:
         return schedules
     rules = [weights] if weights is None or isinstance(weights, str) else weights
-    names, details, made = [], [], []
-    for (label, item), rule in product(_items(schedules), rules):
-        schedule = as_schedule(item, nodes, weights=rule)
-        made.append(schedule)
+    items, inputs = _items(schedules), Inputs.of(keywords or {})
+    if not (items and rules):
+        raise InputError("there is nothing to plot: no schedule was given")
+    sources = together([Source.read(item, inputs, rules[0]) for _, item in items])
+    designed = [source.design(nodes, None, rule) for source, rule in product(sources, rules)]
+    made = [schedule for (schedule,) in side_by_side(designed, seed, uses_rates=uses_rates)]
+    names, details = [], []
+    for ((label, item), _), schedule in zip(product(items, rules), made, strict=True):
         names.append(schedule.name if label is None else str(label))
         if len(rules) == 1 and (isinstance(item, str) or is_name(item)):
             details.append(name_of(item))
         else:
             details.append(schedule.origin.weights or schedule.kind)
-    if not made:
-        raise InputError("there is nothing to plot: no schedule was given")
     return dict(zip(distinct(names, details), made, strict=True))
 
 

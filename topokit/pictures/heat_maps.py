@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from math import ceil
-from typing import Any
+from typing import Any, Unpack
 
 import numpy as np
 
+from topokit.inputs import Keywords
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.pictures.figures import CAPTIONS, Schedules, Weights, fitted, labelled, require_few, require_nodes
 from topokit.pictures.round_panels import RoundPanel, round_panels, rounds_to_draw
@@ -32,6 +33,7 @@ def plot_weights(
     rounds: Sequence[int] | None = None,
     width: float | None = None,
     ax: Any = None,
+    **keywords: Unpack[Keywords],
 ) -> Any:
     """Draw the mixing matrix of each round as a heat map, with one colour scale for the whole figure.
 
@@ -39,6 +41,9 @@ def plot_weights(
     ----------
     schedules, nodes, weights, rounds, width, ax
         As in `plot_graph`.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
+        A graph's own loss rates are not drawn, and a warning says so.
 
     Returns
     -------
@@ -50,7 +55,7 @@ def plot_weights(
     >>> plot_weights("complete", 2).axes[0].images[0].get_array().tolist()
     [[0.5, 0.5], [0.5, 0.5]]
     """
-    named = labelled(schedules, nodes, weights)
+    named = labelled(schedules, nodes, weights, keywords, uses_rates=False)
     require_few(len(named), "schedules")
     for label, schedule in named.items():
         require_nodes(label, schedule.nodes, "weights")

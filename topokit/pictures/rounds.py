@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Unpack
 
 import numpy as np
 
 from topokit.errors import InputError, count
+from topokit.inputs import Keywords
 from topokit.kinds import Matchings, Pairwise, Teleport, Trees
 from topokit.kinds.failing import Failing
 from topokit.matrix import FloatArray, IntArray
@@ -67,6 +68,7 @@ def plot_graph(
     layout: str = "auto",
     width: float | None = None,
     ax: Any = None,
+    **keywords: Unpack[Keywords],
 ) -> Any:
     """Draw who sends to whom, with one panel per round and the same node positions in all rounds of a schedule.
 
@@ -83,6 +85,9 @@ def plot_graph(
         ``x`` and ``y``, or ``longitude`` and ``latitude``. Otherwise, it shows the structure of the topology.
     width : float, optional
         Width of the figure in inches. Default: as wide as the panels need.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
+        A graph's own loss rates are not drawn, and a warning says so.
 
     Returns
     -------
@@ -94,7 +99,7 @@ def plot_graph(
         trees, the first panel shows all trees and the next panels show the seven largest; wider lines carry a larger
         share. If the schedule has kept the user's graph, its unused links are grey, and only one round has names.
     """
-    named = labelled(schedules, nodes, weights)
+    named = labelled(schedules, nodes, weights, keywords, uses_rates=False)
     require_few(len(named), "schedules")
     if rounds is None and ax is None and layout == "auto" and all(map(is_long_trace, named.values())):
         return plot_activity(named, width or 7.2)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 
@@ -12,6 +12,7 @@ from topokit.analysis.report import Report
 from topokit.convergence.expectation import expected_eigenvalues
 from topokit.convergence.push_sum import reliable_eigenvalues
 from topokit.errors import InputError, count
+from topokit.inputs import Keywords
 from topokit.pictures.figures import (
     CAPTIONS,
     COLUMN,
@@ -75,6 +76,7 @@ def plot_spectra(
     weights: Weights = None,
     width: float = 7.2,
     ax: Axes | None = None,
+    **keywords: Unpack[Keywords],
 ) -> Any:
     """Plot the eigenvalues and the spectral gaps on one axis, with one row and one colour per schedule.
 
@@ -82,6 +84,9 @@ def plot_spectra(
     ----------
     schedules, width, nodes, weights, ax
         As in `plot_consensus`, with at most twelve schedules of at most 2,000 nodes.
+    **keywords
+        The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
+        By default, a graph's own loss rates apply, as in `topokit.compare`.
 
     Returns
     -------
@@ -94,7 +99,7 @@ def plot_spectra(
         only its columns or only its rows sum to 1, the plot shows the eigenvalues that rounding errors do not move.
         For random rounds and failures, dotted ticks show the roots of the eigenvalues of E[W^T (I - J) W].
     """
-    named = labelled(schedules, nodes, weights)
+    named = labelled(schedules, nodes, weights, keywords)
     require_few(len(named), "spectra")
     for label, schedule in named.items():
         require_nodes(label, schedule.nodes, "spectra")
@@ -124,7 +129,8 @@ def _spectrum(schedule: Schedule, report: Report) -> SpectrumOfPeriod | str:
         return f"has more than {MAX_NODES} nodes"
     if schedule.period is None:
         if (expected := expected_eigenvalues(schedule.rule)) is None:
-            return "has random rounds: there is no single spectrum; plot its consensus instead"
+            other = ", or its graph with --link-failures 0" if schedule.origin.loss_rates else ""
+            return f"has random rounds: there is no single spectrum; plot its consensus instead{other}"
         squares, period = expected
         return SpectrumOfPeriod(False, squares ** (0.5 / period), period, len(squares) == schedule.nodes - 1, True)
     rounds = schedule.rule.connections() or ()  # unlike `schedule.rounds`, a trace stays compact

@@ -6,9 +6,10 @@ import shlex
 from collections.abc import Iterator
 from typing import Any
 
-from topokit.designer import design_links, finished
+from topokit.designer import design_links, finished, judged
 from topokit.errors import InputError
 from topokit.request.judge import Judge
+from topokit.request.links import other_nodes
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, most_peers
 from topokit.schedule import Schedule
@@ -36,16 +37,16 @@ def _with_choices(request: Request) -> Schedule:
         weighted |= on_network
     if request.topology is None:
         assert links is not None
-        return design_links(links, request.weights, weighted)
+        return judged(design_links(links, request.weights, weighted), links, request.link_failures)
     arguments: dict[str, Any] = {"weights": request.weights, "weight_options": weighted}
     if links is not None:
-        arguments["graph"] = links.graph
+        arguments |= {"graph": links.graph, "link_failures": 0}  # the request has the graph's rates
     if request.packs_trees:
         arguments |= on_network
     if request.active == "auto":
         assert request.entry is not None
         arguments |= request.entry.read_parameters([f"active={_guessed_active_nodes(request)}"])
-    return request.named(**arguments)
+    return request.named(**arguments).recording(**({} if links is None else other_nodes(request.node_names)))
 
 
 def _guessed_active_nodes(request: Request) -> int:

@@ -96,4 +96,4 @@ class Judge(ABC):
         if counts is not None and counts.names and (names := request.node_names).has_names:  # they may name the nodes
             known |= {"labels": list(names.labels)} if names.labels else {}
             known |= {"aliases": dict(names.aliases)} if names.aliases else {}
-        return known | ({} if request.links is None else other_nodes(request.links.provenance))
+        return known | ({} if request.links is None else other_nodes(request.node_names))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -13,19 +13,20 @@ from topokit.graphs.adjacency import pattern_of
 from topokit.graphs.edge_weights import is_weighted
 from topokit.graphs.links import Links
 from topokit.graphs.strays import names_of
+from topokit.inputs import Inputs
 from topokit.matrix import Graph
 from topokit.names import as_schedule, is_name
+from topokit.node_names import NodeNames
 from topokit.schedule import Schedule
-from topokit.schedule.given import read_input
 
 IGNORED = "the values on its edges were ignored; pass latencies or bandwidths as a network (--links)"
 
 
-def as_links(what: Any, nodes: int | None, *, undirected: bool) -> Links:
+def as_links(what: Any, nodes: int | None, inputs: Inputs) -> Links:
     """Read a graph, and keep it as a networkx graph. Of a mixing matrix or a schedule, only the links count."""
     if is_name(what) or callable(what):
         what = as_schedule(what, nodes)
-    found = read_input(what, as_graph=True, directed=False if undirected else None)
+    found = inputs.read(what, as_graph=True)
     if isinstance(found, Schedule):
         found = links_in_schedule(found)
     if nodes not in (None, found.nodes):
@@ -41,7 +42,7 @@ def links_in_schedule(schedule: Schedule) -> Links:
     if schedule.period != 1:
         raise InputError(f"expected the links that exist as one graph, but the rounds of {schedule.name} differ")
     name = schedule.origin.topology or "graph"
-    return Links(graph_of(schedule), name=name, provenance=other_nodes(schedule.provenance))
+    return Links(graph_of(schedule), name=name, provenance=other_nodes(schedule.names))
 
 
 def renumbered_links(links: Links, number: Sequence[int]) -> Links:
@@ -55,17 +56,20 @@ def renumbered_links(links: Links, number: Sequence[int]) -> Links:
     return replace(links, graph=moved)
 
 
-def other_nodes(provenance: Mapping[str, Any]) -> dict[str, Any]:
+def other_nodes(names: NodeNames) -> dict[str, Any]:
     """Return the entries on the nodes' names that a graph's attributes do not hold; see `NodeNames`."""
-    return {key: provenance[key] for key in ("removed", "listing") if provenance.get(key)}
+    return {key: list(nodes) for key, nodes in (("removed", names.removed), ("listing", names.listing)) if nodes}
 
 
 def graph_of(schedule: Schedule) -> Graph:
-    """Return the links of a schedule's first round, with the nodes' names."""
+    """Return the links of a schedule's first round, with the nodes' names and positions."""
     W = schedule.round(0)
     graph: Graph = nx.DiGraph()
     graph.add_nodes_from(range(schedule.nodes))
     nx.set_node_attributes(graph, dict(enumerate(schedule.labels or ())), "label")
+    nx.set_node_attributes(graph, dict(enumerate(() if schedule.positions is None else schedule.positions)), "pos")
+    for aliases in schedule.names.spellings[1:]:
+        nx.set_node_attributes(graph, dict(enumerate(aliases)), "alias")
     graph.add_edges_from(zip(W.source.tolist(), W.target.tolist(), strict=True))
     return without_values(graph, "")
 

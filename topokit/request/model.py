@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
 from enum import Flag, StrEnum, auto
 from functools import cached_property
@@ -14,16 +14,16 @@ import networkx as nx
 from topokit.compat import old_property
 from topokit.designer import design, design_links
 from topokit.errors import InputError
+from topokit.facts import Facts, named_by, read_facts
 from topokit.graphs.links import Links
 from topokit.graphs.sketch import names_in
-from topokit.graphs.strays import names_of, without_named
-from topokit.kinds.failing import check_probability
+from topokit.graphs.strays import names_of
+from topokit.inputs import Inputs, Keywords
 from topokit.kinds.link_losses import LinkLosses
 from topokit.matrix import Graph
 from topokit.names import LEARNED, ScheduleLike, as_schedule, is_name
 from topokit.network import parse_seconds
 from topokit.network.cost import require_nodes
-from topokit.network.losses import LinkFailuresLike, as_link_failures, has_own_rates, measured_losses
 from topokit.network.names import are_unnamed, hosts_of_nodes, node_names
 from topokit.network.steps import Waiting
 from topokit.node_names import NodeNames
@@ -33,7 +33,7 @@ from topokit.request.links import as_links, graph_of, renumbered_links, without_
 from topokit.request.options import Choice, Goal, Learn, Place, Problem, passed
 from topokit.request.ranking import Fewest, most_peers
 from topokit.schedule import Schedule
-from topokit.skew import LabelCounts, LabelCountsLike, as_label_counts
+from topokit.skew import LabelCountsLike
 from topokit.system import sizes
 from topokit.topologies.own import find_topology, own_path
 from topokit.topologies.tree_packing import TREE_PACKING
@@ -75,14 +75,17 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
         nodes: int | None = None,
         *,
         label_counts: LabelCountsLike | None = None,
-        link_failures: LinkFailuresLike | None = None,
-        without: str | Iterable[int | str] | None = None,
         **options: Any,
     ) -> Request:
         """Read the nodes or the links, and match label counts, loss rates and the network's hosts to the nodes' names.
 
-        `what` is a number of nodes, the name of a topology, or any graph that `topokit.as_schedule` reads.
+        `what` is a number of nodes, the name of a topology, or any graph that `topokit.as_schedule` reads. The
+        `options` include that function's keywords for the input.
         """
+        inputs = Inputs.of(
+            {name: options.pop(name) for name in Keywords.__optional_keys__ & set(options)}, label_counts
+        )
+        links = None
         if isinstance(what, Integral | int):
             if nodes is not None:
                 raise InputError(f"got two numbers of nodes, {what} and {nodes}; for a limit, pass max_degree={nodes}")
@@ -90,21 +93,27 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
         elif isinstance(what, str) and what.partition(":")[0] != LEARNED and is_name(what):
             options["topology"] = what
         elif what is not None:
-            options["links"] = as_links(what, nodes, undirected=options.get("undirected", False))
-        if without is not None:
-            if options.get("links") is None:
-                raise InputError("only the nodes of a graph can be removed; pass one, or pass fewer nodes")
-            options["links"], nodes = without_named(options["links"], without), None
+            links = as_links(what, nodes, replace(inputs, directed=False) if options.get("undirected") else inputs)
+        inputs.require_use([] if links is None else [links])
+        return cls.from_facts(None if links is None else read_facts(links, inputs), nodes, inputs, **options)
+
+    @classmethod
+    def from_facts(cls, facts: Facts | None, nodes: int | None, inputs: Inputs, **options: Any) -> Request:
+        """Like `of`, with the facts about a graph. Without one, the `inputs` are matched with the other options."""
         if options.get("keep") is not None:
             options["keep"] = as_schedule(options["keep"])
-        counts = None if label_counts is None else as_label_counts(label_counts)
-        sized = (each.nodes for each in (options.get("links"), options.get("network"), counts) if each is not None)
-        if nodes is None and (nodes := next(sized, None)) is None:
-            raise InputError("pass the number of nodes, or a graph, as in recommend(8) or recommend('grid', 36)")
-        request = cls(nodes, **options)
+        if facts is not None:
+            request = cls(facts.names.nodes, facts.links, **options)
+        else:
+            sized = (each.nodes for each in (options.get("network"), inputs.label_counts) if each is not None)
+            if nodes is None and (nodes := next(sized, None)) is None:
+                raise InputError("pass the number of nodes, or a graph, as in recommend(8) or recommend('grid', 36)")
+            request = cls(nodes, **options)
+            needs_names = inputs.label_counts is not None or inputs.has_failures  # they may call the user's function
+            are_free = request.topology is None or request.learn or request.place
+            facts = read_facts(request.node_names if needs_names else NodeNames(nodes), inputs, are_free=are_free)
         # Arrays have the user's order of the nodes, so they are matched before a network renumbers the graph.
-        request = replace(request, links=request._merged_links())
-        return request._with_counts(counts)._with_losses(link_failures)._on_hosts()
+        return request._with_facts(facts)._on_hosts()
 
     def __post_init__(self) -> None:
         if self.nodes < 2:
@@ -121,7 +130,6 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
         if self.waiting not in get_args(Waiting):
             raise InputError(f"waiting is {self.waiting!r}; expected one of {', '.join(get_args(Waiting))}")
         parse_seconds(self.step_seconds or 0, "the time of a step")
-        check_probability(self.node_failures, "node")
         if self.network is not None:
             require_nodes(self.nodes, self.network)
         self.form.size_limit.check(self.nodes)
@@ -139,25 +147,17 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
             links = replace(links, graph=graph, rounds=())
         return links
 
-    def _with_counts(self, counts: LabelCounts | None) -> Request:
-        if counts is None:
-            return self
-        names = self.node_names
-        is_free = self.links is None and (self.topology is None or self.learn or self.place)
+    def _with_facts(self, facts: Facts) -> Request:
+        if self.learn or self.renumbers:  # they move the links
+            facts = facts.unmeasured()
         return replace(
-            self, label_counts=counts.of_free_nodes(names) if is_free else counts.of_nodes(self.nodes, names)
+            self,
+            links=self._merged_links(),
+            label_counts=facts.label_counts,
+            link_failures=facts.link_failures[0],
+            node_failures=facts.node_failures[0],
+            is_measured=facts.measured is not None,
         )
-
-    def _with_losses(self, link_failures: LinkFailuresLike | None) -> Request:
-        """Add the failures. By default, they are the links' own rates, unless a search or a placement moves links."""
-        own = measured_losses(self.links) if link_failures is None else None
-        if own is not None and (self.learn or self.renumbers):
-            self.caller.note(f"{self.caller.origin('graph')}: its loss rates only count in a ranking, and were ignored")
-            return self
-        given = own or (0.0 if link_failures is None else link_failures)
-        names = self.node_names if has_own_rates(given) else NodeNames(self.nodes)  # it may call the user's function
-        edges = list(self.links.merged().edges) if self.links is not None and names.listing else []
-        return replace(self, link_failures=as_link_failures(given, names, edges), is_measured=own is not None)
 
     def _on_hosts(self) -> Request:
         """Give the nodes of the user's graph the numbers of their hosts in the network."""
@@ -181,10 +181,7 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
         """What the nodes are called: in the user's links or function, or else in the network or the label counts."""
         counted = None if self.label_counts is None else self.label_counts.names
         if self.links is not None:
-            names = names_in(self.links)
-            # The rows of named label counts give their names to numbered nodes, which keep their numbers as aliases.
-            aliases = dict(zip(counted or (), range(self.nodes), strict=False))
-            return replace(names, labels=counted, aliases=aliases) if counted and not names.has_names else names
+            return named_by(self.label_counts, names_in(self.links))
         if self.topology is not None and own_path(self.topology) and (names := self.named().names).has_names:
             return names
         if self.network is not None and not are_unnamed(self.network):

@@ -9,7 +9,7 @@ from topokit.errors import InputError
 from topokit.learned import Placement, keep_links, place, place_for_data
 from topokit.learned.placement.kept_links import machines_of
 from topokit.network import Network, round_seconds
-from topokit.network.names import are_unnamed, node_names
+from topokit.network.names import are_unnamed, has_own_names, node_names
 from topokit.request.caller import RefusedError
 from topokit.request.model import Request
 from topokit.schedule import Schedule
@@ -85,7 +85,17 @@ def on_machines(schedule: Schedule, request: Request) -> Schedule:
             # that were left out. Any further nodes of the old schedule are machines that no longer exist.
             names = node_names(hosts)
             old = _named(old, [*names, *range(len(names), old.nodes)][: old.nodes])
-    return schedule if old is None else _kept(schedule, old, request)
+    return with_hosts(schedule, network) if old is None else _kept(schedule, old, request)
+
+
+def with_hosts(schedule: Schedule, network: Network | None) -> Schedule:
+    """Name the nodes after the hosts that they were designed for, unless they have names, or the hosts have none."""
+    if network is None or schedule.names.has_names or not has_own_names(network):
+        return schedule
+    names = node_names(network)
+    # The other tables of a numbered graph still call its nodes by their numbers.
+    numbers = {"aliases": dict(zip(names, range(schedule.nodes), strict=True))} if schedule.names.is_given else {}
+    return schedule.recording(labels=names, **numbers)
 
 
 def _named(schedule: Schedule, names: Sequence[int | str]) -> Schedule:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from copy import copy
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from html import escape
@@ -88,6 +89,13 @@ class Candidate:
         """Return the candidate, marked as one whose search the time limit has ended."""
         return replace(self, why=self.why + ENDINGS["time"], is_cut_short=True)
 
+    def edited(self, edit: Callable[[Schedule], Schedule]) -> Candidate:
+        """Return the candidate with an edited schedule, without building a schedule that was released."""
+        found, kept = copy(self), vars(self)["schedule"]
+        if kept is not None:
+            vars(found)["schedule"] = partial(_edited, edit, kept) if isinstance(kept, partial) else edit(kept)
+        return found
+
     def _release_schedule(self) -> None:
         """Free the memory of the schedule; `__getattribute__` builds it again on demand."""
         kept = vars(self)["schedule"]
@@ -121,6 +129,10 @@ class Candidate:
         if self.steady_distance is None:
             del found["steady_distance"], found["messages_per_round"], found["steady_distance_error"], found["settings"]
         return found | {"parameters": dict(self.parameters)}
+
+
+def _edited(edit: Callable[[Schedule], Schedule], build: Callable[[], Schedule]) -> Schedule:
+    return edit(build())
 
 
 @dataclass(frozen=True)

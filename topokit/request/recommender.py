@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Set
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from functools import wraps
-from typing import ParamSpec
+from functools import partial, wraps
+from typing import ParamSpec, Unpack
 
 import numpy as np
 
 from topokit.convergence.failures import DIVERGES, diverges
 from topokit.designer import design, was_interrupted
-from topokit.errors import InputError, located
-from topokit.failures import with_failures
+from topokit.errors import InputError, located, warn_of
+from topokit.facts import UNUSED, add_failures
 from topokit.graphs.edge_weights import is_weighted, warn_if_weighted
+from topokit.inputs import Reading, checked
 from topokit.kinds.link_losses import LinkLosses
 from topokit.learned import LearnedGraph
 from topokit.names import ScheduleLike
@@ -29,7 +30,7 @@ from topokit.request.links import reading_notes, without_values
 from topokit.request.model import Request, Task
 from topokit.request.on_network import TrainingOnNetwork
 from topokit.request.options import Goal
-from topokit.request.placing import on_machines, pinned_nodes, placed, placed_for_data
+from topokit.request.placing import on_machines, pinned_nodes, placed, placed_for_data, with_hosts
 from topokit.request.ranking import Candidate, Fewest, Recommendation
 from topokit.request.refusals import refuse_misfits
 from topokit.request.searches import learned
@@ -86,7 +87,7 @@ def recommend(
     time_limit: float | None = None,
     step_seconds: str | float | None = None,
     waiting: Waiting = "mixer",
-    without: str | Iterable[int | str] | None = None,
+    **reading: Unpack[Reading],
 ) -> Recommendation:
     """Rank the schedules that fit the limits, for a number of nodes or on the links that exist.
 
@@ -129,9 +130,8 @@ def recommend(
     step_seconds, waiting : optional
         For training on a network, as in `topokit.network.seconds_per_step`. The result is a `NetworkRecommendation`,
         which ranks by the predicted time to a target loss. Its candidates use the links below several delays.
-    without : str or list, optional
-        Nodes to remove from the graph, or "strays" for all outside its largest part. Label counts and loss rates may
-        still list them.
+    **reading
+        ``directed``, ``header``, ``round_length`` and ``without``, as in `topokit.as_schedule`.
 
     Returns
     -------
@@ -172,10 +172,10 @@ def recommend(
         round_time=round_time,
         step_seconds=step_seconds,
         waiting=waiting,
-        without=without,
         seed=seed,
         time_limit=time_limit,
         caller=Caller(status=progress),
+        **checked(reading),
     )
     if not request.form.for_training:
         request = replace(request, goal="agreement")  # without a goal, links that fit the limits would not be ranked
@@ -183,7 +183,11 @@ def recommend(
         warn_if_weighted(links.graph, "recommend")
         request = replace(request, links=replace(links, graph=without_values(links.merged(), links.name)))
     check(request)
-    return rank(request)
+    ranking = rank(request)
+    if network is None:
+        return ranking
+    named = (each.edited(partial(with_hosts, network=network)) for each in ranking.candidates)
+    return replace(ranking, candidates=tuple(named))
 
 
 @dataclass(frozen=True)
@@ -226,11 +230,13 @@ def answer(request: Request, other_options: Set[str] = frozenset()) -> Answer:
     found = _renumbered(_designed(request), request)
     require_limits(found.schedule, request)
     links, nodes = request.failures
+    if found.ranking is None and request.is_measured and not nodes:
+        warn_of(f"{request.caller.origin('graph')}: {UNUSED}")
     if found.ranking is not None or not (nodes or (links and not request.is_measured)):
         return found  # the schedule is meant for real links, and so simulates no failures
     if request.learn:
         request.caller.note("the search assumed reliable links; the failures were added afterwards")
-    failing = with_failures(found.schedule, link_failures=links, node_failures=nodes, seed=request.seed)
+    failing = add_failures(found.schedule, links, nodes, request.seed)
     if diverges(failing.rule):
         request.caller.note(DIVERGES)
     return replace(found, schedule=failing, search=None)

@@ -70,7 +70,7 @@ def learned(request: Request) -> tuple[Schedule, LearnedGraph | None]:
         schedule, found = _one_graph(limits, request)
     if request.links is None:
         return schedule, found
-    known = graph_provenance(request.links.merged(), with_links=True) | other_nodes(request.links.provenance)
+    known = graph_provenance(request.links.merged(), with_links=True) | other_nodes(request.node_names)
     return schedule.recording(**known), found
 
 

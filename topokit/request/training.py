@@ -20,7 +20,7 @@ from topokit.request.on_links import ALL_LINKS, MATCHA
 from topokit.request.ranking import Candidate, Recommendation, described, misfit
 from topokit.request.settings import settings_for
 from topokit.schedule import Schedule
-from topokit.skew.memories import LINKS_MEMORY, MEMORY
+from topokit.skew.memories import LINKS_MEMORY, MEMORY, with_memory
 from topokit.skew.steady import EQUAL, estimate_distance
 
 WORTH_A_PEER = 0.05  # each further peer should remove this share of the distance that the fewest peers leave
@@ -105,7 +105,7 @@ class TrainingRecommendation(Recommendation):
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
-        return ["", "topology", "peers", "messages", "steady distance", "why"], [
+        return ["", "topology", "peers", "messages", with_memory("steady distance", self.memory), "why"], [
             [place if c.ranked else "out", c.label, c.max_degree, c.messages_per_round, c.distance_cell, c.why]
             for place, c in enumerate(self.candidates, start=1)
         ]

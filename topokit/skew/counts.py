@@ -6,7 +6,7 @@ import io
 import os
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -51,6 +51,8 @@ class LabelCounts:
         The heading of each column, or nothing if the columns have none.
     is_matched : bool
         Whether the rows are already in the order of the nodes, as `of_nodes` returns them.
+    origin, by_position : str
+        The name of their file, if they have one, and the warning of `of_nodes`, if it gave one.
     """
 
     counts: FloatArray = field(repr=False)
@@ -59,11 +61,18 @@ class LabelCounts:
     numbered: bool = False
     classes: tuple[str, ...] = ()
     is_matched: bool = False
+    origin: str = field(default="", repr=False)
+    by_position: str = field(default="", repr=False)
 
     @property
     def nodes(self) -> int:
         """Number of nodes."""
         return len(self.counts)
+
+    @property
+    def row_names(self) -> Sequence[int | str] | None:
+        """The names or numbers that the rows came with, or None."""
+        return self.names or (range(self.nodes) if self.numbered else None)
 
     @property
     def bias(self) -> FloatArray:
@@ -78,7 +87,9 @@ class LabelCounts:
         An `InputWarning` says if rows decided although one side has names. The result has it as its last note.
         """
         called = names if isinstance(names, NodeNames) else NodeNames(nodes, names)
-        own = self.names or (range(self.nodes) if self.numbered else None)
+        own = self.row_names
+        if own is None and called.removed and {*(called.labels or ()), *called.removed} == set(range(self.nodes)):
+            own = range(self.nodes)  # the rows are those of a numbered graph, before nodes were removed
         if nodes != self.nodes and not (own and (called.has_names or called.removed)):
             turned = "; transpose the table" if self.counts.shape[1] == nodes else ""
             rows = count(self.nodes, "row")
@@ -86,6 +97,7 @@ class LabelCounts:
         if self.is_matched and not called.has_names:
             return self
         order, note = called.match(own, "label counts")
+        self._require_samples(order)
         warn_of(note)
         if called.labels is not None:
             ordered = tuple(map(str, called.labels))
@@ -93,7 +105,14 @@ class LabelCounts:
             ordered = tuple(self.names[row] for row in order) if self.names else ()
         notes = (*self.notes, note) if note else self.notes
         numbered = not ordered and (self.numbered or called.has_names)
-        return LabelCounts(self.counts[order], ordered or None, notes, numbered, self.classes, is_matched=True)
+        return LabelCounts(
+            self.counts[order], ordered or None, notes, numbered, self.classes, is_matched=True, by_position=note
+        )
+
+    def _require_samples(self, rows: Iterable[int]) -> None:
+        if empty := [(self.names or range(self.nodes))[row] for row in rows if not self.counts[row].any()]:
+            where = f"{self.origin}: " if self.origin else ""
+            raise InputError(f"{where}node {empty[0]} has no samples; every node needs training data")
 
     def of_free_nodes(self, names: NodeNames) -> LabelCounts:
         """Like `of_nodes`, for a search that chooses the place of each node. The rows then name unnamed nodes."""
@@ -102,7 +121,7 @@ class LabelCounts:
 
 
 def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> LabelCounts:
-    """Read and validate label counts. Every function that takes label counts calls this.
+    """Read and validate label counts.
 
     Parameters
     ----------
@@ -126,6 +145,13 @@ def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> Labe
     >>> counts.names, counts.counts.tolist()
     (('oslo', 'lima'), [[30.0, 10.0], [0.0, 20.0]])
     """
+    counts = read_label_counts(what, header)
+    counts._require_samples(range(counts.nodes))
+    return counts
+
+
+def read_label_counts(what: LabelCountsLike, header: str | None = None) -> LabelCounts:
+    """Like `as_label_counts`, but leave rows without samples to `LabelCounts.of_nodes`: their nodes may be removed."""
     if is_frame(what):
         with located("the frame as CSV"):
             written = counts_as_csv(what, header)
@@ -141,10 +167,11 @@ def as_label_counts(what: LabelCountsLike, *, header: str | None = None) -> Labe
         COUNTS_FILE.check(os.path.getsize(what))
     data = read_bytes(os.fspath(what))
     with located(os.fspath(what)):
-        if header is not None:
-            text = as_text(data)
-            return _validated(table_counts(read_table(text), text.split("\n"), header))
-        return _validated(_classes_only(_of_file(data)))
+        if header is None:
+            found = _classes_only(_of_file(data))
+        else:
+            found = table_counts(read_table(text := as_text(data)), text.split("\n"), header)
+        return replace(_validated(found), origin=os.fspath(what))
 
 
 def unseen_notes(counts: LabelCounts | None, given: LabelCountsLike | None) -> list[str]:
@@ -268,8 +295,6 @@ def _validated(found: Counted) -> LabelCounts:
     if (wrong := np.argwhere(~np.isfinite(counts) | (counts < 0))).size:
         row, column = wrong[0]
         raise InputError(f"node {called[row]} has the count {counts[row, column]:g}; expected a number of at least 0")
-    if (empty := np.flatnonzero(~counts.any(axis=1))).size:
-        raise InputError(f"node {called[empty[0]]} has no samples; every node needs training data")
     return replace(_in_node_order(counts, names), notes=tuple(found.notes), classes=tuple(found.classes))
 
 

@@ -14,3 +14,14 @@ AGREEMENT_MEMORY = 0.98
 # The disagreement of the data, which `learn` and `place` minimize, counts a bias that persists for about 100 steps.
 DATA_MEMORY = 0.99
 MOST_MEMORY = 0.99  # the work of measuring a steady distance grows as 1 / (1 - memory)
+
+
+def with_memory(text: str, memory: float) -> str:
+    """Add the memory to a steady distance or to its heading, unless it is the default.
+
+    Examples
+    --------
+    >>> with_memory("distance", 0.9), with_memory("distance", 0.98)
+    ('distance', 'distance (memory 0.98)')
+    """
+    return text if memory == MEMORY else f"{text} (memory {memory:g})"

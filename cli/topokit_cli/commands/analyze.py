@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from functools import cache, partial
+from functools import cache
 from typing import TYPE_CHECKING, Literal
 
 import topokit
-from topokit.errors import CheckError
+from topokit.errors import CheckError, InputError
 from topokit_cli.options.formats import Format
 from topokit_cli.options.network import NetworkOptions
 from topokit_cli.options.shared import (
@@ -16,7 +16,6 @@ from topokit_cli.options.shared import (
     LABEL_COUNTS,
     MEMORY,
     PLOT,
-    LinkOptions,
     option,
     refuse,
 )
@@ -26,10 +25,8 @@ from topokit_cli.options.sources import (
     check_folder,
     is_name,
     labelled,
-    read_label_counts,
     write_figure,
 )
-from topokit_cli.options.without import on_remaining_hosts, removing_or_keeping, survivors_of, with_loss
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.schedules import LARGE, has_small_matrix, show_matrix
@@ -63,13 +60,6 @@ def analyze(
     max_contraction: float | None = option(
         None, "--max-contraction", "Exit with status 3 if the contraction per period is above X.", "X", min=0
     ),
-    without: str | None = option(
-        None,
-        "--without",
-        "Lose these nodes (names or numbers, such as '3,5'), and reweight as the trainer does, which may add links. "
-        "From a trace or a disconnected graph, they are simply removed; 'strays' means all outside the largest part.",
-        "NODES",
-    ),
     goal: Literal["agreement", "training"] | None = GOAL,
     label_counts: str | None = LABEL_COUNTS,
     memory: float | None = MEMORY,
@@ -94,6 +84,9 @@ def analyze(
     case. For other schedules, it is that rate per round in the long run. It is 1 for every schedule that averages
     exactly, although a single round may remove nothing.
 
+    A schedule or a connected graph without failures and label counts loses the nodes of --without as in training: it
+    passes on their weights, which may add links. The report then also has the gap of the remaining links.
+
     If a check fails, the analysis is still printed, and the exit status is 3.
 
     \b
@@ -101,21 +94,23 @@ def analyze(
       topokit analyze *.json --min-gap 0.3 --max-contraction 0.1
       topokit design --nodes 24 -o - | topokit analyze - --plot spectrum.png
     """
+    from topokit.analysis.without import losing_later, survivors_of, with_loss
     from topokit.network import predict
 
-    _check_options(plot, html, without, label_counts, given.links)
-    counts = read_label_counts(label_counts, given.links.header)
-    nodes, linked = _nodes_from_files(given.nodes, given.sources, counts, network, without)
-    schedules, origins = replace(given, nodes=nodes).resolve(partial(removing_or_keeping, without), as_measured=True)
-    outcomes = [survivors_of(schedule, without, Property.connected in require) for schedule in schedules]
+    _check_options(plot, html)
+    inputs = given.links.read(label_counts)
+    nodes, linked = _nodes_from_files(given.nodes, given.sources, inputs.label_counts, network, given.links.without)
+    designed = replace(given, nodes=nodes).design(list(map(losing_later, given.read(inputs))))
+    made = [each._replace(schedule=one) for each in designed for one in each.facts.failing(each.schedule, given.seed)]
+    outcomes = [survivors_of(m.schedule, m.source, inputs.without, Property.connected in require) for m in made]
     schedules = [schedule for schedule, _ in outcomes]
     if (most := max(schedule.nodes for schedule in schedules)) > LARGE:
         out.note(f"analysing {most} nodes, which may take minutes")
-    named = labelled(schedules, origins)
+    named = labelled(schedules, [each.origin for each in made])
     networks = _networks(outcomes, network, linked)
     reports = []
-    for (label, schedule), (_, loss), (placed, hosts) in zip(named.items(), outcomes, networks, strict=True):
-        is_short = form.is_brief and not html
+    for label, each, (schedule, loss), (placed, hosts) in zip(named, made, outcomes, networks, strict=True):
+        counts, is_short = each.facts.label_counts, form.is_brief and not html
         report = _report(schedule, label, given.seed, counts, memory, is_short=is_short).having(goal=goal)
         if form.json or html:
             out.status(f"hashing {label}")
@@ -169,32 +164,28 @@ def _save(
         out.note(f"wrote {html}")
 
 
-def _check_options(
-    plot: str | None, html: str | None, without: str | None, label_counts: str | None, links: LinkOptions
-) -> None:
+def _check_options(plot: str | None, html: str | None) -> None:
     check_figure(plot)
     check_folder(html)
     if html is not None:
         from topokit.pictures.style import require_matplotlib
 
         require_matplotlib()
-    if without is not None and (label_counts is not None or links.failures):
-        flag = next(iter(links.failures), "label_counts").replace("_", "-")
-        refuse(f"--{flag}", "it cannot be combined with --without")
 
 
 def _nodes_from_files(
     nodes: int | None, sources: list[str], counts: LabelCounts | None, network: NetworkOptions, without: str | None
 ) -> tuple[int | None, Network | None]:
     """Return the number of nodes for topology names, and the network if its file had to be read for that."""
+    if without is not None:  # the other files may list all nodes, or only those that remain
+        return nodes, None
     if counts is not None and nodes is not None and nodes != counts.nodes:
         counts.of_nodes(nodes)  # fail before a large schedule is designed
     if nodes is not None or not any(map(is_name, sources)):
         return nodes, None
     if counts is not None:
         return counts.nodes, None
-    # With --without, the links file may describe only the survivors.
-    linked = network.read(None) if network.links and without is None else None
+    linked = network.read(None) if network.links else None
     return None if linked is None else linked.nodes, linked
 
 
@@ -204,11 +195,39 @@ def _networks(
     """Return each schedule with its network. `linked` is the network if it was already read."""
     read = cache(network.read)
     networks = [
-        on_remaining_hosts(left, loss, network) or (left, linked or read(left.nodes)) for left, loss in outcomes
+        _on_remaining_hosts(left, loss, network) or (left, linked or read(left.nodes)) for left, loss in outcomes
     ]
     if network.model_size is not None and network.given is None:
         refuse("--model-size", "it requires a network: pass --bandwidth or --links")
     return networks
+
+
+def _on_remaining_hosts(
+    schedule: topokit.Schedule, loss: NodeLoss | None, options: NetworkOptions
+) -> tuple[topokit.Schedule, Network] | None:
+    """Return the survivors and their part of the network, if the links file also describes the lost nodes."""
+    from topokit.network.names import network_by_name, node_names, of_nodes
+    from topokit.node_names import NodeNames
+
+    if loss is None or options.links is None or options.avoid:
+        return None
+    left = list(schedule.labels or ())
+    names = [*left, *loss.lost]
+    try:
+        options.load_links(schedule.nodes)
+    except InputError:
+        whole = options.read(len(names))
+    else:
+        return None
+    assert whole is not None
+    if all(isinstance(name, int) for name in names):
+        names.sort()
+    elif set(names) != set(node_names(whole)):
+        refuse("--without", f"{options.links} has other names than the graph: pass the lost hosts to --avoid")
+    hosts = of_nodes(network_by_name(whole, NodeNames(len(names), names)), [names.index(name) for name in left])
+    # Node k now runs on node k of the network, so the names must not be matched again.
+    provenance = {key: value for key, value in schedule.provenance.items() if key != "labels"}
+    return replace(schedule, provenance=provenance), hosts
 
 
 def _advise_plot(reports: list[topokit.Report]) -> None:

@@ -7,8 +7,7 @@ from typing import Literal
 
 from topokit.errors import InputError, listed
 from topokit_cli.options.shared import NODES, SEED, WEIGHTS, TableOptions, argument, option, parse_rounds, refuse
-from topokit_cli.options.sources import Source, check_reading, noted
-from topokit_cli.options.without import WITHOUT, removing
+from topokit_cli.options.sources import checked, design_source, noted, read_source
 from topokit_cli.printing.output import out
 
 MAX_ROUNDS = 100_000
@@ -20,7 +19,6 @@ def export(
     nodes: int | None = NODES,
     weights: str | None = WEIGHTS,
     table: TableOptions = ...,  # type: ignore[assignment]
-    without: str | None = WITHOUT,
     to: Literal["csv", "graphml", "node-link", "npy", "npz", "sendrecv", "schedule"] | None = option(
         None, "--to", "Format to write; default: by the suffix .csv, .graphml, .npy or .npz."
     ),
@@ -73,9 +71,9 @@ def export(
     chosen = parse_rounds(rounds)
     if chosen is not None and len(chosen) > MAX_ROUNDS:
         raise InputError(f"--rounds {rounds} selects {len(chosen)} rounds; at most {MAX_ROUNDS} can be written at once")
-    read = Source.read(source, table, weights)
-    check_reading([read], table)
-    schedule = noted(removing(without, read).schedule(nodes, weights, seed), source)
+    (read,) = checked([read_source(source, table.read(), weights)])
+    schedule, facts = design_source(read, nodes, weights, seed)
+    (schedule,) = facts.unmeasured().failing(noted(schedule, source))
     if schedule.trees is not None:
         out.note(
             f"note: this exports the mixing matrix of {source}, in which all pairs of nodes exchange whole vectors, "

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from pathlib import Path
 from typing import Literal
 
@@ -15,13 +14,11 @@ from topokit_cli.options.shared import (
     refuse,
 )
 from topokit_cli.options.sources import SourceOptions, check_figure, labelled, write_figure
-from topokit_cli.options.without import WITHOUT, removing
 from topokit_cli.printing.output import out
 
 
 def plot(
     given: SourceOptions,
-    without: str | None = WITHOUT,
     what: Literal["graph", "weights", "spectrum", "spectra", "consensus"] = option(
         "graph", "--what -w", "What to draw: 'graph', 'weights', 'spectrum' or 'consensus'.", "WHAT"
     ),
@@ -54,6 +51,7 @@ def plot(
       topokit plot mine.json ring.json --spectra --label a --label b -o a.pdf
       topokit plot schedule.json --rounds 4:8 --layout circle -o rounds.svg
     """
+    from topokit.analysis.conditions import side_by_side
     from topokit.pictures import plot_weights
 
     check_figure(output)
@@ -61,7 +59,10 @@ def plot(
     chosen = _chosen_rounds(what, rounds)
     if what != "graph" and layout != "auto":
         refuse("--layout", f"it only applies to --what graph, not to --what {what}")
-    found, origins = given.resolve(partial(removing, without))
+    made = list(given.design(given.read(given.links.read())))
+    groups = side_by_side([each[:2] for each in made], given.seed, uses_rates=what in ("spectrum", "consensus"))
+    found = [schedule for group in groups for schedule in group]
+    origins = [each.origin for each, group in zip(made, groups, strict=True) for _ in group]
     notes = [f"{origin}: {note}" for schedule, origin in zip(found, origins, strict=True) for note in schedule.notes]
     for note in dict.fromkeys(notes):
         out.note(note)

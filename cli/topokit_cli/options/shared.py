@@ -7,14 +7,16 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields, is_dataclass
-from functools import cached_property
-from typing import Any, NoReturn, get_type_hints
+from typing import TYPE_CHECKING, Any, NoReturn, get_type_hints
 
 import typer
 
 from topokit.errors import InputError
 from topokit.system.sizes import SCHEDULE, SWEEP
 from topokit_cli.printing.output import out
+
+if TYPE_CHECKING:
+    from topokit.inputs import Inputs
 
 
 def argument(text: str, metavar: str | None = None, default: Any = ..., **more: Any) -> Any:
@@ -105,11 +107,18 @@ HEADER = option(
     "--header",
     "Role of each column of a table, such as time,source,target,- (a '-' ignores one). Further roles: weight, "
     "delivery, loss, connected, round, date, end, duration, state; for --links, bandwidth, latency, rtt; for "
-    "label counts, node, label, count. Pass it once per kind of table.",
+    "label counts, node, label, count. For a matrix of rates, pass delivery or loss alone. Pass it once per kind of "
+    "table.",
     "ROLES",
 )
 ROUND_LENGTH = option(
     None, "--round-length", "Divide the times of an edge list into rounds of this length, such as 5min.", "TIME"
+)
+WITHOUT = option(
+    None,
+    "--without",
+    "Remove these nodes from a graph or a trace: names, numbers, or 'strays' for all outside the largest part.",
+    "NODES",
 )
 LINK_FAILURES = option(
     None,
@@ -128,15 +137,23 @@ class TableOptions:
     directed: bool | None = DIRECTED
     header: list[str] = HEADER
     round_length: str | None = ROUND_LENGTH
+    without: str | None = WITHOUT
 
     @property
-    def reading(self) -> dict[str, Any]:
-        """The options as arguments of `topokit.as_schedule`."""
-        return {
-            "directed": self.directed,
-            "header": header_for("edges", self.header),
-            "round_length": self.round_length,
-        }
+    def failures(self) -> dict[str, list[Any]]:
+        """The probabilities and the files of loss rates that were passed, by their keyword."""
+        return {}
+
+    def read(self, label_counts: str | None = None) -> Inputs:
+        """Read the files of loss rates and label counts, and print how they were read."""
+        from topokit.inputs import Inputs
+
+        headers = [header for header in self.header if not header_for("links", [header])]
+        keywords = {field.name: getattr(self, field.name) for field in fields(TableOptions)} | {"header": headers}
+        inputs = Inputs.of(keywords | self.failures, label_counts, several=True)
+        for note in inputs.notes:
+            out.note(note)
+        return inputs
 
 
 def header_for(table: str, headers: Sequence[str] | None) -> str | None:
@@ -173,29 +190,11 @@ class LinkOptions(TableOptions):
     link_failures: str | None = LINK_FAILURES
     node_failures: str | None = NODE_FAILURES
 
-    @cached_property
+    @property
     def failures(self) -> dict[str, list[Any]]:
-        """The probabilities and the tables of loss rates, by the name of their argument in `topokit.with_failures`."""
+        """The probabilities and the files of loss rates that were passed, by their keyword."""
         texts = {"link_failures": self.link_failures, "node_failures": self.node_failures}
-        given = {name: parse_probabilities(name, text) for name, text in texts.items() if text is not None}
-        return {name: list(map(self._read, values)) for name, values in given.items()}
-
-    def of_graphs(self, files: Sequence[str | None]) -> TableOptions:
-        """Return how to read the files of graphs, without a header that describes only ``--link-failures``."""
-        from topokit.text.columns import header_of_graphs
-
-        rates = [table.origin for table in self.failures.get("link_failures", ()) if not isinstance(table, float)]
-        headers = [header for header in self.header if header_of_graphs(header, files, rates) is not None]
-        return TableOptions(self.directed, headers, self.round_length)
-
-    def _read(self, value: float | str) -> Any:
-        if not isinstance(value, str):
-            return value
-        from topokit.network.losses import read_losses
-
-        table = read_losses(value, header_of_rates(self.header))
-        out.notes(value, table.notes)
-        return table
+        return {name: parse_probabilities(name, text) for name, text in texts.items() if text is not None}
 
 
 def parse_probabilities(name: str, text: str) -> list[float | str]:

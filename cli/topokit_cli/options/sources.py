@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import topokit
 from topokit.errors import GraphError, InputError, count
@@ -21,8 +20,6 @@ from topokit_cli.options.shared import (
     SEVERAL_WEIGHTS,
     SOURCES,
     LinkOptions,
-    TableOptions,
-    header_for,
     refuse,
 )
 from topokit_cli.printing.output import Ticker, out, spinner
@@ -31,10 +28,11 @@ from topokit_trainer.runner.settings import flag
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+    from topokit.facts import Facts
     from topokit.graphs.links import Links
-    from topokit.names import Name
+    from topokit.inputs import Inputs
+    from topokit.names import Source
     from topokit.registry import TopologyRegistry, Weighting
-    from topokit.skew import LabelCounts
 
 
 def topologies() -> TopologyRegistry:
@@ -88,55 +86,32 @@ def is_name(source: str) -> bool:
     return isinstance(name_or_file(source), str)
 
 
-@dataclass(frozen=True)
-class Source:
-    """An argument that stands for a schedule, and what it was read as."""
+def read_source(text: str, inputs: Inputs, weights: str | None = None) -> Source:
+    """Read a topology name, a file or ``-``."""
+    from topokit.names import Source
 
-    text: str
-    content: Name | Links | topokit.Schedule
+    if is_name(text):
+        return Source.read(text, inputs)
+    out.status(f"reading {text}")
+    return Source(text, inputs.read(read_schedule(text) if text == "-" else Path(text), weights), inputs)
 
-    @classmethod
-    def read(cls, text: str, table: TableOptions, weights: str | None = None) -> Source:
-        """Read a topology name, a file or ``-``."""
-        from topokit.names import Name
-        from topokit.schedule.given import read_input
 
-        if is_name(text):
-            return cls(text, Name.read(text))
-        out.status(f"reading {text}")
-        given = read_schedule(text) if text == "-" else Path(text)
-        return cls(text, read_input(given, weights=weights, **table.reading))
+def design_source(source: Source, nodes: int | None, weights: str | None, seed: int) -> tuple[topokit.Schedule, Facts]:
+    """Call `Source.design`, with usage errors for ``--nodes`` and ``--weights``, and with progress."""
+    from topokit.designer import finished
 
-    @property
-    def nodes(self) -> int | None:
-        """The number of nodes; None for a topology name."""
-        return getattr(self.content, "nodes", None)
-
-    @property
-    def takes_weights(self) -> bool:
-        """Whether ``--weights`` can choose the weights."""
-        from topokit.names import Name
-
-        if isinstance(self.content, Name):
-            return self.content.entry.leaves_weights
-        return not isinstance(self.content, topokit.Schedule)
-
-    def schedule(self, nodes: int | None, weights: str | None, seed: int = 0) -> topokit.Schedule:
-        """Return the schedule for the values of ``--nodes``, ``--weights`` and ``--seed``."""
-        from topokit.designer import design_links, finished
-        from topokit.names import Name
-
-        if isinstance(self.content, Name):
-            if nodes is None:
-                refuse("--nodes' / '-n", f"pass the number of nodes for {self.text}")
-            return self.content.schedule(nodes, seed, weights, weight_options(weights) or None)
-        _check_nodes(self.text, self.content.nodes, nodes)
-        if not isinstance(self.content, topokit.Schedule):
-            out.status(f"computing and checking the weights of {self.text}")
-            return finished(design_links(self.content, weights, weight_options(weights)))
+    if source.nodes is not None:
+        _check_nodes(source.text, source.nodes, nodes)
+    elif nodes is None:
+        refuse("--nodes' / '-n", f"pass the number of nodes for {source.text}")
+    if isinstance(source.content, topokit.Schedule):
         if weights not in (None, "given"):
-            refuse("--weights", f"it only applies to graphs; {self.text} already has weights")
-        return self.content
+            refuse("--weights", f"it only applies to graphs; {source.text} already has weights")
+        return source.design()
+    if source.nodes is not None:
+        out.status(f"computing and checking the weights of {source.text}")
+    schedule, facts = source.design(nodes, seed, weights, weight_options(weights) or None)
+    return finished(schedule), facts
 
 
 def _check_nodes(path: str, found: int, nodes: int | None) -> None:
@@ -144,19 +119,21 @@ def _check_nodes(path: str, found: int, nodes: int | None) -> None:
         raise GraphError(f"{path} has {found} nodes, but --nodes asks for {nodes}: omit --nodes, or pass {found}")
 
 
-def check_direction(sources: Sequence[str], directed: bool | None) -> None:
-    """Refuse ``--directed`` and ``--undirected`` if all sources are topology names."""
+def check_names(sources: Sequence[str], directed: bool | None, without: object) -> None:
+    """Refuse the options for graphs if all sources are topology names."""
     if directed is not None and all(map(is_name, sources)):
         why = "it only applies to an edge list; topologies such as ring and directed-ring have their own direction"
         refuse("--directed" if directed else "--undirected", why)
+    if without and all(map(is_name, sources)):
+        refuse("--without", "it removes nodes from a graph: pass its file, or fewer --nodes")
 
 
-def check_reading(sources: Sequence[Source], table: TableOptions) -> None:
-    """Refuse the options for edge lists if they apply to none of the sources."""
-    from topokit.schedule.given import require_table
+def checked(sources: Sequence[Source]) -> list[Source]:
+    """Call `together`, with usage errors."""
+    from topokit.names import together
 
-    check_direction([source.text for source in sources], table.directed)
-    require_table([source.content for source in sources], table.reading["header"], table.round_length)
+    check_names([source.text for source in sources], sources[0].inputs.directed, sources[0].inputs.without)
+    return together(sources)
 
 
 def weight_rules(weights: Sequence[str]) -> list[str]:
@@ -175,47 +152,38 @@ class SourceOptions:
     links: LinkOptions
     seed: int = SEED
 
-    def resolve(
-        self, edit: Callable[[Source], Source], *, as_measured: bool = False
-    ) -> tuple[list[topokit.Schedule], list[str]]:
-        """Return the schedules, and for each the word that tells it from its namesakes.
-
-        A graph gives one schedule for each of the `weights`. Passing weights without any graph is a usage error. `edit`
-        changes each source before it gets weights. With `as_measured`, a graph's own loss rates are the default.
-        """
-        from topokit.network.losses import measured_losses
+    def read(self, inputs: Inputs) -> list[Source]:
+        """Read the arguments and ``--graph``."""
+        from topokit.names import Source
 
         if not self.sources and self.graph is None:
             refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
         if self.sources.count("-") > 1:
             raise InputError("standard input ('-') can be read only once, but was passed more than once")
-        rules: Sequence[str | None] = [*weight_rules(self.weights)] or [None]
-        table = self.links.of_graphs([*self.sources, self.graph])
-        read = [Source.read(text, table, rules[0]) for text in self.sources]
+        read = [read_source(text, inputs, *weight_rules(self.weights)[:1]) for text in self.sources]
         if self.graph is not None:
-            read.append(Source(self.graph, read_links(self.graph, table, self.nodes)))
-        check_reading(read, table)
-        read = list(map(edit, read))
-        size = next(filter(None, (source.nodes for source in read)), None)  # the default for topology names
-        has_graph = any(source.takes_weights for source in read)
-        schedules, origins = [], []
-        for source in read:
-            own = measured_losses(source.content) if as_measured else None
-            failures = ({"link_failures": [own]} if own else {}) | self.links.failures
+            read.append(Source(self.graph, read_links(self.graph, inputs, self.nodes), inputs))
+        return read
+
+    def design(self, read: Sequence[Source]) -> Iterator[Designed]:
+        """Yield a schedule for each source, or for each of the `weights`. Weights without a graph are a usage error."""
+        rules: Sequence[str | None] = [*weight_rules(self.weights)] or [None]
+        sources = checked(read)
+        size = next(filter(None, (source.nodes for source in sources)), None)  # the default for topology names
+        has_graph = any(source.takes_weights for source in sources)
+        for given, source in zip(read, sources, strict=True):
             for rule in rules if source.takes_weights or not has_graph else [None]:
-                reliable = source.schedule(self.nodes or source.nodes or size, rule, self.seed)
-                failing = _failing(reliable, failures, self.seed)
-                schedules += failing
-                origins += [rule if rule and rules[1:] else source.text] * len(failing)
-        return schedules, origins
+                schedule, facts = design_source(source, self.nodes or source.nodes or size, rule, self.seed)
+                yield Designed(schedule, facts, given, rule if rule and rules[1:] else source.text)
 
 
-def _failing(schedule: topokit.Schedule, failures: Mapping[str, list[Any]], seed: int) -> list[topokit.Schedule]:
-    """Return one schedule for each combination of failure probabilities."""
-    if not failures:
-        return [schedule]
-    pairs = product(failures.get("link_failures", [0.0]), failures.get("node_failures", [0.0]))
-    return [topokit.with_failures(schedule, link_failures=p, node_failures=q, seed=seed) for p, q in pairs]
+class Designed(NamedTuple):
+    """A schedule without added failures, what it came from, and the word that tells it from its namesakes."""
+
+    schedule: topokit.Schedule
+    facts: Facts
+    source: Source
+    origin: str
 
 
 def name_or_file(name: str) -> str | Path | topokit.Schedule:
@@ -243,13 +211,11 @@ def name_or_file(name: str) -> str | Path | topokit.Schedule:
     return read_schedule(name) if name == "-" else Path(name)
 
 
-def read_links(path: str, table: TableOptions, nodes: int | None = None) -> Links:
+def read_links(path: str, inputs: Inputs, nodes: int | None = None) -> Links:
     """Read the file of ``--graph``, of which only the links count."""
-    from topokit.request.links import links_in_schedule
-    from topokit.schedule.given import read_input
+    from topokit.request.links import as_links
 
-    found = read_input(Path(path), as_graph=True, **table.reading)
-    links = links_in_schedule(found) if isinstance(found, topokit.Schedule) else found
+    links = as_links(Path(path), None, inputs)
     _check_nodes(path, links.nodes, nodes)
     return links
 
@@ -317,14 +283,3 @@ def labelled(
     check_labels(labels, len(schedules))
     names = list(labels) or [schedule.name for schedule in schedules]
     return dict(zip(distinct(names, [Path(source).name for source in sources]), schedules, strict=True))
-
-
-def read_label_counts(path: str | None, headers: Sequence[str]) -> LabelCounts | None:
-    """Read the file if one was passed, and print how it was read."""
-    if path is None:
-        return None
-    from topokit.skew import as_label_counts
-
-    counts = as_label_counts(path, header=header_for("label_counts", headers))
-    out.notes(path, counts.notes)
-    return counts

@@ -31,5 +31,6 @@ def settings_options(only: Collection[str] = ()) -> type:
         else:  # declared as a string, because a sweep passes several values
             default = None if f.default is None else str(f.default)
             metavar = "|".join(CHOICES.get(f.name, [TYPES[f.name].__name__.lower()]))
-            made.append((f.name, str | None, option(default, flag(f.name), text, f"<{metavar}>", heading)))
+            flags = "--out -o" if f.name == "out" else flag(f.name)
+            made.append((f.name, str | None, option(default, flags, text, f"<{metavar}>", heading)))
     return make_dataclass("Settings", made)

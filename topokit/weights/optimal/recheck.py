@@ -52,8 +52,8 @@ class Optimality:
         ended = "" if self.width < NARROW else STOPPED.get(self.stopped, "")
         what = "beta" if self.directed else "SLEM"
         return (
-            f"proved: no {kind}{limits} on {edges} have a {what} below {self.lower:.8g}; certificate width {shown} "
-            f"({self.method}){ended}"
+            f"proved: no {kind}{limits} on {edges} have a {what} below {self.lower:.8g} on reliable links; "
+            f"certificate width {shown} ({self.method}){ended}"
         )
 
 

@@ -60,6 +60,7 @@ from topokit_trainer.runner.problems.gradients import Point, ProblemBatches, Pro
 from topokit_trainer.runner.problems.loading import ProblemLike, load_problem
 from topokit_trainer.runner.record.evaluation import EvaluationFunction, Evaluator
 from topokit_trainer.runner.record.telemetry import Observer, read_lines
+from topokit_trainer.runner.schedules import with_label_counts
 
 Keywords = dict[str, Any]
 STORED_AVERAGED = f"the stored run averages the layers in {IGNORED_NAMES}; to keep them local, pass --overwrite"
@@ -90,6 +91,7 @@ def read_keywords(config: TrainConfig | None, keywords: Mapping[str, Any]) -> tu
     """Split the keyword arguments of `train` into its settings, the options of its schedule, and the script's parts."""
     for name in keywords:
         require_option("train", name, [*TYPES, *SCHEDULE, *PARTS, "report"], see="TrainConfig")
+    keywords = with_label_counts(keywords)
     parts = own_parts(keywords, [*PARTS, "report"])
     others = {name: value for name, value in keywords.items() if name not in parts}
     given = {name: value for name, value in others.items() if value is not None or name in TYPES.keys() - PARTS}

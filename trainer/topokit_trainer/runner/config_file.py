@@ -17,8 +17,8 @@ from topokit_trainer.runner.option_values import parse_outer_step
 from topokit_trainer.runner.settings import abridged, flag
 
 FAILURES = {"link_failures": float, "node_failures": float}
-READING = {"directed": bool, "header": str, "round_length": str}
-SCHEDULE = {"schedule": str, "nodes": int, "weights": str, **READING, **FAILURES}
+READING = {"directed": bool, "header": str, "round_length": str, "without": str}
+SCHEDULE = {"schedule": str, "nodes": int, "weights": str, **READING, **FAILURES, "label_counts": str}
 # These settings apply to the whole command, and are not passed to individual runs.
 COMMAND = {"processes": int, "survive": bool, "restarts": int}
 COMMAND |= {"plot": str, "metric": str, "against": str, "figure_width": float}
@@ -113,7 +113,8 @@ def overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str
     >>> overridden({"outer_step": "0.7,0.9"}, {"outer_lr": 0.5})
     {'outer_lr': 0.5, 'outer_momentum': 0.9}
     """
-    kept = dict(earlier)
+    splits = ("partition", "label_counts")
+    kept = {name: value for name, value in earlier.items() if name not in splits or later.keys().isdisjoint(splits)}
     pair = kept.get("outer_step", "auto")
     if "outer_step" in later:
         kept = {name: value for name, value in kept.items() if name not in SLOWMO}

@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from dataclasses import dataclass, replace
 from functools import cache, partial
-from numbers import Real
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn
 
-import topokit
 from topokit.errors import InputError
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.config_file import FAILURES, READING, SCHEDULE
+from topokit_trainer.runner.given_partition import partition_of_counts
 
 if TYPE_CHECKING:
-    from topokit.graphs.links import Links
+    from topokit.inputs import Inputs
     from topokit.matrix import Graph
-    from topokit.names import Name
-    from topokit.network.losses import LossTable
+    from topokit.names import Name, Source
     from topokit.schedule import Schedule
-
-Content: TypeAlias = "Name | Links | Schedule"
 
 
 @dataclass(frozen=True, eq=False)
@@ -40,40 +36,47 @@ class Schedules:
 
     def __init__(self, note: Callable[[str], None]) -> None:
         self._note = cache(note)  # the draws of a schedule often have the same notes
-        self._contents: dict[tuple[Any, ...], Content] = {}
-        self._made: dict[tuple[Any, ...], Schedule] = {}
+        self._contents: dict[Hashable, Source] = {}
+        self._sources: dict[Hashable, Source] = {}
+        self._reliable: dict[Hashable, Schedule] = {}
+        self._made: dict[Hashable, Schedule] = {}
 
-    def content(self, options: Mapping[str, Any]) -> Content:
-        """Return what the name, the file or the object of a run was read as."""
-        key = (options["schedule"], *(_reading(options)[name] for name in READING))
-        if key not in self._contents:
-            self._contents[key] = self._read(options)
-        return self._contents[key]
+    def source(self, options: Mapping[str, Any]) -> Source:
+        """Return what the name, the file or the object of a run was read as, with the run's other inputs."""
+        from topokit.inputs import Inputs
+
+        if (key := _key(options, ["schedule", *READING, *FAILURES, "label_counts"])) not in self._sources:
+            keywords = {name: _unlabelled(options.get(name)) for name in (*READING, *FAILURES)}
+            inputs = Inputs.of(keywords)
+            for note in inputs.notes:
+                self._note(note)
+            how = (options["schedule"], inputs.directed, inputs.header_of(options["schedule"]), inputs.round_length)
+            if how not in self._contents:  # standard input can be read only once
+                self._contents[how] = self._read(options, inputs)
+            # The run matches its label counts when it splits the data, but ``without`` may name one of their rows.
+            counts = options.get("label_counts") if inputs.without else None
+            self._sources[key] = replace(self._contents[how], inputs=replace(inputs, label_counts=counts))
+        return self._sources[key]
 
     def name(self, options: Mapping[str, Any]) -> Name | None:
         """Return the topology that a run names, or None for a file or an object."""
         from topokit.names import Name
 
-        content = self.content(options)
+        content = self.source(options).content
         return content if isinstance(content, Name) else None
-
-    def takes_weights(self, options: Mapping[str, Any]) -> bool:
-        """Return whether ``weights`` can choose the weights of a run's schedule."""
-        name = self.name(options)
-        return name.entry.leaves_weights if name else not isinstance(self.content(options), topokit.Schedule)
 
     def of(self, options: Mapping[str, Any], seed: int = 0) -> Schedule:
         """Return the schedule for a run's options, in which `seed` draws whatever a name or a file does not fix.
 
         For an asynchronous algorithm, a named graph becomes a pairwise schedule on that graph's edges.
         """
-        pairs = options.get("algorithm") in ASYNCHRONOUS and self.takes_weights(options)
+        pairs = options.get("algorithm") in ASYNCHRONOUS and self.source(options).takes_weights
         name = self.name(options)
-        if not (pairs or self._fails(options) or (name and name.is_drawn)):
+        if not (
+            pairs or self.source(options).inputs.has_failures or self.is_measured(options) or (name and name.is_drawn)
+        ):
             seed = 0
-        # A matrix of loss rates has no hash. The caller's options keep it alive, so its identity is unique.
-        key = (pairs, seed, *(v if isinstance(v, Hashable) else id(v) for v in map(options.get, SCHEDULE)))
-        if key not in self._made:
+        if (key := (pairs, seed, _key(options, SCHEDULE))) not in self._made:
             self._made[key] = self._make(options, pairs, seed)
         return self._made[key]
 
@@ -85,47 +88,40 @@ class Schedules:
             except InputError as error:
                 self._note(f"note: the seeds share one draw of the graph: {error}")
 
-    def _measured(self, options: Mapping[str, Any]) -> LossTable | None:
-        """Return the loss rates that came with a run's graph, unless the run has others."""
-        from topokit.network.losses import measured_losses
-
-        return measured_losses(self.content(options)) if options.get("link_failures") is None else None
-
-    def _fails(self, options: Mapping[str, Any]) -> bool:
-        values = map(options.get, FAILURES)
-        return bool(self._measured(options)) or not all(v is None or (isinstance(v, Real) and v == 0) for v in values)
+    def is_measured(self, options: Mapping[str, Any]) -> bool:
+        """Return whether a run's links fail at the rates that came with its graph."""
+        facts = self.source(options).facts
+        return facts is not None and facts.measured is not None
 
     def _make(self, options: Mapping[str, Any], pairs: bool, seed: int) -> Schedule:
-        from topokit_trainer.runner.failing_links import add_failures, edge_header
+        from topokit.facts import read_facts
+        from topokit.network.losses import MEASURED
 
-        if self._fails(options):
-            reliable = self.of({**options, "header": edge_header(options), **dict.fromkeys(FAILURES, 0.0)}, seed)
-            plain = {name: _unlabelled(value) for name, value in options.items() if name != "schedule"}
-            return add_failures(reliable, {**options, **plain}, self._measured(options), seed, self._note)
         if pairs and options.get("weights") is not None:
             self._refuse_weights(f"{options['algorithm']} averages in pairs, and has no mixing weights")
-        source = str(options["schedule"])
+        source, name, label = self.source(options), self.name(options), str(options["schedule"])
+        drawn = seed if name and name.is_drawn else 0
+        if (key := (id(source.content), drawn, _key(options, ["nodes", "weights", "without"]))) not in self._reliable:
+            self._reliable[key] = self._design(source, options.get("nodes"), options.get("weights"), drawn)
+        schedule = self._reliable[key]
+        facts = source.facts or read_facts(schedule, source.inputs)
+        for note in (*schedule.notes, *([MEASURED] if facts.measured else [])):
+            self._note(f"{label}: {note}")
         if pairs:
-            graph = self.of({name: value for name, value in options.items() if name != "algorithm"}, seed)
-            return _in_pairs(source, self.name(options), graph, seed)
-        schedule = self._design(options, seed)
-        for note in schedule.notes:
-            self._note(f"{source}: {note}")
-        return schedule
+            schedule = _in_pairs(label, name, schedule, seed)
+        return facts.failing(schedule.recording(loss_rates="applied") if facts.measured else schedule, seed)[0]
 
-    def _read(self, options: Mapping[str, Any]) -> Content:
-        from topokit.names import Name, is_name
-        from topokit.schedule.given import read_input
+    def _read(self, options: Mapping[str, Any], inputs: Inputs) -> Source:
+        from topokit.names import Source
 
-        what = _unlabelled(options["schedule"])
-        return Name.read(what) if is_name(what) else read_input(what, **_reading(options))
+        return Source.read(_unlabelled(options["schedule"]), inputs, options.get("weights"))
 
-    def _design(self, options: Mapping[str, Any], seed: int) -> Schedule:
-        nodes = options.get("nodes")
-        what: Any = _unlabelled(options["schedule"]) if self.name(options) else self.content(options)
-        schedule = topokit.as_schedule(what, nodes, seed=seed, **_reading(options))
+    def _design(self, source: Source, nodes: int | None, weights: str | None, seed: int) -> Schedule:
+        from topokit.names import together
+
+        schedule, _ = together([source])[0].design(nodes, seed, weights)
         if nodes not in (None, schedule.nodes):
-            raise InputError(f"{options['schedule']} has {schedule.nodes} nodes, but nodes={nodes} was passed")
+            raise InputError(f"{source.text} has {schedule.nodes} nodes, but nodes={nodes} was passed")
         return schedule
 
     def _refuse_weights(self, why: str) -> NoReturn:
@@ -146,16 +142,40 @@ def _unlabelled(source: Any) -> Any:
     return source.what if isinstance(source, Labelled) else source
 
 
-def _reading(options: Mapping[str, Any]) -> dict[str, Any]:
-    from topokit_trainer.runner.failing_links import edge_header
+def _key(options: Mapping[str, Any], names: Iterable[str]) -> Hashable:
+    # A matrix of loss rates has no hash. The caller's options keep it alive, so its identity is unique.
+    return tuple(value if isinstance(value, Hashable) else id(value) for value in map(options.get, names))
 
-    return {name: options.get(name) for name in ("weights", *READING)} | {"header": edge_header(options)}
+
+def with_label_counts(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Read ``label_counts``, or a ``partition`` that a header describes. The counts become the run's partition."""
+    from topokit.inputs import Inputs, headers_in
+    from topokit.text.columns import kind_of_table
+
+    given, header = options.get("label_counts"), options.get("header")
+    has_roles = any(kind_of_table(each) == "label_counts" for each in headers_in(header))
+    if given is None and not has_roles:
+        return dict(options)
+    if given is not None and options.get("partition") is not None:
+        raise InputError("--label-counts and --partition both split the data; pass only one of them")
+    inputs = Inputs.of({"header": header}, options.get("partition") if given is None else given)
+    if inputs.label_counts is None:
+        raise InputError("the roles of --header are for label counts; pass their file with --label-counts")
+    counts = inputs.label_counts  # a file with a header is saved again, so that the run resumes without the header
+    partition = PurePath(counts.origin) if counts.origin and not has_roles else partition_of_counts(counts)
+    others = {name: value for name, value in options.items() if name != "header"}
+    return (
+        others
+        | {"label_counts": counts, "partition": partition}
+        | ({"header": inputs.headers} if inputs.headers else {})
+    )
 
 
 def _in_pairs(source: str, name: Name | None, schedule: Schedule, seed: int) -> Schedule:
     import networkx as nx
 
     from topokit.designer import design
+    from topokit.request.links import graph_of, other_nodes
 
     if name is not None and (name.entry.directed or not (name.parameters or name.learned or ":" in name.topology)):
         # `design` raises an error for a directed graph.
@@ -169,4 +189,5 @@ def _in_pairs(source: str, name: Name | None, schedule: Schedule, seed: int) -> 
     graph: Graph = nx.Graph(name=source)
     graph.add_nodes_from(range(schedule.nodes))
     graph.add_edges_from(sorted(links))
-    return design("pairwise", schedule.nodes, graph=graph, seed=seed)
+    nx.set_node_attributes(graph, dict(graph_of(schedule).nodes(data=True)))
+    return design("pairwise", schedule.nodes, graph=graph, seed=seed).recording(**other_nodes(schedule.names))

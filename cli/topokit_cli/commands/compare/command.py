@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -27,17 +28,15 @@ from topokit_cli.options.shared import (
     TIME_LIMIT,
     WIDTH,
     LinkOptions,
-    TableOptions,
     option,
     parse_sizes,
     refuse,
 )
 from topokit_cli.options.sources import (
-    check_direction,
     check_figure,
     check_labels,
+    check_names,
     name_or_file,
-    read_label_counts,
     read_links,
     weight_options,
     weight_rules,
@@ -48,6 +47,7 @@ from topokit_cli.printing.output import Ticker, out
 
 if TYPE_CHECKING:
     from topokit.analysis.table import Comparison
+    from topokit.inputs import Inputs
     from topokit.pictures.bands import Band
 
 
@@ -146,15 +146,14 @@ def compare(
     check_figure(plot)
     sizes = parse_sizes(nodes)
     SWEEP.check(max(len(sizes), 1) * seeds)
-    counts = read_label_counts(label_counts, links.header)
-    sizes = sizes or ([] if counts is None else [counts.nodes])
-    tables = links.of_graphs([*names, graph])
-    items = _items(names, graph, sizes, tables)
+    inputs = links.read(label_counts)
+    counts = inputs.label_counts
+    items = _items(names, graph, sizes, inputs)
     names = names if graph is None else [*names, graph]
-    check_direction(names, links.directed)
+    check_names(names, links.directed, links.without)
     check_labels(labels, len(items))
     rules = weight_rules(weights) or None
-    size = _network_size(items, sizes, network, rules, tables)
+    size = _network_size(items, sizes, network, rules, inputs)
     sigma, zeta = _gradient_spread(sigma, zeta, run)
     swept = len(sizes) > 1 or seeds > 1
     table = topokit.compare(
@@ -162,9 +161,12 @@ def compare(
         sizes,
         weights=rules,
         weight_options=weight_options(_optimal(rules), time_limit=time_limit, width=width),
-        **tables.reading,
-        link_failures=links.failures.get("link_failures"),
-        node_failures=links.failures.get("node_failures"),
+        directed=inputs.directed,
+        header=inputs.headers,
+        round_length=inputs.round_length,
+        without=inputs.without,
+        link_failures=inputs.link_failures,
+        node_failures=inputs.node_failures,
         goal=goal,
         label_counts=counts,
         memory=memory,
@@ -205,14 +207,14 @@ def _show(table: Comparison, form: TableFormat, *, swept: bool, has_failures: bo
             out.note(note)
 
 
-def _items(names: list[str], graph: str | None, sizes: list[int], links: TableOptions) -> list[Any]:
+def _items(names: list[str], graph: str | None, sizes: list[int], inputs: Inputs) -> list[Any]:
     """Return the items to compare."""
     items: list[Any] = list(map(name_or_file, names))
     if graph is not None:
-        items.append(read_links(graph, links))
+        items.append(read_links(graph, inputs))
     if not items:
         refuse("NAME|FILE...", "pass topology names, schedule files or --graph")
-    if not sizes and all(isinstance(item, str) for item in items):
+    if not sizes and inputs.label_counts is None and all(isinstance(item, str) for item in items):
         refuse("--nodes' / '-n", f"pass the number of nodes for {items[0]}")
     return items
 
@@ -223,17 +225,17 @@ def _optimal(rules: list[str] | None) -> str | None:
 
 
 def _network_size(
-    items: list[Any], sizes: list[int], network: NetworkOptions, rules: list[str] | None, links: TableOptions
+    items: list[Any], sizes: list[int], network: NetworkOptions, rules: list[str] | None, inputs: Inputs
 ) -> int | None:
     """Return the network's number of nodes: the first value of --nodes, or else the size of the first schedule."""
-    from topokit.schedule.given import read_input
+    from topokit.names import Source
 
     if sizes:
         return sizes[0]
     if not network.given:
         return None
-    first = next(item for item in items if not isinstance(item, str))
-    return read_input(first, weights=rules[0] if rules else None, **links.reading).nodes
+    sources = (Source.read(item, inputs, rules[0] if rules else None) for item in items)
+    return next((each.nodes for each in chain(sources, [inputs.label_counts]) if each and each.nodes), None)
 
 
 def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) -> tuple[float, float]:

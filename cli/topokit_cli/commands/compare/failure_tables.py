@@ -60,6 +60,8 @@ def _grid(table: Comparison) -> Grid:
         name = f"{row.name}-{row.report.nodes}" if several_sizes else row.name
         if sum(other == row.name for other, _ in variants) > 1:
             name += f" ({row.cells['weights']})"
+        if own := row.cells.get("conditions"):
+            name += f" (further failures: {own})"
         probabilities = row.cells.get("link_failures", 0), row.cells.get("node_failures", 0)
         grid.setdefault(name, {}).setdefault(probabilities, []).append(row.report)
     return grid

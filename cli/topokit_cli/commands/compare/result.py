@@ -25,6 +25,7 @@ MAIN_COLUMNS = {
     "messages_to_shrink": "messages",
     "seconds_to_shrink": "seconds",
     "exact_averaging": "exact",
+    "conditions": "failures",
 }
 
 
@@ -90,10 +91,13 @@ def _show_all_columns(table: Comparison) -> None:
 
 
 def _show_main_columns(table: Comparison) -> None:
+    from topokit.skew.memories import with_memory
+
     hidden = {"worst_case_rounds"} if table.goal == "agreement" else set()
     if any(column.key == "seconds_to_shrink" for column in table.columns):  # 80 characters have no room for all
         hidden.add("gap_per_round" if table.goal == "training" else "steady_distance")
-    headings = {key: heading for key, heading in MAIN_COLUMNS.items() if key not in hidden}
+    names = MAIN_COLUMNS | {"steady_distance": with_memory("distance", table.memory)}
+    headings = {key: heading for key, heading in names.items() if key not in hidden}
     main = [replace(c, heading=heading) for key, heading in headings.items() for c in table.columns if c.key == key]
     out.table(*replace(table, columns=tuple(main)).table())
     out.text(f"\n{COSTS}")

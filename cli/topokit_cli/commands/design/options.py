@@ -19,12 +19,13 @@ from topokit_cli.options.shared import (
     SEED,
     TIME_LIMIT,
     WIDTH,
+    WITHOUT,
+    LinkOptions,
     argument,
     option,
     refuse,
 )
 from topokit_cli.options.sources import is_name
-from topokit_cli.options.without import WITHOUT
 from topokit_trainer.runner.settings import flag
 
 LEARNED = "learned"  # as in topokit.names, which is too slow to import for a usage error
@@ -190,6 +191,12 @@ class DesignOptions:
         if "edges" in name.parameters:
             return replace(search, edges=name.parameters["edges"])
         return replace(search, max_degree=name.entry.arguments(name.parameters)["degree"])
+
+    @property
+    def links(self) -> LinkOptions:
+        """The options for the input. Here, --undirected is also a limit, which needs no graph."""
+        directed = True if self.directed else False if self.undirected and self.graph else None
+        return replace(LinkOptions(*(getattr(self, field.name) for field in fields(LinkOptions))), directed=directed)
 
     @property
     def plans(self) -> bool:

@@ -11,18 +11,18 @@ from topokit.request.caller import Caller
 from topokit.text.tables import is_terminal
 from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.commands.plan.options import PlanOptions, TaskOptions
-from topokit_cli.options.shared import LinkOptions, TableOptions, header_for, refuse
-from topokit_cli.options.sources import check_direction, read_label_counts, read_links, read_schedule
+from topokit_cli.options.shared import header_for, refuse
+from topokit_cli.options.sources import check_names, read_links, read_schedule
 from topokit_cli.printing.output import Ticker, out
 from topokit_trainer.runner.settings import flag
 
 if TYPE_CHECKING:
-    from topokit.graphs.links import Links
+    from topokit.facts import Facts
+    from topokit.inputs import Inputs
     from topokit.request import Request
-    from topokit.skew import LabelCounts
 
 # These options are text for the command, and objects in a request.
-READ = ("nodes", "label_counts", "link_failures", "node_failures", "network", "keep")
+READ = ("nodes", "links", "label_counts", "link_failures", "node_failures", "network", "keep")
 FLAGS = {"goal": "--for", "parameters": "--param", "message_bytes": "--model-size", "step_seconds": "--step-time"}
 
 
@@ -90,42 +90,44 @@ def read_request(options: DesignOptions) -> Request:
     given["step_seconds"] = options.task.step_time
     if options.nodes is not None and options.graph is None:
         Request(options.nodes, **given)  # refuses too many nodes, before a network of that size is built
-    failures = LinkOptions(None, options.header, None, options.link_failures, options.node_failures)
-    links, counts = _links_and_counts(options, failures)
-    nodes = links.nodes if links is not None else options.nodes or (None if counts is None else counts.nodes)
-    given |= _network(options, nodes) | _failures(failures)
+    facts, inputs = _read_files(options)
+    nodes = (
+        facts.names.nodes if facts else options.nodes or (inputs.label_counts.nodes if inputs.label_counts else None)
+    )
+    given |= _network(options, nodes)
     if nodes is None and given["network"] is None:
         refuse("--nodes' / '-n", "pass the number of nodes, or --graph FILE")
     keep = None if options.keep is None else read_schedule(options.keep)
-    return Request.of(links, nodes, label_counts=counts, keep=keep, caller=CommandLine(options), **given)
+    return Request.from_facts(facts, nodes, inputs, keep=keep, caller=CommandLine(options), **given)
 
 
-def _links_and_counts(options: DesignOptions, failures: LinkOptions) -> tuple[Links | None, LabelCounts | None]:
-    """Read the graph and the label counts. If both are refused, the error has both reasons, which saves a try."""
+def _read_files(options: DesignOptions) -> tuple[Facts | None, Inputs]:
+    """Return the facts about the graph, if there is one, and the other inputs."""
+    from topokit.facts import read_facts
+
+    for name, values in options.links.failures.items():
+        if len(values) > 1:
+            refuse(flag(name), "a design is for one probability; `topokit compare` accepts several")
+    if options.graph is None:
+        check_names([], options.links.directed, options.without)
     try:
-        links = _links(options, failures)
-    except InputError as first:
-        try:
-            read_label_counts(options.label_counts, options.header)
-        except InputError as second:
-            raise InputError(f"{first}\n{second}") from None
-        raise
-    return links, read_label_counts(options.label_counts, options.header)
+        inputs = options.links.read(options.label_counts)
+    except InputError as error:
+        raise InputError("\n".join(dict.fromkeys([*_faults_of_graph(options), str(error)]))) from None
+    graphs = [] if options.graph is None else [read_links(options.graph, inputs, options.nodes)]
+    inputs.require_use(graphs)
+    return read_facts(graphs[0], inputs) if graphs else None, inputs
 
 
-def _links(options: DesignOptions, failures: LinkOptions) -> Links | None:
-    from topokit.graphs.strays import without_named
-    from topokit.schedule.given import require_table
-
-    if options.graph is None and options.without is not None:
-        refuse("--without", "it removes nodes from a graph: pass its file, or fewer --nodes")
-    if options.graph is None and options.directed:
-        check_direction([], directed=True)
-    directed = options.directed if options.directed or options.undirected else None
-    table = TableOptions(directed, failures.of_graphs([options.graph]).header, options.round_length)
-    links = None if options.graph is None else read_links(options.graph, table, options.nodes)
-    require_table([links], table.reading["header"], table.round_length)
-    return links if links is None or options.without is None else without_named(links, options.without, out.note)
+def _faults_of_graph(options: DesignOptions) -> list[str]:
+    """Return why the graph is refused too, which saves the user a try."""
+    headers = [header for header in options.header if header_for("edges", [header])]
+    try:
+        if options.graph is not None:
+            read_links(options.graph, replace(options.links, header=headers).read(), options.nodes)
+    except InputError as error:
+        return [str(error)]
+    return []
 
 
 def _network(options: DesignOptions, nodes: int | None) -> dict[str, Any]:
@@ -136,11 +138,3 @@ def _network(options: DesignOptions, nodes: int | None) -> dict[str, Any]:
     network = described.read(nodes)
     hosts = None if described.links is None else described.load_links() if described.avoid else network
     return {"network": network, "message_bytes": described.model_size, "all_hosts": hosts, "nodes_per_host": per_host}
-
-
-def _failures(options: LinkOptions) -> dict[str, Any]:
-    given = options.failures
-    for name, values in given.items():
-        if len(values) > 1:
-            refuse(flag(name), "a design is for one probability; `topokit compare` accepts several")
-    return {name: value for name, (value,) in given.items()}

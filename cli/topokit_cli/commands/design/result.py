@@ -32,7 +32,8 @@ class ScheduleResult(Result):
 
     def print_report(self) -> None:
         """Print what the schedule achieves, and how it was found."""
-        out.text(self.schedule.sentence())
+        self._print_warning()
+        out.text(self._condition + self.schedule.sentence())
         for label, text in _details(self.schedule).items():
             out.text(f"{label}: {text}")
 
@@ -42,7 +43,8 @@ class ScheduleResult(Result):
 
         schedule = self.schedule
         out.status("computing the spectral gap")
-        out.answer(f"{self._sentence()}.\n")
+        self._print_warning()
+        out.answer(f"{self._condition}{self._sentence()}.\n")
         when = f"in each of the first {DRAWN} rounds" if schedule.period is None else "and round"
         labels = schedule.labels or ()
         facts = {
@@ -61,6 +63,14 @@ class ScheduleResult(Result):
         note_negative_weights([(schedule.name, schedule)])
         if everything:
             show_matrix(schedule)
+
+    def _print_warning(self) -> None:
+        if warning := self.schedule.origin.warning:
+            out.answer(f"Warning: {warning}.")
+
+    @property
+    def _condition(self) -> str:
+        return "On reliable links, " if self.schedule.origin.loss_rates and self.schedule.kind != "failures" else ""
 
     def _sentence(self) -> str:
         schedule = self.schedule

@@ -110,11 +110,13 @@ class TrainingResult(Result):
 
     def _short_table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the best topology for each number of peers, and the usual baselines."""
+        from topokit.skew.memories import with_memory
+
         shown = {c.label: (c, f"best with {count(c.max_degree or 0, 'peer')}") for c in self.ranking.by_peers}
         for candidate in self.ranking.baselines:
             shown.setdefault(candidate.label, (candidate, "baseline"))
         rows = [[c.label, role, c.messages_per_round, c.distance_cell] for c, role in shown.values()]
-        return ["topology", "role", "messages", "distance"], rows
+        return ["topology", "role", "messages", with_memory("distance", self.ranking.memory)], rows
 
     @property
     def _was_cut_short(self) -> bool:

@@ -23,22 +23,22 @@ from topokit_cli.options.help import Command, show_all
 from topokit_cli.options.network import TimingOptions
 from topokit_cli.options.shared import (
     FIGURE_WIDTH,
+    LABEL_COUNTS,
     WEIGHTS,
     LinkOptions,
     argument,
     header_for,
-    header_of_rates,
     option,
     refuse,
 )
-from topokit_cli.options.sources import check_figure, read_label_counts, write_figure
+from topokit_cli.options.sources import check_figure, write_figure
 from topokit_cli.options.training import settings_options
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.runs import RunsResult
 from topokit_trainer.runner.config import TYPES, TrainConfig
 from topokit_trainer.runner.config_file import COMMAND, SINGLE, is_settings_file, read_settings, require_schedule
-from topokit_trainer.runner.given_partition import is_given, partition_of_counts, save_partition
+from topokit_trainer.runner.given_partition import is_given, save_partition
 from topokit_trainer.runner.record.criteria import OF_MIXING, OF_MODELS, OF_PROBLEMS, PREDICTED
 from topokit_trainer.runner.settings import flag
 from topokit_trainer.runner.sweeps.execution import Evaluations, check_all, record_of, train_missing
@@ -169,7 +169,7 @@ class TrainCommand(Command):
     """The train command, whose ``--help`` hides the rarely used options."""
 
     rare = (
-        *("config_file", "weights", "vary", "survive", "restarts", "latex", "everything"),
+        *("config_file", "weights", "label_counts", "vary", "survive", "restarts", "latex", "everything"),
         *(f.name for f in fields(LinkOptions)),
         *(f.name for f in fields(Curves)),
         *(f.name for f in fields(TimingOptions)),
@@ -213,6 +213,7 @@ def train(
     nodes: str | None = option(None, "--nodes -n", "Number of nodes; required with a topology name.", "N", "Run"),
     weights: str | None = WEIGHTS,
     edges: LinkOptions = ...,  # type: ignore[assignment]
+    label_counts: str | None = LABEL_COUNTS,
     vary: list[str] = option(
         [],
         "--vary",
@@ -267,9 +268,10 @@ def train(
             refuse(flag(name), "it only applies with --plot")
     curves.check()
     timing.check(curves.against)
-    options = {"nodes": nodes, "weights": weights, **vars(edges), **vars(settings)}
+    options = {"nodes": nodes, "weights": weights, "label_counts": label_counts, **vars(edges), **vars(settings)}
     given = {name: value for name, value in options.items() if _was_typed(context, name)}
-    given |= _header_of_run(given.pop("header", ())) | _partition_by_header(given.get("partition"), edges.header)
+    if headers := tuple(header for header in given.pop("header", ()) if not header_for("links", [header])):
+        given["header"] = headers
     given |= {_switch(word): [False, True] for word in vary}
     if not is_settings_file(schedules[0]):
         given["schedule"] = schedules
@@ -281,27 +283,6 @@ def train(
         _train_one(runs[0], launch, curves, form, timed)
     else:
         _train_several(runs, launch, curves, form, timed)
-
-
-def _header_of_run(headers: Sequence[str]) -> dict[str, str]:
-    """Return the option ``header`` of a run, which stores only one for its graph and its loss rates."""
-    of_edges = [header for header in headers if header_for("edges", [header])]
-    if len({bool(header_of_rates([header])) for header in of_edges}) > 1:
-        refuse(
-            "--header",
-            "a run takes one for its graph or for its loss rates, but not both; "
-            "first save the graph with `topokit design FILE --header ROLES -o graph.json`, and train with that file",
-        )
-    return {"header": of_edges[-1]} if of_edges else {}
-
-
-def _partition_by_header(path: str | None, headers: Sequence[str]) -> dict[str, list[str]]:
-    """Read label counts whose columns ``--header`` names. The run then saves the counts, and needs no header."""
-    if header_for("label_counts", headers) is None:
-        return {}
-    if (found := read_label_counts(path, headers)) is None:
-        refuse("--header", "these roles are for label counts; pass their file with --partition")
-    return {"partition": [partition_of_counts(found)]}
 
 
 def _network_of(runs: Sequence[Run], timing: TimingOptions, headers: Sequence[str]) -> Network | None:

@@ -6,13 +6,15 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from topokit_cli.commands.train.sweep_values import values_of
-from topokit_cli.options.shared import TableOptions, refuse
-from topokit_cli.options.sources import Source, check_reading
+from topokit_cli.options.shared import refuse
+from topokit_cli.options.sources import checked, design_source, read_source
 from topokit_cli.printing.output import out
-from topokit_trainer.runner.schedules import Content, Schedules
+from topokit_trainer.runner.schedules import Schedules
 from topokit_trainer.runner.sweeps.planning import MethodSweep, Run, as_sweep, expand, merge_methods
 
 if TYPE_CHECKING:
+    from topokit.inputs import Inputs
+    from topokit.names import Source
     from topokit.schedule import Schedule
 
 
@@ -30,20 +32,11 @@ def plan(methods: Sequence[MethodSweep], *, plotted: bool = False) -> list[Run]:
 class CommandSchedules(Schedules):
     """Reads schedules as all other commands do."""
 
-    def _read(self, options: Mapping[str, Any]) -> Content:
-        return Source.read(options["schedule"], _table(options), options.get("weights")).content
+    def _read(self, options: Mapping[str, Any], inputs: Inputs) -> Source:
+        return read_source(options["schedule"], inputs, options.get("weights"))
 
-    def _design(self, options: Mapping[str, Any], seed: int) -> Schedule:
-        source = Source(options["schedule"], self.content(options))
-        check_reading([source], _table(options))
-        return source.schedule(options.get("nodes"), options.get("weights"), seed)
+    def _design(self, source: Source, nodes: int | None, weights: str | None, seed: int) -> Schedule:
+        return design_source(checked([source])[0], nodes, weights, seed)[0]
 
     def _refuse_weights(self, why: str) -> NoReturn:
         refuse("--weights", why)
-
-
-def _table(options: Mapping[str, Any]) -> TableOptions:
-    from topokit_trainer.runner.failing_links import edge_header
-
-    header = edge_header(options)
-    return TableOptions(options.get("directed"), [] if header is None else [header], options.get("round_length"))

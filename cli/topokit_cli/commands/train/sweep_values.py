@@ -9,6 +9,7 @@ from topokit.errors import InputError
 from topokit_cli.options.shared import parse_probabilities, parse_sizes, refuse
 from topokit_trainer.runner.config import CHOICES, TYPES
 from topokit_trainer.runner.config_file import FAILURES, SINGLE
+from topokit_trainer.runner.given_partition import GivenPartition
 from topokit_trainer.runner.settings import flag
 
 SEPARATORS = {  # sweep separators for options whose values may contain commas; other options split at each comma
@@ -23,7 +24,7 @@ SEPARATORS = {  # sweep separators for options whose values may contain commas; 
 OWN_LIST = re.compile(
     r"([\w.]+:\w+(?:,\w+=[^,]*)*?,\w+=)([^,]*), *([-+.0-9][^,]*|true|false)"
 )  # own:Class,beta=0.1,0.3
-WHOLE = ("schedule", "data_path", "header", *SINGLE)  # these options are never split, because they may have commas
+WHOLE = ("schedule", "data_path", "header", "without", *SINGLE)  # never split, because they may have commas
 NUMBERS = {int: "a whole number, or several such as 0,1,2", float: "a number, or several such as 0.03,0.1,0.3"}
 
 
@@ -40,7 +41,7 @@ def values_of(name: str, given: Any) -> list[Any]:
         return parse_probabilities(name, ",".join(map(str, given if isinstance(given, list) else [given])))
     if isinstance(given, list):
         words = given
-    elif isinstance(given, str) and name not in WHOLE:
+    elif isinstance(given, str) and name not in WHOLE and not isinstance(given, GivenPartition):
         words = [word.strip() for word in re.split(SEPARATORS.get(name, ","), given)]
     else:
         words = [given]

@@ -13,12 +13,13 @@ from functools import partial
 
 from topokit.errors import InputError, InputWarning, TopokitError
 from topokit.names import as_schedule, is_name
+from topokit.network.losses import MEASURED
 from topokit.schedule import Schedule
 from topokit_trainer.runner.config import TYPES, TrainConfig, add_arguments, config_from_arguments
 from topokit_trainer.runner.config_file import SCHEDULE, is_settings_file, overridden, read_run
 from topokit_trainer.runner.launch.forked import end_with
 from topokit_trainer.runner.record.telemetry import Metrics, Reporter, how_to_resume
-from topokit_trainer.runner.schedules import schedule_of_run
+from topokit_trainer.runner.schedules import schedule_of_run, with_label_counts
 
 FAILED, REFUSED, INTERRUPTED = 1, 2, 130  # exit statuses; REFUSED tells the launcher that a restart is useless
 LAUNCHED = "TOPOKIT_LAUNCHED"  # this environment variable tells a rank that the launcher will report its errors
@@ -77,7 +78,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--undirected", action="store_false", default=None, dest="directed", help="it has two-way links"
     )
-    parser.add_argument("--header", help="roles of an edge list's columns, such as time,source,target,-")
+    parser.add_argument(
+        "--header", action="append", help="roles of an edge list's columns, such as time,source,target,-"
+    )
     parser.add_argument("--round-length", help="divide an edge list's times into rounds of this length, such as 5min")
     parser.add_argument(
         "--link-failures",
@@ -85,6 +88,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="probability that a link fails in a round, or a file of each link's",
     )
     parser.add_argument("--node-failures", type=float, help="probability that a node cannot communicate in a round")
+    parser.add_argument("--without", help="nodes to remove from a graph, separated by commas")
+    parser.add_argument("--label-counts", help="file of each node's samples per class, in place of --partition")
     parser.add_argument("--quiet", action="store_true", help="report errors only")
     parser.add_argument("--brief", action="store_true", help=argparse.SUPPRESS)  # the launcher sets it in a sweep
     add_arguments(parser)
@@ -96,12 +101,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     config = TrainConfig()
     try:
         try:
-            schedule = parsed.schedule
-            if is_settings_file(schedule):
-                schedule, settings = read_run(schedule)
-                parser.set_defaults(**dict.fromkeys(TYPES))
-                typed = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}
-                parsed = argparse.Namespace(**dict.fromkeys(SCHEDULE) | overridden(settings, typed))
+            schedule, settings = (
+                read_run(parsed.schedule) if is_settings_file(parsed.schedule) else (parsed.schedule, {})
+            )
+            parser.set_defaults(**dict.fromkeys(TYPES))
+            typed = {name: value for name, value in vars(parser.parse_args(arguments)).items() if value is not None}
+            parsed = argparse.Namespace(**dict.fromkeys(SCHEDULE) | with_label_counts(overridden(settings, typed)))
             config = config_from_arguments(parsed)
             report = None if parsed.quiet else _report
             source = _named(schedule, parsed, config)
@@ -139,7 +144,8 @@ def _number_or_file(text: str) -> float | str:
 def _say_how_read(name: str, schedule: Schedule) -> None:
     """Print the schedule's notes on rank 0, unless a launcher has printed them."""
     if os.environ.get("RANK", "0") == "0" and LAUNCHED not in os.environ:
-        for note in schedule.notes:
+        measured = MEASURED if schedule.origin.loss_rates == "applied" else None
+        for note in filter(None, (schedule.origin.warning, *schedule.notes, measured)):
             _report(f"{name}: {note}")
 
 

@@ -25,6 +25,8 @@ def stored_form(schedule: Schedule, out: Path | None, overwrite: bool) -> Schedu
         return None
     with suppress(InputError):  # a run can resume although this file is damaged
         stored = Schedule.load(out / "schedule.json")
+        if stored == schedule and stored.kind == "pairwise" and schedule.labels and not stored.labels:
+            return stored  # up to topokit 0.10, pairs had no names, and got their data by position
         if stored == schedule:
             return schedule
         if is_unsorted_form(stored, schedule) or stored == as_released(schedule):

@@ -180,6 +180,8 @@ def _is_matrix(link_failures: Any) -> bool:
 
 
 def _is_several(name: str, given: Any) -> bool:
+    if name == "without" or (name == "header" and isinstance(given, tuple)):  # several nodes, or several tables
+        return False
     if not isinstance(given, list | tuple | range | np.ndarray) or (name == "link_failures" and _is_matrix(given)):
         return False
     # A pair of datasets, or each node's indices, is a single value.

@@ -17,7 +17,7 @@ from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, config_from
 from topokit_trainer.runner.config_file import overridden, own_parts
 from topokit_trainer.runner.problem_specs import OWN
 from topokit_trainer.runner.record.criteria import Criterion
-from topokit_trainer.runner.schedules import Schedules
+from topokit_trainer.runner.schedules import Schedules, with_label_counts
 from topokit_trainer.runner.settings import DEFAULT_LR, flag
 from topokit_trainer.runner.sweeps.row_names import row_label, row_name
 
@@ -99,7 +99,7 @@ def merge_methods(
     shared = {name: value for name, value in file.items() if name != "methods"}
     methods = []
     for label, own in (file.get("methods") or {"": {}}).items():
-        merged = overridden(overridden(shared, own), given)
+        merged = with_label_counts(overridden(overridden(shared, own), given))
         values = {name: values_of(name, value) for name, value in merged.items()}
         if "data" not in values and _holds_mnist(values.get("data_path", ())):
             values["data"] = ["mnist"]
@@ -135,6 +135,7 @@ def expand(
         combinations = _distributed(combinations, schedules, note)
     validate = _needs_validation(combinations, criterion)
     runs: dict[str, Run] = {}
+    are_equal = all(schedules.is_measured(options) for _, options in combinations)
     for method, options in combinations:
         own = own_parts(options, parts)
         settings = {name: value for name, value in options.items() if name not in own}
@@ -146,6 +147,8 @@ def expand(
         if plotted and "eval_every" not in options:
             config = replace(config, eval_every=_interval_for_curves(config))
         run = replace(_named(method, options, config, schedules), parts=own, criterion=criterion)
+        if not are_equal and schedules.is_measured(options):  # no option shows that only these links fail
+            run = replace(run, label=f"{run.label}, lossy links")
         if method.varies("seed") and config.seed == method.values["seed"][0]:
             schedules.note_unseeded(options)
         # Combinations that differed only in an ignored option become one run.
@@ -252,19 +255,20 @@ def _distributed(combinations: Sequence[Combination], schedules: Schedules, note
 
 def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
     """Return the options that have no effect in this combination, such as ``momentum`` with AdamW."""
-    from topokit_trainer.runner.failing_links import edge_header
+    from topokit.graphs.links import Links
 
     def value(name: str) -> Any:
         return options.get(name, getattr(TrainConfig, name))
 
-    takes_weights = schedules.takes_weights(options)
-    read_as = getattr(schedules.content(options), "provenance", {}) if takes_weights else {}
+    source = schedules.source(options)
+    links = source.content if isinstance(source.content, Links) else None
     has = {
         "nodes": schedules.name(options) is not None,
-        "weights": takes_weights and value("algorithm") not in ASYNCHRONOUS,
+        "weights": source.takes_weights and value("algorithm") not in ASYNCHRONOUS,
         "directed": schedules.name(options) is None,
-        "header": "columns" in read_as or edge_header(options) != options.get("header"),
-        "round_length": "trace" in read_as,
+        "without": schedules.name(options) is None,
+        "header": (links and links.has_columns) or source.inputs.header_of(options["schedule"]) is None,
+        "round_length": links and links.has_times,
         "alpha": isinstance(value("partition"), str) and value("partition") == "dirichlet",
         "data_path": value("data") != "digits" or value("problem") is not None,
         "momentum": value("optimizer") == "sgd",

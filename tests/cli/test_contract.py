@@ -1,0 +1,267 @@
+"""Every entry point, with every kind of input, uses every fact about the nodes or says that it does not.
+
+A new command or top-level function is tested here unless it is listed in `TAKES_NO_GRAPH`.
+"""
+
+import ast
+import inspect
+import json
+import warnings
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import NamedTuple
+
+import networkx as nx
+import numpy as np
+import pandas as pd
+import pytest
+import typer.main
+from matplotlib.figure import Figure
+
+import topokit
+import topokit_trainer
+from topokit.errors import InputWarning
+from topokit.facts import UNUSED
+from topokit_cli.main import app
+
+pytestmark = pytest.mark.usefixtures("short_searches")
+
+COMMANDS = {f"topokit {name}": command for name, command in typer.main.get_command(app).commands.items()}
+FUNCTIONS = {
+    name: getattr(package, name)
+    for package in (topokit, topokit_trainer)
+    for name in package.__all__
+    if name.islower() and inspect.isfunction(getattr(package, name))
+}
+TAKES_NO_GRAPH = {
+    *("topokit plan", "plan", "topokit measure", "topokit lighthouse", "topokit sites"),  # machines
+    *("topokit compare-runs", "compare_runs", "topokit replay", "plot_sweep"),  # results
+    *("topokit active-nodes", "optimal_active_nodes", "topokit list", "design_matrix"),
+    "read_graph",  # it returns the rates as attributes, which a test below passes on
+}
+ENTRIES = sorted({*COMMANDS, *FUNCTIONS} - TAKES_NO_GRAPH)
+RUN = {"steps": 2, "batch_size": 2, "gradients": "loop"}
+REQUIRED = {
+    "simulate_consensus": {"steps": 5},
+    "recommend": {"max_degree": 1},
+    "plot_consensus": {"rounds": 3},
+    "train": RUN,
+    "sweep": RUN,
+    "topokit train": RUN,
+    "topokit plot": {"out": "a.svg", "what": "spectrum"},
+    "topokit export": {"to": "csv"},
+}
+
+
+@dataclass(frozen=True)
+class World:
+    links: tuple = (("oslo", "lima"), ("lima", "pune"), ("pune", "oslo"), ("oslo", "bonn"))
+    losses: tuple = (0.1, 0.2, 0.05, 0.15)
+    counts: tuple = ()
+    without: str | None = None
+
+    @property
+    def rows(self):
+        return [(*link, loss) for link, loss in zip(self.links, self.losses, strict=True)]
+
+
+WORLD = World()
+COUNTS = (("bonn", 9, 1), ("lima", 2, 8), ("oslo", 5, 4), ("pune", 1, 12))
+COUNTED = replace(WORLD, counts=COUNTS)
+
+
+def frame(world):
+    return pd.DataFrame(world.rows, columns=["source", "target", "loss"]), {}
+
+
+def graph(world):
+    return nx.Graph([(u, v, {"loss": loss}) for u, v, loss in world.rows]), {}
+
+
+def table(world):
+    frame(world)[0].assign(latency=5).to_csv("field.csv", index=False)
+    return "field.csv", {}
+
+
+def graph_file(world):
+    nx.write_graphml(graph(world)[0], "field.graphml")
+    return "field.graphml", {}
+
+
+def matrix_with_header(world):
+    nx.to_pandas_adjacency(graph(world)[0], weight="loss", nonedge=np.nan).to_csv("matrix.csv")
+    return "matrix.csv", {"header": "loss"}
+
+
+def saved_with_rates(world):
+    topokit.design(nx.Graph(list(world.links)), without=world.without).save("saved.json")
+    frame(world)[0][::-1].to_csv("rates.csv", index=False)
+    return "saved.json", {"link_failures": "rates.csv"}
+
+
+OBJECTS, FILES = (frame, graph), (table, graph_file, matrix_with_header, saved_with_rates)
+# These refuse a schedule, or failures that are passed to them.
+REFUSE_SAVED = {"design", "design_graph", "beta", "slem", "fiedler_value", "prove_exact_averaging", "topokit export"}
+CASES = [
+    (entry, kind)
+    for entry in ENTRIES
+    for kind in (FILES if entry in COMMANDS else OBJECTS if entry == "design_graph" else OBJECTS + FILES)
+    if not (kind is saved_with_rates and entry in REFUSE_SAVED)
+]
+
+
+def numbers_of(result):
+    """Reduce a result to what it says about the schedule, without names, notes and times."""
+    if isinstance(result, Figure):
+        getters = ("get_xydata", "get_offsets", "get_segments", "get_array")
+        parts = (part for axes in result.axes for part in (*axes.lines, *axes.collections, *axes.images))
+        return str([getattr(part, get)() for part in parts for get in getters if hasattr(part, get)])
+    if isinstance(result, topokit.Schedule):
+        return result.content_hash
+    if isinstance(result, topokit.Recommendation):
+        return [(each.rounds, each.steady_distance) for each in result.candidates]
+    if isinstance(result, topokit.Comparison | topokit.Report):
+        return numbers_of(result.rows if isinstance(result, topokit.Comparison) else result.to_dict())
+    if hasattr(result, "final") or hasattr(result, "records"):
+        return numbers_of(result.final if hasattr(result, "final") else result.records[0].last())
+    if isinstance(result, list):
+        return list(map(numbers_of, result))
+    if isinstance(result, dict):
+        keys = ("hash", "gap_per_round", "steady_distance", "expected_rounds", "consensus_distance")
+        return [result.get(key) for key in keys] + numbers_of(result.get("ranking", []))
+    return repr(result)
+
+
+class Said(NamedTuple):
+    result: object
+    notes: str
+
+    @property
+    def numbers(self):
+        return numbers_of(self.result)
+
+
+@pytest.fixture
+def ask(run, monkeypatch):
+    """Call a command or a function with the same words."""
+    figures = []
+    monkeypatch.setattr("topokit_cli.commands.plot.write_figure", lambda figure, _: figures.append(figure))
+
+    def call(entry, kind, world, **more):
+        what, options = kind(world)
+        options |= REQUIRED.get(entry, {}) | ({"without": world.without} if world.without else {}) | more
+        if world.counts:
+            pd.DataFrame(world.counts, columns=["node", "class_0", "class_1"]).to_csv("counts.csv", index=False)
+            options |= {"label_counts": "counts.csv"} | ({"max_degree": 1} if entry == "topokit design" else {})
+        if entry in FUNCTIONS:
+            with warnings.catch_warnings(record=True, action="always", category=InputWarning) as caught:
+                return Said(FUNCTIONS[entry](what, **options), " ".join(str(each.message) for each in caught))
+        words = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
+        as_json = ["--json"] if takes(entry, "json") else []
+        done = run(entry.split()[1], what, *words, *as_json)
+        assert done.status == 0, done.stderr
+        return Said(figures.pop() if figures else json.loads(done.stdout) if as_json else done.stdout, done.stderr)
+
+    return call
+
+
+def takes(entry, option):
+    if entry in COMMANDS:
+        return any(parameter.name == option for parameter in COMMANDS[entry].params)
+    return entry in ("train", "sweep") or option in inspect.signature(FUNCTIONS[entry]).parameters
+
+
+@pytest.mark.parametrize(("entry", "kind"), CASES)
+def test_links_loss_rates_and_removed_nodes(ask, entry, kind):
+    first = ask(entry, kind, WORLD)
+    lossier = ask(entry, kind, replace(WORLD, losses=(0.7, 0.5, 0.6, 0.4)))
+    assert (lossier.numbers == first.numbers) == (UNUSED in first.notes)
+    # One more node changes the result, unless it is removed again.
+    larger = World((*WORLD.links, ("bonn", "rome")), (*WORLD.losses, 0.3))
+    assert ask(entry, kind, larger).numbers != first.numbers
+    assert ask(entry, kind, replace(larger, without="rome")).numbers == first.numbers
+
+
+@pytest.mark.parametrize(("entry", "kind"), [case for case in CASES if takes(case[0], "label_counts")])
+def test_label_counts_go_to_the_nodes_of_their_names(ask, entry, kind):
+    first = ask(entry, kind, COUNTED).numbers
+    renamed = tuple((name, *row[1:]) for (name, *_), row in zip(COUNTS, COUNTS[::-1], strict=True))
+    assert ask(entry, kind, replace(WORLD, counts=renamed)).numbers != first
+    # The order of the rows has no effect, nor has a removed node without samples.
+    shuffled = World((*WORLD.links, ("bonn", "rome")), (*WORLD.losses, 0.3), (("rome", 0, 0), *COUNTS[::-1]), "rome")
+    assert ask(entry, kind, shuffled).numbers == first
+
+
+@pytest.mark.parametrize("entry", sorted(REFUSE_SAVED & set(FUNCTIONS)))
+def test_failures_that_cannot_be_used_are_refused(ask, entry):
+    with pytest.raises(topokit.InputError):
+        ask(entry, saved_with_rates, WORLD)
+
+
+@pytest.mark.parametrize("entry", [name for name in ENTRIES if name in FUNCTIONS and not takes(name, "label_counts")])
+def test_label_counts_that_cannot_be_used_are_refused(ask, entry):
+    with pytest.raises((TypeError, topokit.InputError), match="label_counts"):
+        ask(entry, graph, COUNTED)
+
+
+@pytest.mark.parametrize("kind", FILES)
+def test_entry_points_agree_on_each_quantity(ask, kind):
+    expected = ask("analyze", graph, COUNTED).result
+    columns = ["gap_per_round", "steady_distance"]
+    for row in (
+        ask("analyze", kind, COUNTED).result.to_dict(),
+        ask("topokit analyze", kind, COUNTED).result,
+        ask("compare", kind, COUNTED, columns=columns).result.rows[0],
+        ask("topokit compare", kind, COUNTED, columns=",".join(columns)).result[0],
+    ):
+        assert [row[key] for key in columns] == pytest.approx([expected.gap_per_round, expected.steady_distance])
+    assert ask("spectral_gap", kind, WORLD).result == pytest.approx(expected.gap_per_round)
+    assert ask("steady_distance", kind, COUNTED).result == pytest.approx(expected.steady_distance)
+    assert ask("worst_case_rounds", kind, WORLD).result == expected.failures.worst_case
+    assert ask("with_failures", kind, WORLD).result.content_hash == expected.hash
+    assert ask("topokit plot", kind, WORLD).numbers == ask("plot_spectra", graph, WORLD).numbers
+    assert ask("topokit train", kind, COUNTED).numbers == pytest.approx(ask("train", graph, COUNTED).numbers)
+
+
+def test_read_graph_keeps_the_rates(ask):
+    assert topokit.with_failures(topokit.read_graph(table(WORLD)[0])) == ask("with_failures", graph, WORLD).result
+
+
+@pytest.mark.parametrize(
+    "options", ["", "--max-degree 1", "--weights fmmc", "--topology matcha", "--link-failures 0.1"]
+)
+@pytest.mark.parametrize("file", ["field.graphml", "saved.json"])
+def test_designs_keep_names_positions_and_removed_nodes(run, file, options):
+    placed = graph(WORLD)[0]
+    placed.add_nodes_from((name, {"x": k, "y": k * k}) for k, name in enumerate(list(placed)))
+    nx.write_graphml(placed, "field.graphml")
+    topokit.design(placed, link_failures=0).save("saved.json")
+    assert run("design", file, "--without", "lima", *options.split(), "-o", "a.json").status == 0
+    saved = topokit.Schedule.load("a.json")
+    assert (saved.labels, saved.names.removed) == (("oslo", "pune", "bonn"), ["lima"])
+    assert saved.positions.tolist() == [[0, 0], [2, 4], [3, 9]]
+
+
+@pytest.mark.parametrize("option", ["without", "header", "link_failures", "label_counts"])
+def test_the_commands_declare_each_option_alike(option):
+    names = ["design", "analyze", "compare", "train", *([] if option == "label_counts" else ["plot"])]
+    declared = [p for name in names for p in COMMANDS[f"topokit {name}"].params if p.name == option]
+    assert len(declared) == len(names)
+    assert len({(*each.opts, each.help) for each in declared}) == 1
+
+
+def test_only_the_parsers_index_a_provenance():
+    root = Path(topokit.__file__).parents[1]
+    sources = (path for folder in ("topokit", "trainer", "cli") for path in (root / folder).rglob("*.py"))
+    texts = {str(path.relative_to(root)): path.read_text(encoding="utf-8") for path in sources}
+    readers = {
+        name
+        for name, text in texts.items()
+        if ".provenance[" in text or ".provenance.get" in text
+        for node in ast.walk(ast.parse(text))
+        if (isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Load)) or getattr(node, "attr", "") == "get"
+        if getattr(node.value, "attr", "") == "provenance"
+    }
+    assert readers == {
+        f"topokit/{name}.py" for name in ("schedule/model", "trees/certificate", "weights/optimal/recheck")
+    }

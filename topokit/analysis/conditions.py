@@ -1,0 +1,53 @@
+"""Give the schedules of a comparison the same failures, or else say how their failures differ."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from topokit.errors import InputError, warn_of
+from topokit.facts import Facts
+from topokit.kinds.failing import Failing, failure_words
+from topokit.network.losses import LossTable
+from topokit.schedule import Schedule
+
+Designed = tuple[Schedule, Facts]
+UNEQUAL = (
+    "the schedules do not have the same failures; for equal ones, pass --link-failures (in Python, link_failures=)"
+)
+
+
+def with_shared_rates(designed: Sequence[Designed]) -> list[Designed]:
+    """If one graph has measured loss rates, give them to each other schedule that uses only its links."""
+    tables = {facts.measured.rows: facts.measured for _, facts in designed if facts.measured}
+    if len(tables) != 1:
+        return list(designed)
+    return [(schedule, _shared(schedule, facts, *tables.values())) for schedule, facts in designed]
+
+
+def _shared(schedule: Schedule, facts: Facts, rates: LossTable) -> Facts:
+    with suppress(InputError):  # it has other nodes, other links, or failures of its own, which `conditions` shows
+        shared = facts.measured_as(rates)
+        Failing(schedule.rule, shared.link_failures[0], 0, 0)
+        return shared
+    return facts
+
+
+def conditions(designed: Sequence[Designed]) -> list[str]:
+    """Describe the failures of each schedule, apart from those passed for all. Return nothing if they are equal."""
+    kinds = {facts.measured.rows if facts.measured else _own_failures(schedule) for schedule, facts in designed}
+    described = [f"as in {facts.measured.origin}" if facts.measured else _own_failures(s) for s, facts in designed]
+    return described if len(kinds) > 1 else []
+
+
+def _own_failures(schedule: Schedule) -> str:
+    rule = schedule.rule
+    return failure_words(rule.link_failures, rule.node_failures) if isinstance(rule, Failing) else "none"
+
+
+def side_by_side(designed: Sequence[Designed], seed: int, *, uses_rates: bool) -> list[list[Schedule]]:
+    """Return each schedule of a figure with its failures. Warn if measured rates are unused, or apply only to some."""
+    designed = with_shared_rates(designed) if uses_rates else [(s, facts.unmeasured()) for s, facts in designed]
+    if any(facts.measured for _, facts in designed) and conditions(designed):
+        warn_of(UNEQUAL)
+    return [facts.failing(schedule, seed) for schedule, facts in designed]

@@ -1,0 +1,97 @@
+"""``without`` in an analysis: remove nodes as everywhere else, or lose them from a schedule as the trainer would."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from topokit.analysis.node_loss import NodeLoss, remaining_schedule
+from topokit.analysis.report import Report
+from topokit.errors import CheckError, GraphError, InputError, warn_of
+from topokit.graphs.links import Links
+from topokit.graphs.messages import require_connected
+from topokit.graphs.strays import STRAYS, are_removed, node_called, strays_of, without_named
+from topokit.names import Source
+from topokit.schedule import Schedule
+from topokit.schedule.survivors import Survivors, survivors
+from topokit.trees import trees_among
+
+MOST_NODES = 20_000  # above this, the gap of the remaining links can take minutes
+
+
+def losing_later(source: Source) -> Source:
+    """Keep the nodes of ``without`` until `survivors_of`, if the source is a schedule that could be running."""
+    if not source.inputs.without or _are_removed_first(source):
+        return source
+    return replace(source, inputs=replace(source.inputs, without=()))
+
+
+def _are_removed_first(source: Source) -> bool:
+    """Return whether other facts depend on the nodes, or the source is a trace, or measured or disconnected."""
+    content, inputs = source.content, source.inputs
+    if inputs.link_failures or inputs.node_failures or inputs.label_counts is not None:
+        return True
+    if not isinstance(content, Links):
+        return isinstance(content, Schedule) and are_removed(inputs.without, content.names)
+    if STRAYS in inputs.without or strays_of(content) or content.losses:
+        return True
+    if content.rounds:
+        with suppress(GraphError):  # then the report shows the parts, and the links that would join them
+            require_connected(without_named(content, inputs.without).graph)
+            return True
+    return False
+
+
+def survivors_of(
+    schedule: Schedule, source: Source, without: Sequence[str], must_connect: bool = False
+) -> tuple[Schedule, NodeLoss | None]:
+    """Return the schedule with which the trainer continues after losing nodes, and how its links differ."""
+    names = schedule.labels or range(schedule.nodes)
+    if not without:
+        return schedule, None
+    if source.inputs.without:
+        removed = tuple(schedule.names.removed)
+        return schedule, NodeLoss(removed, True, (tuple(names),), (), is_repaired=False) if removed else None
+    lost = [node_called(schedule.names, word) for word in without]
+    for node in lost:
+        if isinstance(names[node], int) and names[node] != node:
+            warn_of(f"the lost node with the name {names[node]} has the rank {node}")
+    if schedule.mixing != "doubly-stochastic" and schedule.copies == 1 and len(set(lost)) < schedule.nodes:
+        loss = NodeLoss.between(schedule, None, lost)
+        error = CheckError if must_connect and not loss.connected else InputError
+        raise error(
+            f"{loss.sentence()}; new weights need doubly stochastic rounds, but {schedule.name} is {schedule.mixing}"
+        )
+    left = Survivors(schedule, lost)
+    if schedule.trees is not None:  # trees are redesigned for the remaining nodes
+        after = trees_among(schedule, list(left.living))
+    elif must_connect and len(left.parts()) > 1:
+        raise CheckError(f"{schedule.name}: {left.sentence()}")
+    else:
+        after = survivors(schedule, left.lost)
+    # The survivors keep their numbers as names, or the report would seem to speak of a lost node.
+    after = replace(after, provenance={"labels": list(left.living), **after.provenance})
+    return after, _with_gap(NodeLoss.between(schedule, after, left.lost), schedule, left.lost)
+
+
+def _with_gap(loss: NodeLoss, before: Schedule, lost: Sequence[int]) -> NodeLoss:
+    """Add the spectral gap of the links that remain."""
+    if not loss.connected:
+        return replace(loss, remaining_gap=0.0)
+    if before.kind == "cyclic" and before.nodes <= MOST_NODES:
+        with suppress(InputError):  # one node is left, or the period exceeds the limits of a trace
+            left = remaining_schedule(before, lost)
+            return replace(
+                loss, remaining_gap=Report.of(left.rule).gap_per_round, remaining_weights=left.origin.weights
+            )
+    return loss
+
+
+def with_loss(report: Report, loss: NodeLoss | None) -> Report:
+    """Add the lost nodes to a report. Survivors that only added links connect do not count as connected."""
+    if loss is not None and not loss.is_repaired:
+        loss = replace(loss, remaining_gap=report.gap_per_round, remaining_weights=report.weighting or "given")
+    if loss is None or loss.connected:
+        return report.having(without=loss)
+    return report.having(without=loss, connected=False, faults={**report.faults, "connected": loss.sentence()})

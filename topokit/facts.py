@@ -1,0 +1,141 @@
+"""What is known about the user's nodes. Every command and top-level function gets it from `read_facts`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from itertools import product
+
+import numpy as np
+
+from topokit.errors import InputError, located, warn_of
+from topokit.graphs.links import Links
+from topokit.graphs.sketch import graph_provenance, names_in, positions_in
+from topokit.graphs.strays import are_removed, without_named
+from topokit.inputs import Inputs
+from topokit.kinds.failing import Failing, check_probability, links_of
+from topokit.kinds.link_losses import LinkLosses
+from topokit.matrix import FloatArray, IntArray
+from topokit.network.losses import LossTable, as_link_failures, measured_losses
+from topokit.node_names import NodeNames
+from topokit.schedule import Schedule
+from topokit.schedule.claims import compute_claims
+from topokit.skew import LabelCounts
+
+OUTDATED = ("optimality", "search")  # these parts of the provenance hold only without failures
+ONLY_GRAPHS = "only the nodes of a graph can be removed; pass its links, or pass fewer nodes"
+UNUSED = (
+    "this result is for reliable links, and does not use the loss rates; to simulate them, pass the table to analyze, "
+    "compare or train, or with another schedule as --link-failures (in Python, link_failures=)"
+)
+
+
+@dataclass(frozen=True, eq=False)
+class Facts:
+    """What is known about the nodes 0 to n - 1. All attributes have the same order of the nodes.
+
+    Attributes
+    ----------
+    names : NodeNames
+    links : Links or None
+        The user's graph, without the nodes that were removed. A schedule or a number of nodes has none.
+    positions : ndarray of shape (n, 2), or None
+    link_failures, node_failures : tuple
+        The probability that a link fails, or each link's own, and the probability that a node fails. Each has one
+        value, unless several are compared.
+    measured : LossTable or None
+        The rates that came with the links, if they are the `link_failures` because no others were passed.
+    label_counts : LabelCounts or None
+    """
+
+    names: NodeNames
+    links: Links | None
+    positions: FloatArray | None
+    link_failures: tuple[float | LinkLosses, ...]
+    node_failures: tuple[float, ...]
+    measured: LossTable | None
+    label_counts: LabelCounts | None
+
+    def failing(self, schedule: Schedule, seed: int = 0) -> list[Schedule]:
+        """Return a schedule of these nodes with each combination of their failures."""
+        return [add_failures(schedule, *each, seed) for each in product(self.link_failures, self.node_failures)]
+
+    def unmeasured(self) -> Facts:
+        """Drop the measured loss rates, for a result that cannot use them, and warn of that."""
+        if self.measured is None:
+            return self
+        if any(rate for *_, rate in self.measured.rows):
+            warn_of(f"{self.measured.origin}: {UNUSED}")
+        return replace(self, link_failures=(0.0,), measured=None)
+
+    def measured_as(self, rates: LossTable) -> Facts:
+        """Return the facts with the rates of another graph, whose nodes have the same names."""
+        return replace(self, link_failures=(rates.of_nodes(self.names),), measured=rates)
+
+
+def read_facts(nodes: Links | Schedule | NodeNames, inputs: Inputs, *, are_free: bool = False) -> Facts:
+    """Remove the nodes of ``without``, and match the loss rates and the label counts with the others by name.
+
+    Parameters
+    ----------
+    nodes : Links, Schedule or NodeNames
+        The user's graph or schedule, as `Inputs.read` returns it, or only the names of the nodes.
+    inputs : Inputs
+    are_free : bool
+        Whether a search will choose each node's place, so that label counts simply name unnamed nodes.
+
+    Examples
+    --------
+    >>> import networkx as nx
+    >>> graph = nx.Graph([("a", "b", {"loss": 0.1}), ("b", "c", {"loss": 0.3})])
+    >>> inputs = Inputs.of({"without": "a"}, label_counts={"c": [1, 4], "b": [7, 2], "a": [0, 0]})
+    >>> facts = read_facts(inputs.read(graph), inputs)
+    >>> facts.names.labels, facts.link_failures[0].loss.tolist(), facts.label_counts.counts.tolist()
+    (['b', 'c'], [0.3], [[7.0, 2.0], [1.0, 4.0]])
+    """
+    if isinstance(nodes, Links):
+        nodes = links = without_named(nodes, inputs.without, _listed_elsewhere(inputs))
+        names, positions = names_in(links), positions_in(graph_provenance(links.graph), links.nodes)
+    else:
+        links = None
+        names, positions = (nodes.names, nodes.positions) if isinstance(nodes, Schedule) else (nodes, None)
+        if not are_removed(inputs.without, names):
+            raise InputError(f"{nodes.name}: {ONLY_GRAPHS}" if isinstance(nodes, Schedule) else ONLY_GRAPHS)
+    if (counts := inputs.label_counts) is not None:
+        counts = counts.of_free_nodes(names) if are_free else counts.of_nodes(names.nodes, names)
+    if (measured := None if inputs.link_failures else measured_losses(links)) is not None:
+        rates: tuple[float | LinkLosses, ...] = (measured.of_nodes(names),)
+    else:
+        pairs = _pairs(nodes) if names.listing and inputs.link_failures else ()
+        rates = tuple(as_link_failures(each, named_by(counts, names), pairs) for each in inputs.link_failures or [0])
+    down = tuple(check_probability(each, "node") for each in inputs.node_failures or [0])
+    return Facts(named_by(counts, names), links, positions, rates, down, measured, counts)
+
+
+def named_by(counts: LabelCounts | None, names: NodeNames) -> NodeNames:
+    """Give numbered nodes the names of their rows of label counts. They keep their numbers as aliases."""
+    if counts is None or not counts.names or names.has_names:
+        return names
+    return replace(names, labels=counts.names, aliases=dict(zip(counts.names, range(names.nodes), strict=True)))
+
+
+def add_failures(schedule: Schedule, links: float | LinkLosses, nodes: float, seed: int) -> Schedule:
+    """Return the schedule in whose rounds links and nodes fail; see `topokit.with_failures`."""
+    if links == 0 and nodes == 0:
+        return schedule
+    with located(schedule.name):
+        rule = Failing(schedule.rule, links, nodes, seed)
+    provenance = {key: value for key, value in schedule.provenance.items() if key not in OUTDATED}
+    return Schedule(rule, provenance, compute_claims(rule), schedule.placement)
+
+
+def _listed_elsewhere(inputs: Inputs) -> set[object]:
+    """Return the nodes in the label counts and the loss rates, which the graph may lack."""
+    counted = () if inputs.label_counts is None else inputs.label_counts.row_names or ()
+    return {*counted, *(name for table in inputs.loss_tables for row in table.rows for name in row[:2])}
+
+
+def _pairs(nodes: Links | Schedule | NodeNames) -> IntArray:
+    """Return the known links, shape (m, 2), which can show that a matrix of rates has another order."""
+    if isinstance(nodes, Schedule):
+        return np.concatenate([nodes.graph_links, *(links_of(W)[2] for W in nodes.rule.connections() or ())])
+    return np.array(nodes.merged().edges if isinstance(nodes, Links) else ())

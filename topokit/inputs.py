@@ -1,0 +1,159 @@
+"""The keywords that describe the user's input. They are also the options of the commands."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, TypedDict
+
+from topokit.errors import InputError, choices
+from topokit.graphs.links import Links
+from topokit.graphs.strays import Without, words_of
+from topokit.network.losses import LinkFailuresLike, LossTable, has_own_rates, read_losses
+from topokit.schedule import Schedule
+from topokit.schedule.given import read_input, require_table
+from topokit.skew.counts import LabelCounts, LabelCountsLike, read_label_counts
+from topokit.text.columns import kind_of_table, names_rates
+from topokit.text.times import RoundLength
+
+
+class Reading(TypedDict, total=False):
+    """How to read a graph; see `topokit.as_schedule`."""
+
+    directed: bool | None
+    header: str | Sequence[str] | None
+    round_length: RoundLength | None
+    without: Without | None
+
+
+class Keywords(Reading, total=False):
+    """How to read a graph, and how often its links and nodes fail; see `topokit.as_schedule`."""
+
+    link_failures: LinkFailuresLike | None
+    node_failures: float | None
+
+
+@dataclass(frozen=True, eq=False)
+class Inputs:
+    """The values of the `Keywords` and the label counts, after their files were read, but before any names are matched.
+
+    Attributes
+    ----------
+    headers
+        The roles of the columns of edge lists and of loss rates.
+    link_failures, node_failures
+        No value for the default, or one, or several to compare.
+    """
+
+    directed: bool | None = None
+    headers: tuple[str, ...] = ()
+    round_length: RoundLength | None = None
+    without: tuple[str, ...] = ()
+    link_failures: tuple[LinkFailuresLike, ...] = ()
+    node_failures: tuple[float, ...] = ()
+    label_counts: LabelCounts | None = None
+
+    @classmethod
+    def of(
+        cls, keywords: Mapping[str, Any], label_counts: LabelCountsLike | None = None, *, several: bool = False
+    ) -> Inputs:
+        """Read the tables among the keywords, each with its own header. With `several`, failures may be lists.
+
+        Examples
+        --------
+        >>> inputs = Inputs.of({"without": "oslo, 3", "link_failures": [0, 0.1]}, several=True)
+        >>> inputs.without, inputs.link_failures
+        (('oslo', '3'), (0, 0.1))
+        """
+        headers = headers_in(checked(keywords).get("header"))
+        counts = None
+        if label_counts is not None:
+            of_counts = [header for header in headers if kind_of_table(header) == "label_counts"]
+            counts = read_label_counts(label_counts, _last(of_counts))
+            headers = tuple(header for header in headers if header not in of_counts)
+        of_rates = _last(filter(names_rates, headers))
+        return cls(
+            keywords.get("directed"),
+            headers,
+            keywords.get("round_length"),
+            words_of(keywords.get("without")),
+            tuple(_rates(each, of_rates) for each in _values(keywords.get("link_failures"), several)),
+            _values(keywords.get("node_failures"), several),
+            counts,
+        )
+
+    @property
+    def loss_tables(self) -> list[LossTable]:
+        """The values of `link_failures` that are tables."""
+        return [each for each in self.link_failures if isinstance(each, LossTable)]
+
+    @property
+    def has_failures(self) -> bool:
+        """Whether any failures other than 0 were passed."""
+        return any(has_own_rates(each) or each != 0 for each in (*self.link_failures, *self.node_failures))
+
+    @property
+    def notes(self) -> list[str]:
+        """How the files of label counts and loss rates were read."""
+        tables: list[LabelCounts | LossTable | None] = [self.label_counts, *self.loss_tables]
+        return [f"{table.origin}: {note}" for table in tables if table is not None for note in table.notes]
+
+    def header_of(self, what: object) -> str | None:
+        """Return the header of a graph. One with rates describes the table of `link_failures`, if that is another."""
+        origins = [table.origin for table in self.loss_tables]
+        has_rates = not origins or (isinstance(what, str | os.PathLike) and any(_is_same(what, o) for o in origins))
+        return _last(header for header in self.headers if has_rates or not names_rates(header))
+
+    def read(self, what: Any, weights: str | None = None, *, as_graph: bool = False) -> Links | Schedule:
+        """Read a graph, matrices or a schedule; see `read_input`."""
+        how: dict[str, Any] = {"directed": self.directed, "round_length": self.round_length}
+        return read_input(what, header=self.header_of(what), weights=weights, as_graph=as_graph, **how)
+
+    def require_use(self, read: Sequence[Links | Schedule], topology: str = "a topology") -> None:
+        """Refuse the keywords for edge lists if they apply to nothing that was `read`."""
+        if self.directed is not None and not read:
+            raise InputError(f"directed= applies only to edge lists; {topology} has its own direction")
+        require_table(read, self.header_of(None), self.round_length)
+
+
+def checked(keywords: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the keywords, or raise `TypeError` for an unknown one, as Python does."""
+    if unknown := sorted(keywords.keys() - Keywords.__optional_keys__):
+        known = choices(unknown[0], Keywords.__annotations__, "those for the input are")
+        raise TypeError(f"got an unexpected keyword argument {unknown[0]!r}; {known}")
+    return keywords
+
+
+def headers_in(header: object) -> tuple[str, ...]:
+    """Return the values of the keyword ``header``, which takes one for each kind of table."""
+    if isinstance(header, str | None):
+        return () if header is None else (header,)
+    if not isinstance(header, list | tuple) or not all(map(_is_header, header)):
+        raise InputError(f"header must be text such as 'time,source,target', or one for each table; got {header!r}")
+    return tuple(header)
+
+
+def _is_header(text: object) -> bool:
+    """Tell a whole header from one item of a list of roles."""
+    return isinstance(text, str) and text not in ("source", "sender")
+
+
+def _last(headers: Iterable[str]) -> str | None:
+    return [None, *headers][-1]
+
+
+def _is_same(file: str | os.PathLike[str], other: str) -> bool:
+    return os.path.abspath(file) == os.path.abspath(other)
+
+
+def _values(given: Any, several: bool) -> tuple[Any, ...]:
+    if several and isinstance(given, Iterable) and not isinstance(given, str) and not has_own_rates(given):
+        return tuple(given)
+    return () if given is None else (given,)
+
+
+def _rates(given: Any, header: str | None) -> LinkFailuresLike:
+    """Read a file of rates, or an object that has a header. How to read other objects depends on the nodes."""
+    is_unread = has_own_rates(given) and not isinstance(given, LossTable)
+    return read_losses(given, header) if is_unread and (header or isinstance(given, str | os.PathLike)) else given
