@@ -29,6 +29,8 @@ __all__ = [
     "factor",
 ]
 
+OWN_CALLS = ("topokit", "functools")  # cached properties are called through functools
+
 
 class TopokitError(Exception):
     """Base class of all errors that a user of topokit can fix."""
@@ -70,7 +72,7 @@ def warn_of(message: str, category: type[Warning] = InputWarning) -> None:
     """Warn at the user's line, because Python shows a warning only once for each line. An empty message is none."""
     if message:
         modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(sys._getframe()))
-        level = next((level for level, module in enumerate(modules, 1) if not module.startswith("topokit")), 1)
+        level = next((level for level, module in enumerate(modules, 1) if not module.startswith(OWN_CALLS)), 1)
         warnings.warn(message, category, stacklevel=level)
 
 

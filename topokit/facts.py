@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from itertools import product
 
@@ -101,7 +102,8 @@ def read_facts(nodes: Links | Schedule | NodeNames, inputs: Inputs, *, are_free:
         if not are_removed(inputs.without, names):
             raise InputError(f"{nodes.name}: {ONLY_GRAPHS}" if isinstance(nodes, Schedule) else ONLY_GRAPHS)
     if (counts := inputs.label_counts) is not None:
-        counts = counts.of_free_nodes(names) if are_free else counts.of_nodes(names.nodes, names)
+        with nullcontext() if isinstance(nodes, NodeNames) else located(nodes.name):
+            counts = counts.of_free_nodes(names) if are_free else counts.of_nodes(names.nodes, names)
     if (measured := None if inputs.link_failures else measured_losses(links)) is not None:
         rates: tuple[float | LinkLosses, ...] = (measured.of_nodes(names),)
     else:

@@ -22,9 +22,11 @@ import topokit
 import topokit_trainer
 from topokit.errors import InputWarning
 from topokit.facts import UNUSED
+from topokit.request.model import Scope, Task
+from topokit.request.sources import Source
 from topokit_cli.main import app
 
-pytestmark = pytest.mark.usefixtures("short_searches")
+pytestmark = pytest.mark.filterwarnings("ignore:.*the steady distance is only an estimate")
 
 COMMANDS = {f"topokit {name}": command for name, command in typer.main.get_command(app).commands.items()}
 FUNCTIONS = {
@@ -35,7 +37,14 @@ FUNCTIONS = {
 }
 TAKES_NO_GRAPH = {
     *("topokit plan", "plan", "topokit measure", "topokit lighthouse", "topokit sites"),  # machines
-    *("topokit compare-runs", "compare_runs", "topokit replay", "plot_sweep"),  # results
+    *(
+        "topokit compare-runs",
+        "compare_runs",
+        "topokit replay",
+        "plot_sweep",
+        "plot_runs",
+        "with_predicted_seconds",
+    ),  # results
     *("topokit active-nodes", "optimal_active_nodes", "topokit list", "design_matrix"),
     "read_graph",  # it returns the rates as attributes, which a test below passes on
 }
@@ -43,7 +52,6 @@ ENTRIES = sorted({*COMMANDS, *FUNCTIONS} - TAKES_NO_GRAPH)
 RUN = {"steps": 2, "batch_size": 2, "gradients": "loop"}
 REQUIRED = {
     "simulate_consensus": {"steps": 5},
-    "recommend": {"max_degree": 1},
     "plot_consensus": {"rounds": 3},
     "train": RUN,
     "sweep": RUN,
@@ -145,6 +153,11 @@ class Said(NamedTuple):
 def ask(run, monkeypatch):
     """Call a command or a function with the same words."""
     figures = []
+    # One judge measures all candidates of a ranking, so one candidate and few random rounds show what it uses.
+    only = Source(lambda judge: [judge.try_build("plain", {}, lambda: judge.request.plain)], Task(0), Scope(0))
+    monkeypatch.setattr("topokit.request.recommender.sources_for", lambda request: [only])
+    monkeypatch.setattr("topokit.request.training.settings_for", lambda *_: {})
+    monkeypatch.setattr("topokit.skew.steady.MOST_DRAWS", 32)
     monkeypatch.setattr("topokit_cli.commands.plot.write_figure", lambda figure, _: figures.append(figure))
 
     def call(entry, kind, world, **more):
@@ -152,7 +165,7 @@ def ask(run, monkeypatch):
         options |= REQUIRED.get(entry, {}) | ({"without": world.without} if world.without else {}) | more
         if world.counts:
             pd.DataFrame(world.counts, columns=["node", "class_0", "class_1"]).to_csv("counts.csv", index=False)
-            options |= {"label_counts": "counts.csv"} | ({"max_degree": 1} if entry == "topokit design" else {})
+            options |= {"label_counts": "counts.csv"}
         if entry in FUNCTIONS:
             with warnings.catch_warnings(record=True, action="always", category=InputWarning) as caught:
                 return Said(FUNCTIONS[entry](what, **options), " ".join(str(each.message) for each in caught))
@@ -231,6 +244,7 @@ def test_read_graph_keeps_the_rates(ask):
     "options", ["", "--max-degree 1", "--weights fmmc", "--topology matcha", "--link-failures 0.1"]
 )
 @pytest.mark.parametrize("file", ["field.graphml", "saved.json"])
+@pytest.mark.usefixtures("short_searches")
 def test_designs_keep_names_positions_and_removed_nodes(run, file, options):
     placed = graph(WORLD)[0]
     placed.add_nodes_from((name, {"x": k, "y": k * k}) for k, name in enumerate(list(placed)))

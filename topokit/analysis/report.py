@@ -164,8 +164,9 @@ class Report(Costs):
 
     def _completed(self) -> Report:
         """Compute all metrics. Unlike a lazy report, the result keeps no mixing matrices in memory."""
-        report = Report(**self.figures())
-        return report.having(_memory=self._memory, _is_lower_bound=self._is_lower_bound, _unknown=dict(self._unknown))
+        report = type(self)(**self.figures())
+        kept = ("_memory", "_is_lower_bound", "_unknown")
+        return report.having(**{key: getattr(self, key) for key in kept if getattr(self, key) != getattr(report, key)})
 
     def having(self, **figures: Any) -> Self:
         """Return a copy with some metrics replaced. Unlike `dataclasses.replace`, this computes no other metrics."""

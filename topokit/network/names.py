@@ -23,7 +23,8 @@ def network_by_name(network: Network, names: NodeNames) -> Network:
 
 def hosts_of_nodes(network: Network, names: NodeNames) -> list[int]:
     """Return the network's number for each node, by the rule of `NodeNames`. Warn if positions decide."""
-    if not (names.has_names or names.is_given):  # a built-in topology fits any hosts
+    # A built-in topology fits any hosts.
+    if not (names.has_names or names.is_given) or names.spellings[0] == node_names(network):
         return list(range(network.nodes))
     shared = {host.name for host in network.hosts if len(host.nodes) > 1}.intersection(names.spellings[0])
     if shared:
@@ -124,4 +125,5 @@ def are_unnamed(network: Network) -> bool:
 
 def has_own_names(network: Network) -> bool:
     """Return whether the user has named the hosts. Names such as host0 count if links are listed under them."""
-    return not are_unnamed(network) or any(isinstance(link.source, str) for link in network.links)
+    between_hosts = (isinstance(link.source, str) and link.source != link.target for link in network.links)
+    return not are_unnamed(network) or any(between_hosts)
