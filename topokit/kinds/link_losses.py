@@ -55,6 +55,7 @@ class LinkLosses:
             raise InputError(
                 f"{self._link(keys[k])} has two loss rates, {self.loss[link[k]]:g} and {rates[k]:g}, but a link fails "
                 "in both directions at once; give it one rate, such as 1 - (1 - p)(1 - q) for the directions' p and q"
+                "; for a matrix of directions, pass --header delivery or --header loss"
             )
 
     def __eq__(self, other: object) -> bool:

@@ -29,10 +29,7 @@ from topokit.text.frames import Frame, has_same_names, is_frame, is_numbered, ta
 
 WHAT = "loss rates"
 PLAIN = ["source", "target", "loss"]
-MEASURED = (
-    "its links fail at the measured rates; pass it to --link-failures to apply them to other schedules too, or pass "
-    "--link-failures 0 for reliable links"
-)
+MEASURED = "its links fail at the measured rates; pass --link-failures 0 for reliable links"
 
 
 @dataclass(frozen=True)

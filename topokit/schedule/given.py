@@ -75,8 +75,6 @@ def read_input(
     >>> read_input([[0, 1], [1, 0]]).form, read_input([[0.5, 0.5], [0.5, 0.5]]).period
     ('adjacency matrix', 1)
     """
-    if not isinstance(header, str | None):
-        raise InputError(f"header must be text such as 'time,source,target', got {header!r}")
     how = Reading(directed, header, round_length, is_graph=as_graph or weights is not None)
     found = _read(what, how, weights, as_graph)
     if directed is False and isinstance(found, Links) and found.directed:
@@ -94,10 +92,10 @@ def read_disconnected(what: Any) -> Schedule | Links:
 
 def require_table(inputs: Iterable[object], header: str | None, round_length: RoundLength | None) -> None:
     """Refuse a header or a round length that applies to none of the inputs, as `read_input` returned them."""
-    entries = {key for found in inputs if isinstance(found, Links) for key in found.provenance}
-    if header is not None and "columns" not in entries:
+    read = [found for found in inputs if isinstance(found, Links)]
+    if header is not None and not any(links.has_columns for links in read):
         raise InputError("--header names the columns of an edge list in a text file, but none was passed")
-    if round_length is not None and "trace" not in entries:
+    if round_length is not None and not any(links.has_times for links in read):
         raise InputError(
             "--round-length needs an edge list with times; name its columns as in --header time,source,target"
         )
@@ -260,9 +258,13 @@ def _read_matrices(
         if is_file and len(rounds) > 1:
             notes.append(f"the matrices were read as a period of {count(len(rounds), 'round')}")
         return _schedule_of_weights(rounds, name, found.names, notes, how)
-    if mixing_of(rounds) is not None:
+    if may_be_weights := mixing_of(rounds) is not None:
         found = found._replace(notes=[*found.notes, ONES_ARE_LINKS])
-    if len(rounds) == 1 and sparse.issparse(first) and not is_file:  # it may be too large for networkx
+    return replace(_links_of_matrices(found, rounds, how, is_file), may_be_weights=may_be_weights)
+
+
+def _links_of_matrices(found: Matrices, rounds: Sequence[MixingMatrix], how: Reading, is_file: bool) -> Links:
+    if len(rounds) == 1 and sparse.issparse(found.rounds[0]) and not is_file:  # it may be too large for networkx
         adjacency = rounds[0].to_csr()
         without_loops = sparse.csr_array(sparse.triu(adjacency, 1) + sparse.tril(adjacency, -1))
         return Links(without_loops, form="adjacency matrix", notes=found.notes)

@@ -12,7 +12,7 @@ import numpy as np
 from topokit.errors import InputError, count, located, warn_of
 from topokit.matrix import FloatArray, IntArray
 from topokit.node_names import NodeNames, spelled
-from topokit.skew.counts import FEWEST_INDICES, LabelCounts, as_label_counts
+from topokit.skew.counts import FEWEST_INDICES, LabelCounts, read_label_counts
 from topokit.text.columns import counts_up
 from topokit.text.files import as_text, read_bytes, read_json, read_number, read_table
 
@@ -62,7 +62,7 @@ def read_partition(path: str, classes: Callable[[], int]) -> LabelCounts | Sampl
     with located(path):
         found = _lists(data)
     if found is None:
-        return as_label_counts(path)
+        return read_label_counts(path)
     if data.startswith(ZIP):
         return found
     lengths = [len(numbers) for numbers in found.lists]
@@ -72,7 +72,7 @@ def read_partition(path: str, classes: Callable[[], int]) -> LabelCounts | Sampl
     if is_long and is_ragged and is_distinct:
         return found
     try:
-        counts = as_label_counts(path)
+        counts = read_label_counts(path)
     except InputError:
         if is_distinct and (is_long or is_ragged):
             return found
@@ -93,7 +93,7 @@ def partition_of_json(data: bytes, classes: Callable[[], int]) -> tuple[LabelCou
         is_certain = may_be_indices and (max(lengths) >= FEWEST_INDICES or numbers.max(initial=-1) < len(numbers))
         if is_certain or len(lengths) > 1 or max(lengths) > classes():
             return found, False
-    return as_label_counts(read_json(as_text(data))), may_be_indices
+    return read_label_counts(read_json(as_text(data))), may_be_indices
 
 
 def _is_too_long(length: int, classes: Callable[[], int]) -> bool:

@@ -153,11 +153,6 @@ def names_rates(header: str | None) -> bool:
     return any(column_of(word.strip(), RATES).role != IGNORED for word in (header or "").split(","))
 
 
-def header_of_graphs(header: str | None, graphs: Collection[object], rates: Collection[str]) -> str | None:
-    """Return ``--header``, unless it names rates, and the files of `rates` are not among the `graphs`."""
-    return None if names_rates(header) and rates and set(rates).isdisjoint(map(str, graphs)) else header
-
-
 def find_header(table: Table, is_header: Callable[[list[Row], int], object], *, of_numbers: bool = False) -> int:
     """Count the rows above a table's data. The last of them is the header, and the others are titles.
 

@@ -253,7 +253,7 @@ def test_a_loss_that_repeats_in_both_directions_is_the_links_rate_in_every_argum
     path = table(tmp_path, "source,target,loss", rows)
     assert losses_of(path) == {"ab": 0.5, "bc": 0.1}
     assert topokit.with_failures(path, link_failures=path) == topokit.with_failures(path)
-    assert "same loss in both directions" in " ".join(topokit.as_schedule(path).notes)
+    assert "same loss in both directions" in " ".join(topokit.with_failures(path).notes)
 
 
 def test_no_design_on_a_graph_uses_a_dead_link():
