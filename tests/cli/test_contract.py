@@ -158,6 +158,8 @@ def ask(run, monkeypatch):
     monkeypatch.setattr("topokit.request.recommender.sources_for", lambda request: [only])
     monkeypatch.setattr("topokit.request.training.settings_for", lambda *_: {})
     monkeypatch.setattr("topokit.skew.steady.MOST_DRAWS", 32)
+    for name in ("SETTLING", "MEASURED"):
+        monkeypatch.setattr(f"topokit.skew.disagreement.{name}", 14)
     monkeypatch.setattr("topokit_cli.commands.plot.write_figure", lambda figure, _: figures.append(figure))
 
     def call(entry, kind, world, **more):

@@ -93,7 +93,7 @@ class Worker:
         self.code = RunCode(config, vars(given), self.out if world.rank == 0 else None)
         algorithm = cast(AsyncGossip, make_algorithm(config))
         assembly = self._assembly = assemble(schedule, config, world, given, algorithm)
-        assembly.notes.extend(filter(None, [RENUMBERED if world.order else note]))
+        assembly.notes.extend(filter(None, [note, RENUMBERED if world.order else ""]))
         assembly.nodes.pace = pace_of(config, schedule.nodes, world)
         perturb(assembly.nodes, config)
         rule, self.late = algorithm.clocks.kind, algorithm.partners

@@ -148,7 +148,7 @@ def expand(
             config = replace(config, eval_every=_interval_for_curves(config))
         run = replace(_named(method, options, config, schedules), parts=own, criterion=criterion)
         if not are_equal and schedules.is_measured(options):  # no option shows that only these links fail
-            run = replace(run, label=f"{run.label}, lossy links")
+            run = replace(run, method=f"{run.method}, lossy links", label=f"{run.label}, lossy links")
         if method.varies("seed") and config.seed == method.values["seed"][0]:
             schedules.note_unseeded(options)
         # Combinations that differed only in an ignored option become one run.
