@@ -39,6 +39,22 @@ def timeout_of(group: Any, device: torch.device) -> float | None:
     return None if options is None else options._timeout.total_seconds()
 
 
+def checks_collectives(group: Any, device: torch.device) -> bool:
+    """Return whether a process group was created with ``TORCH_DISTRIBUTED_DEBUG=DETAIL``, and compares its calls."""
+    is_detailed = torch.distributed.get_debug_level().name == "DETAIL"  # type: ignore[attr-defined]
+    return is_detailed and hasattr(group._get_backend(device), "wrapped_pg")
+
+
+def is_profiling() -> bool:
+    """Return whether a profiler records this thread."""
+    return torch._C._autograd._profiler_enabled()
+
+
+def record_functions(*, enabled: bool) -> None:
+    """Set whether profilers see the operations of this thread."""
+    torch._C._autograd._enable_record_function(enabled)
+
+
 def register_gloo(group: Any, gloo: Any) -> None:
     """Register gloo as the backend of a process group written in Python.
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pickle
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -28,6 +28,8 @@ from topokit_trainer.common.ranks.raw_bytes import as_bytes
 from topokit_trainer.common.ranks.routed_group import COLLECTIVE, RoutedGroup, reachability_of
 from topokit_trainer.common.ranks.run_store import FAILED
 from topokit_trainer.common.ranks.waits import waiting
+from topokit_trainer.common.ranks.watched import message_group, separate_messages, unprofiled
+from topokit_trainer.common.torch_private import is_profiling
 
 AGAIN = "start the same command again; it resumes from the last checkpoint, if --out has one"
 # Waits in the store are split into slices of this many seconds, so that signals are handled in between.
@@ -196,7 +198,7 @@ class World:
             self.routes.reduce_(self.rank, host, send, receive)
             return partial(tensor.copy_, host)
         self.traffic.bytes += 2 * (self.size - 1) / self.size * tensor.nbytes
-        with collective("an all-reduce"):
+        with collective("an all-reduce"), unprofiled(self.backend):
             work = dist.all_reduce(host, group=self.group, async_op=True)
             if self.crowded:
                 work.wait()
@@ -210,7 +212,7 @@ class World:
 
     def _transfer(self, act: Callable[..., Any], tensor: Tensor, peer: int) -> None:
         self.traffic.bytes += tensor.nbytes if act is dist.isend else 0
-        operation = dist.P2POp(act, as_bytes(tensor), self.global_rank(peer), self.group, COLLECTIVE)
+        operation = dist.P2POp(act, as_bytes(tensor), self.global_rank(peer), message_group(self.group), COLLECTIVE)
         with collective("an all-reduce", self.process_of(peer)):
             for work in dist.batch_isend_irecv([operation]):
                 work.wait()
@@ -221,6 +223,7 @@ class World:
             return [value]
         pickled = pickle.dumps(value)
         if self.backend == "gloo":  # unlike `all_gather_object`, send short values together with their lengths
+            separate_messages(self.group, self.device)  # ranks always gather before their first message
             started = monotonic()
             heads = self._gather_bytes(len(pickled).to_bytes(8) + pickled, SHORT + 8)
             self.traffic.round_trip = min(self.traffic.round_trip, (monotonic() - started) / max(self.size - 1, 1))
@@ -319,7 +322,7 @@ class World:
 def collective(what: str, peer: int | None = None) -> Iterator[None]:
     """Wrap a collective operation, named `what`: a lost rank raises `PeerLostError`, and a long wait is reported."""
     try:
-        with waiting():
+        with waiting(), torch.profiler.record_function(f"topokit: {what}") if is_profiling() else nullcontext():
             yield
     except RuntimeError as error:
         if not is_lost_contact(error):

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
+from topokit_trainer.common.ranks.watched import message_group, unprofiled
 from topokit_trainer.common.ranks.world import World, collective
 from topokit_trainer.common.transport.interface import Receive, Send
 
@@ -157,15 +158,19 @@ class Transfers:
         sends = for_backend(world, sends) if sends or inboxes else []
         # Receives come first: gloo accepts a message at once if its receive is already posted.
         posts: list[tuple[Any, int, Tensor]] = [(dist.irecv, peer, x) for peer, x in inboxes if x.numel()]
-        posts += [(dist.isend, peer, tensor) for peer, tensor in sends if tensor.numel()]
+        posts += [(dist.isend, peer, tensor.contiguous()) for peer, tensor in sends if tensor.numel()]
+        if world.backend == "nccl":  # in debug mode, older PyTorch runs a batch in order, so one of a pair sends first
+            posts.sort(key=lambda post: (post[1], (post[0] is dist.isend) == (post[1] < world.rank)))
         self._peers, self._process_of = [peer for _, peer, _ in posts], world.process_of
         for peer in self._peers:  # connect first, so that a blocked pair fails before any operation is posted
             world.connect(peer)
-        # The operations keep their tensors alive until `wait`.
-        self._operations = [dist.P2POp(act, x, world.global_rank(peer), world.group, tag) for act, peer, x in posts]
+        group = message_group(world.group) if posts else None
+        # The operations keep their tensors alive until `wait`. They send bytes, because packed codes can look like NaN
+        # as floats, which TORCH_NCCL_NAN_CHECK refuses.
+        self._operations = [dist.P2POp(act, as_bytes(x), world.global_rank(peer), group, tag) for act, peer, x in posts]
         self._works: list[dist.Work] = []
         if posts:
-            with collective("a round of gossip"):
+            with collective("a round of gossip"), unprofiled(world.backend):
                 self._works = dist.batch_isend_irecv(self._operations)
 
     def wait(self) -> None:

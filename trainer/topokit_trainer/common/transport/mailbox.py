@@ -28,6 +28,7 @@ from torch import Tensor
 
 from topokit.errors import TopokitError
 from topokit.network.steps import EARLY_BYTES, EARLY_ROUNDS, EARLY_TRIPS, LONG_LINK
+from topokit_trainer.common.ranks.watched import message_group, unprofiled
 from topokit_trainer.common.ranks.world import PeerLostError, World, collective
 from topokit_trainer.common.transport.distributed import Messages, empty_inbox, for_backend
 from topokit_trainer.common.transport.interface import Receive
@@ -116,8 +117,8 @@ class Mailbox:
         tag = TAGS + min(size, EARLY_BYTES + 1 + size % (TAGS // 2 - 1))  # only sizes that are never early share tags
         world.connect(world.rank_of(peer))
         # The call is lazy, so that no KeyboardInterrupt can come between counting it, making it and keeping its result.
-        posting = zip(map(getattr(world.group or dist.group.WORLD, act), [[data]], [peer], [tag]), [peer], strict=True)
-        with collective(ROUND, peer):
+        posting = zip(map(getattr(message_group(world.group), act), [[data]], [peer], [tag]), [peer], strict=True)
+        with collective(ROUND, peer), unprofiled(world.backend):
             (self.sent if act == "send" else self._posted)[peer, size] += 1
             self._open.update(posting)
         return next(reversed(self._open))
