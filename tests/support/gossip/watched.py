@@ -41,7 +41,7 @@ def steps_of(model, schedule, options):
         for step, x in enumerate(torch.randn(32, 4, model.in_features)):
             yield step
             optimizer.zero_grad()
-            model.forward(x).square().mean().backward()  # the hooks of CommDebugMode fail in a second call
+            model(x).square().mean().backward()
             optimizer.step()
 
 
@@ -56,7 +56,7 @@ def watched(method, tool):
         for step in steps_of(model, *METHODS[method]):
             if step % 7 == rank < 2:
                 windows.append(stack.enter_context(TOOLS[tool]()))
-            if step % 7 == 5:
+            elif step % 7 == 5 or tool == "communication":  # its hooks fail in a second forward pass
                 stack.close()
     names = {event.name for window in windows if tool == "profiler" for event in window.events()}
     return model.weight.tolist(), names
@@ -71,6 +71,7 @@ def debugged(calls):
 
 def dtypes_sent(options):
     """Return the dtypes of the messages on the path that NCCL takes."""
+    torch.manual_seed(dist.get_rank())
     with (
         mock.patch.object(exchange, "mailbox_of", return_value=None),
         mock.patch.object(dist, "batch_isend_irecv", wraps=dist.batch_isend_irecv) as post,

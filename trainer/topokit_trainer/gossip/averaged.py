@@ -13,7 +13,6 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.all_reduce import AllReduce
 from topokit_trainer.common.averaging.engine import RoundEngine
 from topokit_trainer.common.averaging.interface import Averaging
-from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.averaging.trees import TreeMean
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.mixing.consensus import blocks, node_mean
@@ -192,8 +191,7 @@ def _averaging(engine: RoundEngine, schedule: Schedule, compressor: str | None) 
     """Return a new exact mean, which shares no error buffers or weights with that of the rounds."""
     if compressor is None and schedule.trees is None:
         return AllReduce(engine, exact=True)
-    linked = None if engine.world.routes is None else engine.linked
-    return TreeMean(engine, schedule.trees or shallowest_trees(engine.living, linked), compressor)
+    return TreeMean(engine, schedule.trees or engine.mean_trees(), compressor)
 
 
 def _unequal(world: World, stacks: Sequence[Tensor]) -> list[Tensor]:

@@ -22,7 +22,6 @@ from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.all_reduce import AllReduce
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.subset import Subset
-from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.averaging.trees import TreeMean
 from topokit_trainer.common.parameters.untrained import Kind
 from topokit_trainer.common.ranks.world import World
@@ -101,9 +100,7 @@ class SplitGroup(GossipGroup):
         is_open = self.world.routes is None
         if compressor is None and is_open and self.world.backend == "nccl":  # gloo's cannot run in the background
             return AllReduce(engine, exact=True)
-        return TreeMean(
-            engine, trees or shallowest_trees(engine.living, None if is_open else engine.linked), compressor
-        )
+        return TreeMean(engine, trees or engine.mean_trees(), compressor)
 
     # Between two rounds
 

@@ -19,6 +19,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.schedule.survivors import Survivors
 from topokit_trainer.common.assignment import Claim, assign
+from topokit_trainer.common.averaging.given_links import GivenLinks
 from topokit_trainer.common.messages import NoteLogger
 from topokit_trainer.common.mixing.operators import load_kernel
 from topokit_trainer.common.parameters.state_dicts import full_state_dict, write_state_dict
@@ -159,7 +160,8 @@ class Trainer:
         config = with_algorithm(with_problem(config, problem), schedule)
         schedule = schedule_to_resume(schedule, config)
         self.schedule, self.config, world = schedule, config, world or World()
-        self.world, note = assign(world, schedule, world.gather(Claim.of(schedule, config.node)))
+        self._claims = world.gather(Claim.of(schedule, config.node))
+        self.world, note = assign(world, schedule, self._claims)
         self._passed = schedule  # it identifies the run, even if --for-data replaces `self.schedule`
         self._say: Reporter = report or NoteLogger()
         self.report: Reporter = self._say if self.world.process == 0 else lambda line: None
@@ -216,6 +218,8 @@ class Trainer:
         """Create the algorithm's state, load the checkpoint, and report all notes."""
         config = self.config
         self.nodes.arithmetic = self.progress.arithmetic
+        if any(claim.has_given_links for claim in self._claims):
+            self.nodes.given_links = GivenLinks(self._passed, self.progress.link_groups or self._passed.nodes)
         self._draws = OwnDraws(self.algorithm, self.nodes, config, self.given)
         self._draws.prepare(self.progress.step)
         notes += notes_on_schedule(self.schedule, config, self.algorithm)

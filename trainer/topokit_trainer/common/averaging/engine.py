@@ -12,8 +12,11 @@ from typing import Self
 from torch import Tensor
 
 from topokit.convergence.stability import towards_identity
+from topokit.kinds.trees import Tree
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors
+from topokit_trainer.common.averaging.given_links import GivenLinks
+from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.mixing.finite import FiniteOnly, mark_
 from topokit_trainer.common.mixing.rounding import EXACT, Rounding
 from topokit_trainer.common.mixing.rounds import RoundPlan, RoundPlans
@@ -99,11 +102,14 @@ class RoundEngine:
         data is recorded in `counts` instead.
     scale : float
         The `plans` mix with I + scale (W - I).
+    given_links : GivenLinks or None
+        The links of `mean_trees`. None stands for those between the ranks.
     """
 
     def __init__(self, schedule: Schedule, exchange: Exchange) -> None:
         self.bytes_per_node, self.counts = 0.0, Counts()
         self.scale = 1.0
+        self.given_links: GivenLinks | None = None
         self.take_over(schedule, exchange, schedule.copies)
 
     def take_over(self, rounds: Schedule | Survivors, exchange: Exchange, copies: int = 1) -> None:
@@ -175,6 +181,13 @@ class RoundEngine:
         """Return whether two nodes can exchange messages directly."""
         per_rank = self.living // self.world.size
         return self.world.linked(one // per_rank, other // per_rank)
+
+    def mean_trees(self) -> tuple[Tree, ...]:
+        """Return the trees of an exact mean, for a schedule that has none."""
+        if self.given_links is None:
+            return shallowest_trees(self.living, None if self.world.routes is None else self.linked)
+        routes = self.given_links.routes(self.world)
+        return shallowest_trees(self.living, None if routes is None else routes.linked.item)
 
     def combine(self, *parts: tuple[RoundPlan, Sequence[Tensor]]) -> None:
         """Mix tensors in place, each according to its plan. The messages of all parts are sent concurrently."""

@@ -17,8 +17,8 @@ from topokit_trainer.common.averaging.gather import SparseGather
 from topokit_trainer.common.averaging.gossip import CompressedGossipRound, CompressedRound, GossipRound, gossip_dtype
 from topokit_trainer.common.averaging.interface import Averaging
 from topokit_trainer.common.averaging.period import PeriodMean
-from topokit_trainer.common.averaging.tree_routes import shallowest_trees
 from topokit_trainer.common.averaging.trees import TreeMean
+from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer.methods import METHODS, Descent, Method, Nesterov, OuterOptimizer, momentum_for
 from topokit_trainer.common.specs import parse_dense_compressor, parse_sparsity
 
@@ -229,7 +229,14 @@ class OuterStep:
         self, schedule: Schedule, engine: RoundEngine, compressor: str | None, packed: CompressedRound | None
     ) -> Averaging:
         """Return the averaging for the fixed ranks of an engine; pass `packed` if `packs_weights` is true."""
-        return self.means(schedule, engine, compressor) or self.rounds_on(engine, compressor, packed)
+        averaging = self.means(schedule, engine, compressor) or self.rounds_on(engine, compressor, packed)
+        is_relayed = engine.world.routes is not None and self.all_reduces and schedule.trees is None
+        if is_relayed and 0 < self.overlap < averaging.stages and engine.world.process == 0:
+            warn(
+                f"compressed messages need {averaging.stages} hops along the links, and each local step hides one, so "
+                f"ranks wait despite an overlap of {self.overlap}; raise the overlap to {averaging.stages}"
+            )
+        return averaging
 
     def means(self, schedule: Schedule, engine: RoundEngine, compressor: str | None) -> Averaging | None:
         """Return the averaging that gives all nodes the mean outer gradient, or None if the method averages weights."""
@@ -238,7 +245,7 @@ class OuterStep:
             case "gather":
                 return SparseGather(engine, schedule.trees, compressor, linked)
             case "trees":
-                return TreeMean(engine, schedule.trees or shallowest_trees(engine.living, linked), compressor)
+                return TreeMean(engine, schedule.trees or engine.mean_trees(), compressor)
             case "period":
                 return PeriodMean(engine, schedule, compressor)
         return AllReduce(engine, exact=True) if self.averages_gradients else None

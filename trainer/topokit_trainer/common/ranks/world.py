@@ -25,7 +25,8 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from topokit.errors import InputError, TopokitError, count
 from topokit_trainer.common.ranks.firewalls import Routes
 from topokit_trainer.common.ranks.raw_bytes import as_bytes
-from topokit_trainer.common.ranks.routed_group import COLLECTIVE, RoutedGroup, reachability_of
+from topokit_trainer.common.ranks.routed_group import RoutedGroup, reachability_of
+from topokit_trainer.common.ranks.routed_sum import start_on_stream, start_on_thread
 from topokit_trainer.common.ranks.run_store import FAILED
 from topokit_trainer.common.ranks.waits import waiting
 from topokit_trainer.common.ranks.watched import message_group, separate_messages, unprofiled
@@ -192,30 +193,30 @@ class World:
         if self.backend is None:
             return lambda: tensor
         host = (tensor.cpu() if self.staged else tensor).contiguous()
-        # A process group routes around firewalls itself. A single number may travel between any ranks that can connect.
-        if self.routes is not None and self.routes is not reachability_of(self.group) and tensor.numel() > 1:
-            send, receive = (partial(self._transfer, act) for act in (dist.isend, dist.irecv))
-            self.routes.reduce_(self.rank, host, send, receive)
-            return partial(tensor.copy_, host)
-        self.traffic.bytes += 2 * (self.size - 1) / self.size * tensor.nbytes
         with collective("an all-reduce"), unprofiled(self.backend):
-            work = dist.all_reduce(host, group=self.group, async_op=True)
+            wait = self._start_all_reduce(host)
             if self.crowded:
-                work.wait()
+                wait()
 
         def finish() -> Tensor:
             with collective("an all-reduce"):
-                work.wait()
+                wait()
             return tensor if host is tensor else tensor.copy_(host)
 
         return finish
 
-    def _transfer(self, act: Callable[..., Any], tensor: Tensor, peer: int) -> None:
-        self.traffic.bytes += tensor.nbytes if act is dist.isend else 0
-        operation = dist.P2POp(act, as_bytes(tensor), self.global_rank(peer), message_group(self.group), COLLECTIVE)
-        with collective("an all-reduce", self.process_of(peer)):
-            for work in dist.batch_isend_irecv([operation]):
-                work.wait()
+    def _start_all_reduce(self, total: Tensor) -> Callable[[], object]:
+        # A process group routes around firewalls itself. A single number may travel between any ranks that can connect.
+        if self.routes is None or self.routes is reachability_of(self.group) or total.numel() <= 1:
+            self.traffic.bytes += 2 * (self.size - 1) / self.size * total.nbytes
+            work: dist.Work = dist.all_reduce(total, group=self.group, async_op=True)
+            return work.wait
+        peers = {peer: self.process_of(peer) for peer in sorted(self.routes.tree[self.rank])}
+        for peer in peers:
+            self.connect(peer)
+        self.traffic.bytes += len(peers) * total.nbytes
+        start = start_on_stream if self.backend == "nccl" else start_on_thread
+        return start(partial(self.routes.reduce_, self.rank), total, message_group(self.group), peers)
 
     def gather(self, value: Any) -> list[Any]:
         """All-gather a picklable value."""

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from topokit_trainer.common.ranks.watched import message_group
 from topokit_trainer.common.ranks.world import World
 
 FIRST = 64 * 1024  # the first message size, in bytes, in the search for a message that is large enough to time
@@ -69,6 +70,7 @@ class Probes:
         return torch.tensor(values, dtype=torch.int64, device=self._place)
 
     def _run(self, operations: list[dist.P2POp]) -> None:
+        operations = [dist.P2POp(each.op, each.tensor, each.peer, message_group()) for each in operations]
         for work in dist.batch_isend_irecv(operations) if operations else []:
             work.wait()
         if self._place.type == "cuda":

@@ -48,6 +48,7 @@ class RunProgress:
     engine: str = ""  # the name of the gradient engine
     data: Fingerprint = field(default_factory=dict)  # empty in the checkpoints of topokit 0.6 and before
     arithmetic: int = CURRENT  # see `OuterSteps`
+    link_groups: int | None = None  # of a run that topokit 0.10 or earlier began; see `GivenLinks`
     outcomes: dict[str, int | None] = field(default_factory=dict)  # see `Evaluator`
 
 
@@ -136,7 +137,18 @@ class Checkpoints:
         self.planned = require_same_settings(self.folder.parent, header["trajectory"], self.trajectory)
         progress = header["progress"] | {"arithmetic": arithmetic_of(header["progress"])}
         progress.pop("unscaled", None)
+        if "link_groups" not in progress:
+            progress["link_groups"] = self._released_link_groups(path, header)
         return RunProgress(**progress)
+
+    def _released_link_groups(self, path: Path, header: dict[str, Any]) -> int:
+        """Tell topokit 0.10 from earlier versions by config.json. Save the answer, as resuming rewrites that file."""
+        settings = self.folder.parent / "config.json"
+        ranks = len(header["places"])
+        groups = ranks if settings.exists() and b'"node":' in read_bytes(settings) else 1
+        if groups != ranks and self.world.rank == 0:
+            write_json(path / "run.json", header | {"progress": header["progress"] | {"link_groups": groups}})
+        return groups
 
     def load(self, nodes: Nodes) -> list[int]:
         """Load the checkpoint that `progress` found, and return the nodes that had been lost before it was saved.

@@ -1,0 +1,37 @@
+"""The links of a compressed mean. Each hop compresses anew, so the result depends on the trees along these links."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from topokit.schedule import Schedule
+from topokit_trainer.common.ranks.firewalls import Routes
+from topokit_trainer.common.ranks.routed_group import reachability_of
+from topokit_trainer.common.ranks.world import World
+from topokit_trainer.common.transport.broadcast import pairs_of
+
+
+class GivenLinks(NamedTuple):
+    """The links of a user's graph, between equal `groups` of consecutive nodes.
+
+    New runs have one group per node, however many ranks there are. Stored runs keep their groups: topokit 0.10 had
+    one per rank, and earlier versions had a single group, in which all nodes are linked.
+    """
+
+    schedule: Schedule
+    groups: int
+
+    def routes(self, world: World) -> Routes | None:
+        """Return the routes between the nodes, which also avoid firewalls. None stands for all pairs."""
+        nodes = self.schedule.nodes
+        working = np.ones((nodes, nodes), dtype=bool)
+        if world.routes is not None and (reachable := reachability_of(world.group)) is not None:
+            processes = [world.process_of(node * world.size // nodes) for node in range(nodes)]
+            working = reachable.linked[np.ix_(processes, processes)]
+        linked = np.eye(self.groups, dtype=bool)
+        for one, other in pairs_of(self.schedule, self.groups) or ():
+            linked[one, other] = linked[other, one] = True
+        groups = np.arange(nodes) * self.groups // nodes
+        return Routes.if_needed(linked[np.ix_(groups, groups)] & working) or Routes.if_needed(working)
