@@ -24,6 +24,14 @@ INTENDED = {
     "profiler": "profiling no longer crashes ranks that post receives early",
     "overlap with a late rank": "an all-reduce along a user's graph runs in the background again",
     "simulated compressed diloco": "simulated nodes compress along the graph's links, as ranks do",
+    "graph directed loss": "a directed graph with one two-way pair is read again, as in 0.9",
+    "graph loss in dB": "values that are no probabilities are ignored again",
+    "graph loss on one edge": "a loss on only some edges is ignored again",
+    "table decibels.csv": "decibels are no loss rates",
+    "table milliseconds.csv/*": "milliseconds are no delivery rates",
+    "table twice.csv": "one link that is listed in both directions no longer makes the others one-way",
+    "table floats.csv/rounds": "2 and 2.0 are one node when the two directions of a link are paired",
+    "partition indices.json": "sample indices are sorted by id again, as label counts are",
 }
 UNSTABLE = {"topokit", "error"}  # keys whose values are the version, or the wording of an error
 
