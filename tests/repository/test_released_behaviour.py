@@ -79,7 +79,8 @@ def test_only_the_intended_results_have_changed(tmp_path):
     found = dict(differences(old, new))
     matches = {pattern: {place for place in found if fnmatchcase(place, pattern)} for pattern in INTENDED}
     faults = [f"{place}: {found[place]}" for place in sorted(set(found).difference(*matches.values()))]
-    faults += [f"{pattern}: listed as intended, but has not changed" for pattern in INTENDED if not matches[pattern]]
+    certain = sorted(INTENDED.keys() - {"profiler"})  # a write to freed memory need not crash
+    faults += [f"{pattern}: listed as intended, but has not changed" for pattern in certain if not matches[pattern]]
     faults += [f"{name}: fails with {result['error']}" for name, result in new.items() if has_failed(result)]
     if faults:
         pytest.fail("\n".join(faults), pytrace=False)
