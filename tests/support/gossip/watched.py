@@ -12,7 +12,10 @@ from torch import nn
 from torch.distributed.tensor.debug import CommDebugMode
 from torch.utils.flop_counter import FlopCounterMode
 
+from topokit_trainer.callbacks.checkpoint_transfer import load_or_fetch
+from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport import exchange
+from topokit_trainer.common.transport.distributed import Transfers
 from topokit_trainer.gossip import OuterStep, gossip
 
 from support.gossip.early_receives import RANKS, through_sockets
@@ -78,3 +81,26 @@ def dtypes_sent(options):
     ):
         list(steps_of(nn.Linear(8, 8), "ring", options))
     return {str(operation.tensor.dtype) for call in post.call_args_list for operation in call.args[0]}
+
+
+def in_unequal_groups():
+    """Fetch a checkpoint and train, while ranks belong to different numbers of groups. Return the checkpoint's step."""
+
+    def load():
+        if dist.get_rank():
+            raise FileNotFoundError
+        return {"step": 7}
+
+    dist.new_group([1])
+    others = dist.new_group(list(range(1, RANKS)))
+    checkpoint, _ = load_or_fetch(load)
+    dist.barrier()
+    torch.manual_seed(dist.get_rank())
+    if dist.get_rank():
+        world = World(others.rank(), others.size(), backend="gloo", group=others)
+        world.gather(None)
+        x = torch.tensor([world.rank])
+        Transfers(world, [(0, x)] if world.rank == 1 else [], [(1, x)] if world.rank == 0 else []).wait()
+        assert world.gather(int(x))[:2] == [1, 1]
+    list(steps_of(nn.Linear(8, 8), "path", {}))
+    return checkpoint["step"]

@@ -16,6 +16,7 @@ from topokit_trainer.callbacks.fixed_ranks import RankState, from_all_ranks
 from topokit_trainer.common.ranks.default_group import backends_of
 from topokit_trainer.common.ranks.routed_group import reachability_of
 from topokit_trainer.common.ranks.waits import waiting
+from topokit_trainer.common.ranks.watched import message_group, separate_messages
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import default_store
 
@@ -101,6 +102,8 @@ def _transfer(value: Any, path: list[int]) -> tuple[Any, int]:
 
     Return the value (None on all ranks but the last), and the bytes that this rank sent.
     """
+    if backends_of(None).get("cpu") == "gloo":  # there may be no mixer on the default group
+        separate_messages(None, _message_device())
     rank = dist.get_rank()
     if rank not in path:
         return None, 0
@@ -144,6 +147,6 @@ def _message_device() -> torch.device:
 
 def _communicate(operation: Callable[..., Any], tensor: Tensor, peer: int) -> None:
     """Send or receive one message, as a batch: otherwise NCCL creates a communicator for each pair of ranks."""
-    for work in dist.batch_isend_irecv([dist.P2POp(operation, tensor, peer)]):
+    for work in dist.batch_isend_irecv([dist.P2POp(operation, tensor, peer, message_group())]):
         with waiting():
             work.wait()

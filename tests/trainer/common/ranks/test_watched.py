@@ -12,7 +12,7 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.transport import distributed
 
 from support.gossip.early_receives import RANKS, through_sockets
-from support.gossip.watched import METHODS, debugged, dtypes_sent, watched
+from support.gossip.watched import METHODS, debugged, dtypes_sent, in_unequal_groups, watched
 from support.processes.ranks import run_ranks
 
 pytestmark = [
@@ -49,6 +49,10 @@ def test_other_tools_change_nothing(unwatched, tool):
 
 def test_the_debug_mode_and_the_flight_recorder_change_nothing(unwatched):
     assert run("none", debugged)[0] == unwatched
+
+
+def test_the_debug_mode_allows_subgroups_and_the_transfer_of_checkpoints():
+    assert run_ranks(debugged, RANKS, [(in_unequal_groups,)]) == [[7]] * RANKS
 
 
 def test_a_check_for_nan_finds_no_floats_in_packed_messages():

@@ -6,10 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
+from uuid import uuid4
 from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
+from torch.distributed import PrefixStore  # type: ignore[attr-defined]
+from torch.distributed.constants import default_pg_timeout
 
 from topokit_trainer.common import torch_private
 
@@ -36,10 +39,24 @@ def separate_messages(group: dist.ProcessGroup | None, device: torch.device) -> 
     """
     own: Any = group or dist.group.WORLD
     if own not in _twins and torch_private.checks_collectives(own, device):
-        ranks = dist.get_process_group_ranks(own)
         seconds = torch_private.timeout_of(own, device)
-        timeout = None if seconds is None else timedelta(seconds=seconds)
-        _twins[own] = dist.new_group(ranks, timeout, "gloo", use_local_synchronization=True)
+        _twins[own] = _twin_of(own, default_pg_timeout if seconds is None else timedelta(seconds=seconds))
+
+
+def _twin_of(group: dist.ProcessGroup, timeout: timedelta) -> dist.ProcessGroup:
+    """Return a new gloo group with the same ranks.
+
+    ``new_group`` needs either all ranks of the job, or ranks that belong to equally many groups. It would also change
+    that number for the program's own calls.
+    """
+    ranks = dist.get_process_group_ranks(group)
+    name = [uuid4().hex]
+    dist.broadcast_object_list(name, ranks[0], group, torch.device("cpu"))
+    store = PrefixStore(f"topokit messages {name[0]}", torch_private.default_store())
+    twin = dist.ProcessGroup(store, group.rank(), len(ranks))
+    torch_private.register_gloo(twin, dist.ProcessGroupGloo(store, group.rank(), len(ranks), timeout))
+    dist.distributed_c10d._world.pg_group_ranks[twin] = {rank: index for index, rank in enumerate(ranks)}
+    return twin
 
 
 def message_group(group: dist.ProcessGroup | None = None) -> Any:
