@@ -41,11 +41,11 @@ def by_equations(case, start, batches):
     for step in range(STEPS):
         W = np.eye(nodes) + rule.scaling.scale * (schedule.round(step).to_dense() - np.eye(nodes))
         rate = np.repeat([lr * factor(step) for lr, factor in zip(RATES, factors(case), strict=True)], SIZES)
+        if case.reloads and step == LATE:
+            X, D = 0 * X, 0 * D
         G = np.stack([problem.gradient(X[node], batches[step][node]) for node in range(nodes)])
         if case.special == "unfrozen" and step < LATE:
             G[:, SIZES[0] :] = 0
-        if case.reloads and step == LATE:
-            D = 0 * D
         if case.overlap:
             X, D, V = mix(W)
         D = D * np.minimum(1, rate / (previous + 1e-300))

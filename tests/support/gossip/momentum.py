@@ -39,7 +39,7 @@ class Case(NamedTuple):
     """`special` is "hooks", "callback", "resumed", "masters", "FSDP2", "unfrozen" or "two optimizers".
 
     `mixing` is a `momentum_mixing`, or "drift" for the drift correction, which alone uses the last four fields.
-    With `reloads`, ranks load their present weights before step `LATE`.
+    With `reloads`, ranks load zeros before step `LATE`, in place like ``torch.distributed.checkpoint``.
     """
 
     mixing: str
@@ -180,6 +180,9 @@ class Run:
                 part.load_state_dict(state)
             for step in steps:
                 if step == LATE and self.case.reloads:
+                    held = [x for each in self.optimizers for group in each.param_groups for x in group["params"]]
+                    for x in (*self.model.parameters(), *held):
+                        x.detach().zero_()
                     self.model.load_state_dict(self.model.state_dict())
                 if step == LATE:
                     self.model.requires_grad_(True)

@@ -37,6 +37,8 @@ def test_ranks_equal_the_equations(script):
     for case, found in run_all(RANKS, {case: (on_ranks, case, case.schedule()) for case in cases}, timeout=300).items():
         told, weights = zip(*found, strict=True)
         np.testing.assert_allclose(weights, Equations(case, case.schedule()).train(), atol=1e-10, err_msg=str(case))
+        if "one rank" in script and case.mixing == "drift":
+            assert "only some ranks have loaded" in told[1].pop(), case
         assert not any(told), case
 
 

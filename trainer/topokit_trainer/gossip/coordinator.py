@@ -16,8 +16,9 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from threading import Event, RLock, Thread, current_thread
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 from uuid import uuid4
 
 import torch.distributed as dist
@@ -31,6 +32,7 @@ from topokit_trainer.common.ranks.world import PeerLostError, World, collective
 from topokit_trainer.common.timing import Span
 from topokit_trainer.common.transport.delivery import wait_until_delivered
 from topokit_trainer.common.transport.mailbox import begin_anew, mailbox_of
+from topokit_trainer.gossip.ranks import TIMEOUTS
 
 STALL = 1.0  # seconds that a GPU waits for a message before the watchdog checks whether the peer has ended
 # The reasons for which a rank can wait for all other ranks
@@ -44,6 +46,10 @@ ON_ALL_RANKS = {  # actions that all ranks must take together, with the two part
 }
 CATCH_UP = 10  # the maximum number of rounds that a rank shadows outside of `GossipMixer.join`
 COLLECTIVE = "averaged(), average_state_dict() and save_average() must be called on all ranks, not only on rank 0"
+RELOADED_ALONE = (
+    "some ranks have loaded the mixer's state while others had left their training loops; load it on all ranks, "
+    "outside of `with mixer.join():`, or reload only the model and the optimizer"
+)
 SHARED = 16  # the number of a rank's shared values that the store keeps, because gossiping ranks can be rounds apart
 DESCRIBED = 256  # the number of a rank's last steps whose descriptions are kept, for the same reason
 BACKOFF = 1e-3, 0.1  # the initial and the maximum seconds between two polls of the store
@@ -95,6 +101,10 @@ class Coordinator:
         # Whether some rank has left its loop, and needs this rank's counters to shadow its steps.
         self._shadowed = False
         self._compared = False
+        self._reloads = 0  # the number of times that this rank has resumed after its first step
+        self._is_reloading = False  # until all ranks have done so, the store keeps this rank's earlier counters
+        self._write_place(0)
+        self._describes = False
         self._lock = RLock()  # the main thread, the watchdog and a finalizer publish the counters
         self._descriptions: dict[int, object] = {}  # those that are not published yet
         self._ahead = 0  # during `join`, a rank that has begun this rank's next step
@@ -158,6 +168,8 @@ class Coordinator:
             if not self._shadowed and self._store.check([f"left {self._joins + 1}"]):
                 self._shadowed = True
                 self._publish()
+            if self._describes and self._store.add("asking", 0):
+                self._publish()
             waits = [(number, span) for number, span in tuple(self._waits) if not span.over]
             if waits and self._is_stalled(waits[0][1]) and self._lost is None:
                 self._abort_if_ended(waits[0][0])
@@ -204,6 +216,10 @@ class Coordinator:
 
     def resume(self, steps: int) -> None:
         """Set the step counter from a checkpoint. Before the next step, all ranks check that their counters agree."""
+        if self._compared:
+            self._publish()
+            self._reloads += 1
+            self._is_reloading = True
         self._own = self._own._replace(steps=steps, overlapped=0)
         self._compared = False
         self._publish()
@@ -226,19 +242,24 @@ class Coordinator:
         measure : callable
             Measures the consensus distance, given a sample size or None.
         """
-        self._joins += 1
-        name = f"arrived {self._joins}"
+        name = f"arrived {self._joins + 1}"
         try:
             self.require_same_step()
         except PeerLostError:
             for rank in range(self.world.size):
                 self._require_alive(rank, name)
             raise
+        self._joins += 1
         self._shadowed = True
         self._publish()
         self._store.set(f"left {self._joins}", "")
-        with waiting():
-            arrivals = self._shadow(name, what, rounds, take_step, measure)
+        try:
+            self._write_place(self._joins)
+            with waiting():
+                arrivals = self._shadow(name, what, rounds, take_step, measure)
+        except KeyboardInterrupt:  # the program may load a checkpoint and continue
+            self._write_place(0)
+            raise
         self._shadowed = False
         _check_arrivals(arrivals)
         return any(each.what == AVERAGE for each in arrivals)
@@ -253,6 +274,7 @@ class Coordinator:
         pause = BACKOFF[0]
         self._write(name, Arrival(self._own, what, came))
         while True:
+            is_refused = self._store.check([f"refused {self._joins}"])  # if so, the counters below are final
             counters, arrivals = self._poll(name, missing)
             if len({each.begun[:2] for each in arrivals}) == 1:
                 return arrivals
@@ -266,6 +288,8 @@ class Coordinator:
                 rounds = take_step()
             elif latest.measured > self._own.measured:
                 measure(latest.sample)
+            elif is_refused:
+                self._refuse_reload()
             else:
                 self._require_alive(missing[0] if missing else steps.index(min(steps)), name)
                 time.sleep(pause)
@@ -301,6 +325,8 @@ class Coordinator:
         """Raise `InputError` unless all ranks start from the same step. This checks once per start or resume."""
         if self._compared:
             return
+        if self._is_reloading:
+            self._require_all_reloaded()
         self._compared = True
         steps = begin_anew(self.world, self._own.steps)
         if len(set(steps)) > 1:
@@ -308,6 +334,32 @@ class Coordinator:
                 f"ranks resume from the states of different steps ({_by_steps(steps)}); on every rank, load the model, "
                 "the optimizer and the mixer from checkpoints of the same step"
             )
+
+    def _require_all_reloaded(self) -> None:
+        """Raise `InputError`, here and in `join`, if a rank waits there. It would never take part in a collective."""
+        self._write_place(0)
+        places = self._wait_for(
+            "place",
+            lambda place: place[0] >= self._reloads or place[1] > self._joins,
+            "a comparison of steps",
+            TIMEOUTS["cpu"],
+        )
+        if any(reloads < self._reloads for reloads, _ in places):
+            self._store.set(f"refused {self._joins + 1}", "")
+            self._refuse_reload()
+        self._is_reloading = False
+        self._publish()
+
+    def _refuse_reload(self) -> NoReturn:
+        """Raise once all ranks know the reason. Otherwise they would only report that this rank has exited."""
+        with suppress(dist.DistError, RuntimeError):  # the store's host may be the first to raise
+            self._write("refusing", [])
+            self._store.wait([f"refusing {rank}" for rank in range(self.world.size)], timedelta(minutes=1))
+        raise InputError(RELOADED_ALONE)
+
+    def _write_place(self, join: int) -> None:
+        """Publish this rank's number of reloads, and the number of the `join` that it has entered since, or 0."""
+        self._write("place", [self._reloads, join])
 
     def publish(self, name: str, text: str) -> None:
         """Store this rank's `text` under `name`, so that `collect` can read it."""
@@ -344,6 +396,7 @@ class Coordinator:
 
     def describe_next_step(self, value: object) -> None:
         """Attach a JSON value to the step that this rank begins next. It is sent only if another rank needs it."""
+        self._describes = True
         with self._lock:
             self._descriptions[(self._own.steps + 1) % DESCRIBED] = value
 
@@ -353,11 +406,11 @@ class Coordinator:
 
     def descriptions(self, timeout: float) -> list[Any]:
         """Wait until all ranks have begun this rank's step, and return their descriptions. They need not call this."""
-        self._shadowed = True
         with collective("a comparison of steps"):
             self._publish()
-            self._store.set(f"left {self._joins + 1}", "")
-        self._wait_for("begun", lambda own: own[0] >= self._own.steps, "a comparison of steps", timeout)
+            self._store.add("asking", 1)  # the other ranks' watchdogs answer
+            self._wait_for("begun", lambda own: own[0] >= self._own.steps, "a comparison of steps", timeout)
+            self._store.add("asking", -1)
         return self._read(f"step {self._own.steps % DESCRIBED}")
 
     # The store
@@ -389,11 +442,14 @@ class Coordinator:
 
     def _publish(self) -> None:
         with self._lock:
+            own = self._own
+            if self._is_reloading:
+                return
             if self._descriptions:
                 keys = [f"step {step} {self.world.rank}" for step in self._descriptions]
                 self._store.multi_set(keys, list(map(json.dumps, self._descriptions.values())))  # type: ignore[attr-defined]
                 self._descriptions = {}
-            self._write("begun", self._own)
+            self._write("begun", own)
 
     def _write(self, name: str, value: Sequence[object]) -> None:
         self._store.set(f"{name} {self.world.rank}", json.dumps(value))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from typing import Any
 
@@ -20,19 +21,22 @@ from topokit_trainer.common.drift import (
     shrinkage,
     with_second_moments,
 )
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.messages import logger, warn
 from topokit_trainer.common.mixing.rounding import Rounding
 from topokit_trainer.common.parameters.rows import StateRows, real_values
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.torch_private import copy_each_, scale_each_, zero_each_
 from topokit_trainer.gossip.group import GossipGroup
-from topokit_trainer.gossip.optimizer_state import LearningRates, OptimizerBuffers, call_after_loads
+from topokit_trainer.gossip.optimizer_state import LearningRates, OptimizerBuffers
 from topokit_trainer.gossip.ranks import TIMEOUTS
+from topokit_trainer.gossip.rollback import Rollback
 from topokit_trainer.mixer.checks.equal_rates import EqualRates
 from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
 
 OPTION = "correct_drift=True"
+REPEATS = 5  # so many discards within `SPAN` rounds leave the correction too little time to build up
+SPAN = 200
 
 
 class SecondMoments(OptimizerBuffers):
@@ -97,41 +101,6 @@ class SecondMoments(OptimizerBuffers):
         self._counts = {}
 
 
-class Rollback:
-    """Notices if the model or an optimizer is loaded, and the mixer is not."""
-
-    def __init__(self, optimizers: Sequence[Optimizer], replica: Replica) -> None:
-        self._replica = replica
-        self._is_noted = False
-        self._is_resuming = False
-        replica.watch_loads().take()
-        call_after_loads(self, optimizers, self._after_load)
-
-    def _after_load(self, _: Optimizer) -> None:
-        self._is_noted |= not self._is_resuming
-
-    @property
-    def is_pending(self) -> bool:
-        """Whether there was such a load since the last `take`."""
-        assert self._replica.loaded is not None
-        return self._is_noted or self._replica.loaded.peek() is not None
-
-    def take(self) -> bool:
-        """Return `is_pending`, and clear it."""
-        assert self._replica.loaded is not None
-        was_pending = self.is_pending
-        self._replica.loaded.take()
-        self._is_noted = self._is_resuming = False
-        return was_pending
-
-    def resume(self, *, is_pending: bool) -> None:
-        """Restore `is_pending`. Loads before the next `take` belong to the mixer's checkpoint."""
-        assert self._replica.loaded is not None
-        self._replica.loaded.resume(None)
-        self._is_noted = is_pending
-        self._is_resuming = True
-
-
 class CorrectedGroup(GossipGroup):
     """One of several ranks that correct their drift. `GossipMixer` documents the arguments.
 
@@ -152,6 +121,8 @@ class CorrectedGroup(GossipGroup):
         self._new_rates: dict[tuple[int, int], float] = {}  # those of the present step
         self._rollback = Rollback(moments.optimizers, replica)
         self._has_rolled_back = False  # before the present step
+        self._discards: deque[int] = deque(maxlen=REPEATS)  # their rounds
+        self._warnings: set[str] = set()
         self._equal_rates = EqualRates(self.coordinator)
         self._overlaps = False
         if moments.exist and world.global_rank(world.rank) == 0:
@@ -184,14 +155,39 @@ class CorrectedGroup(GossipGroup):
             self._new_rates |= {tuple(key): rate for key, rate in rates}
         self.coordinator.describe_next_step([self._has_rolled_back, list(self._new_rates.items())])
 
-    def _have_all_rolled_back(self) -> bool:
+    def _follow_rollback(self) -> None:
         with self.coordinator.waiting(self.rounds + 1):
-            return all(has_rolled_back for has_rolled_back, _ in self.coordinator.descriptions(TIMEOUTS["cpu"]))
+            descriptions = self.coordinator.descriptions(TIMEOUTS["cpu"])
+        if not all(has_rolled_back for has_rolled_back, _ in descriptions):
+            # The other ranks do not wait here, and may have used their corrections already.
+            self._warn_once(
+                f"only some ranks have loaded other weights before this step, so {OPTION} keeps its correction, which "
+                "can bring a loss spike back; roll back on all ranks before the same step, for example after an "
+                "all-reduce of the decision"
+            )
+            return
+        zero_each_(self._correction.stacks)
+        self._moments = SecondMoments(self._moments.optimizers, self._replica)
+        self._discards.append(self.rounds)
+        if len(self._discards) == REPEATS and 0 <= self.rounds - self._discards[0] < SPAN:
+            self._warn_once(
+                f"{OPTION} has discarded its correction {REPEATS} times within {SPAN} rounds, because training "
+                "continued from other weights after load_state_dict. This weakens the correction; if these are not "
+                "rollbacks, copy the values in place instead, and otherwise load the mixer's state too"
+            )
+
+    def _warn_once(self, message: str) -> None:
+        if not self._is_shadowing and message not in self._warnings:
+            self._warnings.add(message)
+            warn(message)
+
+    def _end_round(self) -> None:
+        super()._end_round()
+        self._rollback.after_update()
 
     def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
-        if self._has_rolled_back and self._have_all_rolled_back():
-            zero_each_(self._correction.stacks)
-            self._moments = SecondMoments(self._moments.optimizers, self._replica)
+        if self._has_rolled_back:
+            self._follow_rollback()
         self._correction.follow(self._replica.rows)
         if not self._overlaps:
             self._correct(stacks)
@@ -199,6 +195,7 @@ class CorrectedGroup(GossipGroup):
         return super()._start_gossip(stacks + self._moments.stacks, keep=keep)
 
     def _apply_round(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
+        self._rollback.before_update()
         if not self._finite.is_failing:  # this comes first, because the parameters may be the round's own messages
             under_way.add_to(self._correction.stacks, self._finite)
         super()._apply_round(under_way, stacks + self._moments.stacks)

@@ -216,6 +216,8 @@ class GossipMixer(Mixer[FixedGroup]):
             self.schedule = on_working_links(world, self.schedule) if is_name(schedule) else self.schedule
         group = group_for(world, self.schedule, replica, optimizers, broadcast=broadcast, consensus_step=consensus_step)
         super().__init__(replica, group)
+        if replica.settings.correct_drift:  # SGD and Adam do not clamp
+            self._clamped.trust(optimizers)
         self._format = StateFormat(replica, self.size)
         self._checkpoints = begin_checks(group, replica, optimizers, broadcast=broadcast)
 

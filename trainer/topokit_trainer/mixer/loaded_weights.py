@@ -68,7 +68,11 @@ class LoadedWeights:
         histories = list(self._histories.values())
         # A single load counts even if it changes nothing, because torch.distributed.checkpoint writes the weights in
         # place before it calls load_state_dict.
-        return bool(histories) and all(len(each) > 2 and each[0] == each[-1] for each in histories)
+        return bool(histories) and all(map(_is_restored, histories))
+
+    def includes(self, parameter: nn.Parameter) -> bool:
+        """Return whether a parameter was loaded since the last `take`, and no later load has restored it."""
+        return parameter in self._histories and not _is_restored(self._histories[parameter])
 
     def take(self) -> list[Tensor] | None:
         """Return the result of `peek` and clear it. Call this after every optimizer step."""
@@ -142,6 +146,10 @@ class LoadedWeights:
         for slot in slots:
             place = self._stacks[slot.stack][0, slot.columns].as_strided(slot.place.shape, slot.place.stride())
             place.copy_(real_values(slot.parameter))
+
+
+def _is_restored(history: list[bytes]) -> bool:
+    return len(history) > 2 and history[0] == history[-1]
 
 
 def _slots_by_module(model: nn.Module, rows: ParameterRows) -> dict[nn.Module, dict[str, Slot]]:

@@ -6,16 +6,20 @@ The mixer does not clamp them itself. It can only guess the bounds, and ranks wo
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
+from weakref import finalize
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from topokit_trainer.common.batches import copies_on_cpu
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.parameters.rows import real_values
 from topokit_trainer.mixer.checks.switch import checks_are_on
 from topokit_trainer.mixer.checks.training import Training
-from topokit_trainer.mixer.model_tensors import ModelTensors
+from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
+from topokit_trainer.mixer.model_tensors import ModelTensors, calls_step_hooks
 
 FIRST_ROUND = 8  # weights need some steps to reach a bound
 FAR = 8  # units in the last place; a shorter move may be reversed exactly by chance
@@ -34,7 +38,20 @@ class ClampedWeights:
         self._rounds = 0
         self._before: Tensor | None = None
         self._used: Tensor | None = None  # the extremes with which the next gradient was computed
+        self._stepped: Tensor | None = None  # those right after the step of a trusted optimizer
         self._suspects: set[tuple[int, float]] = set()
+
+    def trust(self, optimizers: Sequence[Optimizer]) -> None:
+        """Ignore the values that these optimizers reach by themselves. In a run at rest, each step undoes a round."""
+        for optimizer in filter(calls_step_hooks, optimizers if self._parameters else ()):
+            hook = optimizer.register_step_post_hook(WeakHook(self._after_trusted_step))
+            hooks: Any = hook.hooks_dict_ref()
+            hooks.move_to_end(hook.id, last=False)  # the script's own hook may clamp
+            finalize(self, remove_lone_hooks, hook)
+
+    def _after_trusted_step(self, *_: Any) -> None:
+        if self._before is not None:
+            self._stepped = self._extremes()
 
     def stop(self) -> None:
         """End the check. A round that ends between the backward pass and the step needs none."""
@@ -63,6 +80,7 @@ class ClampedWeights:
             self._judge(self._before, self._used)
         self._before = None
         self._used = None
+        self._stepped = None
 
     def _extremes(self) -> Tensor:
         """Return a row with the smallest and the largest value of each parameter."""
@@ -70,7 +88,10 @@ class ClampedWeights:
         return torch.stack([x.double() for x in extremes]).view(-1, 2)
 
     def _judge(self, before: Tensor, used: Tensor) -> None:
-        for index, is_upper in (self._extremes() == before).nonzero().tolist():
+        has_returned = self._extremes() == before
+        if self._stepped is not None:
+            has_returned &= self._stepped != before
+        for index, is_upper in has_returned.nonzero().tolist():
             parameter = self._parameters[index]
             bound = float(before[index, is_upper])
             value = float(used[index, is_upper])
