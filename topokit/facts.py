@@ -8,7 +8,7 @@ from itertools import product
 
 import numpy as np
 
-from topokit.errors import InputError, located, warn_of
+from topokit.errors import InputError, listed, located, warn_of
 from topokit.graphs.links import Links
 from topokit.graphs.sketch import graph_provenance, names_in, positions_in
 from topokit.graphs.strays import are_removed, without_named
@@ -111,6 +111,12 @@ def read_facts(nodes: Links | Schedule | NodeNames, inputs: Inputs, *, are_free:
         rates = tuple(as_link_failures(each, named_by(counts, names), pairs) for each in inputs.link_failures or [0])
     down = tuple(check_probability(each, "node") for each in inputs.node_failures or [0])
     return Facts(named_by(counts, names), links, positions, rates, down, measured, counts)
+
+
+def warn_of_columns(links: Links | None, header: object) -> None:
+    """Warn of ignored columns, which may be rates under another heading. This is for results that have no notes."""
+    if links is not None and links.ignored_columns and not (header or links.losses):
+        warn_of(f"{links.name}: {listed(links.ignored_columns, most=4)} had no role; to use a column, pass header=")
 
 
 def named_by(counts: LabelCounts | None, names: NodeNames) -> NodeNames:

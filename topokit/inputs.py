@@ -40,14 +40,15 @@ class Inputs:
 
     Attributes
     ----------
-    headers
-        The roles of the columns of edge lists and of loss rates.
+    graph_header, rates_header
+        The roles of the columns of an edge list, and of the tables in `link_failures`.
     link_failures, node_failures
         No value for the default, or one, or several to compare.
     """
 
     directed: bool | None = None
-    headers: tuple[str, ...] = ()
+    graph_header: str | None = None
+    rates_header: str | None = None
     round_length: RoundLength | None = None
     without: tuple[str, ...] = ()
     link_failures: tuple[LinkFailuresLike, ...] = ()
@@ -66,19 +67,22 @@ class Inputs:
         >>> inputs.without, inputs.link_failures
         (('oslo', '3'), (0, 0.1))
         """
-        headers = headers_in(checked(keywords).get("header"))
+        headers = list(headers_in(checked(keywords).get("header")))
         counts = None
         if label_counts is not None:
             of_counts = [header for header in headers if kind_of_table(header) == "label_counts"]
             counts = read_label_counts(label_counts, _last(of_counts))
-            headers = tuple(header for header in headers if header not in of_counts)
-        of_rates = _last(filter(names_rates, headers))
+            headers = [header for header in headers if header not in of_counts]
+        failures = _values(keywords.get("link_failures"), several)
+        if of_rates := _last(filter(names_rates, headers)) if any(map(has_own_rates, failures)) else None:
+            headers.remove(of_rates)
         return cls(
             keywords.get("directed"),
-            headers,
+            _last(headers),
+            of_rates,
             keywords.get("round_length"),
             words_of(keywords.get("without")),
-            tuple(_rates(each, of_rates) for each in _values(keywords.get("link_failures"), several)),
+            tuple(_rates(each, of_rates) for each in failures),
             _values(keywords.get("node_failures"), several),
             counts,
         )
@@ -99,11 +103,15 @@ class Inputs:
         tables: list[LabelCounts | LossTable | None] = [self.label_counts, *self.loss_tables]
         return [f"{table.origin}: {note}" for table in tables if table is not None for note in table.notes]
 
+    @property
+    def headers(self) -> tuple[str, ...]:
+        """The keyword ``header``, without that of the label counts."""
+        return tuple(header for header in (self.graph_header, self.rates_header) if header is not None)
+
     def header_of(self, what: object) -> str | None:
-        """Return the header of a graph. One with rates describes the table of `link_failures`, if that is another."""
-        origins = [table.origin for table in self.loss_tables]
-        has_rates = not origins or (isinstance(what, str | os.PathLike) and any(_is_same(what, o) for o in origins))
-        return _last(header for header in self.headers if has_rates or not names_rates(header))
+        """Return the header of a graph, which is that of the rates if both are the same file."""
+        is_same = isinstance(what, str | os.PathLike) and any(_is_same(what, each.origin) for each in self.loss_tables)
+        return self.rates_header if is_same and self.rates_header else self.graph_header
 
     def read(self, what: Any, weights: str | None = None, *, as_graph: bool = False) -> Links | Schedule:
         """Read a graph, matrices or a schedule; see `read_input`."""
@@ -114,7 +122,7 @@ class Inputs:
         """Refuse the keywords for edge lists if they apply to nothing that was `read`."""
         if self.directed is not None and not read:
             raise InputError(f"directed= applies only to edge lists; {topology} has its own direction")
-        require_table(read, self.header_of(None), self.round_length)
+        require_table(read, self.graph_header, self.round_length)
 
 
 def checked(keywords: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from pathlib import Path
@@ -70,7 +70,8 @@ def as_schedule(
         ``round``, ``date``, ``time`` (or ``start``), ``end``, ``duration``, ``state``, and ``delivery`` or ``loss``,
         twice if each direction has a column; ``-`` ignores a column. Links that never deliver are left out.
         For a matrix of rates from each row to each column, pass ``"delivery"`` or ``"loss"`` alone. A list has one
-        header for each table: the graph, the loss rates and the label counts.
+        header for each table: the graph, the loss rates and the label counts. If `link_failures` is a table, the
+        last header with rates describes it.
         A row is no link if ``connected`` is 0, false, no or empty. A skipped ``round``, or a row without nodes, is an
         empty round. A ``time`` is seconds, a time of day on its ``date``, or a date and time (by default UTC);
         ``time_ms`` or ``time[h]`` sets another unit. A link exists until just before its ``end``, or forever if that is
@@ -165,6 +166,11 @@ class Source:
                 "weights= applies only to graphs and named topologies; schedules and matrices have their own"
             )
         return self.content, self.facts
+
+
+def removed_from(sources: Iterable[Source]) -> list[int | str]:
+    """Return the names of the nodes that were removed from any of the sources."""
+    return [name for source in sources if source.facts for name in source.facts.names.removed]
 
 
 def together(sources: Sequence[Source]) -> list[Source]:

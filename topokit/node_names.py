@@ -90,6 +90,10 @@ class NodeNames:
         """Whether the nodes are called anything other than their numbers."""
         return bool(self.labels or self.aliases) and self.spellings != [list(map(str, range(self.nodes)))]
 
+    def were_numbered(self, nodes: int) -> bool:
+        """Return whether the nodes are what remains of a graph with the nodes 0 to ``nodes - 1``."""
+        return bool(self.removed) and {*(self.labels or ()), *self.removed} == set(range(nodes))
+
     def find(self, names: Iterable[Name], what: str) -> list[int]:
         """Return the node that each name stands for, or -1 for a removed one. `what` has these names.
 

@@ -180,8 +180,8 @@ def test_one_way_links_get_a_reason():
     assert "links that go both ways" in recommend(chords, max_degree=1).sentence()
 
 
-def test_the_architecture_shows_how_to_add_a_source_and_a_refusal(monkeypatch):
-    page = (Path(__file__).parents[2] / "docs" / "architecture.md").read_text(encoding="utf-8")
+def test_contributing_shows_how_to_add_a_source_and_a_refusal(monkeypatch):
+    page = (Path(__file__).parents[2] / "CONTRIBUTING.md").read_text(encoding="utf-8")
     function, row, refusal = re.split(r"(?m)^# .*\n", page.split("```py\n")[1].split("```")[0])[1:]
     names = dict(vars(on_links))
     exec(f"{function}def _conflicts(r):\n{indent(refusal, '    ')}", names)

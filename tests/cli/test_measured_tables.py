@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import topokit
+from topokit import Schedule
 
 RADIOS = [f"radio {k}" for k in (3, 1, 4, 5, 9, 2)]
 LINKS = {frozenset((RADIOS[k], RADIOS[(k + 1) % 5])) for k in range(5)}
@@ -171,15 +172,14 @@ def test_train_applies_the_header_of_the_graph_and_that_of_the_links(run):
 
 
 @pytest.mark.integration
-def test_train_refuses_headers_for_both_the_graph_and_the_rates_and_its_advice_works(run):
+def test_train_takes_headers_for_both_the_graph_and_the_rates(run):
     pairs = ["a,b", "b,c", "c,a"]
     Path("graph.csv").write_text("".join(f"7,{pair}\n" for pair in pairs))
     Path("rates.csv").write_text("".join(f"{pair},0.5\n" for pair in pairs))
     of_graph = "--header=-,source,target"
     options = ("--steps", "2", "--link-failures", "rates.csv", "--header=source,target,delivery")
-    refused = run("train", "graph.csv", of_graph, *options)
-    assert refused.status != 0
-    assert "-o graph.json" in refused.stderr
+    assert run("train", "graph.csv", of_graph, *options, "-o", "run").status == 0
+    assert Schedule.load("run/schedule.json").rule.link_failures == 0.5
     assert run("design", "graph.csv", of_graph, "-o", "graph.json").status == 0
     assert run("train", "graph.json", *options).status == 0
 

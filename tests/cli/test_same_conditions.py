@@ -58,7 +58,7 @@ def test_a_table_says_if_its_rows_have_different_failures(field, screen, form):
 def test_figures_and_sweeps_say_if_only_some_links_fail(field, run):
     with pytest.warns(InputWarning, match="not have the same failures"):
         topokit.plot_spectra(["field.csv", "ring"], 4)
-    assert "field, lossy links" in run("--quiet", "train", "field.csv", "saved.json", *STEPS).stdout
+    assert "field, own loss rates" in run("--quiet", "train", "field.csv", "saved.json", *STEPS).stdout
 
 
 def test_diverging_weights_are_named_first(run, screen):
@@ -124,3 +124,56 @@ def test_asynchronous_pairs_keep_the_names_of_their_graph(field, run):
     done = run("train", "field.csv", "--link-failures", 0, "--algorithm", "ad-psgd", *STEPS, "-o", "run")
     assert done.status == 0, done.stderr
     assert topokit.Schedule.load("run/schedule.json").labels == tuple("abcd")
+
+
+def test_a_schedule_that_has_the_tables_rates_is_compared_as_equal(field):
+    table = topokit.compare([topokit.with_failures("field.csv"), "field.csv"], columns=["gap"])
+    assert "conditions" not in table.rows[0]
+
+
+def test_the_graph_and_the_rates_each_get_their_header(field):
+    Path("raw.csv").write_text("1,a,b\n1,b,c\n1,c,a\n1,c,d\n")
+    expected, of_graph = topokit.spectral_gap("field.csv"), "delivery,source,target"
+    table = topokit.compare("raw.csv", header=of_graph, link_failures="field.csv", columns=["gap"])
+    assert table.rows[0]["gap_per_round"] == expected
+    assert (
+        topokit.spectral_gap("raw.csv", header=[of_graph, "source,target,loss"], link_failures="field.csv") == expected
+    )
+
+
+def test_a_number_warns_of_a_column_that_was_ignored(run):
+    Path("odd.csv").write_text("source,target,PER\na,b,0.5\nb,c,0.2\nc,d,0.3\n")
+    with pytest.warns(InputWarning, match="PER had no role"):
+        topokit.spectral_gap("odd.csv")
+
+
+def test_a_matrix_of_rates_may_have_the_rows_of_removed_nodes():
+    rates = np.add.outer(range(4), range(4)) / 10
+    found = topokit.with_failures(nx.cycle_graph(4), link_failures=rates, without=1)
+    assert found.rule.link_failures.content() == {"source": [0, 1], "target": [2, 2], "loss": [0.3, 0.5]}
+
+
+def test_analyze_loses_nodes_once_and_says_how(field, run):
+    lines = run("analyze", "ring", "field.csv", "--without", "d", "--json").stdout.splitlines()
+    assert [json.loads(line)["nodes"] for line in lines] == [3, 3]
+    with pytest.warns(InputWarning, match="training continues"):
+        report = topokit.analyze(nx.cycle_graph(5), without=1)
+    assert report.without.remaining_gap == pytest.approx(topokit.spectral_gap(nx.cycle_graph(5), without=1))
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("short_searches")
+def test_the_network_and_the_counts_may_list_a_removed_node(field, run):
+    rows = [f"{a},{b},100Mbit/s,5ms\n" for a, b in permutations("dbca", 2)]
+    Path("net.csv").write_text("source,target,bandwidth,latency\n" + "".join(rows))
+    Path("counts.csv").write_text("node,class_0,class_1\na,9,2\nb,3,9\nc,3,5\nd,8,2\n")
+    for command in (
+        "design field.csv --without b --step-time 9ms --max-degree 1 -o a.json",
+        "analyze a.json",
+        "compare a.json field.csv --without b",
+        "design --avoid b --step-time 9ms --max-degree 1 -o b.json",
+        "train b.json --step-time 9ms --steps 2 --batch-size 2",
+    ):
+        done = run(*command.split(), "--links", "net.csv", "--model-size", "1MB", "--label-counts", "counts.csv")
+        assert done.status == 0, done.stderr
+    assert {*topokit.Schedule.load("a.json").labels} == {*topokit.Schedule.load("b.json").labels} == set("acd")

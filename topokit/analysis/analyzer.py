@@ -17,6 +17,7 @@ from topokit.analysis.without import losing_later, survivors_of, with_loss
 from topokit.convergence.averaging import AveragingProof
 from topokit.convergence.failures import DIVERGES, diverges, with_worst_case
 from topokit.errors import InputError, ScheduleError, located, warn_of
+from topokit.facts import warn_of_columns
 from topokit.graphs.edge_weights import warn
 from topokit.inputs import Inputs, Keywords
 from topokit.kinds.failing import Failing
@@ -35,6 +36,10 @@ from topokit.system.threads import few_threads
 from topokit.trees.proof import prove_trees
 from topokit.weights.optimal.recheck import check_optimality
 
+REPAIRED = (
+    "this report has the weights with which training continues after losing the nodes; to remove them before the "
+    "weights are computed, as other functions do, analyze topokit.design(graph, without=...)"
+)
 MANY_ROUNDS = 50  # for fewer, limiting the threads of BLAS takes longer than they can lose
 
 
@@ -144,9 +149,11 @@ def analyze(
     check_goal(goal)
     one_matrix = are_matrices(what) and is_matrix(what)
     inputs = Inputs.of(keywords, label_counts)
-    source = losing_later(_source_of(what, inputs, weights))
+    (source,) = losing_later([_source_of(what, inputs, weights)])
     schedule, facts = source.design(nodes, None, weights)
     schedule, loss = survivors_of(facts.failing(schedule, seed)[0], source, inputs.without)
+    if loss is not None and loss.is_repaired:
+        warn_of(REPAIRED)
     name = name or ("matrix" if one_matrix else schedule.name)
     with threads_for(schedule):
         report = lazy_report(schedule, name, seed, facts.label_counts, memory)._completed()
@@ -329,4 +336,5 @@ def _schedule_for_number(
     schedule, facts = _source_of(what, inputs, weights).design(nodes, None, weights)
     if facts.links is not None and facts.links.may_be_weights and weights is None:
         warn(f"{schedule.notes[0]}; {ONES_ARE_LINKS}")
+    warn_of_columns(facts.links, inputs.graph_header)
     return facts.failing(schedule)[0], facts.label_counts

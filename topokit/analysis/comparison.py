@@ -38,15 +38,18 @@ from topokit.errors import InputError, listed, located
 from topokit.facts import Facts
 from topokit.inputs import Inputs, Reading
 from topokit.kinds.failing import Failing
-from topokit.names import ScheduleLike
+from topokit.names import ScheduleLike, removed_from
 from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.losses import MEASURED, LinkFailuresLike, has_own_rates, name_of_losses
+from topokit.network.names import without_removed
+from topokit.readers.rate_matrices import is_matrix_header
 from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.skew import LabelCounts, LabelCountsLike
 from topokit.skew.counts import unseen_notes
 from topokit.skew.steady import memory_for
 from topokit.system.search import Search, Tell
+from topokit.text.columns import names_rates
 from topokit.text.tables import Mean
 
 UNDER_FAILURES = ("expected_rounds", "rounds_margin", "messages_to_shrink", "drift")  # the default columns
@@ -113,7 +116,8 @@ def compare(
     progress : callable, optional
         Called with the progress after each schedule is designed or analysed.
     **reading
-        ``directed``, ``header``, ``round_length`` and ``without``, as in `topokit.as_schedule`.
+        ``directed``, ``header``, ``round_length`` and ``without``, as in `topokit.as_schedule`. Pass the header of
+        a table of `link_failures` in a list.
 
     Raises
     ------
@@ -136,8 +140,7 @@ def compare(
     (17, 'hypercube: 1 of 3 schedules left out:')
     """
     check_goal(goal)
-    keywords = {**reading, "link_failures": link_failures, "node_failures": node_failures}
-    inputs = Inputs.of(keywords, label_counts, several=True)
+    inputs = _inputs({**reading, "link_failures": link_failures, "node_failures": node_failures}, label_counts)
     counts = inputs.label_counts
     goal = goal or (None if counts is None else "training")
     sizes = _listed(nodes, Integral)
@@ -147,8 +150,9 @@ def compare(
     chosen = _chosen_columns(columns, swept, goal, has_failures=bool(failures), has_network=network is not None)
     _check_constants(chosen, sigma, zeta)
     size = None if message_bytes is None else parse_size(message_bytes, "the size of the model")
-    on_network: dict[str, Any] = {} if network is None or size is None else {"network": network, "message_bytes": size}
     items = read_items(what, rules[0], inputs)
+    network = network and without_removed(network, removed_from(item.source for item in items))
+    on_network: dict[str, Any] = {} if network is None or size is None else {"network": network, "message_bytes": size}
     sizes = sizes_for(items, sizes, counts)
     families = [family_of(item, sizes, rules, range(seed, seed + seeds), on_network) for item in items]
     search: Search[None] = Search(tell=progress)
@@ -176,6 +180,14 @@ def compare(
         tuple(rows), tuple(column_with_memory(column, memory) for column in shown), notes, bool(chosen), goal
     )
     return replace(table, answer=first_sentence(table))
+
+
+def _inputs(keywords: Mapping[str, Any], label_counts: LabelCountsLike | None) -> Inputs:
+    """Read the inputs. Here, a single header of an edge list always describes the graphs."""
+    header = keywords.get("header")
+    if not isinstance(header, str) or is_matrix_header(header) or not names_rates(header):
+        return Inputs.of(keywords, label_counts, several=True)
+    return replace(Inputs.of({**keywords, "header": None}, label_counts, several=True), graph_header=header)
 
 
 def _chosen_columns(

@@ -35,9 +35,21 @@ def _shared(schedule: Schedule, facts: Facts, rates: LossTable) -> Facts:
 
 def conditions(designed: Sequence[Designed]) -> list[str]:
     """Describe the failures of each schedule, apart from those passed for all. Return nothing if they are equal."""
-    kinds = {facts.measured.rows if facts.measured else _own_failures(schedule) for schedule, facts in designed}
-    described = [f"as in {facts.measured.origin}" if facts.measured else _own_failures(s) for s, facts in designed]
-    return described if len(kinds) > 1 else []
+    tables = {facts.measured.rows: facts.measured for _, facts in designed if facts.measured}
+    described = []
+    for schedule, facts in designed:
+        rates = facts.measured or next((each for each in tables.values() if _fails_at(schedule, each)), None)
+        described.append((rates.rows, f"as in {rates.origin}") if rates else (None, _own_failures(schedule)))
+    is_equal = len({rows or words for rows, words in described}) == 1
+    return [] if is_equal else [words for _, words in described]
+
+
+def _fails_at(schedule: Schedule, rates: LossTable) -> bool:
+    """Return whether a schedule already has these rates, and no other failures."""
+    if isinstance(rule := schedule.rule, Failing) and not rule.node_failures:
+        with suppress(InputError):  # it has other nodes or other links
+            return rule.link_failures == Failing(rule.base, rates.of_nodes(schedule.names), 0, 0).link_failures
+    return False
 
 
 def _own_failures(schedule: Schedule) -> str:

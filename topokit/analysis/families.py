@@ -17,7 +17,7 @@ from topokit.errors import GraphError, InputError, count
 from topokit.facts import Facts
 from topokit.inputs import Inputs
 from topokit.kinds.kind import is_matrix
-from topokit.names import Name, ScheduleLike, Source, name_in_words, parameters_in_words, together
+from topokit.names import Name, ScheduleLike, Source, is_name, name_in_words, parameters_in_words, together
 from topokit.readers.objects import needs_conversion
 from topokit.registry import WEIGHTS
 from topokit.schedule import Schedule
@@ -41,6 +41,8 @@ class Item(NamedTuple):
 def read_items(what: Any, weights: str | None, inputs: Inputs) -> list[Item]:
     """Read the first argument of `topokit.compare`."""
     pairs = _labelled(what)
+    if all(is_name(each) for _, each in pairs):  # they have their own direction
+        inputs = replace(inputs, directed=None)
     # As in `design_graph`, a sparse adjacency matrix may have any values.
     read = [Source.read(each, inputs, weights or ("balanced" if sparse.issparse(each) else None)) for _, each in pairs]
     items = []

@@ -17,6 +17,7 @@ from topokit.convergence import FACTOR, averaging
 from topokit.convergence.failures import under_failures, with_worst_case
 from topokit.convergence.push_sum import one_sided, worst_case_of_any
 from topokit.errors import InputError, warn_of
+from topokit.facts import warn_of_columns
 from topokit.graphs.edge_weights import warn_if_weighted
 from topokit.graphs.links import Links
 from topokit.inputs import Inputs, Keywords
@@ -122,6 +123,7 @@ def worst_case_rounds(
         matrices: Any = list(rounds) if isinstance(rounds, Iterator) else rounds
         return worst_case_of_any(matrices, factor, copies)
     base, facts = Source.alone(rounds, Inputs.of(keywords)).design(nodes)
+    warn_of_columns(facts.links, keywords.get("header"))
     (schedule,) = (facts if factor == FACTOR else facts.unmeasured()).failing(base)
     if isinstance(rule := schedule.rule, Failing) and rule.base.period and factor == FACTOR:
         found = with_worst_case(rule, under_failures(rule))
@@ -168,6 +170,7 @@ def simulate_consensus(
     if keywords or not (isinstance(rounds, Kind) or _are_weights(rounds)):
         given = Schedule(rounds) if isinstance(rounds, Kind) else rounds
         schedule, facts = Source.alone(given, Inputs.of(keywords)).design(nodes)
+        warn_of_columns(facts.links, keywords.get("header"))
         rule = facts.failing(schedule, seed if isinstance(seed, int) else 0)[0].rule
     if not isinstance(rule, Kind):
         rule = Cyclic(rule)

@@ -12,7 +12,7 @@ from topokit.errors import CheckError, GraphError, InputError, warn_of
 from topokit.graphs.links import Links
 from topokit.graphs.messages import require_connected
 from topokit.graphs.strays import STRAYS, are_removed, node_called, strays_of, without_named
-from topokit.names import Source
+from topokit.names import Name, Source
 from topokit.schedule import Schedule
 from topokit.schedule.survivors import Survivors, survivors
 from topokit.trees import trees_among
@@ -20,17 +20,20 @@ from topokit.trees import trees_among
 MOST_NODES = 20_000  # above this, the gap of the remaining links can take minutes
 
 
-def losing_later(source: Source) -> Source:
-    """Keep the nodes of ``without`` until `survivors_of`, if the source is a schedule that could be running."""
-    if not source.inputs.without or _are_removed_first(source):
-        return source
-    return replace(source, inputs=replace(source.inputs, without=()))
+def losing_later(sources: Sequence[Source]) -> list[Source]:
+    """Keep the nodes of ``without`` until `survivors_of`, in each source that could be a running schedule."""
+    if not sources[0].inputs.without:
+        return list(sources)
+    first = [source for source in sources if _are_removed_first(source)]
+    if first:  # topologies get the nodes that remain of a graph, and must not lose more
+        first += [source for source in sources if isinstance(source.content, Name)]
+    return [each if each in first else replace(each, inputs=replace(each.inputs, without=())) for each in sources]
 
 
 def _are_removed_first(source: Source) -> bool:
     """Return whether other facts depend on the nodes, or the source is a trace, or measured or disconnected."""
     content, inputs = source.content, source.inputs
-    if inputs.link_failures or inputs.node_failures or inputs.label_counts is not None:
+    if inputs.has_failures or inputs.label_counts is not None:
         return True
     if not isinstance(content, Links):
         return isinstance(content, Schedule) and are_removed(inputs.without, content.names)

@@ -59,6 +59,11 @@ class Links:
         return "columns" in self.provenance
 
     @property
+    def ignored_columns(self) -> Sequence[str]:
+        """The headings of the table's columns that have no role."""
+        return self.provenance["columns"]["ignored"] if self.has_columns else ()
+
+    @property
     def has_times(self) -> bool:
         """Whether the rounds have a length."""
         return "trace" in self.provenance

@@ -145,6 +145,9 @@ def _of_matrix(what: Any, names: NodeNames, links: ArrayLike) -> LinkLosses:
         raise InputError(
             f"{expected}; for a list of links, pass a frame with the columns source, target, loss"
         ) from None
+    if matrix.ndim == 2 and matrix.shape == matrix.T.shape and names.were_numbered(len(matrix)) and not names.listing:
+        rows = ((u, v, rate) for (u, v), rate in np.ndenumerate(matrix) if not np.isnan(rate))
+        return LossTable(WHAT, tuple(rows)).of_nodes(names)
     if matrix.shape != (nodes, nodes):
         raise InputError(f"{expected}, got the shape {matrix.shape}")
     if len(names.listing) == nodes:

@@ -75,6 +75,13 @@ def without_hosts(network: Network, hosts: Collection[str]) -> Network:
     return of_nodes(network, order)
 
 
+def without_removed(network: Network, removed: Collection[int | str]) -> Network:
+    """Return the network without the hosts that are named like nodes which were removed from the graph."""
+    names = set(map(str, removed)) if has_own_names(network) else ()
+    gone = [host.name for host in network.hosts if host.name in names]
+    return without_hosts(network, gone) if gone else network
+
+
 def of_nodes(network: Network, order: Sequence[int]) -> Network:
     """Return the subnetwork of the nodes in `order`. Node ``order[k]`` becomes node k."""
     new = {old: k for k, old in enumerate(order)}

@@ -131,7 +131,8 @@ def _links(fill: Callable[[Draft], None], how: Reading) -> Links:
     except GraphError as error:
         if draft.roles or not draft.rated:
             raise
-        note = f"{draft.rated[0].columns[0].heading!r} was not used as the links' rates: {error}"
+        heading = draft.rated[0].columns[0].heading
+        note = f"{heading!r} was not used as the links' rates, so every listed pair counts as a reliable link: {error}"
         try:
             fill(draft := Draft(how._replace(uses_rates=False), notes=[note]))
         except InputError:  # the column cannot be ignored either, as when its zeros may mean that there is no link

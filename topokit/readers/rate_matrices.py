@@ -67,7 +67,8 @@ def _as_table(what: Any, suffix: str) -> Table:
         what = rounds[0] if len(rounds) == 1 else rounds
     if is_frame(what) and not (is_numbered(what.index) and is_numbered(what.columns)):
         return table_of_frame(what)
-    matrix = np.asarray(what.toarray() if sparse.issparse(what) else what, dtype=object)
+    cells: Any = what
+    matrix = np.asarray(cells.toarray() if sparse.issparse(what) else cells, dtype=np.object_)
     if matrix.ndim != 2:
         raise InputError(EXPECTED)
     return Table([(k, list(map(str, row))) for k, row in enumerate(matrix, 1)], ",", [], header_rows=0)

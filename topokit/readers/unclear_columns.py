@@ -54,7 +54,11 @@ def unclear(rows: list[Row], columns: list[Column], reason: str) -> GraphError:
 def _advice_on_rates(columns: Sequence[Column]) -> str:
     """List the roles if an unused column may hold rates. A suggested header would drop them, and link dead pairs."""
     unused = (each for each in columns if each.role == IGNORED)
-    rated = [each.heading for each in unused if MENTIONS_RATES.search(each.heading) or _may_be_rates(each.cells)]
+    rated = [
+        each.heading
+        for each in unused
+        if "%" in each.heading or MENTIONS_RATES.search(each.heading) or _may_be_rates(each.cells)
+    ]
     return f"{rated[0]!r} may hold rates, so {ROLES}" if rated else ""
 
 

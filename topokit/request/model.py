@@ -24,7 +24,7 @@ from topokit.matrix import Graph
 from topokit.names import LEARNED, ScheduleLike, as_schedule, is_name
 from topokit.network import parse_seconds
 from topokit.network.cost import require_nodes
-from topokit.network.names import are_unnamed, hosts_of_nodes, node_names
+from topokit.network.names import are_unnamed, hosts_of_nodes, node_names, without_removed
 from topokit.network.steps import Waiting
 from topokit.node_names import NodeNames
 from topokit.registry import Topology
@@ -103,6 +103,8 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
         if options.get("keep") is not None:
             options["keep"] = as_schedule(options["keep"])
         if facts is not None:
+            if options.get("network") is not None:
+                options["network"] = without_removed(options["network"], facts.names.removed)
             request = cls(facts.names.nodes, facts.links, **options)
         else:
             sized = (each.nodes for each in (options.get("network"), inputs.label_counts) if each is not None)
@@ -185,7 +187,9 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
         if self.topology is not None and own_path(self.topology) and (names := self.named().names).has_names:
             return names
         if self.network is not None and not are_unnamed(self.network):
-            return NodeNames(self.nodes, node_names(self.network))
+            hosts = node_names(self.network)
+            avoided = sorted(set(node_names(self.all_hosts or self.network)).difference(hosts))
+            return NodeNames(self.nodes, hosts, removed=avoided)
         return NodeNames(self.nodes, counted)
 
     @property

@@ -80,6 +80,8 @@ def on_machines(schedule: Schedule, request: Request) -> Schedule:
     if network is not None and hosts is not None and (old or request.omits_hosts):
         if schedule.labels is None:
             schedule = _named(schedule, node_names(network))
+        if request.label_counts is not None and (removed := request.node_names.removed):  # they may list these hosts
+            schedule = schedule.recording(removed=list(removed))
         if old is not None and machines_of(old) is None:
             # The old schedule has no labels, so assume that its nodes are in the order of all hosts, including those
             # that were left out. Any further nodes of the old schedule are machines that no longer exist.
@@ -93,9 +95,8 @@ def with_hosts(schedule: Schedule, network: Network | None) -> Schedule:
     if network is None or schedule.names.has_names or not has_own_names(network):
         return schedule
     names = node_names(network)
-    # The other tables of a numbered graph still call its nodes by their numbers.
-    numbers = {"aliases": dict(zip(names, range(schedule.nodes), strict=True))} if schedule.names.is_given else {}
-    return schedule.recording(labels=names, **numbers)
+    # Other tables may still call the nodes by their numbers.
+    return schedule.recording(labels=names, aliases=dict(zip(names, range(schedule.nodes), strict=True)))
 
 
 def _named(schedule: Schedule, names: Sequence[int | str]) -> Schedule:

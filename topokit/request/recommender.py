@@ -13,7 +13,7 @@ import numpy as np
 from topokit.convergence.failures import DIVERGES, diverges
 from topokit.designer import design, was_interrupted
 from topokit.errors import InputError, located, warn_of
-from topokit.facts import UNUSED, add_failures
+from topokit.facts import UNUSED, add_failures, warn_of_columns
 from topokit.graphs.edge_weights import is_weighted, warn_if_weighted
 from topokit.inputs import Reading, checked
 from topokit.kinds.link_losses import LinkLosses
@@ -177,6 +177,7 @@ def recommend(
         caller=Caller(status=progress),
         **checked(reading),
     )
+    warn_of_columns(request.links, reading.get("header"))
     if not request.form.for_training:
         request = replace(request, goal="agreement")  # without a goal, links that fit the limits would not be ranked
     if (links := request.links) is not None and not links.rounds and is_weighted(links.graph):

@@ -88,8 +88,8 @@ class LabelCounts:
         """
         called = names if isinstance(names, NodeNames) else NodeNames(nodes, names)
         own = self.row_names
-        if own is None and called.removed and {*(called.labels or ()), *called.removed} == set(range(self.nodes)):
-            own = range(self.nodes)  # the rows are those of a numbered graph, before nodes were removed
+        if own is None and called.were_numbered(self.nodes):
+            own = range(self.nodes)
         if nodes != self.nodes and not (own and (called.has_names or called.removed)):
             turned = "; transpose the table" if self.counts.shape[1] == nodes else ""
             rows = count(self.nodes, "row")

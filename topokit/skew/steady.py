@@ -163,7 +163,10 @@ def memory_for(schedules: Iterable[Schedule], memory: float | None) -> tuple[flo
     longest = max((each for each in stored if each and MEMORY < each <= MOST_MEMORY), default=None)
     if longest is None:
         return MEMORY, []
-    return longest, [f"the steady distance has the memory {longest}, as in the design's ranking; --memory changes it"]
+    return longest, [
+        f"the steady distance has the memory {longest}, as in the design's ranking; --memory changes it; the ranking's "
+        "label counts and failures count only if you pass them again"
+    ]
 
 
 def distance_cell(value: float | None, error: float | None) -> float | Mean | None:

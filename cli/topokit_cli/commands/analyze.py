@@ -100,7 +100,7 @@ def analyze(
     _check_options(plot, html)
     inputs = given.links.read(label_counts)
     nodes, linked = _nodes_from_files(given.nodes, given.sources, inputs.label_counts, network, given.links.without)
-    designed = replace(given, nodes=nodes).design(list(map(losing_later, given.read(inputs))))
+    designed = replace(given, nodes=nodes).design(losing_later(given.read(inputs)))
     made = [each._replace(schedule=one) for each in designed for one in each.facts.failing(each.schedule, given.seed)]
     outcomes = [survivors_of(m.schedule, m.source, inputs.without, Property.connected in require) for m in made]
     schedules = [schedule for schedule, _ in outcomes]
@@ -195,7 +195,8 @@ def _networks(
     """Return each schedule with its network. `linked` is the network if it was already read."""
     read = cache(network.read)
     networks = [
-        _on_remaining_hosts(left, loss, network) or (left, linked or read(left.nodes)) for left, loss in outcomes
+        _on_remaining_hosts(left, loss, network) or (left, linked or read(left.nodes, tuple(left.names.removed)))
+        for left, loss in outcomes
     ]
     if network.model_size is not None and network.given is None:
         refuse("--model-size", "it requires a network: pass --bandwidth or --links")

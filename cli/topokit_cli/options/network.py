@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal
@@ -69,8 +70,8 @@ class NetworkOptions:
         """The flag by which the user gave a network, ``"--links"`` or ``"--bandwidth"``, or None if there is none."""
         return "--links" if self.links else "--bandwidth" if self.bandwidth else None
 
-    def read(self, nodes: int | None) -> Network | None:
-        """Return the network, which must have `nodes` nodes if given; None if the options describe no network."""
+    def read(self, nodes: int | None, removed: Sequence[int | str] = ()) -> Network | None:
+        """Return the network, or None. Without the hosts of `removed` nodes, it must have `nodes` nodes if given."""
         from topokit.network import Network, parse_size
 
         self._check()
@@ -81,7 +82,7 @@ class NetworkOptions:
         if parse_size(self.model_size, "the size of the model", of_model=True) <= 0:
             raise InputError("the size of the model must be positive, for instance 100MB")
         if self.links is not None:
-            return self._from_file(self.links, nodes)
+            return self._from_file(self.links, nodes, removed)
         if nodes is None:
             refuse("--nodes' / '-n", "pass the number of nodes")
         network = Network.uniform(
@@ -146,9 +147,16 @@ class NetworkOptions:
         network = Network.load(self.links, nodes=nodes, bandwidth=self.bandwidth, latency=self.latency, header=header)
         return self._with_window(network)
 
-    def _from_file(self, path: str, nodes: int | None) -> Network:
+    def _from_file(self, path: str, nodes: int | None, removed: Sequence[int | str]) -> Network:
         from topokit.network import without_hosts
+        from topokit.network.names import without_removed
 
+        if removed and not self.avoid:
+            with suppress(InputError):  # the file is then read again, for the right number of nodes
+                whole = self.load_links()
+                if (left := without_removed(whole, removed)).nodes == nodes:
+                    out.notes(path, whole.notes)
+                    return left
         network = self.load_links(None if self.avoid else nodes)
         out.notes(path, network.notes)
         if not self.avoid:
@@ -198,12 +206,12 @@ class TimingOptions:
         if self.model_size is not None:
             out.note(f"note: seconds are predicted for a model of {self.model_size}, but bytes are those of the run")
 
-    def network(self, nodes: int, headers: Sequence[str] = ()) -> Network | None:
+    def network(self, nodes: int, headers: Sequence[str] = (), removed: Sequence[int | str] = ()) -> Network | None:
         """Return the network, or None if the options describe none. `headers` are the values of ``--header``."""
         given: dict[str, Any] = {f.name: getattr(self, f.name, None) for f in fields(NetworkOptions)}
         given["header"] = headers
         given["model_size"] = "1MB"  # the runs know the size of their model, so any size will do here
-        return NetworkOptions(**given).read(nodes)
+        return NetworkOptions(**given).read(nodes, removed)
 
     def added_to(self, runs: Runs, network: Network | None) -> Runs:
         """Return the runs with their predicted seconds, if there is a network."""

@@ -125,7 +125,7 @@ def check_names(sources: Sequence[str], directed: bool | None, without: object) 
         why = "it only applies to an edge list; topologies such as ring and directed-ring have their own direction"
         refuse("--directed" if directed else "--undirected", why)
     if without and all(map(is_name, sources)):
-        refuse("--without", "it removes nodes from a graph: pass its file, or fewer --nodes")
+        refuse("--without", "it removes nodes from a graph: pass its file, or fewer --nodes; for --links, pass --avoid")
 
 
 def checked(sources: Sequence[Source]) -> list[Source]:

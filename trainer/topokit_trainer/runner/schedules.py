@@ -73,7 +73,7 @@ class Schedules:
         pairs = options.get("algorithm") in ASYNCHRONOUS and self.source(options).takes_weights
         name = self.name(options)
         if not (
-            pairs or self.source(options).inputs.has_failures or self.is_measured(options) or (name and name.is_drawn)
+            pairs or self.source(options).inputs.has_failures or self.measured(options) or (name and name.is_drawn)
         ):
             seed = 0
         if (key := (pairs, seed, _key(options, SCHEDULE))) not in self._made:
@@ -88,10 +88,10 @@ class Schedules:
             except InputError as error:
                 self._note(f"note: the seeds share one draw of the graph: {error}")
 
-    def is_measured(self, options: Mapping[str, Any]) -> bool:
-        """Return whether a run's links fail at the rates that came with its graph."""
+    def measured(self, options: Mapping[str, Any]) -> Hashable:
+        """Return the rates that came with a run's graph, if its links fail at them, and otherwise None."""
         facts = self.source(options).facts
-        return facts is not None and facts.measured is not None
+        return facts.measured.rows if facts and facts.measured else None
 
     def _make(self, options: Mapping[str, Any], pairs: bool, seed: int) -> Schedule:
         from topokit.facts import read_facts
@@ -160,7 +160,9 @@ def with_label_counts(options: Mapping[str, Any]) -> dict[str, Any]:
         raise InputError("--label-counts and --partition both split the data; pass only one of them")
     inputs = Inputs.of({"header": header}, options.get("partition") if given is None else given)
     if inputs.label_counts is None:
-        raise InputError("the roles of --header are for label counts; pass their file with --label-counts")
+        raise InputError(
+            "the roles of --header are for label counts; pass their file with --partition or --label-counts"
+        )
     counts = inputs.label_counts  # a file with a header is saved again, so that the run resumes without the header
     partition = PurePath(counts.origin) if counts.origin and not has_roles else partition_of_counts(counts)
     others = {name: value for name, value in options.items() if name != "header"}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from dataclasses import replace
-from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -48,6 +47,7 @@ from topokit_cli.printing.output import Ticker, out
 if TYPE_CHECKING:
     from topokit.analysis.table import Comparison
     from topokit.inputs import Inputs
+    from topokit.network import Network
     from topokit.pictures.bands import Band
 
 
@@ -153,7 +153,7 @@ def compare(
     check_names(names, links.directed, links.without)
     check_labels(labels, len(items))
     rules = weight_rules(weights) or None
-    size = _network_size(items, sizes, network, rules, inputs)
+    hosts = _network(items, sizes, network, rules, inputs)
     sigma, zeta = _gradient_spread(sigma, zeta, run)
     swept = len(sizes) > 1 or seeds > 1
     table = topokit.compare(
@@ -173,7 +173,7 @@ def compare(
         seeds=seeds,
         seed=seed,
         columns=None if columns is None else columns.split(","),
-        network=network.read(size),
+        network=hosts,
         message_bytes=network.model_size,
         sigma=sigma,
         zeta=zeta,
@@ -224,18 +224,15 @@ def _optimal(rules: list[str] | None) -> str | None:
     return next((rule for rule in rules or () if weightings()[rule].optimise is not None), None)
 
 
-def _network_size(
+def _network(
     items: list[Any], sizes: list[int], network: NetworkOptions, rules: list[str] | None, inputs: Inputs
-) -> int | None:
-    """Return the network's number of nodes: the first value of --nodes, or else the size of the first schedule."""
-    from topokit.names import Source
+) -> Network | None:
+    """Read the network for the first value of --nodes, or else for the nodes of the first schedule."""
+    from topokit.names import Source, removed_from
 
-    if sizes:
-        return sizes[0]
-    if not network.given:
-        return None
-    sources = (Source.read(item, inputs, rules[0] if rules else None) for item in items)
-    return next((each.nodes for each in chain(sources, [inputs.label_counts]) if each and each.nodes), None)
+    sources = [Source.read(item, inputs, rules[0] if rules else None) for item in items if network.given]
+    known = (each.nodes for each in (*sources, inputs.label_counts) if each and each.nodes)
+    return network.read(sizes[0] if sizes else next(known, None), removed_from(sources))
 
 
 def _gradient_spread(sigma: float | None, zeta: float | None, run: Path | None) -> tuple[float, float]:

@@ -67,7 +67,8 @@ def design(options: DesignOptions) -> None:
 
     With --for training, a network and --step-time, it ranks by the predicted time to a target loss, and says if outer
     steps are clearly faster. Every ranking for training prints the settings to train with. With -o best.json, it also
-    writes best-race/race.toml, on which `topokit train` compares the winner with its rivals and the baselines.
+    writes best-race/race.toml, on which `topokit train` compares the winner with its rivals and the baselines. A new
+    design replaces the race's files, and keeps any others.
 
     With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
     weights sdp, fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. After Ctrl-C or

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any
 
@@ -91,10 +92,10 @@ def read_request(options: DesignOptions) -> Request:
     if options.nodes is not None and options.graph is None:
         Request(options.nodes, **given)  # refuses too many nodes, before a network of that size is built
     facts, inputs = _read_files(options)
-    nodes = (
-        facts.names.nodes if facts else options.nodes or (inputs.label_counts.nodes if inputs.label_counts else None)
-    )
-    given |= _network(options, nodes)
+    nodes = facts.names.nodes if facts else options.nodes
+    if nodes is None and inputs.label_counts is not None and not options.network.avoid:
+        nodes = inputs.label_counts.nodes
+    given |= _network(options, nodes, facts.names.removed if facts else ())
     if nodes is None and given["network"] is None:
         refuse("--nodes' / '-n", "pass the number of nodes, or --graph FILE")
     keep = None if options.keep is None else read_schedule(options.keep)
@@ -130,11 +131,11 @@ def _faults_of_graph(options: DesignOptions) -> list[str]:
     return []
 
 
-def _network(options: DesignOptions, nodes: int | None) -> dict[str, Any]:
+def _network(options: DesignOptions, nodes: int | None, removed: Sequence[int | str]) -> dict[str, Any]:
     described, per_host = options.network, None
     if options.learn and described.given is None:
         # Without a network, a search uses --nodes-per-host to limit the edges between hosts.
         described, per_host = replace(described, nodes_per_host=None), described.nodes_per_host
-    network = described.read(nodes)
+    network = described.read(nodes, removed)
     hosts = None if described.links is None else described.load_links() if described.avoid else network
     return {"network": network, "message_bytes": described.model_size, "all_hosts": hosts, "nodes_per_host": per_host}

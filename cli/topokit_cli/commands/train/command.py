@@ -287,7 +287,7 @@ def train(
 
 def _network_of(runs: Sequence[Run], timing: TimingOptions, headers: Sequence[str]) -> Network | None:
     """Return the network for predicted seconds. A run that does not fit it is refused before any training."""
-    network = timing.network(runs[0].schedule.nodes, headers)
+    network = timing.network(runs[0].schedule.nodes, headers, runs[0].schedule.names.removed)
     if network is not None:
         from topokit_trainer.runner.record.predicted import require_links
 

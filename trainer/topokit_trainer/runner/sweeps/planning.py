@@ -135,7 +135,7 @@ def expand(
         combinations = _distributed(combinations, schedules, note)
     validate = _needs_validation(combinations, criterion)
     runs: dict[str, Run] = {}
-    are_equal = all(schedules.is_measured(options) for _, options in combinations)
+    are_equal = len({schedules.measured(options) for _, options in combinations}) == 1
     for method, options in combinations:
         own = own_parts(options, parts)
         settings = {name: value for name, value in options.items() if name not in own}
@@ -147,8 +147,8 @@ def expand(
         if plotted and "eval_every" not in options:
             config = replace(config, eval_every=_interval_for_curves(config))
         run = replace(_named(method, options, config, schedules), parts=own, criterion=criterion)
-        if not are_equal and schedules.is_measured(options):  # no option shows that only these links fail
-            run = replace(run, method=f"{run.method}, lossy links", label=f"{run.label}, lossy links")
+        if not are_equal and schedules.measured(options):  # no option shows that the failures differ
+            run = replace(run, method=f"{run.method}, own loss rates", label=f"{run.label}, own loss rates")
         if method.varies("seed") and config.seed == method.values["seed"][0]:
             schedules.note_unseeded(options)
         # Combinations that differed only in an ignored option become one run.
