@@ -55,6 +55,11 @@ def record_functions(*, enabled: bool) -> None:
     torch._C._autograd._enable_record_function(enabled)
 
 
+def register_ranks(group: Any, ranks: list[int]) -> None:
+    """Record the global ranks of a process group that was not created by ``new_group``."""
+    torch.distributed.distributed_c10d._world.pg_group_ranks[group] = {rank: k for k, rank in enumerate(ranks)}
+
+
 def register_gloo(group: Any, gloo: Any) -> None:
     """Register gloo as the backend of a process group written in Python.
 

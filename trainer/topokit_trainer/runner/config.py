@@ -251,7 +251,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             text = f"{help_of(f)} (default: {'none' if f.default is None else f.default})"
             # A type would turn an `Automatic` default into a plain text.
             accepted: dict[str, Any] = {"choices": CHOICES[f.name]} if f.name in CHOICES else {"type": TYPES[f.name]}
-            add(flag(f.name), *(["-o"] if f.name == "out" else []), default=f.default, help=text, **accepted)
+            add(*(["-o"] if f.name == "out" else []), flag(f.name), default=f.default, help=text, **accepted)
 
 
 def config_from_arguments(values: Mapping[str, Any] | argparse.Namespace) -> TrainConfig:

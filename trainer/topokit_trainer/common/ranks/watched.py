@@ -55,7 +55,7 @@ def _twin_of(group: dist.ProcessGroup, timeout: timedelta) -> dist.ProcessGroup:
     store = PrefixStore(f"topokit messages {name[0]}", torch_private.default_store())
     twin = dist.ProcessGroup(store, group.rank(), len(ranks))
     torch_private.register_gloo(twin, dist.ProcessGroupGloo(store, group.rank(), len(ranks), timeout))
-    dist.distributed_c10d._world.pg_group_ranks[twin] = {rank: index for index, rank in enumerate(ranks)}
+    torch_private.register_ranks(twin, ranks)
     return twin
 
 
