@@ -16,7 +16,7 @@ from topokit_trainer.mixer.hooks import WeakHook, remove_lone_hooks
 from topokit_trainer.mixer.model_tensors import calls_step_hooks
 from topokit_trainer.mixer.replica import Replica
 
-WATCHED = 8  # the largest number of parameters with a checksum
+WATCHED = 4  # the most parameters with a checksum, each of which costs two kernels per step
 INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
