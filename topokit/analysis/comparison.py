@@ -171,8 +171,7 @@ def compare(
         search.say(f"analysed {len(rows)} of {total * max(len(failures), 1)} schedules")
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
     left_out += _notes_on_gaps(rows, chosen) + _notes_on_estimates(rows, chosen)
-    if network is not None and size is not None and not (failures or any(facts.measured for _, facts in designed)):
-        # An all-reduce needs every message.
+    if network is not None and size is not None and _has_all_reduce(designed, failures, left_out):
         rows += all_reduce_rows(schedules, network, size, sigma, zeta, left_out)
     notes = (*_notes_on_input(rows), *_notes_on_failures(rows, goal), *left_out, *unseen_notes(counts, label_counts))
     shown = _shown_columns(rows, schedules, chosen, swept, goal)
@@ -218,6 +217,14 @@ def _failure_cells(inputs: Inputs) -> list[dict[str, Any]]:
     links = [name_of_losses(each) if has_own_rates(each) else each for each in inputs.link_failures]
     given = {name: each for name, each in (("link_failures", links), ("node_failures", inputs.node_failures)) if each}
     return [dict(zip(given, values, strict=True)) for values in product(*given.values()) if values]
+
+
+def _has_all_reduce(designed: Sequence[Designed], failures: Sequence[object], left_out: list[str]) -> bool:
+    """Return whether no link fails, as an all-reduce needs. If measured rates prevent it, add a note to `left_out`."""
+    if any(facts.measured for _, facts in designed):
+        left_out.append("the all-reduce was left out, because it needs every message")
+        return False
+    return not failures
 
 
 def _shows_distance(chosen: Sequence[Column]) -> bool:

@@ -43,15 +43,18 @@ def _hardest_rows(table: Comparison) -> tuple[list[Compared], str]:
         if most := max(values, key=lambda value: 1 if isinstance(value, str) else value, default=0):
             rows = [row for row in rows if row.cells[column.key] == most]
             conditions.append(f"{column.heading} {f'as in {most}' if isinstance(most, str) else f'of {100 * most:g}%'}")
-    if CONDITIONS in table.columns:
-        conditions.append("failures that differ between the rows")
-    elif not any(column in table.columns for column in FAILURES) and all(map(_fails, rows)):
-        conditions.append("the same failures in all rows" if rows[1:] else "its failures")
+    conditions += _own_failures(table)
     return rows, f"With {' and '.join(conditions)}, " if conditions else ""
 
 
-def _fails(row: Compared) -> bool:
-    return row.schedule is not None and row.schedule.kind == "failures"
+def _own_failures(table: Comparison) -> list[str]:
+    """Describe the failures that came with the rows, and that no option shows."""
+    if CONDITIONS in table.columns:
+        return ["failures that differ between the rows"]
+    all_fail = all(row.schedule is not None and row.schedule.kind == "failures" for row in table.compared)
+    if not all_fail or any(column in table.columns for column in FAILURES):
+        return []
+    return ["the same failures in all rows" if table.compared[1:] else "its failures"]
 
 
 def _by_name(rows: Sequence[Compared]) -> dict[str, list[Compared]]:

@@ -110,6 +110,10 @@ class SearchResult:
     metrics: list[Metrics]
 
 
+def _seed_of(schedule: Schedule, default: int) -> int:
+    return (schedule.origin.seed or 0) if schedule.origin.is_drawn else default
+
+
 def plan_search(schedule: Schedule, *, all_powers: bool = False, seed: int = 0) -> SearchPlan:
     """Plan the runs of a search, from a teleportation schedule or from a named topology for the active nodes.
 
@@ -131,7 +135,7 @@ def plan_search(schedule: Schedule, *, all_powers: bool = False, seed: int = 0) 
     if name and TOPOLOGIES.knows(name):
         family, fixed = TOPOLOGIES.resolve(name)  # a name such as base-2 fixes a parameter
         usual = {**family.parameters, **fixed}
-    seed = (schedule.origin.seed or 0) if schedule.origin.is_drawn else seed
+    seed = _seed_of(schedule, seed)
     if name == "teleportation":
         name, parameters = parameters.get("inner", usual["inner"]), {}
     if name is None:
