@@ -62,8 +62,10 @@ def words_of(without: Without | None) -> tuple[str, ...]:
     return () if without is None else tuple(map(str, without if isinstance(without, Iterable) else [without]))
 
 
-def are_removed(words: Iterable[str], names: NodeNames) -> bool:
+def are_removed(words: Collection[str], names: NodeNames) -> bool:
     """Return whether the nodes of ``--without`` were removed before a schedule was designed."""
+    if not words:  # spelling the names of millions of nodes would take gigabytes
+        return True
     aliases = (names.aliases.get(str(name), name) for name in names.removed)
     gone = {STRAYS, *map(spelled, (*names.removed, *aliases))}.difference(*names.spellings)
     return gone.issuperset(map(spelled, words))
