@@ -32,6 +32,8 @@ QUOTED = {
 }
 LABELS = {
     "QG-DSGDm": "QG-DSGDm",
+    "uncorrected ring": "ring, uncorrected",
+    "uncorrected pairs": "alternating pairs, uncorrected",
     "uncorrected": "design, uncorrected",
     "corrected ring": "ring, corrected",
     "blind": "blind design, corrected",

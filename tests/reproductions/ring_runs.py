@@ -9,10 +9,12 @@ from functools import cache
 from hashlib import sha256
 from pathlib import Path
 
+import numpy as np
 import torch
 from training_runs import DOCS, Result, Run, rounded
 
 from topokit import Schedule, design, recommend
+from topokit.learned.rounds.simple import with_common_weight
 from topokit.skew import as_label_counts
 from topokit_trainer import Data, TrainConfig, train
 from topokit_trainer.runner.local.data import fashion_mnist, split_validation
@@ -39,6 +41,8 @@ METHODS = {
     "corrected ring": Method("ring", 0.04, {"correct_drift": True}),
     "uncorrected": Method("informed", 0.02, {}),
     "blind": Method("blind", 0.04),
+    "uncorrected ring": Method("ring", 0.02, {}),
+    "uncorrected pairs": Method("pairs", 0.04, {}),
     "QG-DSGDm": Method("ring", 0.08, {"momentum_mixing": "quasi-global"}),
     "all-reduce": Method("ring", 0.04, {"algorithm": "allreduce"}),
 }
@@ -67,7 +71,10 @@ def run_of(method: str, alpha: float, seed: int, lr: float, scored_on: str = TES
 
 def schedule_and_settings(run: Run) -> tuple[Schedule, dict]:
     settings = METHODS[run.method].settings
-    if run.topology not in ("informed", "blind"):
+    if run.topology == "pairs":
+        links = np.sort([(node, (node + 1) % NODES) for node in range(NODES)])
+        return with_common_weight("alternating-pairs", NODES, [links[::2], links[1::2]], 0.5), settings
+    if run.topology == "ring":
         return design("ring", NODES), settings
     counts = COUNTS / run.partition if run.topology == "informed" else None
     best = recommend(design("ring", NODES), goal="training", max_degree=1, label_counts=counts).best
