@@ -1,14 +1,17 @@
-"""The gain of the drift correction, which follows from a schedule's spectrum.
+"""The scale and the gain of the drift correction, which follow from a schedule's spectrum.
 
 Nodes with different data drift apart between rounds. Each node learns a correction d from what the rounds undo:
 
     y = x + d,    x+ = W y,    d+ = (1 - leak) d + gain (W y - y)
 
 Exact diffusion has the gain 1 and no leak. That is unstable on most directed and changing schedules, so the gain here
-is a fraction of the largest one for which this linear system is stable.
+is a fraction of the largest one for which this linear system is stable. W is the product of a step's rounds.
 
 Along an eigenvector of a symmetric W with the eigenvalue l, the system has the determinant (1 - leak) l and the trace
 l + 1 - leak - gain (1 - l). It is stable for gain < (2 - leak)(1 + l)/(1 - l). Other schedules are simulated.
+
+Weights above 1/2 partly swap two models. That helps plain steps, but allows only a small gain, so the correction
+scales such weights towards the identity.
 """
 
 from __future__ import annotations
@@ -16,23 +19,29 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil
+from typing import Any
 
 import numpy as np
 from scipy import sparse
 
-from topokit.convergence.stability import MOST_STEPS, TARGET, Scaling, scaling_for, smallest_eigenvalue
+from topokit.convergence.stability import MOST_STEPS, SHRINK, TARGET, Scaling, scaling_for, smallest_in_step
 from topokit.errors import InputError
 from topokit.kinds import Kind
+from topokit.kinds.steps import Product, check_rounds_per_step, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray
 from topokit.spectral import is_symmetric
 
 LEAK = 0.02
 LEAST_LIMIT = 4 * LEAK  # a smaller gain corrects little, and its instability grows too slowly to be simulated
 MOST_LIMIT = 2.0  # half of it is the gain of exact diffusion
+# On five graphs, training was best with about this limit, and got worse if the scale had to be lower than this for it.
+GOOD_LIMIT, GOOD_SCALE = 0.5, 0.65
+LEAST_SCALE = 0.5  # this turns a swap into a mean
 TRIED_GAINS = np.geomspace(LEAST_LIMIT, MOST_LIMIT, 32).round(3)
-DRAWN_ROUNDS = 100  # of a random schedule; the simulation repeats them
+DRAWN_STEPS = 100  # of a random schedule; the simulation repeats them
 SIMULATED_STEPS = 300  # in each half of a simulation
 GROWTH = 1.2  # of the disagreement in the second half, above which a gain counts as unstable
+DENSE_NODES = 64  # up to here, a dense product takes less time than calling a sparse one
 ROUNDING = 1e-9  # a smaller disagreement has vanished
 
 
@@ -52,8 +61,17 @@ class DriftRule:
         # An overlapped step shares the stability margin with the correction, and Adam's steps use most of it.
         return self.limit / (6 if overlaps and adaptive else 2)
 
+    def to_dict(self) -> dict[str, Any]:
+        """Return plain values for a checkpoint, so that a resumed run keeps its scale and its gain."""
+        return {"scale": self.scaling.scale, "fault": self.scaling.fault, "limit": self.limit}
 
-def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True) -> DriftRule:
+    @classmethod
+    def from_dict(cls, saved: dict[str, Any]) -> DriftRule:
+        """Undo `to_dict`."""
+        return cls(Scaling(saved["scale"], saved["fault"]), saved["limit"])
+
+
+def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True, rounds_per_step: int = 1) -> DriftRule:
     """Return how the trainer corrects drift on a schedule.
 
     Parameters
@@ -63,7 +81,11 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True) -> DriftRul
     name : str
         The schedule's name, for the error message.
     scale_weights : bool
-        Whether to raise the smallest eigenvalue to -1/3 first, which allows a larger gain.
+        Whether to scale the weights towards the identity where that allows a larger gain. The smallest eigenvalue is
+        then at least -1/3, and weights above 1/2 shrink until the gain is 1/4, usually by at most a third. A
+        period that averages exactly keeps such weights.
+    rounds_per_step : int
+        The rounds that follow each step. The scale applies to each of them.
 
     Raises
     ------
@@ -76,16 +98,56 @@ def drift_rule(rule: Kind, name: str, *, scale_weights: bool = True) -> DriftRul
     >>> drift_rule(design("ring", 8).rule, "ring").gain()
     0.495
     """
-    scaling = scaling_for(rule, TARGET, TARGET) if scale_weights else Scaling()
-    limit = largest_gain(rule, scaling.scale)
-    if limit < LEAST_LIMIT:
+    steps = Steps(rule, check_rounds_per_step(rounds_per_step))
+    found = _with_best_scale(steps) if scale_weights else DriftRule(Scaling(), steps.largest_gain(1.0))
+    if found.limit < LEAST_LIMIT:
         advice = (
             "train without it, or use a fixed undirected graph or 'one-peer-exponential'"
             if scale_weights
             else "turn on the scaling of the weights"
         )
         raise UncorrectableError(f"the drift correction is unstable on {name}, even with a small gain; {advice}")
-    return DriftRule(scaling, limit)
+    return found
+
+
+def unsaved_drift_rule(rule: Kind, *, scale_weights: bool = True) -> DriftRule:
+    """Return the rule of a checkpoint that does not hold one. Topokit 0.10 and earlier scaled only for the eigenvalue.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> unsaved_drift_rule(design("hypercube", 16).rule).scaling.scale
+    0.83
+    """
+    scaling = scaling_for(rule, TARGET, TARGET) if scale_weights else Scaling()
+    return DriftRule(scaling, largest_gain(rule, scaling.scale))
+
+
+def _with_best_scale(steps: Steps) -> DriftRule:
+    """Lower the scale for the smallest eigenvalue, and then as long as the gain is small and grows with that."""
+    target = -((-TARGET) ** (1 / steps.rounds_per_step))  # of one round
+    is_single = steps.rounds_per_step == 1
+    scaling = scaling_for(steps.rule, target, target) if is_single or steps.is_fixed else Scaling()
+    best, scale = DriftRule(scaling, steps.largest_gain(scaling.scale)), scaling.scale
+    if best.limit >= LEAST_LIMIT and scale == 1 and _averages_exactly(steps.rule):
+        return best  # `base-2` trains worse if it loses that for a larger gain
+    while best.limit < GOOD_LIMIT and (not is_single or scale * steps.largest_weight > 0.5):
+        scale = round(SHRINK * scale, 2)
+        if scale < (GOOD_SCALE if best.limit >= 2 * LEAST_LIMIT else LEAST_SCALE):
+            break
+        if (limit := steps.largest_gain(scale)) > best.limit:
+            best = DriftRule(Scaling(scale, scaling.fault or "has large weights"), limit)
+    return best
+
+
+def _averages_exactly(rule: Kind) -> bool:
+    """Return whether a round ends a random disagreement. A long period can also make it tiny, but only gradually."""
+    values = np.random.RandomState(0).standard_normal(rule.nodes)
+    for t in range(min(rule.period or 0, MOST_STEPS)):
+        values = rule.round(t).operator @ ((values - values.mean()) / np.ptp(values))
+        if np.ptp(values) < ROUNDING:
+            return True
+    return False
 
 
 def largest_gain(rule: Kind, scale: float = 1.0, leak: float = LEAK) -> float:
@@ -100,40 +162,72 @@ def largest_gain(rule: Kind, scale: float = 1.0, leak: float = LEAK) -> float:
     >>> largest_gain(design("hypercube", 16).rule, leak=0)
     0.5
     """
-    if rule.period == 1 and is_symmetric(rule.round(0)):
-        smallest = min(1 - scale * (1 - smallest_eigenvalue(rule.round(0))), 0.5)  # above that, all gains are stable
-        return min(round((2 - leak) * (1 + smallest) / (1 - smallest), 3), MOST_LIMIT)
-    identity = sparse.eye_array(rule.nodes, format="csr")
-    count = min(rule.period or DRAWN_ROUNDS, MOST_STEPS)
-    changes = [scale * (rule.round(t).to_csr() - identity) for t in range(count)]
-    halfway, last = _disagreements(changes * ceil(SIMULATED_STEPS / count), leak)
-    is_stable = np.isfinite(last) & (last <= GROWTH * halfway + ROUNDING)
-    if rule.period is None:
-        is_stable &= _limit_with_pauses(changes) >= TRIED_GAINS
-    return float(TRIED_GAINS[np.logical_and.accumulate(is_stable)].max(initial=0))
+    return Steps(rule, 1).largest_gain(scale, leak)
 
 
-def _limit_with_pauses(changes: Sequence[sparse.csr_array]) -> float:
-    """Return the limit in mean square for two nodes that average as rarely as the least active node.
+class Steps:
+    """The training steps of one period, or the first ones of a random schedule."""
 
-    A correction overshoots during a long random pause. Such pauses are too rare for the simulation to show them.
-    """
-    activity = np.mean([matrix.diagonal() != 0 for matrix in changes], axis=0).min()
-    return float(2 * activity / (2 - activity))
+    def __init__(self, rule: Kind, rounds_per_step: int) -> None:
+        self.rule, self.rounds_per_step = rule, rounds_per_step
+        self.is_fixed = rule.period == 1 and is_symmetric(rule.round(0))
+        self.count = min(period_in_steps(rule.period, rounds_per_step) or DRAWN_STEPS, MOST_STEPS)
+        used = self.count * rounds_per_step
+        self._rounds = [rule.round(t) for t in range(min(rule.period or used, used))]
+
+    @property
+    def largest_weight(self) -> float:
+        """The largest weight that a node gives to a peer."""
+        return max(float(W.weight[W.target != W.source].max(initial=0)) for W in self._rounds)
+
+    def products(self, scale: float) -> list[Any]:
+        """Return an operator for each step, which applies its scaled rounds."""
+        nodes = self.rule.nodes
+        identity: Any = np.eye(nodes) if nodes <= DENSE_NODES else sparse.eye_array(nodes, format="csr")
+        matrices = (W.to_dense() if nodes <= DENSE_NODES else W.to_csr() for W in self._rounds)
+        own = (1 - scale) * identity
+        products = map(Product, self._by_step([W if scale == 1 else scale * W + own for W in matrices]))
+        return [product @ identity if nodes <= DENSE_NODES else product for product in products]
+
+    def largest_gain(self, scale: float, leak: float = LEAK) -> float:
+        """Return `largest_gain` for these steps."""
+        if self.is_fixed:
+            # Above the eigenvalue 0.5, all gains are stable.
+            smallest = min(smallest_in_step(self._rounds[0], scale, self.rounds_per_step), 0.5)
+            return min(round((2 - leak) * (1 + smallest) / (1 - smallest), 3), MOST_LIMIT)
+        steps = self.products(scale) * ceil(SIMULATED_STEPS / self.count)
+        halfway, last = _disagreements(steps, self.rule.nodes, leak)
+        is_stable = np.isfinite(last) & (last <= GROWTH * halfway + ROUNDING)
+        if self.rule.period is None:
+            is_stable &= self._limit_with_pauses() >= TRIED_GAINS
+        return float(TRIED_GAINS[np.logical_and.accumulate(is_stable)].max(initial=0))
+
+    def _limit_with_pauses(self) -> float:
+        """Return the limit in mean square for two nodes that average as rarely as the least active node.
+
+        A correction overshoots during a long random pause. Such pauses are too rare for the simulation to show them.
+        """
+        mixes = [np.bincount(W.target, W.weight * (W.target == W.source), W.nodes) != 1 for W in self._rounds]
+        activity = np.any(self._by_step(mixes), axis=1).mean(axis=0).min()
+        return float(2 * activity / (2 - activity))
+
+    def _by_step(self, of_rounds: list[Any]) -> list[list[Any]]:
+        steps = (rounds_of_step(step, self.rounds_per_step) for step in range(self.count))
+        return [[of_rounds[t % len(of_rounds)] for t in step] for step in steps]
 
 
-def _disagreements(changes: Sequence[sparse.csr_array], leak: float) -> list[FloatArray]:
-    """Simulate all `TRIED_GAINS`. Return the norms of their states after one and two passes over the matrices W - I."""
+def _disagreements(steps: Sequence[Any], nodes: int, leak: float) -> list[FloatArray]:
+    """Simulate all `TRIED_GAINS`. Return the norms of their states after one and two passes over the steps."""
     noise = np.random.RandomState(0)  # unlike a Generator, it draws the same numbers in all versions of NumPy
-    start = noise.standard_normal((changes[0].shape[0], 1))
+    start = noise.standard_normal((nodes, 1))
     x = np.tile(start - start.mean(), len(TRIED_GAINS))
     d = np.zeros_like(x)
     norms = []
     with np.errstate(over="ignore", invalid="ignore"):
         for _ in range(2):
-            for matrix in changes:
+            for W in steps:
                 x += d
-                change = matrix @ x
+                change = W @ x - x
                 x += change
                 d *= 1 - leak
                 d += TRIED_GAINS * change

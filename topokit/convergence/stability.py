@@ -29,6 +29,7 @@ from topokit.graphs.adjacency import as_csr, largest_row_sum
 from topokit.kinds import Cyclic, Kind, Sampled
 from topokit.kinds.failing import Failing
 from topokit.kinds.faults import first_fault
+from topokit.kinds.steps import rounds_of_step
 from topokit.matrix import FloatArray, MixingMatrix
 from topokit.spectral import DENSE_LIMIT, Interval, is_symmetric
 from topokit.spectral.groups import group_shape, group_symbol
@@ -57,7 +58,7 @@ AMPLIFIES = (
     "training can diverge; use it only to agree on values, and choose a schedule with `topokit design --for training`"
 )
 
-Mix: TypeAlias = Callable[[Any], Any]  # applies one round to an array with one value per node
+Mix: TypeAlias = Callable[[Any], Any]  # applies the rounds of a step to an array with one value per node
 
 
 @dataclass(frozen=True)
@@ -97,6 +98,19 @@ def smallest_eigenvalue(matrix: MixingMatrix) -> float:
         ends = lanczos(lambda x: W @ x, matrix.nodes, within, lambda low, _, width: low.width > width, work, goal)
         value = ends.low.upper
     return round(value, DIGITS) + 0.0  # the sum turns -0 into 0
+
+
+def smallest_in_step(matrix: MixingMatrix, scale: float, rounds_per_step: int) -> float:
+    """Return the smallest eigenvalue of a power of a scaled symmetric matrix; for an even power, a lower bound.
+
+    Examples
+    --------
+    >>> swap = MixingMatrix.from_matrix([[0, 1], [1, 0]])
+    >>> [smallest_in_step(swap, 0.75, rounds) for rounds in (1, 2, 3)]
+    [-0.5, 0.0, -0.125]
+    """
+    smallest = 1 - scale * (1 - smallest_eigenvalue(matrix))
+    return (smallest if rounds_per_step % 2 else max(smallest, 0.0)) ** rounds_per_step
 
 
 def towards_identity(matrix: MixingMatrix, scale: float) -> MixingMatrix:
@@ -225,7 +239,9 @@ def _is_stable(rule: Kind, scale: float, eigenvalue: float, momentum: float) -> 
     return stays_bounded(rule, step, 2, scale=scale, steps=FEWEST_STEPS)
 
 
-def quasi_global_instability(rule: Kind, name: str, momentum: float = MOMENTUM, scale: float = 1.0) -> str:
+def quasi_global_instability(
+    rule: Kind, name: str, momentum: float = MOMENTUM, scale: float = 1.0, rounds_per_step: int = 1
+) -> str:
     """Say that quasi-global momentum can diverge on a schedule, or return an empty string if it is stable.
 
     This momentum repeats the change that a round has made, so a lower learning rate does not help.
@@ -241,13 +257,19 @@ def quasi_global_instability(rule: Kind, name: str, momentum: float = MOMENTUM, 
         mixed = mix(x - FLAT * x - momentum * m - (1 - momentum) * noise)
         return mixed, momentum * m + (1 - momentum) * (x - mixed)
 
-    if stays_bounded(rule, step, 2, scale=scale):
+    if stays_bounded(rule, step, 2, scale=scale, rounds_per_step=rounds_per_step):
         return ""
     return f"quasi-global momentum can diverge on the schedule {name}, at any learning rate; keep the momentum local"
 
 
 def stays_bounded(
-    rule: Kind, step: Callable[..., tuple[Any, ...]], states: int, *, scale: float = 1.0, steps: int = PATIENT_STEPS
+    rule: Kind,
+    step: Callable[..., tuple[Any, ...]],
+    states: int,
+    *,
+    scale: float = 1.0,
+    steps: int = PATIENT_STEPS,
+    rounds_per_step: int = 1,
 ) -> bool:
     """Simulate a linear method on the scaled rounds, and return whether its models stay bounded.
 
@@ -262,17 +284,20 @@ def stays_bounded(
     """
     # Of one symmetric matrix, only the eigenvector with the smallest eigenvalue is simulated.
     is_fixed = rule.period == 1 and is_symmetric(rule.round(0))
-    fixed = partial(np.multiply, 1 - scale * (1 - smallest_eigenvalue(rule.round(0)))) if is_fixed else None
+    fixed = partial(np.multiply, smallest_in_step(rule.round(0), scale, rounds_per_step)) if is_fixed else None
     noise = np.random.RandomState(0)  # unlike a Generator, it draws the same numbers in all versions of NumPy
     state = tuple(np.zeros((states, rule.nodes)))
     for t in range(min(max(steps, rule.period), MOST_STEPS) if rule.period else FEWEST_STEPS):
         # New noise in every step also reveals a stretch of unstable rounds late in a long period.
-        state = step(fixed or partial(_mixed, rule.round(t), scale), noise.standard_normal(rule.nodes), *state)
+        mix = fixed or partial(_mixed, [rule.round(k) for k in rounds_of_step(t, rounds_per_step)], scale)
+        state = step(mix, noise.standard_normal(rule.nodes), *state)
         if np.abs(state[0]).max() > EXPLODED:
             return False
     return True
 
 
-def _mixed(W: MixingMatrix, scale: float, values: FloatArray) -> FloatArray:
-    """Apply a scaled round, without building a sparse matrix for a single product."""
-    return (1 - scale) * values + scale * np.bincount(W.target, W.weight * values[W.source], W.nodes)
+def _mixed(rounds: list[MixingMatrix], scale: float, values: FloatArray) -> FloatArray:
+    """Apply scaled rounds, without building a sparse matrix for a single product."""
+    for W in rounds:
+        values = (1 - scale) * values + scale * np.bincount(W.target, W.weight * values[W.source], W.nodes)
+    return values

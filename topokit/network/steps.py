@@ -7,8 +7,8 @@ links, network cards and uplinks with the other messages of its round, as in `to
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import chain
-from math import ceil
+from itertools import chain, cycle, islice
+from math import ceil, lcm
 from typing import Literal, NamedTuple, get_args
 
 import numpy as np
@@ -17,6 +17,7 @@ from numpy.typing import ArrayLike
 from topokit.convergence.messages import rounds_looked_at
 from topokit.errors import InputError
 from topokit.kinds import Pairwise
+from topokit.kinds.steps import check_rounds_per_step
 from topokit.kinds.trees import Tree
 from topokit.matrix import FloatArray, IntArray
 from topokit.matrix.traffic import MessageList
@@ -47,15 +48,16 @@ def seconds_per_step(
     overlap: bool = False,
     waiting: Waiting = "mixer",
     early: bool = True,
+    rounds_per_step: int = 1,
 ) -> float:
-    """Predict the mean seconds of a training step with one round of a schedule, in a long run.
+    """Predict the mean seconds of a training step with its rounds of a schedule, in a long run.
 
     Parameters
     ----------
     schedule, network, message_bytes
         As in `round_seconds`, which also lists the errors.
     step_seconds : str or float, default 0
-        The compute time between two rounds: "120ms", or seconds.
+        The compute time of a step: "120ms", or seconds.
     overlap : bool, default False
         Whether the messages travel during the computation, as with ``start()`` and ``finish()``.
     waiting : {"mixer", "warm", "published"}
@@ -68,6 +70,8 @@ def seconds_per_step(
         Whether receivers ask up to four rounds early, as in plain gossip: within 64 MiB of buffers, and while rounds
         last less than 6 round trips, or 1.5 if the peers change. The network must have round trips of 10 ms or more.
         With compressors and outer steps, receivers ask when the round begins.
+    rounds_per_step : int, default 1
+        The rounds that follow each step. Several rounds cannot overlap with the computation.
 
     Notes
     -----
@@ -86,17 +90,21 @@ def seconds_per_step(
     """
     if waiting not in get_args(Waiting):
         raise InputError(f"waiting is {waiting!r}; expected 'mixer', 'warm' or 'published'")
+    if check_rounds_per_step(rounds_per_step) > 1 and overlap:
+        raise InputError("several rounds per step cannot overlap with the computation; omit one of the two")
     size = parse_size(message_bytes, "the size of a message")
     compute = parse_seconds(step_seconds, "the time of a step")
     if schedule.trees is None and not isinstance(schedule.rule, Pairwise):
         rounds = [schedule.rule.phases(t) for t in rounds_looked_at(schedule.rule)]
         clocks = Clocks(network_of(schedule, network), rounds, size, waiting)
-        return clocks.seconds(compute, overlap=overlap, early=early and schedule.kind != "teleport")
+        return clocks.seconds(
+            compute, overlap=overlap, early=early and schedule.kind != "teleport", rounds_per_step=rounds_per_step
+        )
     cost = round_seconds(schedule, network, size)
     exchange = cost.seconds
     if schedule.trees is not None and waiting != "published":
         exchange += tree_handshake(schedule.trees, cost.latency)
-    return max(compute, exchange) if overlap else compute + exchange
+    return max(compute, exchange) if overlap else compute + rounds_per_step * exchange
 
 
 def tree_handshake(trees: Sequence[Tree], latency: float) -> float:
@@ -167,8 +175,9 @@ class Clocks:
         connection = np.searchsorted(self._connections, self._pairs(messages))
         return _Phase(source, target, connection, transfer, blocked, latency, back, trips, overhead)
 
-    def seconds(self, compute: float, *, overlap: bool = False, early: bool = False) -> float:
-        """Return the mean seconds of a round with its `compute` seconds, which precede it or `overlap` it."""
+    def seconds(self, compute: float, *, overlap: bool = False, early: bool = False, rounds_per_step: int = 1) -> float:
+        """Return the mean seconds of a step, whose `compute` seconds precede its rounds or `overlap` them."""
+        rounds = lcm(len(self._rounds), rounds_per_step)
         clocks = np.zeros(self._network.nodes)
         last_sent = np.zeros(self._connections.size)  # when each connection has fallen idle
         ahead = self._ahead * (early and self._waiting != "published")
@@ -176,12 +185,12 @@ class Clocks:
         lasted = np.zeros((EARLY_ROUNDS, ahead.size))  # the seconds of its latest rounds
         lasted[0] = np.inf
         nodes = np.arange(ahead.size)
-        periods = ceil(SIMULATED / len(self._rounds))
+        periods = ceil(SIMULATED / rounds)
         ends, before, steady = [], clocks, 0
         for _ in range(2 * periods):
             start = clocks
-            for phases in self._rounds:
-                ready = clocks + compute
+            for t, phases in enumerate(islice(cycle(self._rounds), rounds)):
+                ready = clocks if t % rounds_per_step else clocks + compute
                 clocks = clocks if overlap else ready
                 begun[1:] = begun[:-1]
                 begun[0] = clocks
@@ -192,13 +201,13 @@ class Clocks:
                 lasted[1:] = lasted[:-1]
                 lasted[0] = clocks - begun[0]
             gain = clocks - start
-            steady = steady + len(self._rounds) if np.ptp([gain, before]) <= 1e-12 * gain.max() else 0
+            steady = steady + rounds if np.ptp([gain, before]) <= 1e-12 * gain.max() else 0
             # All clocks have advanced equally, for as long as nodes take to begin asking early, and a request is early.
             if steady >= len(begun) + EARLY_ROUNDS * ahead.any():
-                return float(gain.max()) / len(self._rounds)
+                return float(gain.max()) / rounds * rounds_per_step
             before = gain
             ends.append(float(clocks.max()))
-        return (ends[-1] - ends[periods - 1]) / periods / len(self._rounds)
+        return (ends[-1] - ends[periods - 1]) / periods / rounds * rounds_per_step
 
     def _after(self, phase: _Phase, clocks: FloatArray, asked: FloatArray, last_sent: FloatArray) -> FloatArray:
         """Return the clocks after a phase, given when its receivers `asked`, and update `last_sent`."""

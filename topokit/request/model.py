@@ -20,6 +20,7 @@ from topokit.graphs.sketch import names_in
 from topokit.graphs.strays import names_of
 from topokit.inputs import Inputs, Keywords
 from topokit.kinds.link_losses import LinkLosses
+from topokit.kinds.steps import check_rounds_per_step
 from topokit.matrix import Graph
 from topokit.names import LEARNED, ScheduleLike, as_schedule, is_name
 from topokit.network import parse_seconds
@@ -131,6 +132,7 @@ class Request(Place, Learn, Choice, Problem):  # dataclasses take the fields of 
             raise InputError(f"the argument 'fewest' is {self.fewest!r}; expected one of {', '.join(get_args(Fewest))}")
         if self.waiting not in get_args(Waiting):
             raise InputError(f"waiting is {self.waiting!r}; expected one of {', '.join(get_args(Waiting))}")
+        check_rounds_per_step(self.rounds_per_step, self.caller.name("rounds_per_step"))
         parse_seconds(self.step_seconds or 0, "the time of a step")
         if self.network is not None:
             require_nodes(self.nodes, self.network)

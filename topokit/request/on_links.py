@@ -142,9 +142,11 @@ def topologies(judge: Judge) -> Iterator[Candidate]:
 def learned_rounds(request: Request, peers: int, time_limit: float, *, edges: IntArray | None = None) -> Schedule:
     """Search for rounds on `edges`, or on all links that go both ways, with all that the request knows."""
     counts = request.label_counts if request.form.for_training else None
-    memory = MEMORY if request.form.for_training else AGREEMENT_MEMORY
+    # With the memory of one round for a whole step, the search finds swaps that allow the correction only a small gain.
+    memory = MEMORY**request.rounds_per_step if request.form.for_training else AGREEMENT_MEMORY
     edges = two_way_edges(request) if edges is None else edges
-    objective = replace(objective_of(request.nodes, edges, counts, request.failures), memory=memory)
+    objective = objective_of(request.nodes, edges, counts, request.failures)
+    objective = replace(objective, memory=memory, rounds_per_step=request.rounds_per_step)
     return learn_rounds(objective, peers, seed=request.seed, time_limit=time_limit, progress=request.caller.status)
 
 

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from topokit.errors import InputError
-from topokit.network import seconds_per_step
+from topokit.network import parse_size, seconds_per_step
 from topokit.request.fast_links import BASELINES
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate
-from topokit.request.settings import heterogeneity
+from topokit.request.settings import INT8_SHARE, heterogeneity
 from topokit.request.training import Training, TrainingRecommendation, with_names
 from topokit.schedule import Schedule
 
@@ -111,7 +111,7 @@ class NetworkRecommendation(TrainingRecommendation):
         return f"{self.best.label} is predicted to reach a target loss soonest{self.condition}, {step}"
 
     def _with_error(self, c: Candidate) -> tuple[float, float]:
-        cost = self.corrected_cost if c.settings else self.distance_cost
+        cost = self.corrected_cost if "correct_drift" in c.settings else self.distance_cost
         return c.score or 0, (c.seconds or 0) * cost * (c.steady_distance_error or 0)
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
@@ -152,8 +152,13 @@ class TrainingOnNetwork(Training):
         found = super().measured(name, parameters, schedule)
         if found.steady_distance is None or found.schedule is None:
             return found
-        seconds = seconds_per_step(found.schedule, *_timing(request), waiting=request.waiting)
-        cost = (CORRECTED if found.settings else PLAIN).of(request)
+        network, size, step = _timing(request)
+        if "message_dtype" in found.settings:
+            size = INT8_SHARE * parse_size(size, "the size of a message")
+        seconds = seconds_per_step(
+            found.schedule, network, size, step, waiting=request.waiting, rounds_per_step=request.rounds_per_step
+        )
+        cost = (CORRECTED if "correct_drift" in found.settings else PLAIN).of(request)
         return replace(found, seconds=seconds, score=seconds * (1 + cost * found.steady_distance))
 
     def ranking(self) -> NetworkRecommendation:
@@ -168,6 +173,7 @@ class TrainingOnNetwork(Training):
             peers_tried=self.peer_counts,
             failures=self.request.failures,
             memory=self.memory,
+            rounds_per_step=self.request.rounds_per_step,
             distance_cost=PLAIN.of(self.request),
             corrected_cost=CORRECTED.of(self.request),
             plan=next(iter(advised or plans), None),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from topokit.graphs.links import Links
@@ -43,6 +43,7 @@ class Problem:
     step_seconds: str | float | None = None
     waiting: Waiting = "mixer"
     round_time: Callable[[Schedule], float] | None = None
+    rounds_per_step: int = field(default=1, kw_only=True)
 
     @property
     def failures(self) -> tuple[float | LinkLosses, float]:

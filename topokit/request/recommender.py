@@ -87,6 +87,7 @@ def recommend(
     time_limit: float | None = None,
     step_seconds: str | float | None = None,
     waiting: Waiting = "mixer",
+    rounds_per_step: int = 1,
     **reading: Unpack[Reading],
 ) -> Recommendation:
     """Rank the schedules that fit the limits, for a number of nodes or on the links that exist.
@@ -130,6 +131,9 @@ def recommend(
     step_seconds, waiting : optional
         For training on a network, as in `topokit.network.seconds_per_step`. The result is a `NetworkRecommendation`,
         which ranks by the predicted time to a target loss. Its candidates use the links below several delays.
+    rounds_per_step : int, default 1
+        Search and rank for training steps with this many rounds each. With several, the candidates' ``settings`` have
+        this number and 8-bit messages, and predicted seconds take `message_bytes` as the size in float32.
     **reading
         ``directed``, ``header``, ``round_length`` and ``without``, as in `topokit.as_schedule`.
 
@@ -172,6 +176,7 @@ def recommend(
         round_time=round_time,
         step_seconds=step_seconds,
         waiting=waiting,
+        rounds_per_step=rounds_per_step,
         seed=seed,
         time_limit=time_limit,
         caller=Caller(status=progress),

@@ -29,13 +29,19 @@ def refuse_misfits(request: Request, *, plots: bool = False) -> None:
     Traceback (most recent call last):
     topokit.request.caller.RefusedError: edges: it only applies with learn: add learn
     """
-    groups = _without_effect(request, plots), _conflicts(request), _seconds(request), _renumbering(request)
+    groups = (
+        _without_effect(request),
+        _only_for_training(request, plots),
+        _conflicts(request),
+        _seconds(request),
+        _renumbering(request),
+    )
     # The time limit comes last. Its use depends on the links, which only a valid request may design.
     for option, why in chain(*groups, _learning(request), _time_limit(request)):
         raise request.caller.refusal(option, why)
 
 
-def _without_effect(r: Request, plots: bool) -> Refusals:
+def _without_effect(r: Request) -> Refusals:
     """Refuse an option that has no effect without another."""
     is_named, is_optimal = r.entry is not None, r.optimises  # unknown names raise an error here
     if not r.learn:
@@ -58,6 +64,12 @@ def _without_effect(r: Request, plots: bool) -> Refusals:
         yield "pin", "it only applies when nodes are renumbered: pass {keep} or {place}"
     if r.network is None and len(hosts := passed(host_edges=r.host_edges, nodes_per_host=r.nodes_per_host)) == 1:
         yield hosts[0], "without a network, pass {host_edges} and {nodes_per_host} together"
+
+
+def _only_for_training(r: Request, plots: bool) -> Refusals:
+    """Refuse the options of a ranking for training in any other request."""
+    if r.rounds_per_step > 1 and not r.form.for_training:
+        yield "rounds_per_step", "only training has steps: pass {goal=training}"
     if plots and not r.form.for_training:
         yield "plot", "it only applies with {goal=training}; to draw a schedule, run `topokit plot`"
 

@@ -6,16 +6,17 @@ from typing import Any
 
 import numpy as np
 
-from topokit.convergence.drift import LEAST_LIMIT, UncorrectableError, drift_rule
+from topokit.convergence.drift import LEAST_LIMIT, DriftRule, UncorrectableError, drift_rule
 from topokit.kinds import Kind
 from topokit.kinds.failing import Failing
 from topokit.skew import LabelCounts
 
 EQUAL_LABELS = 0.01  # a random split into shares of 100 samples has this heterogeneity
 FAILURE_MARGIN = 1.5  # on the least useful gain, because each seed of a run draws other failures
+INT8_SHARE = (256 + 8) / (4 * 256)  # of the bytes of float32: each group of 256 values has a header of 8 bytes
 
 
-def settings_for(rule: Kind, counts: LabelCounts | None) -> dict[str, Any]:
+def settings_for(rule: Kind, counts: LabelCounts | None, rounds_per_step: int = 1) -> dict[str, Any]:
     """Return the keywords of `topokit_trainer.train` for rounds that do not average exactly, with their failures.
 
     The drift is corrected wherever the mixer allows that, unless the label counts show that the nodes' data is equal.
@@ -27,21 +28,35 @@ def settings_for(rule: Kind, counts: LabelCounts | None) -> dict[str, Any]:
     >>> [settings_for(design(name, 12).rule, None) for name in ("ring", "directed-ring")]
     [{'correct_drift': True}, {}]
     """
-    if counts is not None and heterogeneity(counts) < EQUAL_LABELS:
-        return {}
-    if isinstance(rule, Failing):  # the mixer gets the schedule without failures, and a simulation gets both
-        is_stable = _gain_limit(rule.base) > 0 and _gain_limit(rule) >= FAILURE_MARGIN * LEAST_LIMIT
-    else:
-        is_stable = _gain_limit(rule) > 0
-    return {"correct_drift": True} if is_stable else {}
+    return settings_of(advised_correction(rule, rounds_per_step) if may_drift(counts) else None, rounds_per_step)
 
 
-def _gain_limit(rule: Kind) -> float:
-    """Return the largest stable gain of the correction, or 0 if the trainer refuses it."""
+def settings_of(drift: DriftRule | None, rounds_per_step: int) -> dict[str, Any]:
+    """Return the keywords for training with or without a correction. Several rounds per step get 8-bit messages."""
+    settings: dict[str, Any] = {} if drift is None else {"correct_drift": True}
+    return settings | (
+        {"rounds_per_step": int(rounds_per_step), "message_dtype": "int8"} if rounds_per_step > 1 else {}
+    )
+
+
+def may_drift(counts: LabelCounts | None) -> bool:
+    """Return whether the nodes' labels differ, or are unknown."""
+    return counts is None or heterogeneity(counts) >= EQUAL_LABELS
+
+
+def advised_correction(rule: Kind, rounds_per_step: int) -> DriftRule | None:
+    """Return the scale and the gain of the correction, or None if the trainer may refuse it."""
+    if rule.mixing != "doubly-stochastic":
+        return None
     try:
-        return drift_rule(rule, "").limit if rule.mixing == "doubly-stochastic" else 0.0
+        drift = drift_rule(rule, "", rounds_per_step=rounds_per_step)
     except UncorrectableError:
-        return 0.0
+        return None
+    if not isinstance(rule, Failing):
+        return drift
+    # The mixer gets the schedule without failures, and a simulation gets both.
+    is_stable = drift.limit >= FAILURE_MARGIN * LEAST_LIMIT and advised_correction(rule.base, rounds_per_step)
+    return drift if is_stable else None
 
 
 def heterogeneity(counts: LabelCounts | None) -> float:

@@ -52,6 +52,8 @@ def _no_trees(request: Request) -> str | None:
         return "not tried: trees are designed for specific hosts, so they cannot be renumbered"
     if any(request.failures):
         return "not tried with failures"
+    if request.rounds_per_step > 1:
+        return "not tried with several rounds per step"
     if not request.form.is_free:
         return "not tried: trees may use any link of the network"
     return None if request.trees else "not tried: only gossip topologies were requested"

@@ -2,34 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from math import ceil, log2
 from typing import Any
 
 from topokit.analysis.goals import AMPLIFY
+from topokit.convergence.drift import Steps
 from topokit.convergence.messages import expected_messages
 from topokit.convergence.stability import amplifies
 from topokit.errors import ConvergenceError, InputError, count
+from topokit.kinds import Kind
 from topokit.kinds.failing import Failing, failure_words
 from topokit.kinds.link_losses import LinkLosses
 from topokit.request.judge import Judge
 from topokit.request.model import Request, Task
 from topokit.request.on_links import ALL_LINKS, MATCHA
 from topokit.request.ranking import Candidate, Recommendation, described, misfit
-from topokit.request.settings import settings_for
+from topokit.request.settings import advised_correction, may_drift, settings_for, settings_of
 from topokit.schedule import Schedule
+from topokit.skew.corrected import corrected_distance
 from topokit.skew.memories import LINKS_MEMORY, MEMORY, with_memory
-from topokit.skew.steady import EQUAL, estimate_distance
+from topokit.skew.steady import EQUAL, TOLERANCE, estimate_distance
 
 WORTH_A_PEER = 0.05  # each further peer should remove this share of the distance that the fewest peers leave
 MOST_PEERS = 32
+AS_TRAINED = "as trained"  # the heading of the scores
 
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingRecommendation(Recommendation):
     """A ranking by `topokit.skew.steady_distance`. The recommended candidate comes first, and `fewest` has no effect.
+
+    On given links, unless the labels are equal, the candidates are ranked as they will be trained. Their ``score`` is
+    the distance with their settings, including the scale and the gain of the drift correction, at the memory 0.9. It is
+    sampled, so the steady distance of plain steps decides between scores within 5 %.
 
     Attributes
     ----------
@@ -39,11 +47,14 @@ class TrainingRecommendation(Recommendation):
         The probabilities with which links and nodes fail.
     memory : float
         The memory of the steady distance: 0.98 on given links, and otherwise 0.9.
+    rounds_per_step : int
+        The rounds after each training step, for which the distances hold.
     """
 
     peers_tried: tuple[int, ...]
     failures: tuple[float | LinkLosses, float] = (0.0, 0.0)
     memory: float = MEMORY
+    rounds_per_step: int = 1
 
     @property
     def condition(self) -> str:
@@ -53,9 +64,8 @@ class TrainingRecommendation(Recommendation):
     @property
     def by_peers(self) -> list[Candidate]:
         """The best candidate for each number of peers that was tried, if it beats all with fewer peers."""
-        ranked = sorted((c for c in self.candidates if c.ranked), key=sort_key)
-        best = (next((c for c in ranked if _peers(c) <= peers), None) for peers in self.peers_tried)
-        return list({c.label: c for c in best if c is not None}.values())
+        fitting = ([c for c in self.candidates if c.ranked and _peers(c) <= peers] for peers in self.peers_tried)
+        return list({c.label: c for each in fitting for c in _in_order(each)[:1]}.values())
 
     @property
     def enough(self) -> Candidate:
@@ -98,21 +108,41 @@ class TrainingRecommendation(Recommendation):
         if self.best is None:
             return super().sentence()
         limit = f"at most {count(_peers(self.best), 'peer')} per round"
+        limit += f" and {self.rounds_per_step} rounds per step" if self.rounds_per_step > 1 else ""
         return f"{self.best.label} keeps the nodes' models closest with {limit}{self.condition}{self.doubt}"
 
     def _with_error(self, candidate: Candidate) -> tuple[float, float]:
+        if (score := _trained(candidate)) is not None:
+            return score, TOLERANCE * score / 2
         return _distance(candidate), candidate.steady_distance_error or 0
 
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
-        return ["", "topology", "peers", "messages", with_memory("steady distance", self.memory), "why"], [
-            [place if c.ranked else "out", c.label, c.max_degree, c.messages_per_round, c.distance_cell, c.why]
+        columns = {"topology": "label", "peers": "max_degree", "messages": "messages_per_round"}
+        columns |= {with_memory("steady distance", self.memory): "distance_cell"}
+        columns |= {AS_TRAINED: "score"} if any(c.score is not None for c in self.candidates) else {}
+        return ["", *columns, "why"], [
+            [place if c.ranked else "out", *(getattr(c, name) for name in columns.values()), c.why]
             for place, c in enumerate(self.candidates, start=1)
         ]
 
 
+def _trained(candidate: Candidate) -> float | None:
+    """Return the distance with the candidate's settings, if it was measured. On a network, the score is a time."""
+    return candidate.score if candidate.seconds is None else None
+
+
 def _distance(candidate: Candidate) -> float:
-    return round(candidate.steady_distance or 0, 9)  # rounded, so that all machines break ties alike
+    return round(_trained(candidate) or candidate.steady_distance or 0, 9)  # so that all machines break ties alike
+
+
+def _in_order(candidates: Iterable[Candidate]) -> list[Candidate]:
+    """Sort by the distance as trained. Within its sampling error, and without one, `sort_key` decides."""
+    left, ordered = sorted(candidates, key=sort_key), []
+    while scores := [_trained(c) or 0 for c in left if c.ranked]:
+        close = (1 + TOLERANCE) * min(scores)
+        ordered.append(left.pop(next(k for k, score in enumerate(scores) if score <= close)))
+    return ordered + left
 
 
 def _peers(candidate: Candidate) -> int:
@@ -120,8 +150,9 @@ def _peers(candidate: Candidate) -> int:
 
 
 def sort_key(c: Candidate) -> tuple[object, ...]:
-    """Return the sort key. Symmetric rounds win ties, because they preserve the mean if links fail."""
-    return not c.ranked, _distance(c), _peers(c), not c.symmetric, len(c.parameters), c.name != "complete"
+    """Return the sort key for plain steps. Symmetric rounds win ties, because they preserve the mean if links fail."""
+    distance = round(c.steady_distance or 0, 9)
+    return not c.ranked, distance, _peers(c), not c.symmetric, len(c.parameters), c.name != "complete"
 
 
 def with_names(schedule: Schedule, request: Request) -> Schedule:
@@ -154,7 +185,11 @@ class Training(Judge):
     @property
     def memory(self) -> float:
         """The memory of the steady distance."""
-        return LINKS_MEMORY if self.request.form.task is Task.TRAINING and self.request.graph is not None else MEMORY
+        return LINKS_MEMORY if self._is_on_links else MEMORY
+
+    @property
+    def _is_on_links(self) -> bool:
+        return self.request.form.task is Task.TRAINING and self.request.graph is not None
 
     def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key of a candidate; smaller is better."""
@@ -173,8 +208,10 @@ class Training(Judge):
         if not request.form.is_free and amplifies(rule):
             return replace(found, ranked=False, why=AMPLIFY)
         try:
-            failing = Failing(rule, *request.failures, request.seed) if any(request.failures) else rule
-            distance, margin = estimate_distance(failing, request.label_counts, memory=self.memory)
+            failing, per_step = self._with_failures(rule), request.rounds_per_step
+            distance, margin = estimate_distance(
+                failing, request.label_counts, memory=self.memory, rounds_per_step=per_step
+            )
         except (InputError, ConvergenceError) as error:
             return replace(found, ranked=False, why=str(error))
         if period := rule.period:
@@ -184,12 +221,30 @@ class Training(Judge):
             messages, why = float(expected_messages(rule).mean()), "new peers in every round"
         found = replace(found, steady_distance=distance, steady_distance_error=margin, messages_per_round=messages)
         # The settings need a simulation of their own, so they wait until they are read.
-        settings: Any = partial(settings_for, failing, request.label_counts) if distance else {}
+        settings: Any = (
+            partial(settings_for, failing, request.label_counts, per_step) if distance else settings_of(None, per_step)
+        )
         return replace(found, ranked=against is None, why=against or why, settings=settings)
+
+    def _with_failures(self, rule: Kind) -> Kind:
+        return Failing(rule, *self.request.failures, self.request.seed) if any(self.request.failures) else rule
+
+    def add(self, candidate: Candidate) -> None:
+        """Let a candidate compete. On given links, first measure it with its settings."""
+        is_corrected = self._is_on_links and may_drift(self.request.label_counts)
+        super().add(self._as_trained(candidate) if is_corrected else candidate)
+
+    def _as_trained(self, candidate: Candidate) -> Candidate:
+        if not candidate.steady_distance or candidate.schedule is None:
+            return replace(candidate, score=candidate.steady_distance)
+        rule, per_step = self._with_failures(candidate.schedule.rule), self.request.rounds_per_step
+        drift = advised_correction(rule, per_step)
+        score = corrected_distance(Steps(rule, per_step), drift, self.request.label_counts, MEMORY)
+        return replace(candidate, score=score, settings=settings_of(drift, per_step))
 
     def ranking(self) -> TrainingRecommendation:
         """Rank the candidates that were added."""
-        request, found = self.request, sorted(self.found, key=sort_key)
+        request, found = self.request, _in_order(self.found)
         ranking = TrainingRecommendation(
             request.nodes,
             tuple(found),
@@ -197,8 +252,10 @@ class Training(Judge):
             peers_tried=self.peer_counts,
             failures=request.failures,
             memory=self.memory,
+            rounds_per_step=request.rounds_per_step,
         )
         if request.max_degree is None and ranking.best is not None:
             enough = _peers(ranking.enough)
-            found.sort(key=lambda candidate: (not candidate.ranked, _peers(candidate) > enough))
+            first = _in_order(c for c in found if c.ranked and _peers(c) <= enough)
+            found = first + [c for c in found if not c.ranked or _peers(c) > enough]
         return replace(ranking, candidates=tuple(found))

@@ -55,7 +55,7 @@ class Loop(NamedTuple):
         n = self.nodes
         if n <= EXACT_NODES:
             return np.asarray(np.linalg.eigh(sum(A.T @ A for A in self.responses(directions(n, n, rng))))[1][:, -1:])
-        transposes = self._replace(rounds=[W.T for W in self.rounds])
+        transposes = self._replace(rounds=[W.transpose() for W in self.rounds])
         backwards = list(transposes._repeated(len(self.rounds)))[::-1]
 
         def form(bias: FloatArray) -> FloatArray:

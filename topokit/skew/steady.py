@@ -19,6 +19,7 @@ from topokit.errors import ConvergenceError, InputError
 from topokit.kinds import Drawn, Kind, Pairwise, Teleport, Trees
 from topokit.kinds.failing import Failing
 from topokit.kinds.faults import sum_fault
+from topokit.kinds.steps import Product, check_rounds_per_step, period_in_steps, rounds_of_step
 from topokit.matrix import FloatArray
 from topokit.schedule import Schedule
 from topokit.skew.counts import LabelCounts, LabelCountsLike, as_label_counts
@@ -64,7 +65,11 @@ class Estimate(NamedTuple):
 
 
 def steady_distance(
-    schedule: Schedule | Kind, label_counts: LabelCountsLike | None = None, *, memory: float = MEMORY
+    schedule: Schedule | Kind,
+    label_counts: LabelCountsLike | None = None,
+    *,
+    memory: float = MEMORY,
+    rounds_per_step: int = 1,
 ) -> float:
     """Predict how far apart the nodes' models stay in training: 0 for the complete graph, 1 without communication.
 
@@ -84,6 +89,8 @@ def steady_distance(
     memory : float, default 0.9
         The share of a deviation that survives a step, from 0 to 0.99. A higher value stands for a lower learning rate,
         and gives more weight to differences that mix slowly. Compare only distances with the same memory.
+    rounds_per_step : int, default 1
+        The consecutive rounds that follow each step.
 
     Raises
     ------
@@ -103,11 +110,15 @@ def steady_distance(
     >>> [round(steady_distance(design(name, 32)), 2) for name in ("star", "ring", "one-peer-exponential", "complete")]
     [0.68, 0.25, 0.11, 0.0]
     """
-    return estimate_distance(schedule, label_counts, memory=memory).value
+    return estimate_distance(schedule, label_counts, memory=memory, rounds_per_step=rounds_per_step).value
 
 
 def estimate_distance(
-    schedule: Schedule | Kind, label_counts: LabelCountsLike | None = None, *, memory: float = MEMORY
+    schedule: Schedule | Kind,
+    label_counts: LabelCountsLike | None = None,
+    *,
+    memory: float = MEMORY,
+    rounds_per_step: int = 1,
 ) -> Estimate:
     """Return `steady_distance` with its error.
 
@@ -119,6 +130,7 @@ def estimate_distance(
     (0.0, True)
     """
     check_memory(memory)
+    check_rounds_per_step(rounds_per_step)
     rule, names = (schedule.rule, schedule.names) if isinstance(schedule, Schedule) else (schedule, None)
     if not isinstance(rule, Kind):
         raise InputError(f"expected a Schedule, got a {type(rule).__name__}; convert it with topokit.as_schedule")
@@ -129,9 +141,9 @@ def estimate_distance(
         return Estimate(0.0)
     share = WORST_SHARE if counts is None else KNOWN_SHARE
     scale = (1 - memory**2) ** (1 - share) * (1 - memory) ** (2 * share)
-    if (known := _in_closed_form(rule, memory)) is not None:
+    if (known := _in_closed_form(rule, memory, rounds_per_step)) is not None:
         return Estimate(float(scale * known[0] ** (1 - share) * known[1] ** share))
-    sampling = _Sampling(rule, memory)
+    sampling = _Sampling(rule, memory, rounds_per_step)
     noise = sampling.noise()
     if noise.value < EXACT:
         # Random rounds that never occurred in k draws may still have a probability of 3 / k.
@@ -180,23 +192,26 @@ def distance_cell(value: float | None, error: float | None) -> float | Mean | No
     return Mean(value, (error,)) if value is not None and error and Estimate(value, error).is_rough else value
 
 
-def _in_closed_form(rule: Kind, memory: float) -> tuple[float, float] | None:
+def _in_closed_form(rule: Kind, memory: float, rounds_per_step: int) -> tuple[float, float] | None:
     """Return the responses to noise and to a bias, if the random rounds treat all directions alike."""
     factor = expected_contraction(rule) if isinstance(rule, Drawn) else None
     if factor is None or factor.method != "closed form":
         return None
     W = rule.round(0)  # all rounds of these samplers have the same trace
-    mean_factor = memory * (W.weight[W.target == W.source].sum() - 1) / (rule.nodes - 1)
-    noise = factor.value / (1 - memory**2 * factor.value)
+    mean_factor = memory * ((W.weight[W.target == W.source].sum() - 1) / (rule.nodes - 1)) ** rounds_per_step
+    contraction = factor.value**rounds_per_step  # the rounds are independent
+    noise = contraction / (1 - memory**2 * contraction)
     return noise, noise * (1 + mean_factor) / (1 - mean_factor)
 
 
 class _Sampling:
     """Measure the mean squared responses of a schedule to noise and to biases, each of mean square 1."""
 
-    def __init__(self, rule: Kind, memory: float) -> None:
+    def __init__(self, rule: Kind, memory: float, rounds_per_step: int) -> None:
         self.rule, self.nodes, self.memory = rule, rule.nodes, memory
-        self.period = (rule.base if isinstance(rule, Failing) else rule).period or 1
+        self.rounds_per_step = rounds_per_step  # below, the product of these counts as one round
+        self.cycle = period_in_steps(rule.period, rounds_per_step)  # None if anything is random
+        self.period = period_in_steps((rule.base if isinstance(rule, Failing) else rule).period, rounds_per_step) or 1
         if self.period > MOST_ROUNDS:
             raise ConvergenceError(f"the steady distance is computed only for periods of up to {MOST_ROUNDS} rounds")
         self.rng = np.random.default_rng(0)
@@ -213,7 +228,7 @@ class _Sampling:
 
         def measure(effort: int) -> Estimate:
             loop, count = self._loop(effort), direction_count(self.nodes, effort)
-            if self.rule.period and count == self.nodes:
+            if self.cycle and count == self.nodes:
                 return Estimate(float(loop.noise(self.period, count, self.rng).mean()))
             return _mean_of(loop.noise(max(self.draws, len(loop.rounds)), count, self.rng))
 
@@ -221,7 +236,7 @@ class _Sampling:
 
     def worst_bias(self) -> Estimate:
         """Return the response to the worst constant bias."""
-        if self.rule.period:
+        if self.cycle:
             return Estimate(float(self._loop().squares(self._loop().worst_bias(self.rng)).mean()))
         # On the same random rounds that it was found for, the worst bias would seem worse than it is.
         effort = max(1, self._most_effort(self.draws) // 2)
@@ -244,7 +259,7 @@ class _Sampling:
             squares = self._loop(effort).squares(bias) / np.vdot(bias, bias)
             of_own = squares[:, labels.shape[1] :].mean(axis=0)
             by_directions = 0 if len(of_own) == n else _mean_of(of_own, len(of_own)).error * len(of_own)
-            by_rounds = 0 if self.rule.period else _mean_of(squares.sum(axis=1)).error
+            by_rounds = 0 if self.cycle else _mean_of(squares.sum(axis=1)).error
             return Estimate(float(squares.sum(axis=1).mean()), float(np.hypot(by_directions, by_rounds)))
 
         return _refined(
@@ -254,31 +269,35 @@ class _Sampling:
     def _most_effort(self, products: int) -> int:
         """Return how many times a measurement may grow, if it multiplies a round with a vector `products` times."""
         most = MOST_WORK * self.patience / (products * self.work / len(self.operators))
-        if not self.rule.period:
-            most = min(most, min(MOST_DRAWS, DRAWN_NODES / self.nodes) / self.draws)
+        if not self.cycle:
+            most = min(most, min(MOST_DRAWS, DRAWN_NODES / self.nodes) / self.rounds_per_step / self.draws)
         return max(1, int(most))
 
     def _loop(self, effort: int = 1) -> Loop:
         """Return the period, or `effort` times the fewest random rounds."""
-        rounds = [self._operator(t) for t in range(self.rule.period or effort * self.draws)]
+        rounds = [self._operator(t) for t in range(self.cycle or effort * self.draws)]
         return Loop(self.nodes, rounds, self.settling, self.memory)
 
     def _operator(self, t: int) -> Any:
-        """Return round t in the form that multiplies fastest. The rounds before it must have been asked for."""
-        t = t % self.rule.period if self.rule.period else t
+        """Return the rounds of step t as one operator. The steps before it must have been asked for."""
+        t = t % self.cycle if self.cycle else t
         if t == len(self.operators):
-            W = self.rule.round(t)
-            if sum_fault(W, "row") is not None:
-                raise InputError("the steady distance needs rows that sum to 1, so it is not defined for push-sum")
-            dense_work = self.nodes**2 / DENSE_GAIN
-            self.operators.append(W.to_dense() if dense_work < W.nonzeros else W.operator)
-            self.work += min(dense_work, W.nonzeros)
+            self.operators.append(Product(list(map(self._matrix, rounds_of_step(t, self.rounds_per_step)))))
         return self.operators[t]
+
+    def _matrix(self, round_number: int) -> Any:
+        """Return a round in the form that multiplies fastest."""
+        W = self.rule.round(round_number)
+        if sum_fault(W, "row") is not None:
+            raise InputError("the steady distance needs rows that sum to 1, so it is not defined for push-sum")
+        dense_work = self.nodes**2 / DENSE_GAIN
+        self.work += min(dense_work, W.nonzeros)
+        return W.to_dense() if dense_work < W.nonzeros else W.operator
 
     def _rounds_to_forget(self) -> int:
         """Count the rounds after which initial deviations no longer matter."""
         state = directions(self.nodes, direction_count(self.nodes), self.rng)
-        fewest = self.rule.period or 2 * max(self.period, FEWEST_DRAWS)
+        fewest = self.cycle or 2 * max(self.period, FEWEST_DRAWS)
         for t in range(MOST_ROUNDS * self.patience):
             left = np.linalg.norm(state) / np.sqrt(self.nodes)
             if left < FORGOTTEN:
@@ -286,7 +305,7 @@ class _Sampling:
             if left > 1e50:
                 break
             state = self.memory * (self._operator(t) @ state)
-            if self.work / len(self.operators) * max(t, fewest) > MOST_WEIGHTS * self.patience:
+            if self.work / len(self.operators) * max(t, fewest) > MOST_WEIGHTS * self.patience * self.rounds_per_step:
                 raise ConvergenceError("the rounds are too large to compute the steady distance")
         raise InputError("the rounds amplify the differences between the nodes, so there is no steady distance")
 

@@ -3,6 +3,7 @@
 A round is W = I - sum_e w_e d_e d_e', where d_e is the difference of the unit vectors of the two ends of link e. The
 nodes' deviations follow x <- W (memory x + g), as in `topokit.skew.steady`. Up to a constant, the objective
 is the logarithm of the steady distance (N B)^(1/2), where N and B are the squared responses to noise and to a bias.
+With several rounds per step, the memory and g enter only before the first, and x counts only after the last.
 
 If a link works with probability p, the mean deviation sees the weight p w. The failures also add noise along d, with
 the variance p (1 - p) w^2 (d' x)^2.
@@ -45,17 +46,28 @@ class Objective:
         The constant differences between the nodes' gradients. Each column sums to 0.
     memory : float
         The share of a deviation that a training step keeps.
+    rounds_per_step : int
+        The period must be a multiple of this.
     """
 
     edges: IntArray
     delivery: FloatArray
     bias: Matrix
     memory: float
+    rounds_per_step: int = 1
 
     @property
     def nodes(self) -> int:
         """The number of nodes."""
         return len(self.bias)
+
+    def kept(self, t: int) -> float:
+        """Return the share of a deviation that is kept between round t - 1 and round t."""
+        return 1.0 if t % self.rounds_per_step else self.memory
+
+    def stepped(self, t: int, state: Any, source: Any, power: int = 1) -> Any:
+        """Return memory^power state + source if an optimizer step precedes round t, and otherwise the state."""
+        return state if t % self.rounds_per_step else self.memory**power * state + source
 
     @cached_property
     def centring(self) -> Matrix:
@@ -116,8 +128,8 @@ class Response:
         self._rounds = [_Round(objective, row) for row in weights]
         self._moments: dict[int, Matrix] = {}
         product = objective.centring
-        for W in self._rounds:
-            product = objective.memory * (W.mean @ product)
+        for t, W in enumerate(self._rounds):
+            product = objective.kept(t) * (W.mean @ product)
         self._powers = _repeated_squares(product)
         self._factors = linalg.lu_factor(np.eye(objective.nodes, dtype=DTYPE) - product, check_finite=False)
         self._noise = self._follow_noise()
@@ -127,16 +139,17 @@ class Response:
     def _follow_noise(self) -> float:
         """Return N. Keep for each round the matrix A for which x' A x sums all squared deviations that follow x."""
         period, P = len(self._rounds), self.objective.centring
-        before = self._covariances([P] * period, backwards=True)
-        self._after = [P + self.objective.memory**2 * before[(t + 1) % period] for t in range(period)]
-        return sum(float(A.trace()) for A in before) + FLOOR * period * len(P)
+        before = self._covariances(P, backwards=True)
+        self._after = [self.objective.stepped(t + 1, before[(t + 1) % period], P, 2) for t in range(period)]
+        return sum(float(A.trace()) for A in before[:: self.objective.rounds_per_step]) + FLOOR * period * len(P)
 
     def _follow_bias(self) -> float:
         """Return B. Keep the mean deviations after each round, and those that the round receives."""
         period, bias = len(self._rounds), self.objective.bias
-        self._means = self._settled([bias] * period, backwards=False)
-        self._inputs = [self.objective.memory * self._means[t - 1] + bias for t in range(period)]
-        total = sum(_inner(x, x) for x in self._means) + FLOOR * period * _inner(bias, bias)
+        self._means = self._settled([self.objective.stepped(t, 0, bias) for t in range(period)], backwards=False)
+        self._inputs = [self.objective.stepped(t, self._means[t - 1], bias) for t in range(period)]
+        per_step = self.objective.rounds_per_step
+        total = sum(_inner(x, x) for x in self._means[per_step - 1 :: per_step]) + FLOOR * period * _inner(bias, bias)
         if self.objective.has_failures:
             self._penalties = [W.added(A) @ y for W, A, y in zip(self._rounds, self._after, self._inputs, strict=True)]
             total += sum(map(_inner, self._penalties, self._inputs))
@@ -173,17 +186,17 @@ class Response:
         added = None
         if self.objective.has_failures:
             added = [W.added(self._bias_scale * (y @ y.T)) for W, y in zip(self._rounds, self._inputs, strict=True)]
-        after = self._covariances([noise] * len(self._rounds), backwards=False, added=added)
-        return [self.objective.memory**2 * after[t - 1] + noise for t in range(len(after))]
+        after = self._covariances(noise, backwards=False, added=added)
+        return [self.objective.stepped(t, after[t - 1], noise, 2) for t in range(len(after))]
 
     @cached_property
     def _adjoints(self) -> list[Matrix]:
         """Half the derivatives of B with respect to the mean deviations after each round."""
-        period, m, direct = len(self._rounds), self.objective.memory, self._means
-        if self.objective.has_failures:
-            direct = [x + m * self._penalties[(t + 1) % period] for t, x in enumerate(direct)]
+        period, objective = len(self._rounds), self.objective
+        later = self._penalties if objective.has_failures else [np.zeros_like(objective.bias)] * period
+        direct = [objective.stepped(t + 1, later[(t + 1) % period], x) for t, x in enumerate(self._means)]
         before = self._settled(direct, backwards=True)
-        return [x + m * before[(t + 1) % period] for t, x in enumerate(direct)]
+        return [x + objective.kept(t + 1) * before[(t + 1) % period] for t, x in enumerate(direct)]
 
     def _order(self, backwards: bool) -> range:
         rounds = range(len(self._rounds))
@@ -195,27 +208,28 @@ class Response:
 
         def one_period(state: Any) -> Any:
             for t in self._order(backwards):
-                state = states[t] = self._rounds[t].mean @ (self.objective.memory * state + sources[t])
+                state = states[t] = self._rounds[t].mean @ (self.objective.kept(t + backwards) * state + sources[t])
             return state
 
         one_period(linalg.lu_solve(self._factors, one_period(0), trans=1 if backwards else 0, check_finite=False))
         return states
 
-    def _covariances(self, sources: Sequence[Matrix], backwards: bool, added: list[Any] | None = None) -> list[Matrix]:
+    def _covariances(self, source: Matrix, backwards: bool, added: list[Any] | None = None) -> list[Matrix]:
         """Return the periodic solution of C <- E[W (memory^2 C + source) W] + added after each round."""
-        states, m, order = list(sources), self.objective.memory, self._order(backwards)
-        failures: list[Any] = added or [0] * len(sources)
+        states, stepped, order = [source] * len(self._rounds), self.objective.stepped, self._order(backwards)
+        failures: list[Any] = added or [0] * len(states)
 
         def one_period(state: Any) -> Any:
             for t in order:
-                state = states[t] = self._rounds[t].mixed(m**2 * state + sources[t]) + failures[t]
+                state = states[t] = self._rounds[t].mixed(stepped(t + backwards, state, source, 2)) + failures[t]
             return state
 
         for repeat in range(1 + REPEATED_FAILURES * self.objective.has_failures):
             if repeat:
-                failures = list(added or [0] * len(sources))
+                failures = list(added or [0] * len(states))
                 for k, t in enumerate(order):
-                    failures[t] = failures[t] + self._rounds[t].added(m**2 * states[order[k - 1]] + sources[t])
+                    received = stepped(t + backwards, states[order[k - 1]], source, 2)
+                    failures[t] = failures[t] + self._rounds[t].added(received)
             total = one_period(0)
             for power in self._powers:
                 total = total + (power.T @ total @ power if backwards else power @ total @ power.T)

@@ -61,8 +61,8 @@ def learn_rounds(
     """Search for a period of symmetric, nonnegative rounds in which each node has at most `peers` peers.
 
     The period has six rounds, or more if a node needs them to reach all neighbours that depend on it. If `peers` allows
-    all links at once, the result is one round. Use ``topokit.recommend(graph, goal="training")`` to compare the result
-    with other schedules.
+    all links at once, the result is one round. Both are rounded up to whole steps. Use
+    ``topokit.recommend(graph, goal="training")`` to compare the result with other schedules.
 
     Examples
     --------
@@ -78,6 +78,7 @@ def learn_rounds(
             _on_matchings(objective, peers, np.random.default_rng(seed), search)
     rounds = [mixing_matrix(objective.nodes, objective.edges, weights) for weights in search.best]
     said = {"objective": "steady-distance", "peers": peers, "seed": seed, "stopped": search.stopped}
+    said |= {"rounds_per_step": objective.rounds_per_step} if objective.rounds_per_step > 1 else {}
     return Schedule.cyclic(rounds, provenance={"topology": LEARNED_ROUNDS, "topokit": __version__, "search": said})
 
 
@@ -89,12 +90,13 @@ def _effort(objective: Objective, period: int) -> float:
 
 
 def _on_all_links(objective: Objective, search: Search[FloatArray]) -> None:
-    """Optimize the weights of one round, starting with those of Metropolis-Hastings."""
-    steps = ceil(_effort(objective, 1) * STAGES * WEIGHT_STEPS * 2)
+    """Optimize the weights of one step's rounds, starting with those of Metropolis-Hastings."""
+    period = objective.rounds_per_step
+    steps = ceil(_effort(objective, period) * STAGES * WEIGHT_STEPS * 2)
     degrees = np.bincount(objective.edges.ravel())
-    found = Response(objective, 1 / (1 + degrees[objective.edges].max(axis=1))[None])
+    found = Response(objective, np.tile(1 / (1 + degrees[objective.edges].max(axis=1)), (period, 1)))
     search.offer(found.weights, found.value)
-    found = with_better_weights(found, [np.arange(len(objective.edges))], steps, search.deadline)
+    found = with_better_weights(found, [np.arange(len(objective.edges))] * period, steps, search.deadline)
     search.offer(found.weights, found.value)
 
 
@@ -113,7 +115,7 @@ class _Period(NamedTuple):
 
 def _on_matchings(objective: Objective, peers: int, rng: np.random.Generator, search: Search[FloatArray]) -> None:
     required = _tree_matchings(objective, rng)
-    period = max(PERIOD, ceil(len(required) / peers))
+    period = objective.rounds_per_step * ceil(max(PERIOD, len(required) / peers) / objective.rounds_per_step)
     effort = _effort(objective, period)
     moves = ceil(effort * MOVES)
     state = _start(objective, period, peers, required, rng)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import ceil
 
 from topokit.convergence.stability import AMPLIFIES, amplifies, cause_of_divergence
 from topokit.schedule import Schedule
@@ -48,7 +49,7 @@ def _notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorit
         return []
     return [
         f"this run uses only the first {rounds} of the {schedule.period} rounds of {schedule.name}; "
-        f"--steps {schedule.period * algorithm.local_steps} uses all of them"
+        f"--steps {ceil(schedule.period * algorithm.local_steps / config.rounds_per_step)} uses all of them"
     ]
 
 

@@ -119,6 +119,7 @@ ALGORITHMS: dict[str, AlgorithmFacts] = {
         needs="doubly stochastic rounds: cyclic, sampled or matchings",
         options=(
             "local_steps",
+            "rounds_per_step",
             "order",
             "momentum_mixing",
             "correct_drift",

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
 
 from topokit.errors import InputError, listed
+from topokit.kinds.steps import check_rounds_per_step
 from topokit_trainer.runner import config_groups as groups
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.given_partition import as_partition
@@ -94,19 +95,24 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         if self.algorithm in ALGORITHMS:  # a user-defined algorithm declares its own options
             self.refuse_ignored(ALGORITHMS[self.algorithm].options)
         if self.correct_drift:
-            self._check_drift()
+            own = {"--order cta": self.order == "cta", "--momentum-mixing": self.momentum_mixing != "local"}
+            self._refuse_conflicts("--correct-drift", own)
+        if check_rounds_per_step(self.rounds_per_step, "--rounds-per-step") > 1:
+            own = {f"--order {self.order}": self.order != "atc", "--for-data": self.for_data != "no"}
+            self._refuse_conflicts("--rounds-per-step", own)
 
-    def _check_drift(self) -> None:
+    def _refuse_conflicts(self, option: str, own: dict[str, bool]) -> None:
+        """Refuse the `own` conflicts of an option that needs gossip among all nodes in each step."""
         conflicts = {
             "--local-steps": self.local_steps > 1,
-            "--order cta": self.order == "cta",
-            "--momentum-mixing": self.momentum_mixing != "local",
+            **own,
             "--outer-every": self.outer_every > 0,
-            "--on-failure reweight": self.on_failure == "reweight",  # the corrections would no longer sum to zero
+            # The corrections would no longer sum to zero, and only the last round can be repeated.
+            "--on-failure reweight": self.on_failure == "reweight",
         }
         for other, is_set in conflicts.items():
             if is_set:
-                raise InputError(f"--correct-drift does not work with {other}; omit one of them")
+                raise InputError(f"{option} does not work with {other}; omit one of them")
 
     def _check_diloco(self) -> None:
         if self.outer_every and self.local_steps not in (1, self.outer_every):

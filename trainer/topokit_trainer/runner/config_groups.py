@@ -192,6 +192,12 @@ class AlgorithmSettings:
     local_steps: int = option(
         1, "number of gradient steps per node between two mixing rounds", at_least=1, everyday=True
     )
+    rounds_per_step: int = option(
+        1,
+        "number of mixing rounds after each gradient step; each adds its latency, and four with --message-dtype int8 "
+        "send about the bytes of one in float32",
+        at_least=1,
+    )
     order: Literal["atc", "awc", "cta"] = option(
         "atc",
         "'atc' mixes after the optimizer step and 'cta' before it; 'awc' mixes the previous parameters while the "

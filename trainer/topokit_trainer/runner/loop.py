@@ -217,7 +217,7 @@ class Trainer:
     def _prepare(self, notes: list[str]) -> None:
         """Create the algorithm's state, load the checkpoint, and report all notes."""
         config = self.config
-        self.nodes.arithmetic = self.progress.arithmetic
+        self.nodes.arithmetic, self.nodes.constants = self.progress.arithmetic, self.progress.constants
         if any(claim.has_given_links for claim in self._claims):
             self.nodes.given_links = GivenLinks(self._passed, self.progress.link_groups or self._passed.nodes)
         self._draws = OwnDraws(self.algorithm, self.nodes, config, self.given)

@@ -107,6 +107,7 @@ class Nodes(RoundEngine):
         self.seed = 0  # of the run
         self.pace = Pace()
         self.arithmetic = CURRENT  # see `OuterSteps`
+        self.constants: dict[str, Any] = {}  # JSON values that the algorithm chooses once; a resumed run keeps them
         self.roundings: list[Rounding] | None = None  # of each stack, in `mix` and `start_mixing`
         self.recovery: Recovery | None = None  # if ranks are lost during a round, repeats it without them
         self.lost: tuple[int, ...] = ()

@@ -69,6 +69,9 @@ class DesignOptions:
     goal: Literal["agreement", "training"] | None = option(
         None, "--for", "Rank for fast 'agreement' (the default), or for a low loss in 'training'.", "GOAL"
     )
+    rounds_per_step: int = option(
+        1, "--rounds-per-step", "Design for this many rounds after each training step, with 8-bit messages.", "K", min=1
+    )
     fewest: Literal["rounds", "messages", "seconds"] | None = option(
         None,
         "--fewest",

@@ -14,6 +14,7 @@ from numpy import float32, int32
 from topokit_trainer.common.mixing.cpu_kernels import compile_kernel, magnitude
 from topokit_trainer.common.mixing.int8_grids import (
     FINE_ZERO,
+    GROUP,
     MOST,
     OF_LARGEST,
     OF_LARGEST_SMALL,
@@ -61,6 +62,7 @@ def _fine_step(x: Any, start: Any, stop: Any, largest: Any) -> Any:
     return float32(0)
 
 
+@numba.njit(nogil=True)
 def _encode(x: Any, bounds: Any, grids: Any, codes: Any) -> None:
     """Write the grids and the codes of the groups of `x`, which lie between `bounds`."""
     bits = x.view(int32)
@@ -99,11 +101,12 @@ def _decoded(code: Any, step: Any, second: Any) -> Any:
     return (float32(code) + second) * step
 
 
+@numba.njit(nogil=True)
 def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bounds: Any, at: Any, total: Any) -> None:
     """Add the change of one local `row` to `x`, which is a block of that row.
 
-    `own` and `received` are whole messages, and `at` has the positions of the block's first grid and code in them. The
-    row must have a neighbour. `total` is scratch space for a group.
+    `own` and `received` are whole messages, and `at` has the positions of the block's first grid and code in them.
+    `total` is scratch space for a group.
     """
     first_grid, first_code = at
     own_codes = own.view(np.uint8)
@@ -143,11 +146,24 @@ def _mix(x: Any, row: Any, own: Any, received: Any, index: Any, weight: Any, bou
                     total[q] = change
 
 
-ROW = "float32[::1]"
+def _encode_rows(x: Any, messages: Any, bounds: Any, at: Any) -> None:
+    """Apply `_encode` to a block of several rows. With small models, a call for each would take most of the time."""
+    for row in range(len(x)):
+        grids = messages[row, at[0] : at[0] + 2 * (len(bounds) - 1)].reshape(-1, 2)
+        _encode(x[row], bounds, grids, messages[row].view(np.uint8)[at[1] :])
+
+
+def _mix_rows(x: Any, first: Any, own: Any, received: Any, neighbours: Any, bounds: Any, at: Any) -> None:
+    """Apply `_mix` to a block of several rows, which begin with the local row `first`."""
+    pointers, index, weight = neighbours
+    total = np.empty(GROUP, float32)
+    for row in range(first, first + len(x)):
+        start, stop = pointers[row], pointers[row + 1]
+        _mix(x[row - first], row, own, received, index[start:stop], weight[start:stop], bounds, at, total)
+
+
 ROWS = "float32[:, ::1]"
-encode = compile_kernel(_encode, f"void({ROW}, uint64[::1], {ROWS}, uint8[::1])", "encode_int8")
-mix = compile_kernel(
-    _mix,
-    f"void({ROW}, int64, {ROWS}, {ROWS}, int64[::1], {ROW}, uint64[::1], Tuple((int64, uint64)), {ROW})",
-    "mix_int8",
-)
+BLOCK = "uint64[::1], Tuple((int64, uint64))"
+NEIGHBOURS = "Tuple((int64[::1], int64[::1], float32[::1]))"
+encode = compile_kernel(_encode_rows, f"void({ROWS}, {ROWS}, {BLOCK})", "encode_int8")
+mix = compile_kernel(_mix_rows, f"void({ROWS}, int64, {ROWS}, {ROWS}, {NEIGHBOURS}, {BLOCK})", "mix_int8")

@@ -12,7 +12,6 @@ are distributed over ranks.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import cached_property, lru_cache
 from types import ModuleType
 from typing import Any
@@ -69,11 +68,10 @@ class MixingOperator:
         excess = np.bincount(row, weight, self.rows) / (1 - LEAST_SELF_WEIGHT)
         return MixingOperator(self.rows, self._indptr, self._index, weight / np.maximum(excess, 1)[row])
 
-    def neighbours(self) -> Iterator[tuple[int, NDArray[np.int64], NDArray[np.float32]]]:
-        """Yield each row that has neighbours, with their indices and weights."""
-        for row in np.flatnonzero(self._degrees).tolist():
-            edges = slice(self._indptr[row], self._indptr[row + 1])
-            yield row, self._index[edges], self._weight[edges].astype(np.float32)
+    @cached_property
+    def neighbours(self) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.float32]]:
+        """The row pointers, the neighbours' indices and their weights, for the CPU kernels of 8-bit messages."""
+        return self._indptr, self._index, self._weight.astype(np.float32)
 
     def _apply(self, x: Tensor, received: Tensor | None, out: Tensor, *, add: bool) -> None:
         # The kernels do not check bounds, so wrong shapes would make them read past the end of a tensor.

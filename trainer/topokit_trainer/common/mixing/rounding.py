@@ -169,7 +169,7 @@ class Int8(Rounding):
         return checked_kernels(module, _trial, self._bounds.device, self._dtype, "8-bit gossip")
 
     def _block_columns(self, stack: Tensor) -> int:
-        if self._kernels is not None:  # they take one row at a time, and need a copy only of other dtypes
+        if self._kernels is not None:  # they need a copy only of other dtypes, one row at a time
             return LONGEST_BLOCK if stack.dtype == torch.float32 else SCRATCH
         return _scratch_columns(stack)
 
@@ -190,13 +190,16 @@ class Int8(Rounding):
         if self._gpu_kernels is not None and self._gpu_kernels.encode(x, messages, self._bounds):
             return messages
         for block in self._blocks:
-            grids, codes = self._parts(messages, block)
             if self._kernels is None:
-                self._encode_block(x[:, block.columns].float(), block, grids, codes)
+                self._encode_block(x[:, block.columns].float(), block, *self._parts(messages, block))
                 continue
-            for row, *parts in zip(x[:, block.columns], grids.numpy(), codes.numpy(), strict=True):
-                self._kernels.encode(row.float().numpy(), block.bounds, *parts)
+            for row, part in _contiguous_parts(x, block):
+                self._kernels.encode(part.float().numpy(), messages.numpy()[row:], block.bounds, self._start_of(block))
         return messages
+
+    def _start_of(self, block: Block) -> tuple[int, int]:
+        """Return the positions in a message of a block's first grid, in floats, and of its first code, in bytes."""
+        return 2 * block.groups.start, 4 * self._head + block.columns.start
 
     def _encode_block(self, x: Tensor, block: Block, grids: Tensor, codes: Tensor) -> None:
         bounds = self._bounds_of(block)
@@ -251,14 +254,20 @@ class Int8(Rounding):
 
     def _mix_compiled(self, kernels: ModuleType, plan: RoundPlan, target: Tensor, others: Tensor, own: Tensor) -> None:
         messages = own.numpy(), others.numpy()
-        scratch = np.empty(GROUP, np.float32)
-        for row, index, weight in plan.operator.neighbours():
-            for block in self._blocks:
-                part = target[row, block.columns]
+        neighbours = plan.operator.neighbours
+        for block in self._blocks:
+            for row, part in _contiguous_parts(target, block):
                 wide = part.float()
-                at = 2 * block.groups.start, 4 * self._head + block.columns.start
-                kernels.mix(wide.numpy(), row, *messages, index, weight, block.bounds, at, scratch)
+                kernels.mix(wide.numpy(), row, *messages, neighbours, block.bounds, self._start_of(block))
                 part.copy_(wide)  # in float32, this only tells autograd of the change
+
+
+def _contiguous_parts(stack: Tensor, block: Block) -> Iterable[tuple[int, Tensor]]:
+    """Return views of a block with the numbers of their first rows: all rows at once, if that needs no copy."""
+    part = stack[:, block.columns]
+    if part.is_contiguous() and part.dtype == torch.float32:
+        return [(0, part)]
+    return ((row, part[row : row + 1]) for row in range(len(part)))
 
 
 def _blocks_of(bounds: NDArray[np.int64], groups: int) -> list[Block]:

@@ -137,6 +137,10 @@ class Configured(Algorithm):
         """Build the algorithm from the configuration."""
         return cls(config)
 
+    def rounds(self, steps: int) -> int:
+        """Return the number of communication rounds in the first ``steps`` steps."""
+        return super().rounds(steps) * self.config.rounds_per_step
+
     def _scale_weights(self, nodes: Nodes, scaling: Scaling, method: str) -> None:
         """Apply the scaling that `method` needs, unless the user has turned scaling off. Both cases get a note."""
         if not scaling.fault:

@@ -27,9 +27,10 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from topokit.convergence.drift import LEAK, UncorrectableError, drift_rule
+from topokit.convergence.drift import LEAK, DriftRule, UncorrectableError, drift_rule, unsaved_drift_rule
 from topokit.convergence.stability import scaling_for
 from topokit.errors import InputError
+from topokit.kinds.steps import rounds_of_step
 from topokit.schedule import Schedule
 from topokit.spectral import is_symmetric
 from topokit_trainer.common.averaging.engine import RoundUnderWay
@@ -71,7 +72,8 @@ class Corrected(Configured):
         if self.config.order == "atc":
             nodes.descend(step)
             self._correct(nodes, factors)
-            self._finish_round(nodes, self._start_round(nodes, step))
+            for round_number in rounds_of_step(step, self.config.rounds_per_step):
+                self._finish_round(nodes, self._start_round(nodes, round_number))
             return
         under_way = self._start_round(nodes, step)
         nodes.compute_gradients(step)
@@ -90,11 +92,11 @@ class Corrected(Configured):
     def _moments(self, nodes: Nodes) -> list[Tensor]:
         return nodes.optimizer_buffers(SECOND_MOMENT) if self.is_adaptive else []
 
-    def _start_round(self, nodes: Nodes, step: int) -> RoundUnderWay:
+    def _start_round(self, nodes: Nodes, round_number: int) -> RoundUnderWay:
         moments = self._moments(nodes)
         roundings = with_second_moments(nodes.roundings, moments)
         overlaps = self.config.order == "awc"
-        return nodes.start_rounded(nodes.plans(step), nodes.parameters + moments, roundings, keep=overlaps)
+        return nodes.start_rounded(nodes.plans(round_number), nodes.parameters + moments, roundings, keep=overlaps)
 
     def _finish_round(self, nodes: Nodes, under_way: RoundUnderWay) -> None:
         with under_way, nodes.measured():
@@ -119,14 +121,22 @@ class CorrectedDsgd(Corrected):
         self.is_adaptive = has_second_moment(optimizer.optimizer, OPTION)
         if not isinstance(optimizer, StackedOptimizer):
             raise InputError(f"{OPTION} needs an elementwise optimizer, such as SGD; this run has {optimizer.kind}")
-        self._rule = drift_rule(schedule.rule, schedule.name, scale_weights=self.config.scale_weights != "no")
-        self.gain = self._rule.gain(overlaps=self.config.order == "awc", adaptive=self.is_adaptive)
+        self._scales = self.config.scale_weights != "no"
+        self._rule = drift_rule(
+            schedule.rule, schedule.name, scale_weights=self._scales, rounds_per_step=self.config.rounds_per_step
+        )
 
     def prepare(self, nodes: Nodes, step: int) -> None:
         """Initialize the correction, scale the weights, and set how the messages are rounded."""
         super().prepare(nodes, step)
         rates = torch.zeros(nodes.stacks.rows, len(self.correction), dtype=torch.float64, device="cpu")
         (self._rates,) = nodes.keep("last rates", [rates])
+        if "drift" in nodes.constants:
+            self._rule = DriftRule.from_dict(nodes.constants["drift"])
+        elif step:
+            self._rule = unsaved_drift_rule(nodes.schedule.rule, scale_weights=self._scales)
+        nodes.constants["drift"] = self._rule.to_dict()
+        self.gain = self._rule.gain(overlaps=self.config.order == "awc", adaptive=self.is_adaptive)
         self._scale_weights(nodes, self._rule.scaling, "the drift correction")
         if self.is_adaptive:
             self._notes = [*self._notes, COST_WITH_ADAM]

@@ -7,7 +7,8 @@ x_i is the model of node i, u(x) the update direction of its optimizer, eta the 
 - CTA, combine then adapt:  y = W x,  x+ = y - eta u(y)
 
 With H local steps, there are H optimizer steps between two rounds. CTA's first round comes before the first step, and
-mixes the initial models. With ``--message-dtype``, W x stands for x + (W - I) Q(x), where Q rounds.
+mixes the initial models. With ``--message-dtype``, W x stands for x + (W - I) Q(x), where Q rounds. With
+``--rounds-per-step``, ATC applies that many consecutive rounds.
 
 SGD's momentum is either local to each node or shared; see `topokit_trainer.common.momentum`. With mixed momentum, the
 step of CTA starts from W m and W x.
@@ -23,6 +24,7 @@ from typing import cast
 
 from topokit.convergence.stability import overlap_scaling
 from topokit.errors import InputError
+from topokit.kinds.steps import rounds_of_step
 from topokit.schedule import Schedule
 from topokit_trainer.common.momentum import BUFFER
 from topokit_trainer.runner.algorithms.algorithm import (
@@ -96,8 +98,9 @@ class Dsgd(Configured):
                 self._mix(nodes, round_number)
             self.finish()
 
-    def _mix(self, nodes: Nodes, round_number: int) -> None:
-        nodes.mix(round_number, nodes.optimizer_buffers(BUFFER) if self.mixed else ())
+    def _mix(self, nodes: Nodes, exchange: int) -> None:
+        for round_number in rounds_of_step(exchange, self.config.rounds_per_step):
+            nodes.mix(round_number, nodes.optimizer_buffers(BUFFER) if self.mixed else ())
 
     def at_rest(self, steps: int) -> bool:
         """Return False between the local steps of an AWC round, while its messages are in flight."""
@@ -106,7 +109,7 @@ class Dsgd(Configured):
     def rounds(self, steps: int) -> int:
         """Return the number of completed rounds. With CTA and AWC, a partial group of local steps also has a round."""
         if self.order == "atc":
-            return steps // self.local_steps
+            return super().rounds(steps)
         return -(-steps // self.local_steps) - (self.under_way is not None)
 
     def finish(self) -> None:

@@ -42,7 +42,9 @@ class QuasiGlobalMomentum(Wrapper):
         """Initialize the momentum to zero, and check the stability on the schedule."""
         self.base.prepare(nodes, step)
         schedule, beta = nodes.schedule, max(nodes.hyperparameter("momentum"))
-        self.instability = quasi_global_instability(schedule.rule, schedule.name, beta, nodes.scale)
+        self.instability = quasi_global_instability(
+            schedule.rule, schedule.name, beta, nodes.scale, self.config.rounds_per_step
+        )
         self.momentum = nodes.keep_zeros("quasi-global momentum")
 
     def step(self, nodes: Nodes, step: int) -> None:

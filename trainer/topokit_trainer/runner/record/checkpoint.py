@@ -48,6 +48,7 @@ class RunProgress:
     engine: str = ""  # the name of the gradient engine
     data: Fingerprint = field(default_factory=dict)  # empty in the checkpoints of topokit 0.6 and before
     arithmetic: int = CURRENT  # see `OuterSteps`
+    constants: dict[str, Any] = field(default_factory=dict)  # see `Nodes`
     link_groups: int | None = None  # of a run that topokit 0.10 or earlier began; see `GivenLinks`
     outcomes: dict[str, int | None] = field(default_factory=dict)  # see `Evaluator`
 

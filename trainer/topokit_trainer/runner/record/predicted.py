@@ -157,5 +157,15 @@ def _exchange_seconds(
     overlap = config.order == "awc"
     # Only `Nodes.mix` and its relatives post receives early. A user's own algorithm is taken to call them.
     early = config.algorithm in ("dsgd", "exact-diffusion") or config.algorithm not in ALGORITHMS
-    each = seconds_per_step(schedule, network, size, pause / rounds, overlap=overlap, waiting=waiting, early=early)
-    return rounds * each - pause
+    per_step = config.rounds_per_step  # `pause` is the mean before these rounds, but only the first has one
+    each = seconds_per_step(
+        schedule,
+        network,
+        size,
+        per_step * pause / rounds,
+        overlap=overlap,
+        waiting=waiting,
+        early=early,
+        rounds_per_step=per_step,
+    )
+    return rounds * each / per_step - pause

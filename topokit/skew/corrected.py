@@ -1,0 +1,54 @@
+"""The distance of the nodes' models in training with the drift correction.
+
+The deviations of `topokit.skew.steady` get the correction d of `topokit.convergence.drift`, with its scale and gain:
+
+    y = memory e + d + g,    e+ = W y,    d+ = (1 - leak) d + gain (W y - y)
+"""
+
+from __future__ import annotations
+
+from itertools import cycle, islice
+from math import ceil
+
+import numpy as np
+
+from topokit.convergence.drift import LEAK, DriftRule, Steps
+from topokit.skew.counts import LabelCounts
+from topokit.skew.disagreement import OWN_BIAS
+from topokit.skew.responses import directions
+
+SETTLING, MEASURED = 150, 200  # steps; the first is three times the memory of the correction
+DIRECTIONS = 16  # of the noise, and of the nodes' own biases
+
+
+def corrected_distance(steps: Steps, drift: DriftRule | None, counts: LabelCounts | None, memory: float) -> float:
+    """Simulate the distance (N B)^(1/2) with the correction `drift`, or with plain steps if that is None.
+
+    N and B are the responses to noise and to the bias of the labels, or to a random bias without `counts`. All
+    schedules get the same random numbers, so their ratios are more accurate than their values.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> from topokit.convergence.drift import drift_rule
+    >>> ring = design("ring", 16).rule
+    >>> [round(corrected_distance(Steps(ring, 1), drift, None, 0.9), 2) for drift in (None, drift_rule(ring, ""))]
+    [0.11, 0.02]
+    """
+    nodes, rng = steps.rule.nodes, np.random.default_rng(0)
+    scale, gain = (1.0, 0.0) if drift is None else (drift.scaling.scale, drift.gain())
+    bias = directions(nodes, DIRECTIONS, rng)
+    if counts is not None:
+        bias = np.hstack((counts.bias, np.sqrt(OWN_BIAS) * bias))
+    g = np.hstack((np.zeros((nodes, DIRECTIONS)), bias / np.linalg.norm(bias)))
+    e, d, squares = np.zeros_like(g), np.zeros_like(g), []
+    measured = steps.count * ceil(MEASURED / steps.count)
+    for W in islice(cycle(steps.products(scale)), SETTLING + measured):
+        noise = rng.standard_normal((nodes, DIRECTIONS))
+        g[:, :DIRECTIONS] = noise - noise.mean(axis=0)
+        y = memory * e + d + g
+        e = W @ y
+        d = (1 - LEAK) * d + gain * (e - y)
+        squares.append(np.einsum("ij,ij->j", e, e))
+    to_noise, to_bias = np.split(np.mean(squares[SETTLING:], axis=0), [DIRECTIONS])
+    return float((1 - memory) * np.sqrt((1 - memory**2) * to_noise.mean() / (nodes - 1) * to_bias.sum()))
