@@ -16,16 +16,16 @@ from training_runs import RESULTS_FOLDER, Result, Run, rounded
 
 from topokit import Schedule, design, recommend, with_failures
 from topokit.convergence.drift import UncorrectableError
+from topokit.convergence.messages import expected_messages
 from topokit.graphs.edge_colouring import decompose
 from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
-from topokit.learned.rounds.weights import mixing_matrix
 from topokit_trainer import Data, TrainConfig, train
 
 RESULTS = RESULTS_FOLDER / "links.jsonl"
 STEPS, CLASSES, SAMPLES, TESTED = 1000, 10, 50_000, 2000
-SIMPLE_RULES = tuple(f"{rule} {weight}" for rule in ("colouring", "random-pairs") for weight in (0.5, 0.7, 0.85))
-ALL_LINKS = ("metropolis", "fmmc", "fdla", "learned")
+MESSAGES = 4  # per step, for the busiest node of the design and of each rival
 ALL_REDUCE, ADVISED, REFUSED = "all-reduce", "advised", "refused"
+DESIGN, HALVES, FOUR_PEERS, MATCHA = "design", "halves", "four peers", "matcha"
 REMEDIES = {"plain": {}, "corrected": {"correct_drift": True}, "quasi-global": {"momentum_mixing": "quasi-global"}}
 
 
@@ -78,17 +78,20 @@ class Setting:
 ADAMW = {"optimizer": "adamw"}
 # The search's constants and the rule for the settings were chosen on other graphs.
 SETTINGS = {
-    "Southern women": Setting(nx.davis_southern_women_graph, dirichlet, 0.16),
-    "Les Misérables": Setting(nx.les_miserables_graph, dirichlet, 0.16),
-    "Florentine families, BatchNorm": Setting(nx.florentine_families_graph, dirichlet, 0.04, model="batch-norm"),
-    "cliques, CNN": Setting(partial(nx.connected_caveman_graph, 4, 5), dirichlet, 0.08, model="cnn"),
-    "sensors by region, AdamW": Setting(partial(sensors, 40, 0.28, 101), by_region, 0.04, ADAMW),
-    "sensors, 10 to 70 % lost": Setting(partial(sensors, 32, 0.32, 201), dirichlet, 0.16, lossy=True),
-    "scale-free, overlapped": Setting(
-        partial(nx.barabasi_albert_graph, 36, 2, seed=2), dirichlet, 0.16, {"momentum": 0.9, "order": "awc"}
-    ),
-    "triangular lattice, sorted labels": Setting(partial(nx.triangular_lattice_graph, 4, 8), in_order, 0.16),
-    "small world, equal data": Setting(partial(nx.connected_watts_strogatz_graph, 30, 4, 0.1, seed=2), equal, 0.16),
+    "Southern women": Setting(nx.davis_southern_women_graph, dirichlet, 0.32),
+    "Les Misérables": Setting(nx.les_miserables_graph, dirichlet, 0.32),
+    "Florentine families, BatchNorm": Setting(nx.florentine_families_graph, dirichlet, 0.02, model="batch-norm"),
+    "cliques, CNN": Setting(partial(nx.connected_caveman_graph, 4, 5), dirichlet, 0.16, model="cnn"),
+    "sensors by region, AdamW": Setting(partial(sensors, 40, 0.28, 101), by_region, 0.08, ADAMW),
+    "sensors, 10 to 70 % lost": Setting(partial(sensors, 32, 0.32, 201), dirichlet, 0.32, lossy=True),
+    "scale-free": Setting(partial(nx.barabasi_albert_graph, 36, 2, seed=2), dirichlet, 0.32),
+    "triangular lattice, sorted labels": Setting(partial(nx.triangular_lattice_graph, 4, 8), in_order, 0.32),
+    # Unlike some of those above, these four did not serve to try out several rounds per step either.
+    "hexagonal lattice": Setting(partial(nx.hexagonal_lattice_graph, 3, 3), dirichlet, 0.32),
+    "Tutte graph, sorted labels": Setting(nx.tutte_graph, in_order, 0.32),
+    "communities, AdamW": Setting(partial(nx.planted_partition_graph, 3, 8, 0.6, 0.05, seed=1), dirichlet, 0.08, ADAMW),
+    "many sensors": Setting(partial(sensors, 104, 0.18, 301), dirichlet, 0.32),
+    "small world, equal data": Setting(partial(nx.connected_watts_strogatz_graph, 30, 4, 0.1, seed=2), equal, 0.32),
 }
 
 
@@ -118,81 +121,48 @@ def losses_of(name: str) -> np.ndarray | float:
     return 0.1 + 0.6 * squares / squares.max()
 
 
-def soft_dsgd(edges: np.ndarray, losses: np.ndarray) -> Schedule:
-    """Return the nonnegative weights with the best expected contraction (Soft-DSGD, arXiv 2108.02397)."""
-    import cvxpy as cp
-
-    nodes, works = len(losses), 1 - losses[edges[:, 0], edges[:, 1]]
-    incidence = np.eye(nodes)[:, edges[:, 0]] - np.eye(nodes)[:, edges[:, 1]]
-    weights, squares, contraction = cp.Variable(len(edges), nonneg=True), cp.Variable(len(edges)), cp.Variable()
-    mean = np.eye(nodes) - 1 / nodes - incidence @ cp.diag(cp.multiply(works, weights)) @ incidence.T
-    variance = incidence @ cp.diag(cp.multiply(2 * works * (1 - works), squares)) @ incidence.T
-    block = cp.bmat([[contraction * np.eye(nodes) - variance, mean], [mean, np.eye(nodes)]])
-    limits = [block >> 0, squares >= weights**2, np.abs(incidence) @ weights <= 1]
-    cp.Problem(cp.Minimize(contraction), limits).solve("SCS", eps=1e-5)
-    found = np.maximum(weights.value, 0)
-    return Schedule.cyclic([mixing_matrix(nodes, edges, found / max((np.abs(incidence) @ found).max(), 1))])
+@cache
+def recommended(name: str, peers: int, rounds: int):
+    known = {"label_counts": counts_of(name), "link_failures": losses_of(name), "time_limit": 3600}
+    return recommend(graph_of(name), goal="training", max_degree=peers, rounds_per_step=rounds, **known).best
 
 
 @cache
-def recommended(name: str, peers: int, seed: int, blind: bool = False):
-    known = {} if blind else {"label_counts": counts_of(name), "link_failures": losses_of(name)}
-    return recommend(graph_of(name), goal="training", max_degree=peers, seed=seed, **known)
-
-
-def matcha(name: str, seed: int) -> Schedule:
-    """MATCHA gets one matching per round on average, or more if it would then send fewer bytes than our one peer."""
+def matcha_budget(name: str) -> float:
+    """Return a budget at which MATCHA's busiest node sends at least about one message per round, on average."""
     graph = graph_of(name)
-    same_bytes = recommended(name, 1, 0).best.messages_per_round * len(graph) / (2 * graph.number_of_edges())
-    return design("matcha", len(graph), graph=graph, budget=max(1 / len(decompose(graph)), same_bytes), seed=seed)
-
-
-def candidate(name: str, method: str, seed: int):
-    """Return topokit's recommendation for "peers K", or for "blind K" without the labels and the loss rates."""
-    rule, peers = method.split()
-    return (recommended(name, int(peers), seed) if rule == "peers" else recommended(name, int(peers), seed, True)).best
+    budget = 1 / len(decompose(graph))
+    while (most := expected_messages(design(MATCHA, len(graph), graph=graph, budget=budget).rule).max()) < 0.98:
+        budget /= most
+    return float(budget)
 
 
 @cache
-def schedule_of(name: str, method: str, seed: int) -> Schedule:
+def schedule_of(name: str, method: str, rounds: int, seed: int) -> Schedule:
+    """The designs have topokit's default seed. MATCHA and random pairs are drawn with that of the run."""
     graph = graph_of(name)
     nodes, edges = len(graph), np.array(sorted(map(sorted, graph.edges)))
-    rule, _, number = method.partition(" ")
-    if rule in ("peers", "blind"):
-        return candidate(name, method, seed).schedule
-    if rule == ALL_REDUCE:
+    if method in (DESIGN, FOUR_PEERS):
+        return recommended(name, 1 if method == DESIGN else MESSAGES, rounds).schedule
+    if method == HALVES:
+        pairs = [np.argwhere(np.triu(W.to_dense(), 1)) for W in recommended(name, 1, rounds).schedule.rounds]
+        return with_common_weight(HALVES, nodes, pairs, 0.5)
+    if method == ALL_REDUCE:
         return design("ring", nodes)  # which only gives the number of nodes
-    if rule == "matcha":
-        return matcha(name, seed)
-    if rule == "colouring":
-        return with_common_weight(rule, nodes, colour_classes(nodes, edges, 1), float(number))
-    if rule == "random-pairs":
-        return with_common_weight(rule, nodes, random_pairs(nodes, edges, 1, seed), float(number))
-    if seed:  # the others are not random
-        return schedule_of(name, method, 0)
-    if rule == "soft-dsgd":
-        return soft_dsgd(edges, losses_of(name))
-    if rule == "learned":
-        candidates = recommended(name, 1, 0).candidates
-        return next(c.schedule for c in candidates if c.label == "all-links weights=learned")
-    return design(graph, weights=rule)
+    if method == MATCHA:
+        return design(MATCHA, nodes, graph=graph, budget=matcha_budget(name), seed=seed)
+    rule, weight = method.split()
+    pairs = colour_classes(nodes, edges, 1) if rule == "colouring" else random_pairs(nodes, edges, 1, seed)
+    return with_common_weight(rule, nodes, pairs, float(weight))
 
 
-def first_run(name: str, method: str, remedy: str) -> Run:
-    """Return the run at which tuning starts. `remedy` is one of `REMEDIES`, or `ADVISED` for the design's settings."""
-    setting, nodes = SETTINGS[name], len(graph_of(name))
-    common = {
-        "steps": STEPS,
-        "every": STEPS,
-        "batch_size": 8,
-        "partition": "counts",
-        "seed": 0,
-        "data": "fashion-mnist",
-    }
-    hidden = 32 if setting.model == "mlp" else 8
+def run_of(name: str, method: str, remedy: str, rounds: int, lr: float, steps: int = STEPS) -> Run:
+    """Return a run of the first seed. `remedy` is one of `REMEDIES`, or `ADVISED` for the design's settings."""
+    model = SETTINGS[name].model
     return Run(
-        experiment=name, method=setting.model, topology=method, algorithm=remedy, nodes=nodes, lr=setting.lr,
-        hidden=hidden, **common,
+        experiment=name, method=model, topology=method, algorithm=remedy, nodes=len(graph_of(name)), lr=lr, seed=0,
+        hidden=32 if model == "mlp" else 8, steps=steps, every=steps, batch_size=8, partition="counts",
+        data="fashion-mnist", options={"rounds_per_step": rounds},
     )  # fmt: skip
 
 
@@ -210,16 +180,17 @@ def new_model(kind: str, width: int) -> nn.Module:
 
 
 def perform(run: Run) -> Result:
-    """Train one run, with a rate that decays to zero. Its "loss" is the mean test loss of the nodes' own models."""
-    name, schedule = run.experiment, schedule_of(run.experiment, run.topology, run.seed)
+    """Train one run, with a warm-up and a cosine. Its "loss" is the mean test loss of the nodes' own models."""
+    name, rounds = run.experiment, run.options["rounds_per_step"]
+    schedule = schedule_of(name, run.topology, rounds, run.seed)
     settings = {"lr": run.lr, "lr_schedule": "cosine", "seed": run.seed, "steps": run.steps, "eval_every": run.every}
-    settings |= {"batch_size": run.batch_size, "partition": counts_of(name), "checkpoint_every": 0}
+    settings |= {"batch_size": run.batch_size, "partition": counts_of(name), "warmup": run.steps // 10}
     settings |= {"gradients": "loop" if run.method == "batch-norm" else "vmap", **SETTINGS[name].options}
     if run.topology == ALL_REDUCE:
-        settings |= {"algorithm": "allreduce", "order": "atc"}
+        settings |= {"algorithm": "allreduce"}
     else:
-        is_advised = run.algorithm == ADVISED
-        settings |= candidate(name, run.topology, run.seed).settings if is_advised else REMEDIES[run.algorithm]
+        own = REMEDIES.get(run.algorithm, {}) | run.options | {"message_dtype": "int8"}
+        settings |= recommended(name, 1, rounds).settings if run.algorithm == ADVISED else own
         schedule = with_failures(schedule, link_failures=losses_of(name), seed=run.seed)
     columns = {"loss": "node_loss_mean", "averaged": "loss", "bytes": "bytes_sent_per_node"}
     given = {"data": images(), "model": partial(new_model, run.method, run.hidden), "report": lambda note: None}

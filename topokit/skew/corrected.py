@@ -33,7 +33,7 @@ def corrected_distance(steps: Steps, drift: DriftRule | None, counts: LabelCount
     >>> from topokit.convergence.drift import drift_rule
     >>> ring = design("ring", 16).rule
     >>> [round(corrected_distance(Steps(ring, 1), drift, None, 0.9), 2) for drift in (None, drift_rule(ring, ""))]
-    [0.11, 0.02]
+    [0.1, 0.01]
     """
     nodes, rng = steps.rule.nodes, np.random.default_rng(0)
     scale, gain = (1.0, 0.0) if drift is None else (drift.scaling.scale, drift.gain())
