@@ -23,6 +23,7 @@ from topokit.inputs import Inputs, Keywords
 from topokit.kinds.failing import Failing
 from topokit.kinds.kind import is_matrix
 from topokit.kinds.rounding import unrounded
+from topokit.kinds.steps import check_rounds_per_step
 from topokit.names import ScheduleLike, Source
 from topokit.registry import TOPOLOGIES, WEIGHTS
 from topokit.schedule import Schedule
@@ -31,7 +32,7 @@ from topokit.schedule.given import ONES_ARE_LINKS, read_disconnected
 from topokit.skew import LabelCounts, LabelCountsLike, data_disagreement
 from topokit.skew.counts import unseen_notes
 from topokit.skew.memories import MEMORY
-from topokit.skew.steady import distance_cell, estimate_distance, memory_for
+from topokit.skew.steady import distance_cell, estimate_distance, memory_for, notes_on_steps
 from topokit.system.threads import few_threads
 from topokit.trees.proof import prove_trees
 from topokit.weights.optimal.recheck import check_optimality
@@ -75,6 +76,7 @@ def analyze(
     label_counts: LabelCountsLike | None = None,
     goal: Goal | None = None,
     memory: float | None = None,
+    rounds_per_step: int = 1,
     **keywords: Unpack[Keywords],
 ) -> Report:
     """Analyse a mixing schedule, or one mixing matrix that is used in every round.
@@ -101,6 +103,9 @@ def analyze(
     memory : float, optional
         The memory of the steady distance. Default: 0.98 if `topokit.recommend` designed a schedule on given links, and
         otherwise 0.9.
+    rounds_per_step : int, default 1
+        The rounds after each training step, for the steady distance and the costs per step. Several imply the goal
+        "training", unless you pass the other.
     **keywords
         The keywords of `topokit.as_schedule` for the input, such as ``without`` and ``link_failures``.
         By default, a graph's links fail at its own rates. A schedule or a connected graph without failures and label
@@ -147,6 +152,8 @@ def analyze(
             raise InputError(f"the number of nodes was given twice, as {name} and as nodes={nodes}")
         name, nodes = None, name
     check_goal(goal)
+    rounds_per_step = check_rounds_per_step(rounds_per_step)
+    goal = goal or ("training" if rounds_per_step > 1 else None)
     one_matrix = are_matrices(what) and is_matrix(what)
     inputs = Inputs.of(keywords, label_counts)
     (source,) = losing_later([_source_of(what, inputs, weights)])
@@ -156,7 +163,7 @@ def analyze(
         warn_of(REPAIRED)
     name = name or ("matrix" if one_matrix else schedule.name)
     with threads_for(schedule):
-        report = lazy_report(schedule, name, seed, facts.label_counts, memory)._completed()
+        report = lazy_report(schedule, name, seed, facts.label_counts, memory, rounds_per_step)._completed()
     notes = (*report.notes, *unseen_notes(inputs.label_counts, label_counts))
     return with_loss(report, loss).having(hash=None if one_matrix else schedule.content_hash, goal=goal, notes=notes)
 
@@ -166,14 +173,16 @@ def threads_for(schedule: Schedule) -> AbstractContextManager[object]:
     return few_threads(schedule.nodes) if (schedule.period or 0) > MANY_ROUNDS else nullcontext()
 
 
-def lazy_report(schedule: Schedule, name: str, seed: int, counts: LabelCounts | None, memory: float | None) -> Report:
+def lazy_report(
+    schedule: Schedule, name: str, seed: int, counts: LabelCounts | None, memory: float | None, rounds_per_step: int = 1
+) -> Report:
     """Return the report of `analyze` without its hash. It computes most metrics only when they are read."""
     memory, on_memory = memory_for([schedule], memory)
     with located(name, ScheduleError):
         optimality = check_optimality(schedule)
         trees = prove_trees(schedule)
     report = Report.of(schedule.rule, name=name, seed=seed, optimality=optimality, trees=trees, notes=schedule.notes)
-    report = report.having(_memory=memory)
+    report = report.having(_memory=memory, _rounds_per_step=rounds_per_step)
     if counts is not None:
         report = report.having(disagreement=data_disagreement(schedule, counts), _label_counts=counts)
     if (rule := schedule.origin.weights) not in (None, "given"):
@@ -182,7 +191,7 @@ def lazy_report(schedule: Schedule, name: str, seed: int, counts: LabelCounts | 
         report = report.having(failures=with_worst_case(schedule.rule, report.failures))
     if (timeline := Timeline.of(schedule)) is not None:
         report = report.having(trace=timeline.needing(rounds_of_answer(report)))
-    notes = _advice_on_proof(schedule, report.exact_averaging) + on_memory
+    notes = _advice_on_proof(schedule, report.exact_averaging) + on_memory + notes_on_steps([schedule], rounds_per_step)
     notes += _unverified_claims(schedule, is_certified=optimality is not None)
     return report.having(
         notes=tuple(filter(None, (schedule.origin.warning, *report.notes, *notes, counts and counts.by_position)))
@@ -278,6 +287,7 @@ def steady_distance(
     weights: str | None = None,
     label_counts: LabelCountsLike | None = None,
     memory: float | None = None,
+    rounds_per_step: int = 1,
     **keywords: Unpack[Keywords],
 ) -> float:
     """Predict how far apart the nodes' models stay in training: 0 for the complete graph, 1 without communication.
@@ -288,7 +298,7 @@ def steady_distance(
     ----------
     what : Schedule, str, Path, graph, matrix, or sequence of matrices
         Anything that `topokit.as_schedule` accepts.
-    nodes, weights, label_counts
+    nodes, weights, label_counts, rounds_per_step
         As in `analyze`. With label counts, a name needs no number of nodes.
     memory : float, default 0.9
         The share of a deviation that survives a step, from 0 to 0.99. Omitting it gives a warning if the schedule was
@@ -316,10 +326,14 @@ def steady_distance(
     schedule, counts = _schedule_for_number(what, nodes, weights, Inputs.of(keywords, label_counts))
     if memory is None and (ranked := memory_for([schedule], None)[0]) != MEMORY:
         warn_of(f"this distance has the memory {MEMORY}; for that of the ranking and of analyze, pass memory={ranked}")
+    for note in notes_on_steps([schedule], rounds_per_step):
+        warn_of(note)
     with located(schedule.name):
         if diverges(schedule.rule, thorough=True):
             raise InputError(DIVERGES)
-        found = estimate_distance(schedule, counts, memory=MEMORY if memory is None else memory)
+        found = estimate_distance(
+            schedule, counts, memory=MEMORY if memory is None else memory, rounds_per_step=rounds_per_step
+        )
     if found.is_rough:
         warnings.warn(
             f"{schedule.name}: the steady distance is only an estimate: {distance_cell(*found)}",

@@ -23,6 +23,7 @@ from topokit.analysis.table import (
     CONDITIONS,
     FAILURES,
     NAME,
+    PER_STEP,
     ROUNDS_TO_AGREE,
     VARIED,
     Compared,
@@ -38,6 +39,7 @@ from topokit.errors import InputError, listed, located
 from topokit.facts import Facts
 from topokit.inputs import Inputs, Reading
 from topokit.kinds.failing import Failing
+from topokit.kinds.steps import check_rounds_per_step
 from topokit.names import ScheduleLike, removed_from
 from topokit.network import Network, bytes_per_node, parse_size, predict
 from topokit.network.losses import MEASURED, LinkFailuresLike, has_own_rates, name_of_losses
@@ -47,7 +49,7 @@ from topokit.schedule import Schedule
 from topokit.schedule.arguments import checks_positions
 from topokit.skew import LabelCounts, LabelCountsLike
 from topokit.skew.counts import unseen_notes
-from topokit.skew.steady import memory_for
+from topokit.skew.steady import memory_for, notes_on_steps
 from topokit.system.search import Search, Tell
 from topokit.text.columns import names_rates
 from topokit.text.tables import Mean
@@ -67,6 +69,7 @@ def compare(
     goal: Goal | None = None,
     label_counts: LabelCountsLike | None = None,
     memory: float | None = None,
+    rounds_per_step: int = 1,
     seeds: int = 1,
     seed: int = 0,
     columns: Sequence[str] | None = None,
@@ -104,6 +107,9 @@ def compare(
     memory : float, optional
         The memory of the steady distance. Default: 0.98 if `topokit.recommend` designed a schedule on given links, and
         otherwise 0.9.
+    rounds_per_step : int, default 1
+        The rounds after each training step, for the steady distance and the costs per step. Several imply the goal
+        "training", unless you pass the other.
     seeds, seed : int, default 1 and 0
         Number of samples of each random topology, and the seed of the first sample.
     columns : sequence of str, optional
@@ -142,7 +148,8 @@ def compare(
     check_goal(goal)
     inputs = _inputs({**reading, "link_failures": link_failures, "node_failures": node_failures}, label_counts)
     counts = inputs.label_counts
-    goal = goal or (None if counts is None else "training")
+    rounds_per_step = check_rounds_per_step(rounds_per_step)
+    goal = goal or (None if counts is None and rounds_per_step == 1 else "training")
     sizes = _listed(nodes, Integral)
     rules: list[str | None] = [None] if weights is None else _listed(weights, str)
     swept = len(sizes) > 1 or seeds > 1
@@ -162,7 +169,8 @@ def compare(
     schedules = [each.schedule for each in made]
     memory, on_memory = memory_for(schedules, memory)
     left_out += on_memory if _shows_distance(chosen) else []
-    analysis = _Analysis(chosen, seed, network, size, memory)
+    left_out += notes_on_steps(schedules, rounds_per_step) if chosen and _shows_distance(chosen) else []
+    analysis = _Analysis(chosen, seed, network, size, memory, rounds_per_step)
     rows = []
     designed = with_shared_rates([(each.schedule, each.facts) for each in made])
     left_out += _notes_on_conditions(designed)
@@ -172,11 +180,16 @@ def compare(
     rows = _with_transients(rows, chosen, sigma, zeta, left_out)
     left_out += _notes_on_gaps(rows, chosen) + _notes_on_estimates(rows, chosen)
     if network is not None and size is not None and _has_all_reduce(designed, failures, left_out):
-        rows += all_reduce_rows(schedules, network, size, sigma, zeta, left_out)
+        baselines = all_reduce_rows(schedules, network, size, sigma, zeta, left_out)
+        rows += map(_once_per_step, baselines) if rounds_per_step > 1 else baselines
     notes = (*_notes_on_input(rows), *_notes_on_failures(rows, goal), *left_out, *unseen_notes(counts, label_counts))
     shown = _shown_columns(rows, schedules, chosen, swept, goal)
     table = Comparison(
-        tuple(rows), tuple(column_with_memory(column, memory) for column in shown), notes, bool(chosen), goal
+        tuple(rows),
+        tuple(column_with_memory(column, memory, rounds_per_step) for column in shown),
+        notes,
+        bool(chosen),
+        goal,
     )
     return replace(table, answer=first_sentence(table))
 
@@ -227,6 +240,12 @@ def _has_all_reduce(designed: Sequence[Designed], failures: Sequence[object], le
     return not failures
 
 
+def _once_per_step(row: Compared) -> Compared:
+    """Add the costs per step to the row of an all-reduce."""
+    per_round = map(row.cells.get, ("messages_per_node_and_round", "bytes_per_node", "seconds_per_round"))
+    return replace(row, cells=row.cells | {column.key: cell for column, cell in zip(PER_STEP, per_round, strict=True)})
+
+
 def _shows_distance(chosen: Sequence[Column]) -> bool:
     return not chosen or any(column.key == "steady_distance" for column in chosen)
 
@@ -251,6 +270,7 @@ class _Analysis(NamedTuple):
     network: Network | None
     size: float | None
     memory: float
+    rounds_per_step: int
 
     def rows(
         self, named: Sequence[NamedRow], designed: Sequence[Designed], failures: Sequence[Mapping[str, Any]]
@@ -278,6 +298,8 @@ class _Analysis(NamedTuple):
             "name": name,
             "bytes_per_node": None if self.size is None else bytes_per_node(schedule, self.size).mean,
         }
+        if self.rounds_per_step > 1:
+            cells |= report._per_step | {"bytes_per_step": self.size and self.rounds_per_step * cells["bytes_per_node"]}
         row = Compared(name, cells, report, schedule)
         for column in self.chosen:
             row.cell(column)  # computed now, so that the progress report is true
@@ -285,9 +307,10 @@ class _Analysis(NamedTuple):
 
     def _report(self, name: str, schedule: Schedule, counts: LabelCounts | None) -> Report:
         if self.chosen:
-            return Report.of(schedule.rule, name=name, seed=self.seed, _label_counts=counts, _memory=self.memory)
+            report = Report.of(schedule.rule, name=name, seed=self.seed, _label_counts=counts, _memory=self.memory)
+            return report.having(_rounds_per_step=self.rounds_per_step)
         with threads_for(schedule):
-            report = lazy_report(schedule, name, self.seed, counts, self.memory)
+            report = lazy_report(schedule, name, self.seed, counts, self.memory, self.rounds_per_step)
             return report._completed().having(hash=schedule.content_hash)
 
 
@@ -395,7 +418,7 @@ def _shown_columns(
 ) -> tuple[Column, ...]:
     """Return the columns that identify a row, plus the `chosen` columns (by default, all that have a value)."""
     if not chosen:
-        chosen = [column for column in all_columns() if any(row.cell(column) is not None for row in rows)]
+        chosen = [column for column in (*all_columns(), *PER_STEP) if any(row.cell(column) is not None for row in rows)]
         chosen += [ROUNDS_TO_AGREE] if goal == "agreement" else []
     failures = [column for column in FAILURES if any(column.key in row.cells for row in rows)]
     shown = [NAME, *(VARIED if swept else ()), *failures, *chosen]

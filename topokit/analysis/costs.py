@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
+from typing import Any
 
 from scipy import sparse
 
@@ -43,6 +44,7 @@ class Costs(Rates):
     disagreement: DataDisagreement | None
     _label_counts: LabelCounts | None = None  # in the order of the nodes
     _memory: float = MEMORY  # of the steady distance
+    _rounds_per_step: int = 1
 
     @property
     @figure("trees")
@@ -111,7 +113,9 @@ class Costs(Rates):
         if self.nodes > TRAINING_RANKING.most or self._diverges:
             return None
         try:
-            return estimate_distance(self._rule, self._label_counts, memory=self._memory)
+            return estimate_distance(
+                self._rule, self._label_counts, memory=self._memory, rounds_per_step=self._rounds_per_step
+            )
         except (InputError, ConvergenceError):
             return None  # D-SGD cannot use the schedule, or its period is too large
 
@@ -145,7 +149,7 @@ class Costs(Rates):
         """
         if (cell := self._distance_cell) is None:
             return None
-        value = with_memory(str(cell) if isinstance(cell, Mean) else f"{cell:.3g}", self._memory)
+        value = with_memory(str(cell) if isinstance(cell, Mean) else f"{cell:.3g}", self._memory, self._rounds_per_step)
         return f"{value} in training (0 is best, 1 never mixes)"
 
     @cached_property
@@ -302,6 +306,21 @@ class Costs(Rates):
         until = self.prediction.consensus.seconds
         more = "" if until is None else f", {until:.4g} {self._goal}"
         return f"{self.prediction.round.seconds:.4g} per round{more}"
+
+    @property
+    def _per_step(self) -> dict[str, Any]:
+        """The rounds, a node's mean messages and the predicted seconds of a step, if it has several rounds."""
+        if (rounds := self._rounds_per_step) == 1:
+            return {}
+        found = {"rounds_per_step": rounds, "messages_per_step": rounds * self.messages_per_node_and_round}
+        return found | ({} if self.prediction is None else {"seconds_per_step": rounds * self.prediction.round.seconds})
+
+    @property
+    @figure("per step")
+    def _step_text(self) -> str | None:
+        """The communication of a training step that has several rounds."""
+        costs = zip(self._per_step.values(), ("rounds", "messages per node", "s"), strict=False)
+        return ", ".join(f"{value:.4g} {unit}" for value, unit in costs) or None
 
     @property
     @figure("disagreement")

@@ -103,8 +103,9 @@ def columns() -> list[Column]:
     return sorted((column for each in FIGURES for column in each.columns), key=lambda column: column.last)
 
 
-def column_with_memory(column: Column, memory: float) -> Column:
-    """Add the memory to the headings of the steady distance. Other columns stay as they are."""
+def column_with_memory(column: Column, memory: float, rounds_per_step: int) -> Column:
+    """Add the memory and the rounds per step to the headings of the steady distance."""
     if column.key != "steady_distance":
         return column
-    return replace(column, heading=with_memory(column.heading, memory), latex=with_memory(column.latex, memory))
+    heading, latex = (with_memory(text, memory, rounds_per_step) for text in (column.heading, column.latex))
+    return replace(column, heading=heading, latex=latex)

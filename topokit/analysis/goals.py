@@ -50,7 +50,8 @@ def _best_for_training(reports: Mapping[str, Sequence[Costs]]) -> str:
         return f"No schedule has a steady distance in training.{left_out}"
     best = min(distances, key=distances.__getitem__)
     errors = {name: fmean(each.steady_distance_error or 0 for each in fit[name]) for name in distances}
-    sentence = winner(distances, with_memory("steady distance in training", fit[best][0]._memory), "lowest")
+    measure = with_memory("steady distance in training", fit[best][0]._memory, fit[best][0]._rounds_per_step)
+    sentence = winner(distances, measure, "lowest")
     if isinstance(distance_cell(distances[best], errors[best]), Mean):
         sentence += f" ± {errors[best]:.2g}"
     equals = [

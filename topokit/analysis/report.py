@@ -46,7 +46,7 @@ FIRST_LINES = ("lost nodes", "added links", "remaining links", "trace", "expecte
 MAIN_LINES = (
     *("steady distance", "smallest eigenvalue"),
     *("exact averaging", "push-pull", "trees", "peers per node", "messages", "weights", "optimal weights"),
-    *("seconds", "disagreement", "note"),
+    *("seconds", "per step", "disagreement", "note"),
 )
 # These measures explain a schedule, but no goal ranks by them.
 THEORY = (
@@ -165,7 +165,7 @@ class Report(Costs):
     def _completed(self) -> Report:
         """Compute all metrics. Unlike a lazy report, the result keeps no mixing matrices in memory."""
         report = type(self)(**self.figures())
-        kept = ("_memory", "_is_lower_bound", "_unknown")
+        kept = ("_memory", "_rounds_per_step", "_is_lower_bound", "_unknown")
         return report.having(**{key: getattr(self, key) for key in kept if getattr(self, key) != getattr(report, key)})
 
     def having(self, **figures: Any) -> Self:
@@ -191,6 +191,7 @@ class Report(Costs):
             ``expectation_confidence``. Complex ``eigenvalues`` are lists of two numbers, real and imaginary part.
             Infinity is None. ``spectral_gap`` is 1 - ``slem``, and None without a SLEM; ``gap_per_round`` has the
             spectral gap of any schedule. ``memory`` is that of the steady distance, unless it is the default.
+            Several rounds per step add ``rounds_per_step``, ``messages_per_step`` per node, and ``seconds_per_step``.
 
         Examples
         --------
@@ -221,6 +222,7 @@ class Report(Costs):
         if (prediction := values.pop("prediction")) is not None:
             values["prediction"] = prediction.to_dict()
         values["failures"] = values["failures"] and values["failures"].to_dict()
+        values |= self._per_step
         values["memory"] = None if self._memory == MEMORY else self._memory
         for key in ("disagreement", "without", "failures", "trace", "goal", "memory"):
             if values[key] is None:
@@ -338,7 +340,7 @@ def main_lines(report: Report) -> list[tuple[str, str]]:
 
 def key_figures(r: Report) -> dict[str, str]:
     """Return the metrics that a comparison would show, as a dict from label to text. Missing ones are omitted."""
-    shown = (column_with_memory(column, r._memory) for column in columns() if not column.of_row)
+    shown = (column_with_memory(column, r._memory, r._rounds_per_step) for column in columns() if not column.of_row)
     cells = {column.title or column.heading: column.shown(r) for column in shown}
     return {heading: show(value) for heading, value in cells.items() if value is not None}
 

@@ -28,6 +28,10 @@ FAILURES = (
     Column("node_failures", "node failures", "node failures", of_row=True),
 )
 CONDITIONS = Column("conditions", "failures", "failures", of_row=True)  # only if the rows' own failures differ
+PER_STEP = tuple(  # only with several rounds per step
+    Column(f"{cost}_per_step", heading, heading, of_row=True)
+    for cost, heading in (("messages", "messages/step"), ("bytes", "bytes/step"), ("seconds", "s/step"))
+)
 EIGENVALUES = Column("eigenvalues", "eigenvalues", "eigenvalues", "_eigenvalues_text")
 # Only the goal of agreement adds this column, which is also filled for random rounds.
 ROUNDS_TO_AGREE = Column("rounds_to_agree", "rounds to agree", "rounds")
@@ -65,7 +69,8 @@ def columns_named(keys: Sequence[str]) -> tuple[Column, ...]:
     """Find columns by key or heading. An exact match is tried first, then a prefix, then a substring."""
     known = {column.key: column for column in (NAME, *all_columns(), *VARIED, *FAILURES, EIGENVALUES)}
     headings = {key: column.heading for key, column in known.items()}
-    by_key_only = {column.key: column for column in (ROUNDS_TO_AGREE, DISTANCE_ERROR)}  # so that prefixes stay unique
+    # These are not matched by a prefix, so that prefixes stay unique.
+    by_key_only = {column.key: column for column in (ROUNDS_TO_AGREE, DISTANCE_ERROR, *PER_STEP)}
     return tuple(by_key_only.get(key) or known[find_column(key, headings)] for key in keys)
 
 
@@ -108,6 +113,11 @@ class Comparison:
     def memory(self) -> float:
         """The memory of the steady distance, which is the same in all rows."""
         return next((row.report._memory for row in self.compared if row.report), MEMORY)
+
+    @property
+    def rounds_per_step(self) -> int:
+        """The rounds after each training step, for which the steady distance holds."""
+        return next((row.report._rounds_per_step for row in self.compared if row.report), 1)
 
     def to_csv(self) -> str:
         """Return the rows as CSV, with numbers at full precision."""

@@ -13,6 +13,7 @@ import networkx as nx
 import numpy as np
 
 from topokit.graphs.adjacency import graph_of_edges, sorted_edges
+from topokit.graphs.matchings import heavy_matching
 from topokit.graphs.messages import messages_of
 from topokit.matrix import Graph, IntArray
 
@@ -42,11 +43,14 @@ def decompose(graph: Graph) -> list[IntArray]:
     return [np.array(edges, dtype=np.int64) for edges in classes if edges]
 
 
-def largest_first(graph: Graph, priority: Callable[[Graph, int], int], seed: int = 0) -> list[IntArray]:
+def largest_first(
+    graph: Graph, priority: Callable[[Graph, int], int], seed: int = 0, *, exact: bool = True
+) -> list[IntArray]:
     """Split a graph into matchings by removing a maximum matching again and again. This may take more than D + 1.
 
     Each step takes the maximum matching whose nodes have the largest sum of ``priority(remaining graph, node)``. The
-    seed breaks ties, so that the result does not depend on how networkx breaks them.
+    seed breaks ties, so that the result does not depend on how networkx breaks them. Unless `exact`, the
+    matchings are only nearly the best, which takes a small fraction of the time.
 
     Examples
     --------
@@ -60,10 +64,18 @@ def largest_first(graph: Graph, priority: Callable[[Graph, int], int], seed: int
         of_node = [priority(rest, node) for node in rest]
         for u, v, data in rest.edges(data=True):
             data["weight"] = (of_node[u] + of_node[v]) * 2**40 + int(draws.random() * 2**30)
-        pairs = nx.max_weight_matching(rest, maxcardinality=True)
+        pairs = nx.max_weight_matching(rest, maxcardinality=True) if exact else _large_matching(rest)
         rest.remove_edges_from(pairs)
         matchings.append(sorted_edges(len(graph), *np.array(list(pairs), dtype=np.int64).T))
     return matchings
+
+
+def _large_matching(graph: Graph) -> list[tuple[int, int]]:
+    """Return a matching with nearly the most edges, and among those nearly the largest weight."""
+    edges, weights = np.hsplit(np.array(list(graph.edges(data="weight"))), [2])
+    chosen = edges[heavy_matching(len(graph), edges, (weights.ravel() + weights.max()).astype(float))]
+    left = graph.subgraph(set(graph).difference(chosen.ravel().tolist()))  # one node of each odd cycle
+    return [*map(tuple, chosen.tolist()), *nx.maximal_matching(left)]
 
 
 class _Colouring:

@@ -101,12 +101,13 @@ class Words:
         """Call `below` for each of several bounds (at most 2^63 - 1), in order."""
         return np.array([self.below(int(bound)) for bound in np.ravel(bounds)], dtype=np.int64)
 
-    def happens(self, probability: Fraction) -> bool:
+    def happens(self, probability: Fraction | float) -> bool:
         """Return True with probability p, namely if the next word is below floor(2^64 p).
 
         One word is consumed even if p is 0 or 1, so that later draws do not depend on p.
         """
-        return self.word() < int(probability * WORD)
+        top, bottom = probability.as_integer_ratio()  # much faster than a product of fractions
+        return self.word() < top * WORD // bottom
 
     def happen(self, probability: float | FloatArray, count: int) -> BoolArray:
         """Return the results of `count` calls of `happens`, for one probability below 1, or one for each call."""

@@ -88,7 +88,7 @@ class Matchings(Kind):
     def active(self, t: int) -> list[int]:
         """Draw which matchings are active in round t."""
         words = Words(self.seed, t)
-        return [m for m, p in enumerate(self.probabilities) if words.happens(Fraction(p))]
+        return [m for m, p in enumerate(self.probabilities) if words.happens(p)]
 
     def round(self, t: int) -> MixingMatrix:
         """Draw round t."""

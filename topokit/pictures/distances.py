@@ -54,7 +54,9 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
             scale_to(axes.yaxis, distances)
         axes.set(
             xlabel="predicted seconds per step" if is_timed else "messages per node and round",
-            ylabel=with_memory("steady distance", getattr(result, "memory", MEMORY)),
+            ylabel=with_memory(
+                "steady distance", getattr(result, "memory", MEMORY), getattr(result, "rounds_per_step", 1)
+            ),
         )
         add_legend(axes, marks, ax is None)
         CAPTIONS[axes] = "A lower steady distance predicts a lower loss of the nodes' own models."

@@ -9,11 +9,12 @@ from functools import partial
 import networkx as nx
 import numpy as np
 
+from topokit import __version__
 from topokit.analysis.goals import AMPLIFY
 from topokit.designer import design, design_graph
 from topokit.errors import GraphError
 from topokit.graphs.adjacency import sorted_edges
-from topokit.learned.rounds.search import LEARNED_ROUNDS, learn_rounds, objective_of
+from topokit.learned.rounds.search import LEARNED_ROUNDS, PERIOD, learn_rounds, objective_of
 from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
 from topokit.matrix import Graph, IntArray
 from topokit.registry import TOPOLOGIES, WEIGHTS
@@ -23,12 +24,15 @@ from topokit.request.ranking import Candidate, misfit
 from topokit.schedule import Schedule
 from topokit.skew.memories import AGREEMENT_MEMORY, MEMORY
 from topokit.spectral import DENSE_LIMIT
+from topokit.system.sizes import SEARCHED_ROUNDS
+from topokit.topologies.matcha import fastest_rounds
 
 ALL_LINKS, MATCHA = "all-links", "matcha"
 COLOURING, RANDOM_PAIRS = "edge-colouring", "random-pairs"
 RULES = ("metropolis-hastings", "max-degree-plus-one", "fmmc")
 SIGNED_RULES = ("laplacian", "fdla")  # these may have negative weights, which training does not tolerate as well
 MATCHA_NODES = 500  # its solver has no time limit, and takes 20 s for 1,000 nodes
+EXACT_MATCHA_NODES = 50  # above this, maximum matchings for the baseline would take longer than the search
 SOLVER_SHARE = 0.4  # of the time that is left, for each optimal weighting
 ROUNDS_SHARE = 0.75  # of the time that is left, for each search for rounds
 PASSED_ON = (0, 0.3, 0.6, 0.8)  # the share of its own weight in the plain mean that a node gives to its peers instead
@@ -90,11 +94,13 @@ def _with_best_weight(judge: Judge, name: str, peers: int, rounds: list[IntArray
 def weightings(judge: Judge) -> Iterator[Candidate]:
     """Yield one round on all links, with each rule for its weights.
 
-    If that has too many peers, a ranking for training still measures the learned weights, as a baseline.
+    If that has too many peers, a ranking for training still measures the learned weights, as a baseline, up to the
+    size at which rounds are searched.
     """
     request, graph = judge.request, _graph(judge)
     too_many = _over_the_limit(judge, ALL_LINKS)
-    if request.form.for_training and not graph.is_directed():
+    is_too_large = too_many is not None and PERIOD * request.nodes**2 > SEARCHED_ROUNDS.most
+    if request.form.for_training and not graph.is_directed() and not is_too_large:
         search = partial(learned_rounds, request, request.possible_peers)
         yield judge.try_search(ALL_LINKS, {"weights": "learned"}, search, SOLVER_SHARE)
     elif too_many is not None:
@@ -127,16 +133,29 @@ def topologies(judge: Judge) -> Iterator[Candidate]:
         if entry.name == MATCHA and request.nodes > MATCHA_NODES:
             yield Candidate(entry.name, {}, False, f"not tried above {MATCHA_NODES} nodes, where its solver is slow")
             continue
+        if entry.name == MATCHA and _is_late(judge):
+            yield Candidate(MATCHA, {}, False, "not tried").cut_short()
+            continue
         build = partial(design, entry.name, request.nodes, graph=_graph(judge), seed=request.seed)
         too_many = _over_the_limit(judge, entry.name)
         if too_many is None:
             yield replace(judge.try_build(entry.name, {}, build), max_degree=request.possible_peers)
         elif request.form.for_training and entry.name == MATCHA:
             budget = float(f"{judge.peer_counts[-1] / request.possible_peers:.2g}")
-            baseline = judge.try_build(MATCHA, {"budget": budget}, partial(build, budget=budget))
+            baseline = judge.try_build(
+                MATCHA, {"budget": budget}, partial(_matcha, _graph(judge), budget, request.seed)
+            )
             yield replace(baseline, max_degree=request.possible_peers, ranked=False, why=too_many.why)
         else:
             yield too_many
+
+
+def _matcha(graph: Graph, budget: float, seed: int) -> Schedule:
+    """Return MATCHA as a baseline. On larger graphs, its gap can be a tenth below that of the named topology."""
+    if len(graph) <= EXACT_MATCHA_NODES or graph.is_directed():
+        return design(MATCHA, len(graph), graph=graph, budget=budget, seed=seed)
+    rule = fastest_rounds(graph, budget, seed, exact=False)
+    return Schedule(rule, provenance={"topology": MATCHA, "seed": seed, "topokit": __version__})
 
 
 def learned_rounds(request: Request, peers: int, time_limit: float, *, edges: IntArray | None = None) -> Schedule:

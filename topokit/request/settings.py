@@ -7,12 +7,14 @@ from typing import Any
 import numpy as np
 
 from topokit.convergence.drift import LEAST_LIMIT, DriftRule, UncorrectableError, drift_rule
-from topokit.kinds import Kind
+from topokit.convergence.expectation import expected_contraction
+from topokit.kinds import Drawn, Kind
 from topokit.kinds.failing import Failing
 from topokit.skew import LabelCounts
 
 EQUAL_LABELS = 0.01  # a random split into shares of 100 samples has this heterogeneity
 FAILURE_MARGIN = 1.5  # on the least useful gain, because each seed of a run draws other failures
+GOOD_CONTRACTION = 0.7  # of the squared error in a random round; such rounds allow several times the least gain
 INT8_SHARE = (256 + 8) / (4 * 256)  # of the bytes of float32: each group of 256 values has a header of 8 bytes
 
 
@@ -28,12 +30,19 @@ def settings_for(rule: Kind, counts: LabelCounts | None, rounds_per_step: int = 
     >>> [settings_for(design(name, 12).rule, None) for name in ("ring", "directed-ring")]
     [{'correct_drift': True}, {}]
     """
-    return settings_of(advised_correction(rule, rounds_per_step) if may_drift(counts) else None, rounds_per_step)
+    corrects = may_drift(counts) and (_mixes_well(rule) or advised_correction(rule, rounds_per_step) is not None)
+    return settings_of(rounds_per_step, corrects=corrects)
 
 
-def settings_of(drift: DriftRule | None, rounds_per_step: int) -> dict[str, Any]:
+def _mixes_well(rule: Kind) -> bool:
+    """Return whether new random peers mix so well that the correction is stable. Drawing their rounds is slow."""
+    factor = expected_contraction(rule) if isinstance(rule, Drawn) and rule.mixing == "doubly-stochastic" else None
+    return factor is not None and factor.value <= GOOD_CONTRACTION
+
+
+def settings_of(rounds_per_step: int, *, corrects: bool) -> dict[str, Any]:
     """Return the keywords for training with or without a correction. Several rounds per step get 8-bit messages."""
-    settings: dict[str, Any] = {} if drift is None else {"correct_drift": True}
+    settings: dict[str, Any] = {"correct_drift": True} if corrects else {}
     return settings | (
         {"rounds_per_step": int(rounds_per_step), "message_dtype": "int8"} if rounds_per_step > 1 else {}
     )

@@ -119,7 +119,7 @@ class TrainingRecommendation(Recommendation):
     def table(self) -> tuple[list[str], list[list[Any]]]:
         """Return the column headings and one row per candidate. Each row begins with the rank, or with ``"out"``."""
         columns = {"topology": "label", "peers": "max_degree", "messages": "messages_per_round"}
-        columns |= {with_memory("steady distance", self.memory): "distance_cell"}
+        columns |= {with_memory("steady distance", self.memory, self.rounds_per_step): "distance_cell"}
         columns |= {AS_TRAINED: "score"} if any(c.score is not None for c in self.candidates) else {}
         return ["", *columns, "why"], [
             [place if c.ranked else "out", *(getattr(c, name) for name in columns.values()), c.why]
@@ -191,6 +191,10 @@ class Training(Judge):
     def _is_on_links(self) -> bool:
         return self.request.form.task is Task.TRAINING and self.request.graph is not None
 
+    @property
+    def _ranks_as_trained(self) -> bool:
+        return self._is_on_links and may_drift(self.request.label_counts)
+
     def sort_key(self, candidate: Candidate) -> tuple[object, ...]:
         """Return the sort key of a candidate; smaller is better."""
         return sort_key(candidate)
@@ -201,6 +205,8 @@ class Training(Judge):
             schedule = with_names(schedule, self.request)
         if self.memory != MEMORY:  # `analyze` and `compare` then measure the schedule in the same way
             schedule = schedule.recording(memory=self.memory)
+        if self.request.rounds_per_step > 1:
+            schedule = schedule.recording(rounds_per_step=int(self.request.rounds_per_step))
         request, found, rule = self.request, described(name, parameters, schedule), schedule.rule
         against = misfit(found, self.most_peers, request.undirected)
         if against is not None and request.graph is None:  # on given links, the baselines may break the limits
@@ -222,8 +228,11 @@ class Training(Judge):
         found = replace(found, steady_distance=distance, steady_distance_error=margin, messages_per_round=messages)
         # The settings need a simulation of their own, so they wait until they are read.
         settings: Any = (
-            partial(settings_for, failing, request.label_counts, per_step) if distance else settings_of(None, per_step)
+            partial(settings_for, failing, request.label_counts, per_step)
+            if distance
+            else settings_of(per_step, corrects=False)
         )
+        settings = {} if distance and self._ranks_as_trained else settings  # `add` finds them
         return replace(found, ranked=against is None, why=against or why, settings=settings)
 
     def _with_failures(self, rule: Kind) -> Kind:
@@ -231,8 +240,7 @@ class Training(Judge):
 
     def add(self, candidate: Candidate) -> None:
         """Let a candidate compete. On given links, first measure it with its settings."""
-        is_corrected = self._is_on_links and may_drift(self.request.label_counts)
-        super().add(self._as_trained(candidate) if is_corrected else candidate)
+        super().add(self._as_trained(candidate) if self._ranks_as_trained else candidate)
 
     def _as_trained(self, candidate: Candidate) -> Candidate:
         if not candidate.steady_distance or candidate.schedule is None:
@@ -240,7 +248,7 @@ class Training(Judge):
         rule, per_step = self._with_failures(candidate.schedule.rule), self.request.rounds_per_step
         drift = advised_correction(rule, per_step)
         score = corrected_distance(Steps(rule, per_step), drift, self.request.label_counts, MEMORY)
-        return replace(candidate, score=score, settings=settings_of(drift, per_step))
+        return replace(candidate, score=score, settings=settings_of(per_step, corrects=drift is not None))
 
     def ranking(self) -> TrainingRecommendation:
         """Rank the candidates that were added."""

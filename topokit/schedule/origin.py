@@ -36,8 +36,8 @@ class Origin:
         whether its trees were designed for a network.
     search, optimality
         The outcomes of the search for its links, and of the optimization of its weights.
-    memory, rival
-        The memory of the steady distance in its ranking, and its place among the winner's rivals.
+    memory, rounds_per_step, rival
+        The memory and the rounds per step in its ranking, and its place among the winner's rivals.
     tree_seconds, tree_bound
         The predicted seconds of packed trees, and their lower bound.
     round_seconds
@@ -65,6 +65,7 @@ class Origin:
     search: Outcome
     optimality: Outcome
     memory: float | None
+    rounds_per_step: int | None
     rival: int | None
     tree_seconds: float | None
     tree_bound: float | None
@@ -81,6 +82,7 @@ class Origin:
         kinds = {"parameters": Mapping, "seed": int, "memory": float, "rival": int, **dict.fromkeys(texts, str)}
         return cls(
             **{key: _get(provenance, key, kind) for key, kind in kinds.items()},
+            rounds_per_step=_get(provenance, "rounds_per_step", int),
             is_drawn="seed" in provenance,
             is_changed=not CHANGES.isdisjoint(provenance),
             is_packed="packing" in provenance,

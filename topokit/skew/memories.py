@@ -16,12 +16,14 @@ DATA_MEMORY = 0.99
 MOST_MEMORY = 0.99  # the work of measuring a steady distance grows as 1 / (1 - memory)
 
 
-def with_memory(text: str, memory: float) -> str:
-    """Add the memory to a steady distance or to its heading, unless it is the default.
+def with_memory(text: str, memory: float, rounds_per_step: int = 1) -> str:
+    """Add the memory and the rounds per step to a steady distance or to its heading, unless they are the defaults.
 
     Examples
     --------
     >>> with_memory("distance", 0.9), with_memory("distance", 0.98)
     ('distance', 'distance (memory 0.98)')
     """
-    return text if memory == MEMORY else f"{text} (memory {memory:g})"
+    parts = [] if memory == MEMORY else [f"memory {memory:g}"]
+    parts += [] if rounds_per_step == 1 else [f"{rounds_per_step} rounds"]
+    return f"{text} ({', '.join(parts)})" if parts else text

@@ -181,6 +181,23 @@ def memory_for(schedules: Iterable[Schedule], memory: float | None) -> tuple[flo
     ]
 
 
+def notes_on_steps(schedules: Iterable[Schedule], rounds_per_step: int) -> list[str]:
+    """Return a note if a schedule was designed for several rounds per step, but is measured with one.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> notes_on_steps([design("ring", 4)], 1)
+    []
+    """
+    return [
+        f"the steady distance is for one round per step, but {schedule.name} was designed for {designed}; pass "
+        f"--rounds-per-step {designed} (in Python, rounds_per_step={designed})"
+        for schedule in schedules
+        if rounds_per_step == 1 and (designed := schedule.origin.rounds_per_step)
+    ]
+
+
 def distance_cell(value: float | None, error: float | None) -> float | Mean | None:
     """Return a steady distance as a table shows it: with its error if that is above 5 %.
 

@@ -115,17 +115,23 @@ def matcha_rounds(matchings: Sequence[Any], nodes: int, budget: float, seed: int
     return kind
 
 
-def _fastest_rounds(graph: Graph, budget: float, seed: int) -> Matchings:
+def fastest_rounds(graph: Graph, budget: float, seed: int, *, exact: bool = True) -> Matchings:
     """Try several splits into matchings, and return the rounds that mix fastest in at most the same time per round.
 
     An edge colouring has few matchings, but of similar sizes. With some large matchings, the same budget activates
-    more edges. No single way of finding those is best on all graphs.
+    more edges. No single way of finding those is best on all graphs. `exact` is passed to `largest_first`.
+
+    Examples
+    --------
+    >>> from networkx import cycle_graph
+    >>> fastest_rounds(cycle_graph(8), 0.5, 0).probabilities
+    (0.5, 0.5)
     """
     colouring = decompose(graph)
     best = matcha_rounds(colouring, len(graph), budget, seed)
     if budget == 1 or min(map(len, colouring)) == len(graph) // 2:  # no other split activates more edges
         return best
-    for split in _other_splits(graph):
+    for split in _other_splits(graph, exact):
         if len(split) > len(colouring):  # its rounds would take longer
             continue
         with suppress(ConvergenceError):
@@ -135,13 +141,13 @@ def _fastest_rounds(graph: Graph, budget: float, seed: int) -> Matchings:
     return best
 
 
-def _other_splits(graph: Graph) -> Iterator[list[IntArray]]:
+def _other_splits(graph: Graph, exact: bool) -> Iterator[list[IntArray]]:
     priorities: list[Callable[[Graph, int], int]] = [
         lambda rest, node: len(rest[node]),  # busy nodes first, which keeps the matchings few
         lambda rest, node: len(graph) - len(graph[node]),  # poorly connected nodes first
     ]
     for attempt in range(min(SPLITS, SPLIT_EDGES // graph.number_of_edges())):
-        yield largest_first(graph, priorities[attempt % 2], seed=attempt)
+        yield largest_first(graph, priorities[attempt % 2], seed=attempt, exact=exact)
 
 
 def _contraction(kind: Matchings) -> float:
@@ -201,4 +207,4 @@ def matcha_topology(nodes: int, graph: str | Graph = "erdos-renyi", budget: floa
     >>> len(kind.matchings), kind.probabilities, kind.weight
     (2, (0.5, 0.5), 0.607369)
     """
-    return _fastest_rounds(underlying_graph(nodes, graph, seed, "matcha"), budget, seed)
+    return fastest_rounds(underlying_graph(nodes, graph, seed, "matcha"), budget, seed)

@@ -16,6 +16,7 @@ from topokit_cli.options.shared import (
     LABEL_COUNTS,
     MEMORY,
     PLOT,
+    ROUNDS_PER_STEP,
     option,
     refuse,
 )
@@ -63,6 +64,7 @@ def analyze(
     goal: Literal["agreement", "training"] | None = GOAL,
     label_counts: str | None = LABEL_COUNTS,
     memory: float | None = MEMORY,
+    rounds_per_step: int = ROUNDS_PER_STEP,
     plot: str | None = PLOT,
     html: str | None = option(None, "--html", "Also save a self-contained HTML report.", "FILE"),
     form: Format = ...,  # type: ignore[assignment]
@@ -98,6 +100,7 @@ def analyze(
     from topokit.network import predict
 
     _check_options(plot, html)
+    goal = goal or ("training" if rounds_per_step > 1 else None)
     inputs = given.links.read(label_counts)
     nodes, linked = _nodes_from_files(given.nodes, given.sources, inputs.label_counts, network, given.links.without)
     designed = replace(given, nodes=nodes).design(losing_later(given.read(inputs)))
@@ -111,7 +114,9 @@ def analyze(
     reports = []
     for label, each, (schedule, loss), (placed, hosts) in zip(named, made, outcomes, networks, strict=True):
         counts, is_short = each.facts.label_counts, form.is_brief and not html
-        report = _report(schedule, label, given.seed, counts, memory, is_short=is_short).having(goal=goal)
+        report = _report(schedule, label, given.seed, counts, memory, rounds_per_step, is_short=is_short).having(
+            goal=goal
+        )
         if form.json or html:
             out.status(f"hashing {label}")
             report = report.having(hash=schedule.content_hash)
@@ -131,6 +136,7 @@ def _report(
     seed: int,
     counts: LabelCounts | None,
     memory: float | None,
+    rounds_per_step: int,
     *,
     is_short: bool,
 ) -> topokit.Report:
@@ -144,7 +150,7 @@ def _report(
     figures = MAIN_FIGURES if is_short else FIGURES
     with threads_for(schedule):
         out.status(f"analysing {label}")
-        report = lazy_report(schedule, label, seed, counts, memory)
+        report = lazy_report(schedule, label, seed, counts, memory, rounds_per_step)
         for k, figure in enumerate(figures, 1):
             out.status(f"analysing {label}: {figure.label} ({k} of {len(figures)})")
             figure.text(report)

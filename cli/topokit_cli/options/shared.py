@@ -82,6 +82,9 @@ MEMORY = option(
     min=0,
     max=0.99,
 )
+ROUNDS_PER_STEP = option(
+    1, "--rounds-per-step", "Number of rounds after each training step; each adds its latency.", "K", min=1, max=64
+)
 LABEL_COUNTS = option(
     None,
     "--label-counts",

@@ -46,7 +46,7 @@ def solve_matcha_once(monkeypatch):
     """Optimize MATCHA on each graph for the first ranking only."""
     from topokit.topologies import matcha
 
-    solve = matcha._fastest_rounds
+    solve = matcha.fastest_rounds
 
     def remembered(graph, budget, seed):
         key = (len(graph), tuple(graph.edges), budget, seed)
@@ -54,7 +54,7 @@ def solve_matcha_once(monkeypatch):
             MATCHAS[key] = solve(graph, budget, seed)
         return MATCHAS[key]
 
-    monkeypatch.setattr(matcha, "_fastest_rounds", remembered)
+    monkeypatch.setattr(matcha, "fastest_rounds", remembered)
 
 
 def leave_unpainted(monkeypatch):

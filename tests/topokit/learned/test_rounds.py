@@ -1,5 +1,6 @@
 """The search for rounds on given links, against enumeration, finite differences and closed forms."""
 
+from dataclasses import replace
 from itertools import product
 
 import networkx as nx
@@ -7,9 +8,10 @@ import numpy as np
 import pytest
 
 from topokit import GraphError, Schedule
+from topokit.graphs.matchings import heavy_matching
 from topokit.kinds.link_losses import LinkLosses
 from topokit.learned.rounds import objective as objective_module
-from topokit.learned.rounds.matchings import heavy_matching
+from topokit.learned.rounds import search as search_module
 from topokit.learned.rounds.objective import Response
 from topokit.learned.rounds.search import learn_rounds, objective_of
 from topokit.learned.rounds.simple import colour_classes, random_pairs, with_common_weight
@@ -30,7 +32,7 @@ def sensors(nodes=20):
     return nx.random_geometric_graph(nodes, 0.4, seed=1)
 
 
-def logarithm_by_enumeration(objective, weights, memory=0.9):
+def logarithm_by_enumeration(objective, weights):
     """Follow the second moments of (deviations, 1) through every pattern of failures, until they have settled."""
     n, bias = objective.nodes, objective.bias.astype(float)
     noise, mean, square = np.zeros((n, n)), np.zeros_like(bias), np.zeros((n, n))
@@ -40,13 +42,14 @@ def logarithm_by_enumeration(objective, weights, memory=0.9):
         outcomes[t].append((chance, mixing_matrix(n, HOUSE, row * works).to_dense()))
     for _ in range(40):
         totals = np.zeros(2)
-        for outcome in outcomes:
+        for t, outcome in enumerate(outcomes):
             chances, W = map(np.array, zip(*outcome, strict=True))
-            entering = memory**2 * square + memory * (mean @ bias.T + bias @ mean.T) + bias @ bias.T
-            noise = np.tensordot(chances, W @ (memory**2 * noise + np.eye(n) - 1 / n) @ W, 1)
-            square = np.tensordot(chances, W @ entering @ W, 1)
-            mean = np.tensordot(chances, W, 1) @ (memory * mean + bias)
-            totals += noise.trace(), square.trace()
+            if t % objective.rounds_per_step == 0:
+                square = 0.81 * square + 0.9 * (mean @ bias.T + bias @ mean.T) + bias @ bias.T
+                noise, mean = 0.81 * noise + np.eye(n) - 1 / n, 0.9 * mean + bias
+            noise, square, mean = (np.tensordot(chances, x, 1) for x in (W @ noise @ W, W @ square @ W, W @ mean))
+            if (t + 1) % objective.rounds_per_step == 0:
+                totals += noise.trace(), square.trace()
     return np.log(totals).mean()
 
 
@@ -62,6 +65,27 @@ def test_the_objective_and_its_slopes_equal_those_of_enumeration(counts, losses,
     above, below = (logarithm_by_enumeration(objective, WEIGHTS + sign * step) for sign in (1, -1))
     for links in ([2], [2, 0, 1, 3, 4, 5]):  # few and many links take different paths
         assert response.slopes(1, np.array(links))[0] == pytest.approx((above - below) / 0.002, abs=3e-3)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("losses", [0 * LOSSES, LOSSES], ids=["reliable", "failing"])
+@pytest.mark.parametrize("rounds_per_step", [2, 3])
+def test_so_do_those_of_several_rounds_per_step(losses, rounds_per_step):
+    objective = objective_of(5, HOUSE, COUNTS, (LinkLosses(5, *HOUSE.T, losses), 0))
+    objective, weights = replace(objective, rounds_per_step=rounds_per_step), np.vstack((WEIGHTS, WEIGHTS / 2))
+    response = Response(objective, weights)
+    assert response.value == pytest.approx(logarithm_by_enumeration(objective, weights), abs=3e-3)
+    for t, link in enumerate([0, 2, 5]):
+        step = 0.001 * np.outer(np.eye(6)[t], np.eye(6)[link])
+        above, below = (logarithm_by_enumeration(objective, weights + sign * step) for sign in (1, -1))
+        assert response.slopes(t, np.array([link]))[0] == pytest.approx((above - below) / 0.002, abs=5e-3)
+
+
+@pytest.mark.parametrize("peers", [1, 3])
+def test_if_no_evaluation_ends_in_time_the_search_returns_its_start(peers, monkeypatch):
+    monkeypatch.setattr(search_module, "GRACE", -1)
+    monkeypatch.setattr(Response, "_follow_bias", lambda self: pytest.fail("the evaluation went on"))
+    assert learn_rounds(objective_of(5, HOUSE, None), peers, time_limit=1e-9).origin.was_stopped_by("time")
 
 
 def test_with_labels_the_objective_is_the_logarithm_of_the_steady_distance():

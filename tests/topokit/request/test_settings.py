@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from topokit import InputError, design, recommend, with_failures
+from topokit.convergence.drift import LEAST_LIMIT, drift_rule
 from topokit.request.settings import settings_for
 from topokit_trainer import train
 
@@ -80,3 +81,12 @@ def test_every_candidate_trains_with_its_settings(what, failures):
     for c in measured:
         options = {"problem": "quadratic", "optimizer": "adamw", "steps": 1, "link_failures": failures}
         assert train(c.schedule, **options, **c.settings).final["step"] == 1
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("nodes", [3, 40])
+@pytest.mark.parametrize("name", ["epidemic", "random-matching", "random-groups", "od-equidyn", "ou-equidyn"])
+def test_random_peers_that_are_advised_without_a_simulation_have_a_wide_margin(name, nodes):
+    rule = design(name, nodes).rule
+    assert settings_for(rule, None) == CORRECTED
+    assert drift_rule(rule, name).limit > 3 * LEAST_LIMIT

@@ -11,10 +11,11 @@ the variance p (1 - p) w^2 (d' x)^2.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from math import log
+from math import inf, log
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -48,6 +49,8 @@ class Objective:
         The share of a deviation that a training step keeps.
     rounds_per_step : int
         The period must be a multiple of this.
+    deadline : float
+        After this value of `time.monotonic`, an evaluation raises `TimeoutError`. A large one takes many seconds.
     """
 
     edges: IntArray
@@ -55,6 +58,7 @@ class Objective:
     bias: Matrix
     memory: float
     rounds_per_step: int = 1
+    deadline: float = inf
 
     @property
     def nodes(self) -> int:
@@ -221,6 +225,8 @@ class Response:
 
         def one_period(state: Any) -> Any:
             for t in order:
+                if time.monotonic() > self.objective.deadline:
+                    raise TimeoutError
                 state = states[t] = self._rounds[t].mixed(stepped(t + backwards, state, source, 2)) + failures[t]
             return state
 

@@ -7,6 +7,8 @@ local minima. Several times in between, all weights are optimized together.
 
 from __future__ import annotations
 
+from contextlib import suppress
+from dataclasses import replace
 from itertools import cycle, islice, product
 from math import ceil
 from typing import NamedTuple
@@ -17,8 +19,8 @@ from scipy.sparse import csgraph
 from topokit import __version__
 from topokit.graphs.adjacency import adjacency_of_edges, graph_of_edges, sorted_edges
 from topokit.graphs.edge_colouring import decompose
+from topokit.graphs.matchings import heavy_matching
 from topokit.kinds.link_losses import LinkLosses, loss_rates
-from topokit.learned.rounds.matchings import heavy_matching
 from topokit.learned.rounds.objective import DTYPE, Objective, Response
 from topokit.learned.rounds.simple import colour_classes
 from topokit.learned.rounds.weights import connects, mixing_matrix, with_better_weights
@@ -38,6 +40,8 @@ MOVES, WEIGHT_STEPS = 40, 10  # in each stage
 # that they stay within this work. Unlike a time limit, that gives the same result on a slower machine.
 WORK = 3e8
 FAILURES_COST = 3  # failures make an evaluation this many times as expensive
+GRACE = 2.0  # the seconds after the time limit in which an evaluation may still finish
+UNMEASURED = 1e30  # the value of the start, which is the result if not even its evaluation finishes
 HEAT = 0.4  # the first standard deviation of the logarithms of the gains; it falls to 0
 TOLERANCE = 0.1  # times the heat: how much worse a move may make the objective
 
@@ -71,14 +75,14 @@ def learn_rounds(
     [6, 1]
     """
     search: Search[FloatArray] = Search(deadline_of(time_limit), progress)
-    with search.running(objective.nodes):
+    objective = replace(objective, deadline=search.deadline + GRACE)
+    with search.running(objective.nodes), suppress(TimeoutError):
         if peers >= np.bincount(objective.edges.ravel()).max():
             _on_all_links(objective, search)
         else:
             _on_matchings(objective, peers, np.random.default_rng(seed), search)
     rounds = [mixing_matrix(objective.nodes, objective.edges, weights) for weights in search.best]
     said = {"objective": "steady-distance", "peers": peers, "seed": seed, "stopped": search.stopped}
-    said |= {"rounds_per_step": objective.rounds_per_step} if objective.rounds_per_step > 1 else {}
     return Schedule.cyclic(rounds, provenance={"topology": LEARNED_ROUNDS, "topokit": __version__, "search": said})
 
 
@@ -94,10 +98,16 @@ def _on_all_links(objective: Objective, search: Search[FloatArray]) -> None:
     period = objective.rounds_per_step
     steps = ceil(_effort(objective, period) * STAGES * WEIGHT_STEPS * 2)
     degrees = np.bincount(objective.edges.ravel())
-    found = Response(objective, np.tile(1 / (1 + degrees[objective.edges].max(axis=1)), (period, 1)))
-    search.offer(found.weights, found.value)
+    found = _offer_start(objective, np.tile(1 / (1 + degrees[objective.edges].max(axis=1)), (period, 1)), search)
     found = with_better_weights(found, [np.arange(len(objective.edges))] * period, steps, search.deadline)
     search.offer(found.weights, found.value)
+
+
+def _offer_start(objective: Objective, weights: FloatArray, search: Search[FloatArray]) -> Response:
+    search.offer(weights, UNMEASURED)
+    found = Response(objective, weights)
+    search.offer(weights, found.value)
+    return found
 
 
 class _Period(NamedTuple):
@@ -118,8 +128,8 @@ def _on_matchings(objective: Objective, peers: int, rng: np.random.Generator, se
     period = objective.rounds_per_step * ceil(max(PERIOD, len(required) / peers) / objective.rounds_per_step)
     effort = _effort(objective, period)
     moves = ceil(effort * MOVES)
-    state = _start(objective, period, peers, required, rng)
-    search.offer(state.response.weights, state.response.value)
+    weights, matchings = _start(objective, period, peers, required, rng)
+    state = _Period(_offer_start(objective, weights, search), matchings)
     _offer_colouring(objective, peers, period, ceil(effort * WEIGHT_STEPS), search)
     places = cycle(sorted(state.matchings))
     heats = iter(np.linspace(effort * HEAT, 0, STAGES * moves))  # a short search has no time to recover from heat
@@ -157,7 +167,7 @@ def _tree_matchings(objective: Objective, rng: np.random.Generator) -> list[IntA
 
 def _start(
     objective: Objective, period: int, peers: int, required: list[IntArray], rng: np.random.Generator
-) -> _Period:
+) -> tuple[FloatArray, dict[tuple[int, int], IntArray]]:
     """Extend the required matchings, and add more. Like an edge colouring, they prefer links that were used least."""
     weights = np.zeros((period, len(objective.edges)))
     matchings = {}
@@ -167,7 +177,7 @@ def _start(
             gains[required[number]] += objective.nodes
         matchings[t, peer] = heavy_matching(objective.nodes, objective.edges, gains * (weights[t] == 0))
         weights[t, matchings[t, peer]] = 1 / (peers + 0.5)
-    return _Period(Response(objective, weights), matchings)
+    return weights, matchings
 
 
 def _moved(state: _Period, place: tuple[int, int], heat: float, rng: np.random.Generator) -> _Period:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 
 import numpy as np
 from scipy.optimize import Bounds, minimize
@@ -51,15 +52,16 @@ def with_better_weights(start: Response, links: list[IntArray], steps: int, dead
         if time.monotonic() > deadline:
             raise StopIteration
 
-    minimize(  # type: ignore[call-overload]
-        value_and_slopes,
-        start.weights[places] * scale,
-        jac=True,
-        method="L-BFGS-B",
-        bounds=Bounds(0, scale),
-        callback=stop_at_the_deadline,
-        options={"maxfun": steps, "maxiter": steps},
-    )
+    with suppress(TimeoutError):  # keep the steps so far
+        minimize(  # type: ignore[call-overload]
+            value_and_slopes,
+            start.weights[places] * scale,
+            jac=True,
+            method="L-BFGS-B",
+            bounds=Bounds(0, scale),
+            callback=stop_at_the_deadline,
+            options={"maxfun": steps, "maxiter": steps},
+        )
     return best
 
 

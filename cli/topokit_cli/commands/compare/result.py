@@ -96,11 +96,15 @@ def _show_main_columns(table: Comparison) -> None:
     hidden = {"worst_case_rounds"} if table.goal == "agreement" else set()
     if any(column.key == "seconds_to_shrink" for column in table.columns):  # 80 characters have no room for all
         hidden.add("gap_per_round" if table.goal == "training" else "steady_distance")
-    names = MAIN_COLUMNS | {"steady_distance": with_memory("distance", table.memory)}
+    names = MAIN_COLUMNS | {"steady_distance": with_memory("distance", table.memory, table.rounds_per_step)}
+    is_per_step = table.rounds_per_step > 1 and table.goal == "training"
+    if is_per_step:
+        hidden = set(names) - {"name", "steady_distance", "max_degree", "conditions"}
+        names |= {"messages_per_step": "messages/step", "seconds_per_step": "s/step"}
     headings = {key: heading for key, heading in names.items() if key not in hidden}
     main = [replace(c, heading=heading) for key, heading in headings.items() for c in table.columns if c.key == key]
     out.table(*replace(table, columns=tuple(main)).table())
-    out.text(f"\n{COSTS}")
+    out.text("" if is_per_step else f"\n{COSTS}")
     if any(column.key == "steady_distance" for column in main):
         out.text(DISTANCE)
     out.text(f"See {len(table.columns) - len(main)} more columns with --all.")

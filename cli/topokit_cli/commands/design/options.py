@@ -15,6 +15,7 @@ from topokit_cli.options.shared import (
     LINK_FAILURES,
     NODE_FAILURES,
     ROUND_LENGTH,
+    ROUNDS_PER_STEP,
     RULES,
     SEED,
     TIME_LIMIT,
@@ -69,9 +70,7 @@ class DesignOptions:
     goal: Literal["agreement", "training"] | None = option(
         None, "--for", "Rank for fast 'agreement' (the default), or for a low loss in 'training'.", "GOAL"
     )
-    rounds_per_step: int = option(
-        1, "--rounds-per-step", "Design for this many rounds after each training step, with 8-bit messages.", "K", min=1
-    )
+    rounds_per_step: int = ROUNDS_PER_STEP
     fewest: Literal["rounds", "messages", "seconds"] | None = option(
         None,
         "--fewest",
