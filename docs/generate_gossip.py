@@ -16,6 +16,7 @@ OPTIONS = {
     "message_dtype": refusals.DTYPE,
     "momentum_mixing": refusals.MOMENTUM,
     "correct_drift": refusals.DRIFT,
+    "rounds_per_step": refusals.ROUNDS,
     "acid": refusals.PAIRWISE,  # it needs such a schedule
 }
 COLUMNS = (refusals.MESH, refusals.TREES, refusals.TELEPORT)

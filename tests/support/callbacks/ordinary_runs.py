@@ -6,7 +6,6 @@ from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader
 
 from support.callbacks.recorded_regression import SCHEDULE
-from support.gossip.momentum import option_of
 from support.gossip.ordinary_loops import BAD, HALVED, LOADED, STEPS, Distance, optimizer_of
 from support.gossip.workers import rank
 
@@ -39,7 +38,7 @@ def transformers(case, folder, resumes):
     trainer = Trainer(model, arguments, train_dataset=DATA, optimizers=(optimizer, StepLR(optimizer, HALVED, 0.5)))
     trainer.accelerator.scaler = torch.amp.GradScaler("cpu")
     overflow_once(case, model, lambda: trainer.state.global_step)
-    trainer.add_callback(GossipCallback(trainer, SCHEDULE, **option_of(case.mixing)))
+    trainer.add_callback(GossipCallback(trainer, SCHEDULE, **case.options()))
     trainer.train(resume_from_checkpoint=resumes and str(folder / f"checkpoint-{LOADED}"))
     dist.barrier()
     return model.x.tolist()
@@ -72,7 +71,7 @@ def lightning(case, folder, resumes):
         enable_progress_bar=False,
         enable_model_summary=False,
         callbacks=[
-            GossipCallback(SCHEDULE, **option_of(case.mixing)),
+            GossipCallback(SCHEDULE, **case.options()),
             ModelCheckpoint(folder, "{step}", save_top_k=-1, every_n_train_steps=LOADED),
         ],
     )

@@ -26,7 +26,7 @@ def mixed_moments(W, V):
 def by_equations(case, start, batches):
     nodes = case.nodes
     schedule = case.schedule()
-    rule = drift_rule(schedule.rule, "")
+    rule = drift_rule(schedule.rule, "", rounds_per_step=case.rounds)
     gain = rule.limit / (6 if case.adam and case.overlap else 2)
     problem = Softmax(blobs())
     X = np.tile(start, (nodes, 1))
@@ -34,12 +34,14 @@ def by_equations(case, start, batches):
     beta = np.repeat(BETAS, SIZES)
     previous = 0
 
-    def mix(W):
-        C = change(W, X, SIZES, case.dtype)
-        return X + C, 0.98 * D + gain * C, mixed_moments(W, V)
+    def mix(step):
+        mixed, moments = X, V
+        for t in range(case.rounds * step, case.rounds * (step + 1)):
+            W = np.eye(nodes) + rule.scaling.scale * (schedule.round(t).to_dense() - np.eye(nodes))
+            mixed, moments = mixed + change(W, mixed, SIZES, case.dtype), mixed_moments(W, moments)
+        return mixed, 0.98 * D + gain * (mixed - X), moments
 
     for step in range(STEPS):
-        W = np.eye(nodes) + rule.scaling.scale * (schedule.round(step).to_dense() - np.eye(nodes))
         rate = np.repeat([lr * factor(step) for lr, factor in zip(RATES, factors(case), strict=True)], SIZES)
         if case.reloads and step == LATE:
             X, D = 0 * X, 0 * D
@@ -47,7 +49,7 @@ def by_equations(case, start, batches):
         if case.special == "unfrozen" and step < LATE:
             G[:, SIZES[0] :] = 0
         if case.overlap:
-            X, D, V = mix(W)
+            X, D, V = mix(step)
         D = D * np.minimum(1, rate / (previous + 1e-300))
         previous = rate
         decay = case.decay * (X + D if case.overlap else X)
@@ -59,19 +61,19 @@ def by_equations(case, start, batches):
             direction = M = beta * M + G + decay
         X = X + D - rate * direction
         if not case.overlap:
-            X, D, V = mix(W)
+            X, D, V = mix(step)
         np.testing.assert_allclose(D.sum(0), 0, atol=1e-12)
     return np.repeat(X, RANKS // nodes, axis=0)
 
 
-def with_bad_batch(value, overlap):
+def with_bad_batch(value, overlap, **options):
     """Rank 1 has one gradient of `value`, and only rank 0 uses a parameter. The model has bfloat16 weights."""
     model = nn.Linear(4, 2)
     model.rare = nn.Parameter(torch.ones(()))
     optimizer = AdamW(model.bfloat16().parameters(), 0.01)
 
     def run():
-        with gossip(model, optimizer, "ring", overlap=overlap, correct_drift=True):
+        with gossip(model, optimizer, "ring", overlap=overlap, correct_drift=True, **options):
             for step in range(8):
                 optimizer.zero_grad()
                 y = model(torch.full((4,), rank(), dtype=torch.bfloat16))

@@ -13,6 +13,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.optim import SGD, AdamW
 from torch.optim.lr_scheduler import LambdaLR
 
+from topokit import with_failures
 from topokit_trainer import Trainer
 from topokit_trainer.callbacks.fixed_ranks import FixedRanks
 from topokit_trainer.gossip import GossipMixer, gossip
@@ -38,7 +39,7 @@ LATE = 4  # the step in which the bias is unfrozen
 class Case(NamedTuple):
     """`special` is "hooks", "callback", "resumed", "masters", "FSDP2", "unfrozen" or "two optimizers".
 
-    `mixing` is a `momentum_mixing`, or "drift" for the drift correction, which alone uses the last four fields.
+    `mixing` is a `momentum_mixing`, or "drift" for the drift correction, which alone uses `adam` and `reloads`.
     With `reloads`, ranks load zeros before step `LATE`, in place like ``torch.distributed.checkpoint``.
     """
 
@@ -53,13 +54,19 @@ class Case(NamedTuple):
     topology: str = TOPOLOGY
     weights: str | None = None
     reloads: bool = False
+    rounds: int = 1  # per step
+    failures: float = 0.0  # of links
 
     @property
     def nodes(self):
         return RANKS // 2 if self.special == "FSDP2" else RANKS
 
     def schedule(self):
-        return designed(self.topology, self.nodes, weights=self.weights)
+        schedule = designed(self.topology, self.nodes, weights=self.weights)
+        return with_failures(schedule, link_failures=self.failures) if self.failures else schedule
+
+    def options(self):
+        return option_of(self.mixing) | {"rounds_per_step": self.rounds}
 
 
 def option_of(mixing):
@@ -84,7 +91,7 @@ def optimizer_of(case, tensors, chosen=(0, 1)):
 
 
 def runner_of(case):
-    method = option_of(case.mixing) | {"order": "awc" if case.overlap else "atc", "local_steps": case.every}
+    method = case.options() | {"order": "awc" if case.overlap else "atc", "local_steps": case.every}
     return Trainer(
         case.schedule(),
         settings(steps=STEPS, partition="sorted", message_dtype=case.dtype or "auto", **method),
@@ -103,12 +110,13 @@ def start_and_batches():
 
 def by_equations(case, start, batches):
     nodes = case.nodes
+    schedule = case.schedule()
     problem = Softmax(blobs())
     X = np.tile(start, (nodes, 1))
     M = np.zeros_like(X)
     beta = np.repeat(BETAS, SIZES)
     for number in range(STEPS // case.every):
-        W = designed(TOPOLOGY, nodes).round(number).to_dense()
+        W = schedule.round(number).to_dense()
         first = X
         total_rate = 0
         for step in range(number * case.every, (number + 1) * case.every):
@@ -124,14 +132,16 @@ def by_equations(case, start, batches):
             rate = factor(step) * np.repeat(RATES, SIZES)
             X = X - rate * (G + beta * buffer if case.nesterov else buffer)
             total_rate += rate
-            if case.mixing == "mixed":
+            if case.mixing != "quasi-global":
                 M = buffer
         if not case.overlap:
             if case.special == "unfrozen" and step == LATE:  # mix() learns of a layer after its first step
                 first[:, SIZES[0] :] = X[:, SIZES[0] :]
-            X = X + change(W, X, SIZES, case.dtype)
-            if case.mixing == "mixed":
-                M = M + change(W, M, SIZES, case.dtype)
+            for k in range(case.rounds):
+                W = schedule.round(case.rounds * number + k).to_dense()
+                X = X + change(W, X, SIZES, case.dtype)
+                if case.mixing == "mixed":
+                    M = M + change(W, M, SIZES, case.dtype)
         if case.mixing == "quasi-global" and total_rate.all():
             M = beta * M + (1 - beta) * (first - X) / total_rate
     return np.repeat(X, RANKS // nodes, axis=0)
@@ -147,7 +157,7 @@ class Run:
         weight, bias = torch.from_numpy(start).split(SIZES)
         self.model.load_state_dict({"weight": weight.view(CLASSES, FEATURES), "bias": bias})
         self.model.to(device).bias.requires_grad_(case.special != "unfrozen")
-        options = option_of(case.mixing) | {"every": case.every, "message_dtype": case.dtype}
+        options = case.options() | {"every": case.every, "message_dtype": case.dtype}
         if case.special == "FSDP2":
             mesh = mesh_of(device.type, (2, 2), mesh_dim_names=("gossip", "site"))
             fully_shard(self.model, mesh=mesh["site"])
@@ -220,14 +230,14 @@ def on_ranks(case, schedule, start, batches, kind="cpu"):
     return np.concatenate([x.ravel() for x in whole(run.model).values()])
 
 
-def with_bad_batch(mixing, overlap):
+def with_bad_batch(mixing, overlap, **options):
     """Rank 1 has one NaN gradient, and only rank 0 uses a parameter. Return the warnings and all bfloat16 values."""
     model = nn.Linear(4, 2)
     model.rare = nn.Parameter(torch.ones(()))
     optimizer = SGD(model.bfloat16().parameters(), 0.01, momentum=0.9)
 
     def run():
-        with gossip(model, optimizer, "ring", overlap=overlap, momentum_mixing=mixing, message_dtype="int8"):
+        with gossip(model, optimizer, "ring", overlap=overlap, momentum_mixing=mixing, message_dtype="int8", **options):
             for step in range(7):
                 optimizer.zero_grad()
                 y = model(torch.full((4,), torch.nan if (rank(), step) == (1, 2) else rank(), dtype=torch.bfloat16))

@@ -68,7 +68,7 @@ class Loop:
         if "compile" in has:
             self.model.compile(backend="aot_eager")
         given = Private(self.optimizer) if "wrapper" in has else self.optimizer
-        options = option_of(case.mixing)
+        options = case.options()
         if "hooks" in has:
             self.context = gossip(self.model, given, schedule, overlap=case.overlap, **options)
         else:
@@ -146,7 +146,7 @@ class Equations:
         self.X += "pretrained" in self.has
         self.previous = RATE
         self.round = 0
-        self.rule = drift_rule(schedule.rule, "")
+        self.rule = drift_rule(schedule.rule, "", rounds_per_step=case.rounds)
 
     def train(self, skips_scheduler=False):
         """Return the final weights. Hugging Face's Trainer skips the scheduler's step with that of the optimizer."""
@@ -202,12 +202,17 @@ class Equations:
         return self.M / (1 - 0.9 ** self.T.clip(1)) / (np.sqrt(self.V / (1 - 0.999 ** self.T.clip(1))) + 1e-8)
 
     def mix(self):
+        self.D = 0.98 * self.D
+        for _ in range(self.case.rounds):
+            self.mix_once()
+
+    def mix_once(self):
         change = self.schedule.round(self.round).to_dense() - np.eye(len(self.X))
         self.round += 1
         if self.case.mixing == "drift":
             change = change * self.rule.scaling.scale
             gain = self.rule.limit / (6 if self.case.adam and self.case.overlap else 2)
-            self.D = 0.98 * self.D + gain * change @ self.X
+            self.D = self.D + gain * change @ self.X
             self.V = mixed_moments(change, self.V)
         if self.case.mixing == "mixed":  # SGD has no buffer before its first step
             self.M = (self.M + change @ self.M) * (self.T > 0)

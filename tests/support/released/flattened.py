@@ -59,7 +59,8 @@ OF_LAST = OF_BOTH | {
     "quasi-global,unfrozen": {"momentum_mixing": "quasi-global"},
 }
 DRIFT = {name: {"correct_drift": True} for name in ("drift", "drift,unfrozen", "drift,adam,start")}
-CASES = OF_LAST | DRIFT
+ROUNDS = {"rounds,adam": {"correct_drift": True, "message_dtype": "int8", "rounds_per_step": 3}}
+CASES = OF_LAST | DRIFT | ROUNDS
 OF_PACKED = [*DRIFT, "int8,start,under-way", "top-k,unfrozen", "auto,under-way", "teleportation", "acid", "hook,int4"]
 
 

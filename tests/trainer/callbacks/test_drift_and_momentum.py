@@ -14,7 +14,7 @@ from support.gossip.workers import run_all
 pytestmark = [pytest.mark.integration, pytest.mark.dist, pytest.mark.timeout(600)]
 
 METHODS = [Case("drift", False, adam=True), *(Case(mixing, False) for mixing in ("drift", "mixed", "quasi-global"))]
-CASES = [*METHODS, *(case._replace(special="overflow") for case in METHODS)]
+CASES = [*METHODS, *(case._replace(special="overflow") for case in METHODS), METHODS[0]._replace(rounds=2)]
 
 
 @pytest.mark.parametrize("module", ["transformers.trainer", "lightning.pytorch"])

@@ -8,6 +8,7 @@ from torch import nn
 from topokit import as_schedule
 from topokit.errors import InputError
 from topokit_trainer.gossip import GossipMixer, advice
+from topokit_trainer.mixer.settings import Settings
 
 from support.gossip.rounded import SIZES, advised, disagreeing, rounds, values_of, with_infinity
 from support.gossip.workers import Case, run_all, train
@@ -130,19 +131,20 @@ def test_only_the_first_rank_of_blocking_plain_gossip_gives_advice(found):
 
 
 @pytest.mark.parametrize(
-    ("dtype", "can_overlap", "fraction", "remedy"),
+    ("dtype", "per_step", "can_overlap", "fraction", "remedy"),
     [
-        (None, True, 0.3, None),
-        (None, True, 0.4, 'pass message_dtype="int8", and use start()'),
-        ("int8", True, 0.4, "slow, use start()"),
-        ("int8", False, 0.4, "slow, raise every="),
+        (None, 1, True, 0.3, None),
+        (None, 1, True, 0.4, 'pass message_dtype="int8", and use start()'),
+        ("int8", 1, True, 0.4, "slow, use start()"),
+        ("int8", 4, True, 0.4, "slow, lower rounds_per_step=."),
+        ("int8", 1, False, 0.4, "slow, raise every="),
     ],
 )
-def test_a_run_that_waits_for_over_a_third_is_told_once(dtype, can_overlap, fraction, remedy, monkeypatch):
+def test_a_run_that_waits_for_over_a_third_is_told_once(dtype, per_step, can_overlap, fraction, remedy, monkeypatch):
     told = []
     monkeypatch.setattr(advice.logger, "info", told.append)
     monkeypatch.setattr(advice, "perf_counter", iter(range(30)).__next__)
-    waits = advice.LongWaits(dtype, can_overlap=can_overlap)
+    waits = advice.LongWaits(Settings(1, message_dtype=dtype, rounds_per_step=per_step), can_overlap=can_overlap)
     for second in range(30):
         waits.after_round(100 + fraction * second)  # a long first round does not count
     assert len(told) == (remedy is not None)

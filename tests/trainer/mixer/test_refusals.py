@@ -24,6 +24,7 @@ OPTIONS = {
     "message_dtype": {"message_dtype": "int8"},
     "momentum_mixing": {"momentum_mixing": "mixed"},
     "correct_drift": {"correct_drift": True},
+    "rounds_per_step": {"rounds_per_step": 4},
     "acid": {"acid": True, "schedule": "pairwise"},
 }
 ACCEPTED = [
@@ -39,6 +40,7 @@ ACCEPTED = [
     {"compressor", "trigger"},
     {"message_dtype", "momentum_mixing"},
     {"message_dtype", "correct_drift"},
+    *({"rounds_per_step", other} for other in ("message_dtype", "momentum_mixing", "correct_drift")),
 ]
 
 

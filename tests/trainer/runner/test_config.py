@@ -67,6 +67,7 @@ POSITIVE = st.floats(1e-12, 1e12)
 ANYTHING = {
     **dict.fromkeys(("local_steps", "batch_size", "steps", "eval_every", "keep_checkpoints"), st.integers(1, 10**9)),
     **dict.fromkeys(("low_rank", "power_iterations"), st.integers(1, 100)),
+    "rounds_per_step": st.integers(1, 64),
     "compressor": st.sampled_from(["sign", "top-k:0.01+qsgd:15,64", "low-rank:2"]),
     "consensus_step": st.sampled_from(["theory", "0.25", "1e-3"]),
     "trigger": st.sampled_from(["constant:2.5", "step:2,1,100,500", "power:1,0.5"]),

@@ -15,6 +15,11 @@
 - Asynchronous ranks may save at different steps. If one ends, the others train on, but have no averaged model.
 - On given links, sums of models block, and follow a tree of those links. So do the exact outer means. The only models
   that leave the links are those of a Lightning checkpoint that ranks without the file fetch from rank 0.
+- On a CPU, the mixer keeps one copy of the parameters for each peer of a round, or three copies if ranks on the same
+  host use shared memory. Asynchronous gossip keeps two copies, or three with ``acid``, and up to five more temporarily.
+  Early receives add up to 64 MiB if round trips take at least 10 ms, and rounds less than six of them (1.5 if the
+  peers change).
+- To recover from an exception, all ranks must leave their loops, and load a state or create a mixer.
 - Outer momentum stops moving a layer once all ranks freeze it.
 - Untrained state is copied, uncompressed, from rank 0 until that diverges or runs out of data; among sites, from the
   one with the largest weight. If a constant begins to change, the mixer notices within 256 steps or two rounds.
@@ -59,12 +64,12 @@
 `counting`, `group`, `memory`                  one rank's steps and rounds; keeping the ranks' outer state consistent
 `ranks`, `sites`, `initial_sync`, `broadcast`  the process group, DDP inside a site, and the initial broadcast
 `coordinator`                                  handling ranks that stop early
-`advice`                                       what to pass if blocking rounds wait too long
+`advice`                                       what to change if rounds wait too long, or have not begun
 `averaged`, `followed`                         the mean of all models; copying the state that has no mean
 `momentum`                                     mixed and quasi-global momentum
 `drift`                                        the drift correction
 `optimizer_state`                              the optimizers' buffers and learning rates
-`scaling`                                      scaling unstable weights in overlapped rounds
+`scaling`                                      scaling unstable weights in overlapped or corrected rounds
 `state_format`                                 the keys of a saved state
 `triggered`                                    compressed gossip with an event trigger (SQuARM-SGD)
 `teleportation`, `handover`, `packing`         models that move between ranks, with their optimizers' state

@@ -1,10 +1,11 @@
-"""Tell a run of blocking gossip, once, how it can wait less."""
+"""Advice for runs whose rounds wait too long, or have not begun."""
 
 from __future__ import annotations
 
 from time import perf_counter
 
-from topokit_trainer.common.messages import logger
+from topokit_trainer.common.messages import logger, warn
+from topokit_trainer.mixer.settings import Settings
 
 # The waits are judged after this many rounds and seconds, so that one evaluation or checkpoint of a peer counts little.
 ROUNDS = 10
@@ -12,20 +13,29 @@ SECONDS = 10.0
 TOO_LONG = 1 / 3  # as a fraction of the time
 
 
+def warn_before_first_round(steps: int, rounds: int, every: int) -> None:
+    """Warn if a script asks for the averaged model after some steps, but before the first round is due."""
+    if not rounds and 0 < steps < every:
+        warn(
+            f"the ranks have not gossiped yet: a round needs {every} calls of mix(), one after each optimizer step, "
+            f"and so far there were {steps}"
+        )
+
+
 class LongWaits:
     """Logs what to pass if blocking rounds wait for too much of the run's time.
 
     Parameters
     ----------
-    message_dtype : str or None
-        The mixer's present setting.
     can_overlap : bool
         Whether `GossipMixer.start` would return before the messages have arrived.
     """
 
-    def __init__(self, message_dtype: str | None, *, can_overlap: bool) -> None:
-        remedies = [] if message_dtype == "int8" else ['pass message_dtype="int8"']
-        if can_overlap:
+    def __init__(self, settings: Settings, *, can_overlap: bool) -> None:
+        remedies = [] if settings.message_dtype == "int8" else ['pass message_dtype="int8"']
+        if settings.rounds_per_step > 1:
+            remedies.append("lower rounds_per_step=")
+        elif can_overlap:
             remedies.append("use start() and finish() instead of mix() in your own loop (overlap=True in gossip())")
         self._remedy = ", and ".join(remedies) or "raise every="
         self._has_told = False

@@ -44,7 +44,7 @@ ON_ALL_RANKS = {  # actions that all ranks must take together, with the two part
     UNFREEZE: ("has unfrozen a layer", "trains without it; unfreeze it"),
     LOAD: ("has loaded weights", "has not; with this outer step or compressor, call load_state_dict"),
 }
-CATCH_UP = 10  # the maximum number of rounds that a rank shadows outside of `GossipMixer.join`
+CATCH_UP = 10  # the maximum number of steps with rounds that a rank shadows outside of `GossipMixer.join`
 COLLECTIVE = "averaged(), average_state_dict() and save_average() must be called on all ranks, not only on rank 0"
 RELOADED_ALONE = (
     "some ranks have loaded the mixer's state while others had left their training loops; load it on all ranks, "
@@ -281,7 +281,7 @@ class Coordinator:
             steps = [each.steps for each in counters]
             latest = max(counters, key=lambda each: each.measured)
             if max(steps) > self._own.steps:
-                if what != JOIN and rounds - first_round >= CATCH_UP:
+                if what != JOIN and min(rounds - first_round, self._own.steps - came) >= CATCH_UP:
                     raise InputError(_left_behind(what, self.world.rank, came, first_round, steps.index(max(steps))))
                 self.overlapped = max(each.overlapped for each in counters)
                 self._ahead = steps.index(min(count for count in steps if count > self._own.steps))

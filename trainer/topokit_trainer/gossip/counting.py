@@ -63,7 +63,7 @@ class FixedGroup(Group):
         self._replica.unfreeze(self._replica.trained_since_start())
         self.steps += 1
         if self.steps % self._settings.every == 0:
-            self.rounds += 1
+            self.rounds += self._settings.rounds_per_step
             if self.share is not None:
                 self.share.end_round()
         return False
@@ -171,7 +171,7 @@ class FixedGroup(Group):
         state = self.state_dict()
         state["steps"] = steps
         state["followed"] = None
-        state["rounds"] = steps // self._settings.steps_per_round
+        state["rounds"] = steps // self._settings.steps_per_round * self._settings.rounds_per_step
         if state["outer"] is not None:
             state["outer"]["rounds"] = state["rounds"]
         self.load_state_dict(state)

@@ -35,7 +35,7 @@ from topokit_trainer.mixer.replica import Replica
 from topokit_trainer.mixer.settings import check_resumed
 
 OPTION = "correct_drift=True"
-REPEATS = 5  # so many discards within `SPAN` rounds leave the correction too little time to build up
+REPEATS = 5  # so many discards within `SPAN` steps leave the correction too little time to build up
 SPAN = 200
 
 
@@ -121,7 +121,7 @@ class CorrectedGroup(GossipGroup):
         self._new_rates: dict[tuple[int, int], float] = {}  # those of the present step
         self._rollback = Rollback(moments.optimizers, replica)
         self._has_rolled_back = False  # before the present step
-        self._discards: deque[int] = deque(maxlen=REPEATS)  # their rounds
+        self._discards: deque[int] = deque(maxlen=REPEATS)  # their steps
         self._warnings: set[str] = set()
         self._equal_rates = EqualRates(self.coordinator)
         self._overlaps = False
@@ -168,10 +168,10 @@ class CorrectedGroup(GossipGroup):
             return
         zero_each_(self._correction.stacks)
         self._moments = SecondMoments(self._moments.optimizers, self._replica)
-        self._discards.append(self.rounds)
-        if len(self._discards) == REPEATS and 0 <= self.rounds - self._discards[0] < SPAN:
+        self._discards.append(self.steps)
+        if len(self._discards) == REPEATS and 0 <= self.steps - self._discards[0] < SPAN:
             self._warn_once(
-                f"{OPTION} has discarded its correction {REPEATS} times within {SPAN} rounds, because training "
+                f"{OPTION} has discarded its correction {REPEATS} times within {SPAN} steps, because training "
                 "continued from other weights after load_state_dict. This weakens the correction; if these are not "
                 "rollbacks, copy the values in place instead, and otherwise load the mixer's state too"
             )
@@ -186,13 +186,17 @@ class CorrectedGroup(GossipGroup):
         self._rollback.after_update()
 
     def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
+        if self._round_in_step == 0:
+            self._before_rounds(stacks)
+        return super()._start_gossip(stacks + self._moments.stacks, keep=keep)
+
+    def _before_rounds(self, stacks: list[Tensor]) -> None:
         if self._has_rolled_back:
             self._follow_rollback()
         self._correction.follow(self._replica.rows)
         if not self._overlaps:
             self._correct(stacks)
         self._moments.gather()
-        return super()._start_gossip(stacks + self._moments.stacks, keep=keep)
 
     def _apply_round(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
         self._rollback.before_update()
@@ -212,7 +216,7 @@ class CorrectedGroup(GossipGroup):
         gain = self._scaled.drift.gain(overlaps=self._overlaps, adaptive=self._moments.exist)
         factor = self._follow_rates()
         if not self._is_shadowing:
-            self._equal_rates.after_round(self.rounds + 1, self._rates.values())
+            self._equal_rates.after_step(self.steps, self._rates.values())
         for x, correction in zip(stacks, self._correction.stacks, strict=True):
             correct_(x, correction, 0.0 if self._rollback.is_pending else gain, LEAK, factor)
 
@@ -233,7 +237,12 @@ class CorrectedGroup(GossipGroup):
         """Return this rank's state."""
         stacks = [x.to("cpu", copy=True) for x in self._correction.stacks]
         rates = [[*key, rate] for key, rate in self._rates.items()]
-        drift = {"stacks": stacks, "rates": rates, "relayed": self._moments.relayed()}
+        drift = {
+            "stacks": stacks,
+            "rates": rates,
+            "relayed": self._moments.relayed(),
+            "rule": self._scaled.saved_rule(),
+        }
         return super().state_dict() | {"drift": drift, "rolled back": self._rollback.is_pending}
 
     def _load_tensors(self, state: dict[str, Any]) -> None:
@@ -247,3 +256,4 @@ class CorrectedGroup(GossipGroup):
             copy_each_(self._correction.stacks, saved["stacks"])
             self._moments.load_relayed(saved["relayed"])
             self._rates = {(number, index): rate for number, index, rate in saved["rates"]}
+            self._scaled.load_rule(saved.get("rule"))

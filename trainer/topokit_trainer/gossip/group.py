@@ -26,7 +26,7 @@ from topokit_trainer.common.torch_private import version_of
 from topokit_trainer.common.transport.exchange import CROWDED
 from topokit_trainer.common.transport.mailbox import begin_anew
 from topokit_trainer.gossip import initial_sync
-from topokit_trainer.gossip.advice import LongWaits
+from topokit_trainer.gossip.advice import LongWaits, warn_before_first_round
 from topokit_trainer.gossip.averaged import averaged
 from topokit_trainer.gossip.coordinator import AVERAGE, JOIN, LOAD, UNFREEZE, Coordinator
 from topokit_trainer.gossip.counting import FixedGroup
@@ -75,7 +75,8 @@ class GossipGroup(FixedGroup):
             self._guard.remember_buffers()
         self._finite = FiniteOnly(world.process)
         self._equal_steps = EqualSteps(replica.mixed_parameters(), self.coordinator)
-        self._long_waits = LongWaits(self._settings.message_dtype, can_overlap=not world.crowded)
+        self._long_waits = LongWaits(self._settings, can_overlap=not world.crowded)
+        self._round_in_step = 0  # `rounds` counts a step's rounds only when all of them are complete
         self._started_step = -1  # the step count at the last call of `start`
         self._updates_at_start = (0, 0)
         self._saved_messages: list[Tensor] | None = None  # of the round during which the loaded state was saved
@@ -102,7 +103,7 @@ class GossipGroup(FixedGroup):
         self._equal_steps.before_step()
 
     def run_round(self) -> None:
-        """Run a round of plain or compressed gossip, or begin, advance or end an outer step."""
+        """Run a step's plain or compressed gossip, or begin, advance or end an outer step."""
         stacks = self._replica.stacks()
         number = self.rounds + 1
         outer = self._replica.outer
@@ -122,12 +123,21 @@ class GossipGroup(FixedGroup):
                 self._finite.note(self._mix_compressed(self._memory.compressed, stacks), number)
             self.replaced = self._finite.replaced
         else:
-            self._finish_gossip(self._start_gossip(stacks, keep=False), stacks)
+            self._mix_plain(stacks)
         if outer is None or not outer.step.overlap:
             self._copy_followed_state()
         self._end_round()
         if not (self._settings.needs_state or self._is_shadowing) and self.world.global_rank(self.world.rank) == 0:
             self._long_waits.after_round(self.waited)
+
+    def _mix_plain(self, stacks: list[Tensor]) -> None:
+        finite = self._finite
+        for index in range(self._settings.rounds_per_step):
+            self._round_in_step = index
+            self._finish_gossip(self._start_gossip(stacks, keep=False), stacks)
+            if finite.replaced:  # the step's remaining rounds must not reset its count of consecutive failures
+                self._finite = FiniteOnly(finite.rank)
+        self._finite, self.replaced = finite, finite.replaced
 
     def _mix_compressed(self, compressed: CompressedRounds, stacks: list[Tensor]) -> Tensor:
         return compressed.mix(stacks, self.rounds)
@@ -136,21 +146,22 @@ class GossipGroup(FixedGroup):
         return self._replica.roundings
 
     def _start_gossip(self, stacks: list[Tensor], *, keep: bool) -> RoundUnderWay:
-        plan = self._scaled.plan(self.rounds, overlaps=keep)
+        number = self.rounds + self._round_in_step
+        plan = self._scaled.plan(number, overlaps=keep)
         roundings = self._roundings()
-        with self.coordinator.waiting(self.rounds + 1):
+        with self.coordinator.waiting(number + 1):
             if keep and self._saved_messages:
                 messages = [x.to(self._replica.device) for x in self._saved_messages]
                 under_way = self._engine.start_encoded(plan, messages, roundings or [EXACT] * len(messages), mark=True)
             else:
                 under_way = self._engine.start_rounded(plan, stacks, roundings, keep=keep, mark=True)
-        self._finite.begin(under_way.fine, self.rounds + 1)
+        self._finite.begin(under_way.fine, number + 1)
         if self._finite.is_failing:
             self._scaled.explain_divergence()
         return under_way
 
     def _finish_gossip(self, under_way: RoundUnderWay, stacks: list[Tensor]) -> None:
-        with self.coordinator.waiting(self.rounds + 1):
+        with self.coordinator.waiting(self.rounds + self._round_in_step + 1):
             under_way.wait()
         with under_way:
             self._apply_round(under_way, stacks)
@@ -162,7 +173,7 @@ class GossipGroup(FixedGroup):
     def _copy_followed_state(self) -> None:
         number = self.steps // self._settings.steps_per_round
         if self._followed.is_due(number):
-            with self.coordinator.waiting(self.rounds + 1):
+            with self.coordinator.waiting(self.rounds + self._settings.rounds_per_step):
                 self._replica.wait_for_messages()  # messages have no tags, so two exchanges cannot run at once
                 self._followed.follow(number, can_lead=self._can_lead())
 
@@ -175,7 +186,7 @@ class GossipGroup(FixedGroup):
         self.waited += self.coordinator.waited()
         outer = self._replica.outer
         if outer is None or outer.rounds > self.rounds:  # otherwise an overlapped exchange is still in progress
-            self.rounds += 1
+            self.rounds += self._settings.rounds_per_step
             self.exchanged = self.exchange.bytes_sent
 
     # Rounds that overlap a step
@@ -377,11 +388,7 @@ class GossipGroup(FixedGroup):
         """Wait for all ranks, and replace this rank's weights by the mean over all ranks inside the context."""
         if self._awaits_finish:
             raise InputError("a round is in progress; call finish() before you request the averaged model")
-        if not self.rounds and 0 < self.steps < self._settings.every:
-            warn(
-                f"the ranks have not gossiped yet: a round needs {self._settings.every} calls of mix(), one after "
-                f"each optimizer step, and so far there were {self.steps}"
-            )
+        warn_before_first_round(self.steps, self.rounds, self._settings.every)
         self._replica.tensors.require_same()
         self._join(AVERAGE)
         with self._mean_of_all(exact=exact):

@@ -29,6 +29,7 @@ from topokit_trainer.mixer.description import (
 )
 from topokit_trainer.mixer.fingerprints import digests, plain_tensors
 from topokit_trainer.mixer.replica import Replica
+from topokit_trainer.mixer.settings import UNLISTED
 
 
 class Overwritten(NamedTuple):
@@ -65,9 +66,9 @@ def meet(world: World, schedule: Schedule, replica: Replica, node: Name | None, 
     """Check that the ranks fit together, and return their world in the order of their nodes."""
     settings = replica.settings
     require_whole(world, replica.tensors.parameters)
-    more = {"broadcast": broadcast, "option acid": settings.acid, "correct_drift": settings.correct_drift}
+    more = {"broadcast": broadcast, "option acid": settings.acid}
     more |= {"choice of the way to split the batch": settings.adapts, "scale_weights": settings.scale_weights}
-    claims = verify_across_ranks(world, schedule, replica, settings.values() | more, node)
+    claims = verify_across_ranks(world, schedule, replica, UNLISTED | settings.values() | more, node)
     for group in shard_groups(*replica.tensors.parameters):  # the other shards raise the same errors
         of_shards = world_of(group, world.device).gather(claims)
         require_one_node([assign(world, schedule, theirs)[0].order for theirs in of_shards])
@@ -93,7 +94,18 @@ def verify_across_ranks(
     schedules, descriptions, claims = zip(*world.by_process().gather(mine), strict=True)
     _require_same_schedule(schedules)
     _require_agreement(descriptions)
+    if settings.get("correct_drift") or settings.get("rounds_per_step", 1) > 1:
+        _refuse_old_versions(descriptions)
     return list(claims)
+
+
+def _refuse_old_versions(everyone: Sequence[Description]) -> None:
+    for rank, description in enumerate(everyone):
+        if "rounds_per_step" not in description.settings:
+            raise InputError(
+                f"rank {rank} has topokit 0.10 or earlier, which lacks rounds_per_step=, and scales the weights "
+                "differently for correct_drift=True; install the same version everywhere"
+            )
 
 
 def _require_same_schedule(everyone: Sequence[tuple[str, str, str]]) -> None:

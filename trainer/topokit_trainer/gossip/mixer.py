@@ -65,6 +65,8 @@ class GossipMixer(Mixer[FixedGroup]):
         The ranks that gossip: one axis of a device mesh, such as ``mesh["gossip"]``. Default: all ranks.
     every : int, optional
         The number of optimizer steps between two rounds. Default: 1, or 30 with outer steps.
+    rounds_per_step : int
+        The consecutive rounds of plain gossip in each call of `mix`. Each adds its bytes and its latency.
     outer : OuterStep or str, optional
         Take an outer step with momentum after each ``every`` local steps, as DiLoCo does. Pass an `OuterStep`, or the
         name of one of its methods, such as ``"gossip-isoloco"`` or ``"isotropic"``. Call `mix` after every step.
@@ -102,7 +104,7 @@ class GossipMixer(Mixer[FixedGroup]):
     scale_weights : bool
         Whether `start` scales the mixing weights towards the identity if their smallest eigenvalue is below -0.75, or
         below -0.6 with mixed momentum. Such weights can make overlapped steps diverge. `mix` scales them only with
-        `correct_drift`, whose threshold is -1/3.
+        `correct_drift`, whose threshold is -1/3, and which also shrinks large weights. Saved states keep that scale.
     master_weights : iterable of Tensor, dict or callable, optional
         The optimizer's own copies of the parameters, if it keeps any, such as float32 master weights. The mixer
         averages these copies, and writes the result to the model too. Pass a list in the order of the parameters, a
@@ -148,11 +150,6 @@ class GossipMixer(Mixer[FixedGroup]):
     Parameters with NaN or Inf are replaced by the mean of the peers' parameters. With outer steps, they are replaced
     by the slow weights, and with compressed gossip, by the estimate that the peers hold.
 
-    On a CPU, the mixer keeps one copy of the parameters for each peer of a round, or three copies if ranks on the same
-    host use shared memory. Asynchronous gossip keeps two copies, or three with `acid`, and up to five more temporarily.
-    Early receives add up to 64 MiB if round trips take at least 10 ms, and rounds less than six of them (1.5 if the
-    peers change). To recover from an exception, all ranks must leave their loops, and load a state or create a mixer.
-
     Examples
     --------
     >>> model = nn.Linear(4, 2)
@@ -169,6 +166,7 @@ class GossipMixer(Mixer[FixedGroup]):
         node: str | int | None = None,
         mesh: DeviceMesh | None = None,
         every: int | None = None,
+        rounds_per_step: int = 1,
         outer: OuterStep | str | None = None,
         broadcast: bool = True,
         message_dtype: str | torch.dtype | None = None,
@@ -194,6 +192,7 @@ class GossipMixer(Mixer[FixedGroup]):
             momentum_mixing=momentum_mixing,
             scale_weights=scale_weights,
             correct_drift=correct_drift,
+            rounds_per_step=rounds_per_step,
         )
         optimizers = optimizers_of(optimizer)
         tensors = ModelTensors(model)
@@ -312,7 +311,7 @@ class GossipMixer(Mixer[FixedGroup]):
 
     @torch.no_grad()
     def mix(self, *, measure: bool = False) -> Round:
-        """Average with the peers of the next round; call it after every optimizer step.
+        """Average with the peers of the next round or rounds; call it after every optimizer step.
 
         Parameters
         ----------
@@ -464,8 +463,8 @@ class GossipMixer(Mixer[FixedGroup]):
         Raises
         ------
         InputError
-            If the state is not from a `GossipMixer`, or was saved with another node, model, schedule, outer step
-            or compressor.
+            If the state is not from a `GossipMixer`, or was saved with another node, model, schedule, outer step,
+            compressor or ``rounds_per_step``.
         """
         state = self._format.unpack(state)
         if refusal := self._group.refusal_of(state):

@@ -110,7 +110,7 @@ class QuasiGlobalGroup(GossipGroup):
     ) -> None:
         super().__init__(world, schedule, replica, **options)
         beta = max(float(group["momentum"]) for _, group, _ in buffers.groups())
-        if note := quasi_global_instability(schedule.rule, schedule.name, beta):
+        if note := quasi_global_instability(schedule.rule, schedule.name, beta, 1.0, replica.settings.rounds_per_step):
             warn(note)
         self._buffers = buffers
         self._momentum = StateRows(replica.rows, wide=True)
@@ -173,7 +173,7 @@ class QuasiGlobalGroup(GossipGroup):
             self._add_to_descent(stacks, -1)
 
     def run_round(self) -> None:
-        """Run a round, and update the momentum."""
+        """Run the step's rounds, and then update the momentum."""
         super().run_round()
         self._update_momentum()
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from topokit.convergence.drift import DriftRule, drift_rule
+from typing import Any
+
+from topokit.convergence.drift import DriftRule, drift_rule, unsaved_drift_rule
 from topokit.convergence.stability import Scaling, cause_of_divergence, overlap_scaling
 from topokit.schedule import Schedule
 from topokit_trainer.common.averaging.engine import RoundEngine
@@ -12,7 +14,7 @@ from topokit_trainer.mixer.settings import Settings
 
 
 class ScaledRounds:
-    """Plans the rounds of plain gossip. Their scale follows from the schedule and the settings, and is not saved."""
+    """Plans the rounds of plain gossip. Their scale is saved only with the drift correction."""
 
     def __init__(self, schedule: Schedule, engine: RoundEngine, settings: Settings) -> None:
         self._schedule = schedule
@@ -22,8 +24,31 @@ class ScaledRounds:
         self._has_explained = False
         self.drift: DriftRule | None = None
         if settings.correct_drift:
-            self.drift = drift_rule(schedule.rule, schedule.name, scale_weights=settings.scale_weights)
+            self.drift = drift_rule(
+                schedule.rule,
+                schedule.name,
+                scale_weights=settings.scale_weights,
+                rounds_per_step=settings.rounds_per_step,
+            )
             engine.scale_weights(self._announced(self.drift.scaling, "the drift correction"))
+
+    def saved_rule(self) -> dict[str, Any]:
+        """Return the correction's scale and gain, with the setting for which they were chosen."""
+        assert self.drift is not None
+        return self.drift.to_dict() | {"scale_weights": bool(self._settings.scale_weights)}
+
+    def load_rule(self, saved: dict[str, Any] | None) -> None:
+        """Restore the result of `saved_rule`, unless ``scale_weights`` has changed. Up to topokit 0.10, it is None."""
+        if saved is None:
+            self.drift = unsaved_drift_rule(self._schedule.rule, scale_weights=self._settings.scale_weights)
+        elif saved["scale_weights"] == self._settings.scale_weights:
+            self.drift = DriftRule.from_dict(saved)
+        else:
+            return
+        scale = self.drift.scaling.scale
+        if scale != self._engine.scale:
+            self._log(f"the drift correction continues as in the saved run, with the weights scaled by {scale:g}")
+            self._engine.scale_weights(scale)
 
     def plan(self, round_number: int, *, overlaps: bool) -> RoundPlan:
         """Return this rank's plan for a round."""
@@ -38,10 +63,14 @@ class ScaledRounds:
         return self._scale
 
     def _announced(self, scaling: Scaling, method: str) -> float:
-        world = self._engine.world
-        if scaling.fault and world.global_rank(world.rank) == 0:
-            logger.info(f"{scaling.sentence(self._schedule.name, method)}; scale_weights=False turns this off")
+        if scaling.fault:
+            self._log(f"{scaling.sentence(self._schedule.name, method)}; scale_weights=False turns this off")
         return scaling.scale
+
+    def _log(self, message: str) -> None:
+        world = self._engine.world
+        if world.global_rank(world.rank) == 0:
+            logger.info(message)
 
     def explain_divergence(self) -> None:
         """Warn, once, if the weights are a likely reason why the parameters are not finite."""

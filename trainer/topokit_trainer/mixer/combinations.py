@@ -74,6 +74,11 @@ class Combination:
                 "trigger= works only with mix(), as all compressed gossip does; replace start() and finish() with "
                 "mix(), or remove overlap=True"
             )
+        if self.settings.rounds_per_step > 1:
+            raise InputError(
+                "rounds_per_step= works only with mix(), because each round sends the result of the one before; "
+                "replace start() and finish() with mix(), or remove overlap=True"
+            )
         if self.settings.momentum_mixing == "mixed" and self.settings.every > 1:
             raise InputError(
                 "mixed momentum cannot overlap several steps, during which the momentum that was sent decays; remove "

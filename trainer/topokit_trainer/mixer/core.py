@@ -172,7 +172,7 @@ class Mixer(Generic[G]):
         that change, such as a codebook, have the values of one replica, as with DistributedDataParallel.
 
         All fixed ranks must enter the block. A rank that has taken fewer steps first takes part in up to ten missed
-        rounds, with a warning; see `GossipMixer.join`.
+        rounds (or steps, with ``rounds_per_step``), with a warning; see `GossipMixer.join`.
 
         A site of an elastic run can enter the block alone. It gets the mean of its own weights and the other sites'
         weights of the last round.
@@ -192,7 +192,7 @@ class Mixer(Generic[G]):
         Raises
         ------
         InputError
-            If a fixed rank is more than ten rounds behind, or has exited.
+            If a fixed rank is further behind, or has exited.
 
         Examples
         --------

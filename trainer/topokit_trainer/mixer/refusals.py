@@ -16,6 +16,7 @@ TRIGGER = "trigger="
 DTYPE = "message_dtype="
 MOMENTUM = "momentum_mixing="
 DRIFT = "correct_drift=True"
+ROUNDS = "rounds_per_step="
 MESH = "mesh="
 TREES = "a schedule of trees"
 PAIRWISE = "asynchronous gossip"
@@ -38,6 +39,9 @@ class Refusal(NamedTuple):
 # this order: the message must name the option that the user has passed.
 REFUSALS = (
     Refusal(SPLIT, (MESH,), "it needs one rank per node; remove mesh=, or make each host a site of an elastic run"),
+    Refusal(ROUNDS, (SPLIT, OUTER, EVERY), "it repeats plain gossip after every step; pass only one of them"),
+    Refusal(ROUNDS, (TRIGGER, COMPRESSOR), f"it needs plain gossip; {USE_INT8}"),
+    Refusal(ROUNDS, (TREES, PAIRWISE, TELEPORT), f"it needs rounds in which all ranks gossip; {USE_ROUNDS}"),
     Refusal(DRIFT, (SPLIT, OUTER, EVERY, TRIGGER, COMPRESSOR), f"it needs plain gossip after every step; {USE_INT8}"),
     Refusal(DRIFT, (MOMENTUM,), "they are two remedies for different data; pass only one of them"),
     Refusal(DRIFT, (TREES, PAIRWISE, TELEPORT), f"it needs rounds in which all ranks gossip; {USE_ROUNDS}"),
@@ -89,6 +93,7 @@ def require_compatible(settings: Settings, kind: str | None, *, along_trees: boo
         DTYPE: settings.message_dtype is not None,
         MOMENTUM: settings.momentum_mixing != "local",
         DRIFT: settings.correct_drift,
+        ROUNDS: settings.rounds_per_step > 1,
         MESH: has_mesh,
         TREES: along_trees,
         PAIRWISE: kind == "pairwise",

@@ -9,6 +9,7 @@ from numbers import Real
 from typing import Any
 
 from topokit.errors import InputError
+from topokit.kinds.steps import check_rounds_per_step
 from topokit.network import strategies
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.outer import OuterStep
@@ -18,10 +19,12 @@ from topokit_trainer.mixer.agreement import plain
 
 LOCAL_STEPS = 30  # the default number of local steps between two outer steps
 EVERY = "number of local steps"
-UNLISTED = {"correct_drift": False}  # `Settings.values` omits this default, so that it equals the values in older files
+# `Settings.values` omits these defaults, so that it equals the values in older files.
+UNLISTED = {"correct_drift": False, "rounds_per_step": 1}
 # A resumed run may change these settings, because the saved tensors keep their meaning.
 ADJUSTABLE = frozenset(
-    {EVERY, "outer lr", "outer momentum", "outer overlap", "trigger", "message_dtype", "momentum_mixing", *UNLISTED}
+    {EVERY, "outer lr", "outer momentum", "outer overlap"}
+    | {"trigger", "message_dtype", "momentum_mixing", "correct_drift"}
 )
 MESSAGE_DTYPES = ("int8", "bfloat16")
 OTHER_SPELLINGS = {"bf16": "bfloat16", "auto": None, "none": None}  # those of compressors and of the command line
@@ -52,6 +55,7 @@ class Settings:
     momentum_mixing: str = "local"
     scale_weights: bool = True
     correct_drift: bool = False
+    rounds_per_step: int = 1
     momentum_floor: float = field(default=0.0, compare=False)  # of short rounds; only a split batch's plan sets it
 
     def __post_init__(self) -> None:
@@ -98,6 +102,7 @@ class Settings:
         momentum_mixing: str = "local",
         scale_weights: bool = True,
         correct_drift: bool = False,
+        rounds_per_step: int = 1,
     ) -> Settings:
         """Return the settings for a user's arguments, or raise `InputError`."""
         adapts = bool(split_batch) and every is None and outer is None
@@ -112,8 +117,9 @@ class Settings:
         spelling = str(message_dtype).lower().removeprefix("torch.")
         dtype = OTHER_SPELLINGS.get(spelling, spelling)
         every = positive("every", every, "steps")
+        rounds = check_rounds_per_step(rounds_per_step)
         of_gossip = (parsed, bool(acid), dtype, momentum_mixing, scale_weights, correct_drift)
-        return cls(every, step, compressor, bool(split_batch), adapts, *of_gossip)
+        return cls(every, step, compressor, bool(split_batch), adapts, *of_gossip, rounds)
 
     @property
     def needs_state(self) -> bool:
@@ -140,6 +146,8 @@ class Settings:
         values["momentum_mixing"] = self.momentum_mixing
         if self.correct_drift:
             values["correct_drift"] = True
+        if self.rounds_per_step > 1:
+            values["rounds_per_step"] = self.rounds_per_step
         return {name: plain(value) for name, value in values.items()}
 
     def _normalized_compressor(self) -> str | None:

@@ -21,6 +21,17 @@ def test_lost_messages_take_as_long_as_those_that_arrive(failures):
     assert seconds_per_step(0.01, **failures) == pytest.approx(0.01 + 2 * MESSAGE)
 
 
+@pytest.mark.parametrize("failures", [{}, {"link_failures": 0.5}], ids=str)
+def test_a_step_computes_once_and_waits_for_all_its_rounds(failures):
+    assert seconds_per_step(0.5, rounds_per_step=3, **failures) == pytest.approx(0.5 + 3 * 2 * MESSAGE)
+
+
+def test_each_round_of_a_step_adds_its_latency():
+    runs = sweep("ring", nodes=4, problem="quadratic:dimension=2", steps=10, rounds_per_step=[1, 4])
+    timed = with_predicted_seconds(runs, Network.uniform(4, "1Gbit/s", "50ms"), 0.5, waiting="published")
+    assert [run.last()["predicted_seconds"] for run in timed.records] == pytest.approx([5.5, 7.0], rel=1e-3)
+
+
 def test_a_long_run_with_failures_is_judged_by_its_first_rounds(monkeypatch):
     monkeypatch.setattr("topokit_trainer.runner.record.predicted.COUNTED_ROUNDS", 50)
     assert seconds_per_step(0.01, steps=100, link_failures=0.5) == pytest.approx(0.01 + 2 * MESSAGE, rel=0.1)

@@ -9,22 +9,22 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.mixer.checks.equal_steps import Notes
 from topokit_trainer.mixer.checks.switch import checks_are_on
 
-EARLY_ROUNDS = 256
-PAUSES = 16, 128  # the rounds between two comparisons, early and later
+EARLY_STEPS = 256
+PAUSES = 16, 128  # the steps between two comparisons, early and later
 TOLERANCE = 0.08  # of the largest rate so far; a scheduler lags a little on a rank whose gradient scaler skips a step
 
 
 class EqualRates:
-    """Compares the learning rates of some rounds. No rank waits for another, and only rank 0 warns."""
+    """Compares the learning rates of some steps. No rank waits for another, and only rank 0 warns."""
 
     def __init__(self, notes: Notes) -> None:
         self._notes = notes
         self._is_on = checks_are_on()
         self._largest: dict[int, float] = {}
 
-    def after_round(self, number: int, rates: Iterable[float]) -> None:
+    def after_step(self, number: int, rates: Iterable[float]) -> None:
         """Publish the parameter groups' rates if that is due. Half a pause later, most ranks have done so."""
-        pause = PAUSES[number > EARLY_ROUNDS]
+        pause = PAUSES[number > EARLY_STEPS]
         if self._is_on and number % pause == 0:
             self._notes.publish("rates", json.dumps([number, *rates]))
         elif self._is_on and number % pause == pause // 2 and self._notes.world.rank == 0:

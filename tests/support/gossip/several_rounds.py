@@ -1,0 +1,70 @@
+"""Loops with several rounds per step that count, fail, or disagree."""
+
+from io import BytesIO
+from unittest import mock
+
+import torch
+from torch import nn
+
+from topokit_trainer.gossip import GossipMixer, initial_sync
+
+from support.gossip.workers import rank, said
+
+ROUNDS = 3
+WIDTH = 16
+
+
+def mixer_of(schedule="ring", rounds=ROUNDS, **options):
+    x = nn.Parameter(torch.full((WIDTH,), float(rank())))
+    optimizer = torch.optim.SGD([x], 0.1)
+    return x.detach, GossipMixer([x], schedule, rounds_per_step=rounds, broadcast=False, optimizer=optimizer, **options)
+
+
+def counted():
+    """Return the round's number and the bytes after the first step and, with a skip, the sixth."""
+    _, mixer = mixer_of()
+    first = mixer.mix()
+    mixer.skip_to(5)
+    return [(done.number, done.bytes_sent) for done in (first, mixer.mix())]
+
+
+def with_nan(schedule, steps):
+    """Rank 0 has NaN before each step. Return the warnings, each step's `replaced`, and the final value."""
+    values, mixer = mixer_of(schedule)
+    replaced = []
+
+    def train():
+        for _ in range(steps):
+            values().add_(0 if rank() else torch.nan)
+            replaced.append(mixer.mix().replaced)
+
+    return said(train), replaced, values()[0].item()
+
+
+def behind(steps):
+    """Rank 0 asks for the averaged model so many steps early. Return the warnings and the rounds."""
+    _, mixer = mixer_of()
+
+    def train():
+        for _ in range(1 + steps * bool(rank())):
+            mixer.mix()
+        with mixer.averaged():
+            pass
+
+    return said(train), mixer.rounds
+
+
+def resumed_with(before, after):
+    file = BytesIO()
+    torch.save(mixer_of(rounds=before, correct_drift=True)[1].state_dict(), file)
+    state = torch.load(BytesIO(file.getvalue()), weights_only=True)
+    return said(lambda: mixer_of(rounds=after, correct_drift=True)[1].load_state_dict(state))
+
+
+def unequal(odd_rank):
+    return said(lambda: mixer_of(rounds=1 if rank() == odd_rank else ROUNDS))
+
+
+def with_old_ranks():
+    with mock.patch.object(initial_sync, "UNLISTED", {}):
+        return said(lambda: mixer_of(rounds=1, correct_drift=True))
