@@ -14,6 +14,10 @@ checkout, and compares the two on loopback too. All sizes take about half an hou
     python tests/benchmarks/bench_network.py --delays --size 4000 40000
     python tests/benchmarks/bench_network.py --delays --baseline ../topokit-0.9.0
 
+``--rounds`` times four rounds of int8 per step beside one of float32, on near and on distant hosts, in two minutes::
+
+    python tests/benchmarks/bench_network.py --rounds
+
 ``pytest -m slow tests/trainer/runner/ranks/test_measure.py`` tests the measurement on the same hosts.
 """
 
@@ -28,6 +32,7 @@ from statistics import mean
 from typing import Any
 
 import network_delays
+import network_rounds
 import numpy as np
 import torch
 import torch.distributed as dist
@@ -139,7 +144,11 @@ def main() -> None:
     sizes = "bytes of the model, with --delays (%(default)s)"
     parser.add_argument("--size", type=int, nargs="+", default=[4000, 40_000, 400_000, 5_000_000], help=sizes)
     parser.add_argument("--baseline", type=Path, help="another checkout, whose mixer --delays times too")
+    parser.add_argument("--rounds", action="store_true", help="time four rounds of int8 beside one of float32")
     given = parser.parse_args()
+    if given.rounds:
+        network_rounds.main()
+        return
     if given.delays:
         network_delays.main(given.size, given.baseline)
         return
