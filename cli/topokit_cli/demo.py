@@ -49,9 +49,9 @@ def _own_links(training: str, processes: int) -> Parts:
         "Train. The design comes with settings, and with a race against its rivals. One process simulates the "
         "sensors, which classify digits, and each see mostly a few classes. MATCHA draws random links. The all-reduce "
         "shows what the sensors could reach if all of them were linked.": [
-            f"--quiet train {RACE}/race.toml {training} --eval-every 10 --plot training.png",
+            f"--quiet train {RACE}/race.toml {training} --seed 0 --eval-every 10 --plot training.png",
         ],
-        "Real processes. Repeat the first run with torch.distributed. The accuracy should be about the same.": [
+        "Real processes. Repeat the first run with torch.distributed.": [
             f"--quiet train rounds.json --correct-drift --processes {processes} --partition {RACE}/shares.csv "
             f"{training} --out processes --overwrite",
         ],

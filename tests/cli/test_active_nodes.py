@@ -11,8 +11,8 @@ import pytest
 
 from topokit import Schedule, design
 from topokit.topologies.active_nodes import optimal_active_nodes
-from topokit_cli.commands.active_nodes.command import DEFAULT_SAMPLES
 from topokit_cli.commands.active_nodes.search import Trial, TrialsResult
+from topokit_trainer.runner.catalog import DIGIT_SAMPLES
 
 CONSTANTS = "--smoothness 1 --initial-gap 2 --sigma 5 --zeta 3"
 
@@ -97,9 +97,9 @@ def test_missing_constants_are_1_and_are_named(run):
 
 
 def test_no_training_is_advised_for_more_nodes_than_samples(run):
-    words = ("active-nodes", "ring", "-n", DEFAULT_SAMPLES + 1, "-T", 2, "-o", "t.json")
+    words = ("active-nodes", "ring", "-n", DIGIT_SAMPLES + 1, "-T", 2, "-o", "t.json")
     assert advised(run(*words)) == []
-    assert f"has {DEFAULT_SAMPLES} training samples, too few" in run(*words, "--search").stderr
+    assert f"has {DIGIT_SAMPLES} training samples, too few" in run(*words, "--search").stderr
 
 
 @pytest.mark.parametrize(

@@ -49,9 +49,9 @@ def test_the_demonstration_designs_proves_plots_and_trains(tmp_path, monkeypatch
     assert gaps.endswith("the ring one of 0.2.")  # 2/3 (1 - cos(2 pi / 8))
     assert accuracy.endswith(f"{ours['node_accuracy_worst']:.0%} accuracy.")
     race = printed.partition("[3/")[2].partition("[4/")[0]
-    rows = {line.split()[0]: line.split()[-4:] for line in race.splitlines() if line.strip()}
+    rows = {line.split()[0]: line.split()[-2:] for line in race.splitlines() if line.strip()}
     assert {"matcha", "all-links", "all-reduce"} <= rows.keys()
-    repeated = [ours["step"], ours["accuracy"], ours["node_accuracy_worst"], ours["bytes_sent_per_node"] / 1e6]
+    repeated = [ours["node_loss_mean"], ours["bytes_sent_per_node"] / 1e6]
     assert list(map(float, rows["learned-rounds"])) == pytest.approx(repeated, abs=0.005)
 
 

@@ -31,6 +31,19 @@ def test_the_time_limit_reaches_the_searches_for_label_counts(run, monkeypatch):
     assert limits == [90]
 
 
+def test_more_peers_are_suggested_only_below_the_bytes_of_an_all_reduce(screen):
+    dear, cheap = (screen(*DESIGN, "--max-degree", peers).stdout for peers in (2, 1))
+    assert ["all-reduce", "reference", "1.833", "0"] in map(str.split, cheap.splitlines())  # 2 * 11 / 12
+    assert ("sends 1.09 times" in dear, "raise --max-degree" in dear) == (True, False)
+    assert ("times the bytes" in cheap, "raise --max-degree" in cheap) == (False, True)
+
+
+@pytest.mark.integration
+def test_the_ranking_for_agreement_shows_exactness_up_to_rounding(screen):
+    rows = map(str.split, screen("design", "ring", "-n", 8, "--for", "agreement").stdout.splitlines())
+    assert next(row[-1] for row in rows if row[:1] == ["chebyshev"]) == "numerical"
+
+
 def test_too_many_nodes_are_refused_with_the_limit_for_training(run):
     assert "5,000 nodes" in run("design", "-n", 10**6, "--for", "training").stderr
 

@@ -127,7 +127,7 @@ def test_the_race_runs_with_the_same_seconds(run, more):
         shares = np.loadtxt("best-race/shares.csv", delimiter=",", skiprows=1, usecols=range(1, 11))
         assert shares * 6 == pytest.approx(np.array([np.divide(COUNTS[n], sum(COUNTS[n])) for n in PLACES]))
     words = shlex.split(outcome.stderr[outcome.stderr.index("topokit train") :])[1:]
-    race = run(*words, "--lr", 0.1, "--steps", 30, "--target-loss", 0, "--json")
+    race = run(*words, "--lr", 0.1, "--steps", 30, "--target-loss", 0, "--seed", 0, "--json")
     assert race.status == 0, race.stderr
     assert race.stderr.count("seconds are predicted for a model of 1MB, but bytes are those of the run") == 1
     rows = {row["method"]: row for row in json.loads(race.stdout)}
@@ -149,8 +149,8 @@ def test_the_first_sentence_names_outer_steps_with_a_command_that_runs(run, monk
     assert sentence.startswith("Outer steps")
     assert mixer.startswith('  mixer = GossipMixer(model, "best-race/plan.json", every=')
     assert run(*shlex.split(command)[1:], "--steps", 30).status == 0
-    race = run("train", "best-race/race.toml", "--steps", 1, "--lr", 0.1).stdout
-    assert race.startswith("No run reached its target")
+    race = run("train", "best-race/race.toml", "--steps", 1, "--lr", 0.1, "--seed", 0)
+    assert race.stdout.startswith("No run reached its target"), race.stderr
     assert Schedule.load("best.json").content_hash == ranked(step_seconds="1ms").best.schedule.content_hash
 
 

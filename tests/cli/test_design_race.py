@@ -4,22 +4,34 @@ import csv
 import json
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
 
 import networkx as nx
 import numpy as np
 import pytest
 
-from topokit import Schedule, recommend
+from topokit import Schedule, design, recommend, with_failures
+from topokit.convergence.drift import LEAST_LIMIT
 from topokit.network.losses import as_link_failures
 from topokit.pictures import plot_steady_distance
+from topokit.request import Request
+from topokit.request.ranking import Candidate
+from topokit.request.settings import settings_for
+from topokit.request.training import TrainingRecommendation
 from topokit.skew import as_label_counts
-from topokit_trainer import compare_runs, plot_runs, sweep
+from topokit_cli.commands.design.race import FILES, save_race
+from topokit_cli.printing.race import RaceResult
+from topokit_trainer import TrainConfig, compare_runs, plot_runs, sweep
+from topokit_trainer.runner.config_file import settings_text
+from topokit_trainer.runner.record.runs import Record, Runs
+
+from support.commands.quick_commands import leave_unpainted
 
 NAMES = ["#1", "a, b", 'the "hub"', "né", "5", "x y"]
 LINKS = {(0, 1): 0.1, (1, 2): 0.2, (2, 3): 0.3, (3, 4): 0.4, (4, 5): 0.15, (0, 2): 0.25, (3, 5): 0.35}
 COUNTS = 40 * np.eye(6, 10, dtype=int) + 2
 DESIGN = "design survey.csv --for training --max-degree 1 --label-counts counts.csv -o best.json"
-SHORT = "--steps 2 --lr 0.1"
+SHORT = "--steps 2 --lr 0.1 --seed 0"
 
 
 def write(name, rows):
@@ -56,19 +68,92 @@ def test_the_race_has_the_finalists_with_their_settings_and_the_conditions_of_th
 
     names = Schedule.load("best.json").names
     order = [NAMES.index(name) for name in names.labels]
-    shares = as_label_counts(race()["partition"]).of_nodes(6, names).counts
+    shares = as_label_counts(race()["label-counts"]).of_nodes(6, names).counts
     assert shares * 6 == pytest.approx(COUNTS[order] / 60)
     ends = np.argsort(order)[list(LINKS)]
     assert as_link_failures(race()["link-failures"], names).rates(*ends.T).tolist() == list(LINKS.values())
 
 
+def test_each_of_at_most_six_rows_has_its_own_settings():
+    def candidate(name, peers, **settings):
+        known = {"max_degree": peers, "messages_per_round": peers, "steady_distance": 1 / peers}
+        return Candidate(name, {}, True, "", design("ring", 8), settings=settings, **known)
+
+    rivals = [candidate(f"rival{k}", k, local_steps=k) for k in range(2, 7)]
+    candidates = (candidate("winner", 7, correct_drift=True), *rivals, candidate("ring", 1))
+    save_race(TrainingRecommendation(8, candidates, peers_tried=tuple(range(1, 8))), Request(8), "best.json")
+    assert {name: dict(list(row.items())[1:]) for name, row in race()["methods"].items()} == {
+        "winner": {"correct-drift": True},
+        "ring": {},
+        **{f"rival{k}": {"local-steps": k} for k in (2, 3, 4)},
+        "all-reduce": {"algorithm": "allreduce"},
+    }
+    assert race()["partition"] == "dirichlet"
+
+
+@pytest.mark.parametrize(("limit", "is_corrected"), [(1.2 * LEAST_LIMIT, False), (2 * LEAST_LIMIT, True)])
+def test_the_correction_needs_a_margin_because_each_seed_draws_other_failures(monkeypatch, limit, is_corrected):
+    monkeypatch.setattr("topokit.request.settings.drift_rule", lambda *_, **__: SimpleNamespace(limit=limit))
+    assert (
+        "correct_drift" in settings_for(with_failures(design("ring", 4), link_failures=0.1).rule, None)
+    ) == is_corrected
+
+
+@pytest.mark.parametrize(
+    ("metric", "a", "b", "verdict"),
+    [
+        ("node_loss_mean", [0.3, 0.4], [0.35, 0.45], "a and b tie for the lowest mean test loss of the nodes: 0.35"),
+        ("node_loss_mean", [0.6, 0.7], [0.3, 0.4], "b has the lowest mean test loss of the nodes: 0.35. The"),
+        ("node_loss_mean", [0.6], [0.3], "b has the lowest mean test loss of the nodes: 0.3. With one seed"),
+        ("accuracy", [0.6, 0.7], [0.3, 0.4], "a has the highest"),
+        ("steps_to_target", [5, None], [8, 9], "b has the fewest"),
+        ("steps_to_target", [None], [None], "No schedule reached the target."),
+    ],
+)
+def test_the_verdict_needs_a_lead_beyond_the_noise_and_never_names_the_all_reduce(metric, a, b, verdict):
+    schedule = design("ring", 4)
+    records = [
+        Record(f"{name}{seed}", TrainConfig(seed=seed, algorithm=algorithm), schedule, [{metric: value}], method=name)
+        for name, algorithm, values in (("a", "dsgd", a), ("b", "dsgd", b), ("all-reduce", "allreduce", [0.1]))
+        for seed, value in enumerate(values)
+    ]
+    said = RaceResult(Runs(records), [], metric=metric).verdict()
+    assert said.startswith(verdict)
+    assert said.endswith("The reference, all-reduce, has 0.1.")
+
+
 @pytest.mark.integration
-def test_the_printed_lines_have_the_settings(run):
-    printed = succeed(run, DESIGN).stdout
-    assert "  topokit train best.json --correct-drift\n" in printed
-    assert '  mixer = GossipMixer(model, "best.json", optimizer=optimizer, correct_drift=True)\n' in printed
-    write("counts.csv", [["node", 0, 1], *([name, 7, 7] for name in NAMES)])
-    assert '  topokit train best.json\n  mixer = GossipMixer(model, "best.json")\n' in succeed(run, DESIGN).stdout
+def test_the_race_keeps_its_runs_and_resumes_them_after_a_move(run, monkeypatch):
+    def kept():
+        return {path.parent.name: path.read_text() for path in Path().rglob("metrics.jsonl")}  # these have the seconds
+
+    leave_unpainted(monkeypatch)
+    succeed(run, DESIGN)
+    rows, short = len(race()["methods"]), "--steps 2 --lr 0,0.1 --seed 0,1"
+    first, before = succeed(run, f"train best-race/race.toml {short}"), kept()
+    assert len(before) == 3 * rows  # the second seed has only the better rate
+    assert "seed0" not in first.stderr
+    Path("moved").mkdir()
+    for name in ("best.json", "best-race"):
+        Path(name).rename(Path("moved", name))
+    monkeypatch.chdir("moved/best-race")
+    killed = next(Path().rglob("summary.json"))
+    killed.unlink()
+    assert succeed(run, f"train race.toml {short}").stdout == first.stdout
+    assert killed.exists()
+    assert {name for name, _ in kept().items() - before.items()} <= {killed.parent.name}
+    succeed(run, f"train race.toml {SHORT} --momentum 0")
+    assert len(list(Path("runs").iterdir())) == 2
+
+
+@pytest.mark.integration
+def test_the_paths_of_a_released_race_start_in_the_current_folder(run):
+    Path("a/b-race").mkdir(parents=True)
+    design("ring", 6).recording(labels=NAMES).save("a/b.json")
+    methods = {"ring": {"schedule": "a/b.json"}, "all-reduce": {"schedule": "a/b.json", "algorithm": "allreduce"}}
+    Path("a/b-race/race.toml").write_text(f"{FILES}[]\n{settings_text({'partition': 'counts.csv'}, methods)}")
+    rows = json.loads(succeed(run, f"train a/b-race/race.toml {SHORT} --json").stdout)
+    assert [row["method"] for row in rows] == list(methods)
 
 
 @pytest.mark.integration

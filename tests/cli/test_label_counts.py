@@ -112,6 +112,8 @@ def test_a_graph_for_the_data_can_use_the_links_of_a_network(run):
     assert {"".join(sorted(found.labels[k] for k in edge)) for edge in edges} == pairs
 
 
+@pytest.mark.integration
 def test_the_hint_trains_on_the_split_that_the_schedule_is_for(screen):
     outcome = screen("design", "ring", "--place", "--label-counts", "counts.csv", "-o", "ring.json")
-    assert "topokit train ring.json --partition counts.csv --steps 200" in outcome.stderr
+    words = outcome.stderr.partition("topokit train")[2].split()
+    assert "counts.csv" in screen("train", *words, "--steps", 1, "--gradients", "loop").stderr

@@ -40,7 +40,7 @@ def test_the_error_for_an_isolated_node_prints_the_option_that_gives_a_design(ru
     assert {frozenset(schedule.labels[k] for k in pair) for pair in pairs} <= LINKS
     # The files still list the removed radio.
     failures = shlex.split(
-        re.search(r"topokit train rounds.json --correct-drift (--link-failures \S+)", done.stderr)[1]
+        re.search(r"topokit train rounds.json --correct-drift .*(--link-failures \S+)", done.stderr)[1]
     )
     report = json.loads(run("analyze", "rounds.json", *failures, "--label-counts", "counts.csv", "--json").stdout)
     assert report["failures"]["link_failures"] == 0.36
@@ -155,7 +155,7 @@ def test_one_error_names_the_headers_of_both_tables_and_both_apply(run, short_se
         done = run(*DESIGN, "--label-counts", "counts.csv", *" ".join(order).split())
         assert done.status == 0
         assert "bus as count; ignored: region" in done.stderr
-        assert "--header=source,target,delivery" in done.stderr
+        assert all(header in done.stdout for header in headers)
 
 
 @pytest.mark.integration

@@ -141,7 +141,10 @@ def test_several_numbers_of_nodes_and_weights(planned, tmp_path):
     [
         ("ring -n 8 --algorithm dsgd,choco-sgd,sparq-sgd,squarm-sgd", "ring-squarm-sgd: squarm-sgd needs Nesterov"),
         ("ring exponential -n 8 --algorithm choco-sgd", "exponential-choco-sgd: CHOCO-SGD needs"),
-        ("ring -n 4,50", "ring-n=50: each of 50 nodes has 28 of 1437 samples, fewer than --batch-size 32"),
+        (
+            "ring -n 4,50 --batch-size 32",
+            "ring-n=50: each of 50 nodes has 28 of 1437 samples, fewer than --batch-size 32",
+        ),
         ("ring -n 4,5 --processes 2", "ring-n=5: "),
         ("ring hypercube -n 6", "hypercube needs a power of two"),
         ("ring -n 4 --seed 0,1 --plot runs.png --metric acuracy", "there is no metric 'acuracy'"),
@@ -243,6 +246,7 @@ def test_plotted_runs_are_evaluated_often_enough_for_a_curve(options, interval):
     [
         ({"nodes": "4,8", "algorithm": "dsgd"}, ["ring, 4 nodes, D-SGD", "ring, 8 nodes, D-SGD"]),
         ({"local_steps": "1,4"}, ["ring, 1 local step", "ring, 4 local steps"]),
+        ({"rounds_per_step": "1,4"}, ["ring, 1 round per step", "ring, 4 rounds per step"]),
         ({"weights": "uniform,laplacian"}, ["ring, uniform weights", "ring, Laplacian weights"]),
         ({"batch_size": "4,8"}, ["ring, batch size 4", "ring, batch size 8"]),
         ({"schedule": "pairwise", "acid": [False, True]}, ["pairwise, no A²CiD²", "pairwise, A²CiD²"]),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -31,6 +30,7 @@ from topokit.planner.scripts import (
 )
 from topokit.planner.steps import MOST_OUTER_NODES, Task, fewest_steps
 from topokit.schedule import Schedule
+from topokit.text.commands import command_line, option_words
 
 MARGIN = 1.03  # the factor by which a plan must be faster than a simpler one to rank above it
 HOOK_MARGIN = 1.02  # the same for PyTorch's hooks and bucket sizes, so that they rank above an equally fast mixer
@@ -233,14 +233,14 @@ class Plan:
             return f"split batch, {self.method.local_steps} local steps"
         if self.way is not None:
             return f"split batch, {self.way} gradients"
-        label = " ".join([self.algorithm, *self._words()])
+        label = " ".join([self.algorithm, *option_words(self.options)])
         if self.shares:
             label = f"split batch, {label}"
         if self.team > 1:
             label = f"{'FSDP' if self.sharded else 'DDP'} inside {self.schedule.nodes} sites, {label}"
         return label if self.algorithm in WITHOUT_GOSSIP else f"{label} on {self.schedule.name}"
 
-    def command(self, file: str | None = None) -> str | None:
+    def command(self, file: str | None = None, **options: object) -> str | None:
         """Return the ``topokit train`` command that runs the plan.
 
         Return None if the plan requires your own script: for a variant of DDP, DDP or FSDP inside sites, a split batch
@@ -250,13 +250,15 @@ class Plan:
         ----------
         file : str, optional
             The schedule file. Default: the name of the schedule, with ``.json``.
+        **options
+            Further options of the command. They replace those of the plan, and None omits one.
         """
         if self.team > 1 or self.shares or self.elastic or self.method.has_buckets:
             return None
-        words = ["topokit train", shlex.quote(self._file(file)), "--algorithm", self.algorithm, *self._words()]
+        settings = {"algorithm": self.algorithm, **self.options}
         if self.optimizer != "sgd":  # the default learning rate of `topokit train` suits SGD only
-            words += ["--optimizer", self.optimizer, "--lr", "0.003"]
-        return " ".join(words)
+            settings |= {"optimizer": self.optimizer, "lr": 0.003}
+        return command_line("train", self._file(file), **(settings | options))
 
     def set_up(self) -> list[str]:
         """Return the Python lines that wrap the model in DDP or FSDP within each site, if the plan needs that.
@@ -346,14 +348,6 @@ class Plan:
         if not file:
             return f"{self.schedule.name}.json"
         return f"./{file}" if file.startswith("-") else file  # which a command would mistake for an option
-
-    def _words(self) -> list[str]:
-        words = []
-        for name, value in self.options.items():
-            words.append(f"--{name.replace('_', '-')}")
-            if value is not True:
-                words.append(str(value))
-        return words
 
     def to_dict(self, file: str | None = None) -> dict[str, Any]:
         """Return the plan as JSON values. The schedule is represented by its name; `file` as in `command`."""

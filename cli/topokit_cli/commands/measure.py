@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import typer
 
 from topokit.errors import TopokitError
+from topokit.text.commands import command_line, option_words
 from topokit_cli.exit_status import BAD_INPUT
 from topokit_cli.options.shared import JSON, option, refuse
 from topokit_cli.options.training import settings_options
@@ -119,47 +120,41 @@ def measure(
         _show(found, json)
         out.note(f"wrote {path} after {found.seconds:.0f} s")
         if found.step is not None and not json:
-            words = ["topokit", "plan", "--links", path, *_show_step(found.step)]
-            if adaptive:
-                words += ["--optimizer", "adamw"]
-            out.text(shlex.join([*words, "--train-options", _train_options({"model": model, **given})]))
+            task = _show_step(found.step) | {"optimizer": "adamw" if adaptive else None}
+            out.text(command_line("plan", links=path, **task, train_options=_train_options({"model": model, **given})))
 
 
 def _train_options(settings: dict[str, Any]) -> str:
     """Return the measured settings as options of `topokit train`, without the length of the measuring run."""
-    words = []
-    for name, value in settings.items():
-        if name != "steps":
-            words += [flag(name), str(value)]
-    return shlex.join(words)
+    return shlex.join(option_words(settings | {"steps": None}))
 
 
-def _show_step(cost: StepCost) -> list[str]:
+def _show_step(cost: StepCost) -> dict[str, str | None]:
     """Print the measurements of a training step, and return them as options of `topokit plan`."""
     from topokit.network import format_seconds, format_size
 
     seconds = format_seconds(_rounded(cost.step_seconds))
     size = format_size(_rounded(cost.model_bytes))
     out.text(f"a training step takes {seconds} without communication, and the trained parameters occupy {size}")
-    words = ["--step-time", seconds, "--model-size", size]
+    options: dict[str, str | None] = {"step_time": seconds, "model_size": size}
     if cost.frozen_bytes:
         frozen = format_size(_rounded(cost.frozen_bytes))
         out.text(f"the frozen parameters occupy {frozen}; they need memory, but are not sent")
-        words += ["--frozen-size", frozen]
+        options["frozen_size"] = frozen
     if cost.noise_scale:
         out.text(f"the gradient noise scale is {cost.noise_scale:.3g} batches; it usually grows in a longer run")
-        words += ["--noise-scale", f"{cost.noise_scale:.3g}"]
+        options["noise_scale"] = f"{cost.noise_scale:.3g}"
     else:
         out.note("the gradient noise scale is unknown: try a lower --lr, or a larger --batch-size")
     if faster := [f"{rank}:{speed:.3g}" for rank, speed in enumerate(cost.speeds) if speed > 1.1]:
-        words += ["--speeds", ",".join(["1", *faster])]
+        options["speeds"] = ",".join(["1", *faster])
     if cost.jitter >= NOTABLE_JITTER:
-        words += ["--jitter", f"{cost.jitter:.2g}"]
+        options["jitter"] = f"{cost.jitter:.2g}"
     if cost.pass_seconds:
-        words += ["--pass-time", format_seconds(_rounded(cost.pass_seconds))]
+        options["pass_time"] = format_seconds(_rounded(cost.pass_seconds))
     if cost.device == "cuda":
-        words += ["--device", cost.device]
-    return words
+        options["device"] = cost.device
+    return options
 
 
 def _rounded(value: float) -> float:

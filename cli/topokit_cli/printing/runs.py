@@ -17,6 +17,8 @@ from topokit_trainer.runner.record.criteria import QUALITIES, SECONDS_TO_TARGET,
 if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Runs
 
+NO_TARGET = "No run reached its target; raise --steps, or pass a target that is easier to reach."
+
 
 @dataclass(frozen=True)
 class RunsResult(TableResult):
@@ -57,7 +59,7 @@ class RunsResult(TableResult):
     def _print_best(self) -> None:
         last = [run.rows[-1] for run in self.runs.records]
         if self.runs.has(SECONDS_TO_TARGET) and all(row.get(TO_TARGET) is None for row in last):
-            out.answer("No run reached its target; raise --steps, or pass a target that is easier to reach.\n")
+            out.answer(f"{NO_TARGET}\n")
             return  # the losses after equally many steps say nothing about the seconds
         for metric, maximize in self._criteria():
             finals = {}

@@ -25,6 +25,7 @@ def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algori
     notes = [AMPLIFIES] if steps_between_rounds and amplifies(schedule.rule) else []
     notes += [algorithm.instability] if algorithm.instability else []
     notes += _notes_on_rounds(schedule, config, algorithm)
+    notes += _notes_on_paper(config)
     if schedule.trees is not None and not algorithm.uses_trees:
         notes.append(
             f"{config.algorithm} does not use the schedule's trees; local-sgd and algorithms with outer steps do"
@@ -36,6 +37,16 @@ def notes_on_schedule(schedule: Schedule, config: TrainConfig, algorithm: Algori
     elif schedule.mixing == "row-stochastic" and schedule.copies == 1:
         notes.append("the columns of the weights do not sum to 1, so mixing does not preserve the mean of the models")
     return notes
+
+
+def _notes_on_paper(config: TrainConfig) -> list[str]:
+    """Return a note if SQuARM-SGD or SPARQ-SGD runs without the parts that set it apart from CHOCO-SGD."""
+    lacks = {"a --trigger": config.trigger == "none", "--local-steps": config.local_steps == 1}
+    missing = [part for part, is_missing in lacks.items() if is_missing]
+    if config.algorithm not in ("sparq-sgd", "squarm-sgd") or not missing:
+        return []
+    example = "--local-steps 5 --trigger constant:1000"
+    return [f"{config.algorithm} runs without {' and '.join(missing)}, unlike in its paper; try {example}"]
 
 
 def _notes_on_rounds(schedule: Schedule, config: TrainConfig, algorithm: Algorithm) -> list[str]:

@@ -23,6 +23,7 @@ from topokit_trainer.common.torch_private import (
     tensors_ignored_by_ddp,
 )
 from topokit_trainer.runner.algorithms import Algorithm
+from topokit_trainer.runner.checks import require_known_optimum
 from topokit_trainer.runner.config import ASYNCHRONOUS, TYPES, TrainConfig
 from topokit_trainer.runner.config_file import SCHEDULE, own_parts, require_option
 from topokit_trainer.runner.failing_links import check_failures
@@ -48,7 +49,7 @@ from topokit_trainer.runner.local.optimizers import (
     group_names,
     is_elementwise,
 )
-from topokit_trainer.runner.local.own_split import own_split
+from topokit_trainer.runner.local.own_split import of_trained_classes, own_split, tests_own_classes
 from topokit_trainer.runner.local.samples import Request, Samples
 from topokit_trainer.runner.local.stacks import LossFunction, NodeStacks
 from topokit_trainer.runner.local.trial import try_model
@@ -166,8 +167,7 @@ def assemble(
     config = with_problem(config, given.problem)
     if config.problem:
         return _assemble_problem(schedule, config, world, given, algorithm)
-    if config.target_distance is not None:
-        raise InputError("--target-distance needs a --problem, whose optimum is known; for a model, use --target-loss")
+    require_known_optimum(config)
     data = load_data(config) if given.data is None else given_data(given.data, config.seed)
     local = world.nodes_of(world.rank, schedule.nodes)
     dtype = getattr(torch, config.dtype)
@@ -176,9 +176,13 @@ def assemble(
     model = create()
     readable = _fitted(readable, model)
     split = split_validation(readable) if config.validate else readable
-    is_example = given.data is None and config.data == "digits"
-    shares, notes = (None, []) if config.partition in PARTITIONS else own_split(readable, schedule, config, is_example)
+    is_built_in = given.data is None
+    shares, notes = (None, []) if config.partition in PARTITIONS else own_split(readable, schedule, config, is_built_in)
     batches = NodeBatches(split.train, schedule.nodes, local, config, world.device, dtype, shares)
+    test, validation = readable.test, split.test
+    if shares is not None and is_built_in and tests_own_classes(config):
+        (test, validation), on_classes = of_trained_classes([test, validation], split.train, shares)
+        notes += on_classes
     notes += check_failures(schedule, config)
     schedule = for_data(schedule, split.train, config, shares)
     _warn_about(schedule, world)
@@ -207,12 +211,12 @@ def assemble(
 
     chosen, reason = engine_for(engine or config.gradients)
     nodes = Nodes(stacks, chosen, optimizer, batches, schedule, world, config.clip, _sharing(config, world))
-    evaluator = Evaluator(stacks, loss, readable.test, world, dtype, config.autocast)
+    evaluator = Evaluator(stacks, loss, test, world, dtype, config.autocast)
     evaluator.own, evaluator.average_only = given.evaluate, config.average_only
     evaluator.target = config.target_loss
     evaluator.is_random = traits.random
     evaluator.split_eval = config.split_eval
-    evaluator.validation = split.test if config.validate else None
+    evaluator.validation = validation if config.validate else None
     notes += (
         notes_on_local + _notes(schedule, config, stacks, bool(notes_on_local)) + notes_on_reading(readable, config)
     )

@@ -308,6 +308,7 @@ DATASETS: dict[str, str] = {
     "cifar10": "CIFAR-10, 50,000 training images, with random crops and flips; from --data-path or a download",
     "text": "the characters of all .txt and .md files below --data-path; the last tenth of each is for testing",
 }
+DIGIT_CLASSES, DIGIT_SAMPLES = 10, 1293  # the training samples, without the validation data
 
 MODELS: dict[str, str] = {
     "mlp": "two hidden layers of 128 units",

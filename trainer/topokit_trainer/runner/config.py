@@ -14,13 +14,21 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
 
 from topokit.errors import InputError, listed
-from topokit.kinds.steps import check_rounds_per_step
 from topokit_trainer.runner import config_groups as groups
 from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.given_partition import as_partition
 from topokit_trainer.runner.option_values import parse_outer_step
 from topokit_trainer.runner.problem_specs import check_problem
-from topokit_trainer.runner.settings import DEFAULT_LR, Automatic, NameOrCode, NameOrSplit, abridged, checked, flag
+from topokit_trainer.runner.settings import (
+    DEFAULT_LR,
+    Automatic,
+    AutomaticSize,
+    NameOrCode,
+    NameOrSplit,
+    abridged,
+    checked,
+    flag,
+)
 
 __all__ = ["ASYNCHRONOUS", "TrainConfig", "add_arguments", "config_from_arguments"]
 
@@ -97,7 +105,10 @@ class TrainConfig(  # dataclasses take the fields of the last base first
         if self.correct_drift:
             own = {"--order cta": self.order == "cta", "--momentum-mixing": self.momentum_mixing != "local"}
             self._refuse_conflicts("--correct-drift", own)
-        if check_rounds_per_step(self.rounds_per_step, "--rounds-per-step") > 1:
+        if self.rounds_per_step > 1:
+            from topokit.kinds.steps import check_rounds_per_step  # not at the top, so that --help needs no NumPy
+
+            check_rounds_per_step(self.rounds_per_step, "--rounds-per-step")
             own = {f"--order {self.order}": self.order != "atc", "--for-data": self.for_data != "no"}
             self._refuse_conflicts("--rounds-per-step", own)
 
@@ -216,7 +227,9 @@ def changed_settings(config: TrainConfig) -> dict[str, Any]:
     changed = {}
     for f in fields(config):
         value = getattr(config, f.name)
-        is_default = isinstance(value, Automatic) if isinstance(f.default, Automatic) else value == f.default
+        # A problem has no such batches, but its stored settings have the number.
+        is_automatic = isinstance(f.default, Automatic) or (isinstance(f.default, AutomaticSize) and not config.problem)
+        is_default = type(value) is type(f.default) if is_automatic else value == f.default
         if not is_default or (f.default is DEFAULT_LR and value is not DEFAULT_LR):
             changed[f.name] = value
     return changed

@@ -23,6 +23,7 @@ SCHEDULE = {"schedule": str, "nodes": int, "weights": str, **READING, **FAILURES
 COMMAND = {"processes": int, "survive": bool, "restarts": int}
 COMMAND |= {"plot": str, "metric": str, "against": str, "figure_width": float}
 COMMAND |= {"links": str, "model_size": str, "step_time": str, "waiting": str}
+COMMAND |= {"race": str}  # the folder of a race that `topokit design` has saved; this is no option
 # The settings that a sweep cannot vary; a list in `metric` names several metrics to plot.
 SINGLE = ("out", "overwrite", *COMMAND)
 KEYS = TYPES | SCHEDULE | COMMAND

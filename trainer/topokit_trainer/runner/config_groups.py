@@ -19,7 +19,7 @@ from topokit_trainer.runner.option_values import (
     text_length,
 )
 from topokit_trainer.runner.problem_specs import parse_problem
-from topokit_trainer.runner.settings import DEFAULT_LR, Automatic, NameOrCode, NameOrSplit, option
+from topokit_trainer.runner.settings import DEFAULT_LR, Automatic, AutomaticSize, NameOrCode, NameOrSplit, option
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -118,7 +118,12 @@ class DataSettings:
         known=("auto", "cross-entropy", "bce", "mse", "l1"),
         own="package.module:function",
     )
-    batch_size: int = option(32, "number of samples per node and step", at_least=1, everyday=True)
+    batch_size: int = option(
+        AutomaticSize(32),
+        "number of samples per node and step; the digits may lower the default",
+        at_least=1,
+        everyday=True,
+    )
     perturb: float = option(0.0, "standard deviation of the noise added to each node's initial model", at_least=0)
     dtype: Literal["float32", "float64", "bfloat16"] = option(
         Automatic("float32"), "dtype of the parameters; with --problem, the default is float64"

@@ -10,10 +10,10 @@ from topokit_trainer.runner.catalog import ALGORITHMS
 from topokit_trainer.runner.config import TrainConfig
 
 
-def check_failures(schedule: Schedule, config: TrainConfig) -> list[str]:
-    """Raise `InputError` if the run cannot use the schedule's failures. Return notes on what they do not affect."""
+def require_support_of_failures(schedule: Schedule, config: TrainConfig) -> None:
+    """Raise `InputError` if the run cannot use the schedule's failures."""
     if not isinstance(schedule.rule, Failing):
-        return []
+        return
     facts = ALGORITHMS.get(config.algorithm)
     if facts is not None and facts.averaging != "round":
         raise InputError(
@@ -25,6 +25,13 @@ def check_failures(schedule: Schedule, config: TrainConfig) -> list[str]:
             "--for-data cannot redesign a schedule with failures; design it first with `topokit design "
             "--label-counts`, and train on that file"
         )
+
+
+def check_failures(schedule: Schedule, config: TrainConfig) -> list[str]:
+    """Raise `InputError` if the run cannot use the schedule's failures. Return notes on what they do not affect."""
+    if not isinstance(schedule.rule, Failing):
+        return []
+    require_support_of_failures(schedule, config)
     notes = []
     if config.outer_every:
         notes.append("links and nodes fail only in gossip rounds, and never in the all-reduce of --outer-every")

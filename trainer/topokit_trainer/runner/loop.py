@@ -28,12 +28,14 @@ from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.timing import seconds_when_done
 from topokit_trainer.common.transport.mailbox import begin_anew
 from topokit_trainer.runner.advice import notes_on_divergence, notes_on_schedule, notes_on_traffic
-from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
+from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb, read_keywords, with_problem
 from topokit_trainer.runner.asynchronous.worker import Worker, on_real_clock
 from topokit_trainer.runner.catalog import DATASETS
+from topokit_trainer.runner.checks import with_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.local.data import Data
+from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.fingerprint import UNKNOWN_SPLIT, require_same_as_saved, require_same_data
 from topokit_trainer.runner.local.losses import cross_entropy
 from topokit_trainer.runner.local.models import ModelFactory
@@ -185,6 +187,7 @@ class Trainer:
     def _set_up(self, given: Overrides) -> None:
         """Build the nodes and the algorithm."""
         self.config, notes_on_rate = with_default_rate(self.config, self.schedule, given.optimizer)
+        self.config, notes_on_batch = with_default_batch(self.config, self.schedule, given.data)
         config, world, schedule = self.config, self.world, self.schedule
         # Nothing here may wait for another rank: if this rank fails, `World.agreed` must be able to tell the others.
         self._code = RunCode(config, vars(given), self.folder.path)
@@ -198,7 +201,7 @@ class Trainer:
             self._code.require_same()
         assembly = self._assembly = assemble(schedule, config, world, given, self.algorithm, self.progress.engine)
         self.data, self.nodes, self.evaluator = assembly.data, assembly.nodes, assembly.evaluator
-        assembly.notes.extend(notes_on_rate)
+        assembly.notes.extend(notes_on_rate + notes_on_batch)
         self.given = assembly.given
         self.schedule = assembly.schedule
         self.evaluator.outcomes = self.progress.outcomes

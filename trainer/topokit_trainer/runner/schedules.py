@@ -12,6 +12,7 @@ from topokit.errors import InputError
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.config_file import FAILURES, READING, SCHEDULE
 from topokit_trainer.runner.given_partition import partition_of_counts
+from topokit_trainer.runner.option_values import PARTITIONS
 
 if TYPE_CHECKING:
     from topokit.inputs import Inputs
@@ -158,7 +159,9 @@ def with_label_counts(options: Mapping[str, Any]) -> dict[str, Any]:
         return dict(options)
     if given is not None and options.get("partition") is not None:
         raise InputError("--label-counts and --partition both split the data; pass only one of them")
-    inputs = Inputs.of({"header": header}, options.get("partition") if given is None else given)
+    split = options.get("partition")
+    is_rule = isinstance(split, str) and split in PARTITIONS
+    inputs = Inputs.of({"header": header}, split if given is None and not is_rule else given)
     if inputs.label_counts is None:
         raise InputError(
             "the roles of --header are for label counts; pass their file with --partition or --label-counts"

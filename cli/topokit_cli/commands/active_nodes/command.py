@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import topokit
 from topokit.errors import listed
 from topokit.system.sizes import ACTIVE_NODES
+from topokit.text.commands import command_line
 from topokit_cli.commands.active_nodes.search import TrialsResult, run_trials
 from topokit_cli.commands.train.sweep_values import values_of
 from topokit_cli.options.formats import ScheduleFormat
@@ -19,6 +19,7 @@ from topokit_cli.options.sources import check_schedule, topologies, write_schedu
 from topokit_cli.options.training import settings_options
 from topokit_cli.printing.output import out
 from topokit_cli.printing.result import Result
+from topokit_trainer.runner.catalog import DIGIT_SAMPLES
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.config_groups import DataSettings, OptimizerSettings
 from topokit_trainer.runner.settings import flag
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 
 INNER = ["ring", "torus", "exponential", "one-peer-exponential", "base-2", "complete"]
 SEARCHED = ["base-2"]  # TELEPORTATION's default, which exists for any number of active nodes
-DEFAULT_SAMPLES = 1293  # the default dataset's training samples, without the validation data
 TASK = {f.name for group in (DataSettings, OptimizerSettings) for f in fields(group)} - {"for_data", "validate", "lr"}
 PROBLEM = {"problem", "data_path", "partition", "alpha"}  # the options that the bound accepts too
 Task: Any = settings_options({*TASK, "local_steps", "handover", "device"})
@@ -191,31 +191,24 @@ def _schedule(request: Request, inner: str, active: int | None) -> topokit.Sched
 
 
 def _design_command(request: Request, inner: str, active: int | None) -> str:
-    topology = inner if active is None else f"teleportation --active {active} -p inner={inner}"
-    seeded = f" --seed {request.seeds[0]}" if request.seeds[0] else ""
-    return f"topokit design --nodes {request.nodes} --topology {topology}{seeded} -o schedule.json"
+    moving = {"topology": "teleportation", "active": active, "p": f"inner={inner}"}
+    topology = {"topology": inner} if active is None else moving
+    return command_line("design", nodes=request.nodes, **topology, seed=request.seeds[0] or None, o="schedule.json")
 
 
 def _advise_after_bound(request: Request, inner: str) -> None:
     """Print the commands that train and search on the default dataset, if it has a sample for each node."""
-    share = DEFAULT_SAMPLES // request.nodes
-    if not share:
+    if request.nodes > DIGIT_SAMPLES:
         out.note("To measure the number, pass --search and a dataset (--data) that has samples for every node.")
         return
     if request.form.out is not None:
-        _advise_training(
-            request.form.out, request.run | ({"batch_size": share} if share < TrainConfig.batch_size else {})
-        )
-    out.advise("Measure it", f"topokit active-nodes {inner} -n {request.nodes} -T {request.iterations} --search")
+        _advise_training(request.form.out, request.run)
+    out.advise("Measure it", command_line("active-nodes", inner, n=request.nodes, T=request.iterations, search=True))
 
 
 def _advise_training(file: str, options: Mapping[str, Any]) -> None:
-    if file == "-":
-        return
-    words = ["topokit", "train", file]
-    for name, value in options.items():
-        words += [flag(name)] if value is True else [flag(name), str(value)]
-    out.advise("Train with it", shlex.join(words))
+    if file != "-":
+        out.advise("Train with it", command_line("train", file, **options))
 
 
 def _as_json(best: ActiveNodes) -> dict[str, Any]:

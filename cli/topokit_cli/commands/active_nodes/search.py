@@ -148,12 +148,15 @@ def _default_rate(nodes: int, config: TrainConfig) -> float:
 def _smaller_batch(nodes: int, config: TrainConfig) -> dict[str, int]:
     """Return the option that reduces the default batch to a node's samples, if the nodes have fewer."""
     from topokit_trainer.runner.local.data import load_data, split_validation
+    from topokit_trainer.runner.local.default_batch import with_default_batch
 
     samples = len(cast(Sized, split_validation(load_data(config)).train))
     share = samples // nodes
     if not share:
         raise InputError(f"{config.data} has {samples} training samples, too few for {nodes} nodes; pass other --data")
-    return {"batch_size": share} if config.partition in PARTITIONS and share < config.batch_size else {}
+    if config.partition not in PARTITIONS:
+        share = with_default_batch(config, topokit.design("no-communication", nodes))[0].batch_size
+    return {"batch_size": share} if share < config.batch_size else {}
 
 
 def _trial(nodes: int, inner: str, options: Mapping[str, Any], seeds: Sequence[int]) -> Trial | None:

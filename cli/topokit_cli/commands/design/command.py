@@ -5,9 +5,11 @@ from __future__ import annotations
 import shlex
 from dataclasses import fields
 from itertools import pairwise
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from topokit.request.caller import RefusedError
+from topokit.text.commands import command_line
+from topokit_cli.commands.design.conditions import conditions_of, digits_lack, lacks_failures
 from topokit_cli.commands.design.on_network import NetworkResult
 from topokit_cli.commands.design.options import DesignOptions
 from topokit_cli.commands.design.race import RACE, race_folder, save_race
@@ -18,7 +20,7 @@ from topokit_cli.commands.design.training import TrainingResult
 from topokit_cli.commands.plan.command import plan
 from topokit_cli.commands.plan.options import TaskOptions
 from topokit_cli.options.help import Command
-from topokit_cli.options.shared import header_for, header_of_rates, refuse
+from topokit_cli.options.shared import refuse
 from topokit_cli.options.sources import (
     check_figure,
     check_schedule,
@@ -34,8 +36,6 @@ if TYPE_CHECKING:
     from topokit.request.ranking import Candidate, Recommendation
     from topokit.request.training import TrainingRecommendation
     from topokit.schedule import Schedule
-
-TRAINABLE = 32  # up to this many nodes, the default dataset of `topokit train` has a whole batch for each
 
 
 class DesignCommand(Command):
@@ -68,7 +68,7 @@ def design(options: DesignOptions) -> None:
     With --for training, a network and --step-time, it ranks by the predicted time to a target loss, and says if outer
     steps are clearly faster. Every ranking for training prints the settings to train with. With -o best.json, it also
     writes best-race/race.toml, on which `topokit train` compares the winner with its rivals and the baselines. A new
-    design replaces the race's files, and keeps any others.
+    design replaces the race's files, and keeps its runs.
 
     With --learn, it searches for the best graph within your limits, or with --period for a sequence of rounds. The
     weights sdp, fdla, fmmc and auto are optimal, with a certificate that `topokit analyze` checks. After Ctrl-C or
@@ -107,50 +107,41 @@ def _design(options: DesignOptions) -> None:
         raise
     if found.schedule.labels and found.schedule.names.has_names and not options.form.on_terminal:
         out.note(f"nodes were numbered: {numbered(found.schedule.labels)} (all in provenance.labels)")
-    if options.form.out is not None and (passed := _failure_options(found, request, options)):
-        is_corrected = found.ranking is not None and found.ranking.candidates[0].settings.get("correct_drift", False)
-        command = shlex.join(["topokit", "train", options.form.out, *["--correct-drift"] * is_corrected, *passed])
+    conditions = conditions_of(found.schedule, request, options)
+    if options.form.out is not None and lacks_failures(found.schedule, request):
+        settings = {} if found.ranking is None else found.ranking.candidates[0].settings
+        command = command_line("train", options.form.out, **settings, **conditions)
         out.advise("the saved schedule has no failures; to simulate them, run", command)
-    _save_and_show(found, request, options)
+    _save_and_show(found, request, options, conditions)
     if found.interrupted:
         raise KeyboardInterrupt  # the best result so far is saved; the exit status reports the interruption
 
 
-def _failure_options(found: Answer, request: Request, options: DesignOptions) -> list[str]:
-    """Return the options that add the request's failures to its schedule, unless that has them."""
-    links = options.graph if request.is_measured else options.link_failures
-    header = header_of_rates(options.header)
-    values = {"--link-failures": links, "--node-failures": options.node_failures}
-    words = [word for pair in values.items() if pair[1] for word in map(str, pair)]
-    is_missing = any(request.failures) and found.schedule.kind != "failures"
-    return [*words, *([f"--header={header}"] if header else [])] if is_missing else []
-
-
-def _save_and_show(found: Answer, request: Request, options: DesignOptions) -> None:
+def _save_and_show(found: Answer, request: Request, options: DesignOptions, conditions: dict[str, Any]) -> None:
     schedule, ranking, form = found.schedule, found.ranking, options.form
     if form.on_terminal and form.out is not None:
         schedule.save(form.out)  # first, so that Ctrl-C during the analysis for the answer does not lose it
-    _show(found, request, options)
+    _show(found, request, options, conditions)
     _write_or_advise(found, options)
     if form.out is not None and form.out != "-":
         if ranking is not None and request.form.for_training:
             _save_race(cast("TrainingRecommendation", ranking), request, form.out)
         elif form.on_terminal:
-            _advise_next(schedule, form.out, options, _failure_options(found, request, options))
+            _advise_next(schedule, form.out, request, conditions)
     if ranking is not None and options.plot is not None:
         from topokit.pictures import plot_steady_distance
 
         write_figure(plot_steady_distance(ranking), options.plot)
 
 
-def _show(found: Answer, request: Request, options: DesignOptions) -> None:
+def _show(found: Answer, request: Request, options: DesignOptions, conditions: dict[str, Any]) -> None:
     schedule, ranking, form = found.schedule, found.ranking, options.form
     if ranking is None:
         form.show(ScheduleResult(schedule, form.out, found.search))
     elif request.step_seconds is not None:
-        form.show(NetworkResult(schedule, cast("NetworkRecommendation", ranking), form.out, request))
+        form.show(NetworkResult(schedule, cast("NetworkRecommendation", ranking), form.out, request, conditions))
     elif request.form.for_training:
-        form.show(TrainingResult(schedule, cast("TrainingRecommendation", ranking), form.out, request))
+        form.show(TrainingResult(schedule, cast("TrainingRecommendation", ranking), form.out, request, conditions))
     else:
         form.show(RankingResult(schedule, ranking, options))
         _note_best_gossip(ranking, options)
@@ -178,25 +169,17 @@ def _write_or_advise(found: Answer, options: DesignOptions) -> None:
 def _save_race(ranking: TrainingRecommendation, request: Request, file: str) -> None:
     folder, names = race_folder(file), save_race(ranking, request, file)
     out.note(f"wrote {folder}/" if out.terminal else f"wrote {folder}/: {', '.join(names)}")
-    path = f"./{folder / RACE}" if str(folder).startswith("-") else str(folder / RACE)
-    out.advise("Race it; add your own --model and --data", shlex.join(["topokit", "train", path]))
+    out.advise("Race it; add your own --model and --data", command_line("train", folder / RACE))
 
 
-def _advise_next(schedule: Schedule, file: str, options: DesignOptions, failures: list[str]) -> None:
-    """Suggest the next command. The winner of a ranking has no failures, so that command must add them."""
+def _advise_next(schedule: Schedule, file: str, request: Request, conditions: dict[str, Any]) -> None:
+    """Suggest training if that runs as printed, and otherwise an analysis."""
     from topokit.convergence.stability import amplifies
 
-    counts = options.label_counts
-    is_readable = counts != "-" and not header_for("label_counts", options.header)  # by --partition
-    is_trainable = schedule.mixing == "doubly-stochastic" and not amplifies(schedule.rule)
-    if schedule.nodes <= TRAINABLE and is_trainable and is_readable:
-        split = ["--partition", counts if "." in counts or "/" in counts else f"./{counts}"] if counts else []
-        batches = ["--batch-size", "8"] if counts else []  # a split of the default data leaves few samples per node
-        out.advise(
-            "Train with it", shlex.join(["topokit", "train", file, *split, *failures, "--steps", "200", *batches])
-        )
+    if not digits_lack(request) and schedule.mixing == "doubly-stochastic" and not amplifies(schedule.rule):
+        out.advise("Train with it", command_line("train", file, **conditions, steps=200))
     else:
-        out.advise("Analyse it", f"topokit analyze {shlex.quote(file)}")
+        out.advise("Analyse it", command_line("analyze", file))
 
 
 def _note_best_gossip(ranking: Recommendation, options: DesignOptions) -> None:
@@ -240,5 +223,5 @@ def _command(best: Candidate, options: DesignOptions) -> str:
         return f"{out.command} -o {best.schedule.name}.json"
     if (command := design_command(best.schedule)) is not None:
         return command
-    limits = " ".join(f"--{name.replace('_', '-')} {value}" for name, value in best.parameters.items())
-    return f"topokit design --learn --nodes {best.schedule.nodes} {limits} -o {best.schedule.name}.json"
+    file = f"{best.schedule.name}.json"
+    return command_line("design", learn=True, nodes=best.schedule.nodes, **best.parameters, o=file)

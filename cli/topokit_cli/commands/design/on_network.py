@@ -27,7 +27,8 @@ class NetworkResult(TrainingResult):
 
     def _summary(self) -> dict[str, Any]:
         ranking = self.ranking
-        plan = ranking.plan and ranking.plan.to_dict(self._plan_file)
+        file = self._plan_file
+        plan = ranking.plan and ranking.plan.to_dict(file) | {"command": ranking.plan.command(file, **self.conditions)}
         return {
             "front": [candidate.label for candidate in ranking.front],
             "memory": ranking.memory,
@@ -41,7 +42,7 @@ class NetworkResult(TrainingResult):
         return str(race_folder(self._file) / PLAN)
 
     def _verdict(self) -> str:
-        sentence = self.ranking.sentence()
+        sentence = self.ranking.sentence() + self._per_step
         return sentence[0].upper() + sentence[1:] if self.ranking.advises_plan else sentence
 
     @property
@@ -51,7 +52,7 @@ class NetworkResult(TrainingResult):
     def _print_faster_way(self) -> None:
         plan = self.ranking.plan
         if plan is not None and self.ranking.advises_plan:
-            out.code(f"  {plan.command(self._plan_file)}")
+            out.code(f"  {plan.command(self._plan_file, **self.conditions)}")
             if mixer := plan.in_a_loop(self._plan_file):
                 out.code(f"  mixer = {mixer}")
             if self.file in (None, "-"):

@@ -24,17 +24,19 @@ if TYPE_CHECKING:
 RACE, PLAN = "race.toml", "plan.json"
 FILES = "# `topokit design` replaces this file and these: "
 ADVICE = """\
-# Run `topokit train` on this file, from the folder in which it was designed. Options override it:
+# Run `topokit train` on this file. Its paths start beside the folder that `race` names. Options override it:
 #   --model package.module:function --data package.module:function    your own task
 #   --optimizer adamw --momentum 0 --lr 0.001,0.003,0.01               another optimizer
-#   --seed 0,1,2 --latex                                               a table for a paper
+#   --seed 0,1,2,3,4 --latex                                           a table for a paper
 # To try quasi-global momentum, replace correct-drift = true with momentum-mixing = "quasi-global".
 """
 # These suit the default model and dataset. Without exact_eval, a plotted estimate could cross the target too early.
-TO_THE_END = {"lr": [0.03, 0.1, 0.3, 1.0], "lr_schedule": "cosine", "steps": 300}
+TO_THE_END = {"lr": [0.1, 0.2, 0.4, 0.8], "lr_schedule": "cosine", "steps": 60, "eval_every": 10}
 TO_THE_END |= {"metric": "node_loss_mean", "against": "bytes"}
 TO_A_TARGET = {"lr": [0.01, 0.03, 0.1, 0.3], "steps": 600, "target_loss": 0.4, "exact_eval": True}
-BATCH, SAMPLES = 8, 1000  # many nodes get smaller batches, so that the default dataset has one for each
+SHARED = {"momentum": 0.9, "seed": [0, 1, 2]}  # the seeds tell a lead from noise
+DIFFERENT_LABELS = {"partition": "dirichlet"}  # a design for training without label counts assumes that they differ
+ROWS = 6
 EVERY = 10  # steps between two evaluations of a race to a target
 
 Settings = dict[str, Any]
@@ -58,24 +60,28 @@ def save_race(ranking: TrainingRecommendation, request: Request, file: str) -> l
         _remove_last_race(folder)
     except OSError as error:
         raise InputError(f"{file} was saved, but not its race in {folder}: {error.strerror}") from None
-    methods, written = {}, []
-    for label, name, schedule, settings in _rivals(ranking):
+    winner, limit = ranking.candidates[0], _limit(request, Path(file).name)
+    methods, written = {winner.label: {"schedule": Path(file).name, **winner.settings}}, []
+    for label, name, schedule, settings in _rivals(ranking, ROWS - 1 - len(limit)):
         written.append(name)
         schedule.save(folder / name)
-        methods[label] = {"schedule": str(folder / name), **settings}
-    winner = ranking.candidates[0]
-    methods = {winner.label: {"schedule": file, **winner.settings}, **methods}
-    methods |= _limit(request, file)
-    inputs = dict(_save_inputs(request, folder))
-    written += [path.name for path in inputs.values()]
-    shared = {"momentum": 0.9, "batch_size": max(1, min(BATCH, SAMPLES // request.nodes))} | _course(request)
-    shared |= {key: str(path) for key, path in (*inputs.items(), ("plot", folder / "race.pdf"))}
+        methods[label] = {"schedule": f"{folder.name}/{name}", **settings}
+    methods |= limit
+    inputs = {key: path.name for key, path in _save_inputs(request, folder)}
+    written += inputs.values()
+    shared = {
+        "race": folder.name,
+        **SHARED,
+        **_course(request),
+        **({} if "label_counts" in inputs else DIFFERENT_LABELS),
+    }
+    shared |= {key: f"{folder.name}/{name}" for key, name in (*inputs.items(), ("plot", "race.pdf"))}
     write_text(folder / RACE, f"{FILES}{json.dumps(written)}\n{ADVICE}{settings_text(shared, methods)}")
     return [RACE, *written]
 
 
 def _remove_last_race(folder: Path) -> None:
-    """Remove the files that the first line of the last race lists. The user's own files and the figure stay."""
+    """Remove the files that the first line of the last race lists. All others stay, including the runs."""
     if not (folder / RACE).exists():
         return
     first = (folder / RACE).read_bytes().decode("utf-8-sig", "replace").partition("\n")[0]
@@ -88,14 +94,17 @@ def _remove_last_race(folder: Path) -> None:
             path.unlink()
 
 
-def _rivals(ranking: TrainingRecommendation) -> Iterator[tuple[str, str, Schedule, Settings]]:
-    """Yield the label, the file's name, the schedule and the settings of the other finalists, and of the plan."""
+def _rivals(ranking: TrainingRecommendation, rows: int) -> Iterator[tuple[str, str, Schedule, Settings]]:
+    """Yield the label, the file's name, the schedule and the settings of at most `rows` finalists and plans."""
     _, *others = ranking.finalists
-    for rival in others:
+    plan = getattr(ranking, "plan", None)
+    # The two sparsest baselines always race. The other finalists fill the remaining rows in their order.
+    usual = [c.label for c in sorted(ranking.baselines, key=lambda c: c.messages_per_round or 0)[:2]]
+    chosen = sorted((c.label for c in others), key=lambda label: label not in usual)[: rows - (plan is not None)]
+    for rival in (c for c in others if c.label in chosen):
         assert rival.schedule is not None
         name = re.sub(r"[^\w.-]+", "-", re.sub(r" [a-z]+=", "-", rival.label))
         yield rival.label, f"{name}.json", rival.schedule, dict(rival.settings)
-    plan = getattr(ranking, "plan", None)
     if plan is not None:
         schedule = plan.schedule.recording(rival=len(others) + 1)
         # Between two averagings, the nodes' own models are worse than after one.
@@ -131,7 +140,10 @@ def _save_inputs(request: Request, folder: Path) -> Iterator[tuple[str, Path]]:
         # `topokit train` scales proportions to a dataset of any size.
         shares = (counts.counts / counts.counts.sum(axis=1, keepdims=True) / counts.nodes).tolist()
         rows = ([name, *row] for name, row in zip(names, shares, strict=True))
-        yield "partition", _saved(folder / "shares.csv", ["node", *(counts.classes or range(len(shares[0])))], rows)
+        yield (
+            "label_counts",
+            _saved(folder / "shares.csv", ["node", *(counts.classes or range(len(shares[0])))], rows),
+        )
     if not isinstance(request.link_failures, float | int):
         links = zip(*request.link_failures.content().values(), strict=True)
         rows = ([names[source], names[target], loss] for source, target, loss in links)

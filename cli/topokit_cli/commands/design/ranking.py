@@ -123,7 +123,9 @@ def _row(candidate: Candidate) -> dict[str, object]:
     if (failures := candidate.failures) is not None:
         rounds = failures.rounds_text if failures.margin else failures.rounds
         return {"topology": candidate.label, **costs, "rounds": rounds, "drift": failures.drift}
-    return {"topology": candidate.label, "spectral gap": _gap(candidate), **costs, "exact": bool(candidate.exact)}
+    # A schedule that was checked has a contraction. It claims nothing if it is exact only up to rounding.
+    exact = "numerical" if candidate.exact is None and candidate.contraction is not None else bool(candidate.exact)
+    return {"topology": candidate.label, "spectral gap": _gap(candidate), **costs, "exact": exact}
 
 
 def _gap(candidate: Candidate) -> float | None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
-import shlex
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from topokit.errors import count, listed
+from topokit.text.commands import command_line
+from topokit_cli.commands.design.conditions import digits_lack
 from topokit_cli.commands.design.ranking import heading
 from topokit_cli.commands.design.result import described
 from topokit_cli.printing.output import out
@@ -17,10 +19,32 @@ from topokit_cli.printing.schedules import DISTANCE, show_matrix
 if TYPE_CHECKING:
     from topokit import Schedule
     from topokit.request import Request
+    from topokit.request.ranking import Candidate
     from topokit.request.training import TrainingRecommendation
 
 QUASI_GLOBAL = "With SGD's momentum, also try --momentum-mixing quasi-global"
 EXACT_WITH_ADAM = "With Adam and different labels, average the gradients instead: use DDP, or topokit_trainer.ddp."
+SEVERAL_ROUNDS = (
+    "`--rounds-per-step 4` trains closer to an all-reduce, with the same bytes in 8 bits, at 4 times the latency."
+)
+
+
+def models_sent(candidate: Candidate) -> float:
+    """Return the mean bytes that a node sends per step with the candidate's settings, in float32 models."""
+    from topokit.request.settings import INT8_SHARE
+
+    settings = candidate.settings
+    rounds: int = settings.get("rounds_per_step", 1)
+    return (candidate.messages_per_round or 0) * rounds * (INT8_SHARE if settings.get("message_dtype") == "int8" else 1)
+
+
+def _mixer_line(file: str, settings: Mapping[str, Any]) -> str:
+    def code(value: object) -> str:
+        return json.dumps(value, ensure_ascii=False) if isinstance(value, str) else repr(value)
+
+    optimizer = ["optimizer=optimizer"] if settings.get("correct_drift") else []
+    arguments = ["model", code(file), *optimizer, *(f"{name}={code(value)}" for name, value in settings.items())]
+    return f"mixer = GossipMixer({', '.join(arguments)})"
 
 
 @dataclass(frozen=True)
@@ -31,6 +55,7 @@ class TrainingResult(Result):
     ranking: TrainingRecommendation
     file: str | None
     request: Request
+    conditions: dict[str, Any]  # the options of `topokit train` for the request's labels and failures
 
     legend = DISTANCE
 
@@ -74,8 +99,12 @@ class TrainingResult(Result):
     @property
     def _file(self) -> str:
         """The schedule's file in the printed commands. Without one, the command suggests this name."""
-        file = "schedule.json" if self.file is None or self.file == "-" else self.file
-        return f"./{file}" if file.startswith("-") else file
+        return "schedule.json" if self.file is None or self.file == "-" else self.file
+
+    @property
+    def _all_reduce(self) -> float:
+        """The models that a node sends in an all-reduce on average, along a ring or along any tree."""
+        return 2 * (self.ranking.nodes - 1) / self.ranking.nodes
 
     @property
     def _instead(self) -> str:
@@ -91,10 +120,13 @@ class TrainingResult(Result):
 
         best = self.ranking.candidates[0]
         is_corrected = best.settings.get("correct_drift", False)
-        arguments = ", optimizer=optimizer, correct_drift=True" * is_corrected
-        out.text(f"To train with {best.label}{self._instead}{', correct the drift' * is_corrected}:")
-        out.code(f"  topokit train {shlex.quote(self._file)}{' --correct-drift' * is_corrected}")
-        out.code(f"  mixer = GossipMixer(model, {json.dumps(self._file, ensure_ascii=False)}{arguments})")
+        first = [] if self.file == self._file else [f"save it with -o {self._file}"]
+        todo = " and ".join([*first, "correct the drift"] if is_corrected else first)
+        out.text(f"To train with {best.label}{self._instead}{todo and ', '}{todo}:")
+        out.code(f"  {command_line('train', self._file, **best.settings, **self.conditions)}")
+        out.code(f"  {_mixer_line(self._file, best.settings)}")
+        if lacking := digits_lack(self.request):
+            out.text(f"Add your own --data; the built-in digits have too few {lacking}.")
         if best.steady_distance and not quasi_global_instability(self.schedule.rule, best.label):
             out.text(f"{QUASI_GLOBAL}{' instead' * is_corrected}.")
         elif best.steady_distance == 0:
@@ -103,20 +135,38 @@ class TrainingResult(Result):
     def _summary(self) -> dict[str, Any]:
         ranking = self.ranking
         by_peers = [c.to_dict() | {"equal": [other.label for other in ranking.equals(c)]} for c in ranking.by_peers]
-        return {"enough_peers": ranking.enough.max_degree, "by_peers": by_peers, "memory": ranking.memory}
+        return {
+            "enough_peers": ranking.enough.max_degree,
+            "by_peers": by_peers,
+            "memory": ranking.memory,
+            "models_sent": models_sent(ranking.candidates[0]),
+            "all_reduce_models_sent": self._all_reduce,
+        }
+
+    @property
+    def _per_step(self) -> str:
+        rounds = self.ranking.rounds_per_step
+        return f", at {rounds} rounds per step" if rounds > 1 else ""
 
     def _verdict(self) -> str:
-        return f"{heading(self.ranking, 'for training on')}: {self.ranking.candidates[0].label}{self.ranking.doubt}"
+        scope = heading(self.ranking, "for training on") + self._per_step
+        return f"{scope}: {self.ranking.candidates[0].label}{self.ranking.doubt}"
 
     def _short_table(self) -> tuple[list[str], list[list[Any]]]:
-        """Return the best topology for each number of peers, and the usual baselines."""
+        """Return the best topology for each number of peers, the usual baselines and the all-reduce."""
         from topokit.skew.memories import with_memory
 
         shown = {c.label: (c, f"best with {count(c.max_degree or 0, 'peer')}") for c in self.ranking.by_peers}
         for candidate in self.ranking.baselines:
             shown.setdefault(candidate.label, (candidate, "baseline"))
-        rows = [[c.label, role, c.messages_per_round, c.distance_cell] for c, role in shown.values()]
-        return ["topology", "role", "messages", with_memory("distance", self.ranking.memory)], rows
+        # With one round, the messages are whole models. Reading the settings of each row would take a simulation.
+        sent = "models per step" if self._per_step else "messages"
+        rows = [
+            [c.label, role, models_sent(c) if self._per_step else c.messages_per_round, c.distance_cell]
+            for c, role in shown.values()
+        ]
+        rows.append(["all-reduce", "reference", self._all_reduce, 0])
+        return ["topology", "role", sent, with_memory("distance", self.ranking.memory)], rows
 
     @property
     def _was_cut_short(self) -> bool:
@@ -129,6 +179,11 @@ class TrainingResult(Result):
     def _print_advice(self) -> None:
         ranking = self.ranking
         best = ranking.candidates[0]
+        cost = round(models_sent(best) / self._all_reduce, 2)
+        if cost > 1:
+            out.text(f"{best.label} sends {cost:g} times the bytes of an all-reduce, which computes the exact mean.")
+        if self.request.graph is not None and ranking.rounds_per_step == 1 and best.steady_distance:
+            out.text(SEVERAL_ROUNDS)
         if len(ranking.candidates) == 1:
             return
         if equals := ranking.equals(best):
@@ -140,8 +195,6 @@ class TrainingResult(Result):
         if enough < most:
             helps = "did not help in the time limit" if self._was_cut_short else "would hardly help"
             out.text(f"More than {count(enough, 'peer')} per round {helps} (tried up to {most}).")
-        elif enough < self.request.possible_peers:
+        elif enough < self.request.possible_peers and cost <= 1:
             out.text(f"More than {count(enough, 'peer')} per round may still help; raise --max-degree to see.")
         self._print_if_cut_short()
-        if best.steady_distance == 0 and ranking.nodes > 3:
-            out.text("An all-reduce computes the same exact mean with fewer bytes.")

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from topokit.text.commands import command_line
 from topokit_cli.printing.schedules import numbered
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ def _best_without_script(plans: Plans, settings: Sequence[str]) -> Iterator[str]
 
 def lighthouse_command(invite: str) -> str:
     """Return the command that starts the lighthouse of an elastic run."""
-    return shlex.join(["topokit", "lighthouse", "--invite", invite, "--invitation-file", "invitation.txt"])
+    return command_line("lighthouse", invite=invite, invitation_file="invitation.txt")
 
 
 def _topology_name(schedule: Schedule) -> str | None:
@@ -90,7 +91,7 @@ def _topology_name(schedule: Schedule) -> str | None:
     from topokit.page.command import design_command
 
     name = schedule.origin.topology
-    plain = f"topokit design --topology {name} --nodes {schedule.nodes} -o {schedule.name}.json"
+    plain = command_line("design", topology=name, nodes=schedule.nodes, o=f"{schedule.name}.json")
     return str(name) if design_command(schedule) == plain else None
 
 
@@ -131,7 +132,7 @@ def _settings_line(plan: Plan, settings: Sequence[str]) -> str:
         return f"{length}keep the batch size and the learning rate of one machine{measured}"
     rate = "use the learning rate that suits DDP on these machines"
     if plan.algorithm == "dsgd":
-        rate += "; with Adam, gossip ends at a higher loss, so also try up to twice that rate"
+        rate += "; with Adam, gossip ends at a higher loss, so tune the rate again"
     elif plan.algorithm == "outer-auto" and plan.optimizer == "sgd":
         rate += "; with SGD, start at a quarter of that rate"
     return f"{length}keep the batch size per rank{measured}; {rate}"
@@ -150,17 +151,10 @@ def _planned_steps(plan: Plan) -> int | None:
 
 def train_command(plan: Plan, file: str | None, settings: Sequence[str]) -> str | None:
     """Return the plan's command with its steps and the user's settings; None if the plan needs a script."""
-    command = plan.command(file)
-    if command is None:
-        return None
-    words = shlex.split(command)
-    if (steps := _planned_steps(plan)) is not None:
-        words += ["--steps", str(steps)]
     given = {word.partition("=")[0] for word in settings}
-    for option in given.intersection(("--optimizer", "--lr", "--steps"), words):  # the user's values replace the plan's
-        position = words.index(option)
-        del words[position : position + 2]
-    return shlex.join([*words, *settings])
+    replaced = {name: None for name in ("optimizer", "lr", "steps") if f"--{name}" in given}
+    command = plan.command(file, **{"steps": _planned_steps(plan), **replaced})
+    return command and f"{command} {shlex.join(settings)}".rstrip()
 
 
 def _launch_lines(plan: Plan, hosts: Counter[str], program: str) -> Iterator[str]:

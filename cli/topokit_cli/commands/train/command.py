@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, fields, replace
 from difflib import get_close_matches
 from functools import partial
@@ -16,6 +15,9 @@ from typing import TYPE_CHECKING, Any, Literal
 import typer
 
 from topokit.errors import InputError, count
+from topokit.text.commands import command_line
+from topokit_cli.commands.train.papers import refuse_guess
+from topokit_cli.commands.train.race import QuietRuns, located_race, notes_on_rates, opening, plan_race, tune_and_repeat
 from topokit_cli.commands.train.sweep import methods_of, plan
 from topokit_cli.exit_status import BAD_INPUT, INTERRUPTED, explain
 from topokit_cli.options.formats import Format, LatexFormat
@@ -34,6 +36,7 @@ from topokit_cli.options.shared import (
 from topokit_cli.options.sources import check_figure, write_figure
 from topokit_cli.options.training import settings_options
 from topokit_cli.printing.output import out
+from topokit_cli.printing.race import RaceResult, race_metric
 from topokit_cli.printing.result import Result
 from topokit_cli.printing.runs import RunsResult
 from topokit_trainer.runner.config import TYPES, TrainConfig
@@ -196,6 +199,8 @@ def _read_settings(context: typer.Context, file: str | None) -> None:
     if file is None or context.resilient_parsing:
         return
     settings = read_settings(file)
+    if "race" in settings:
+        settings = located_race(settings, file)
     context.default_map = {name: settings.pop(name) for name in COMMAND if name in settings}
     if isinstance(context.default_map.get("metric"), str):
         context.default_map["metric"] = [context.default_map["metric"]]
@@ -224,7 +229,7 @@ def train(
         None,
         "--config",
         "Settings file (.toml) to use with the schedules on the command line. Command-line options override it, "
-        "but cannot turn off a switch. Its paths are relative to the current folder.",
+        "but cannot turn off a switch. Except in a race, paths start in the current folder.",
         "FILE",
         "Run",
         callback=_read_settings,
@@ -275,11 +280,16 @@ def train(
     given |= {_switch(word): [False, True] for word in vary}
     if not is_settings_file(schedules[0]):
         given["schedule"] = schedules
-    runs = plan(methods_of(context.meta.get(FILE, {}), given), plotted=curves.plot is not None)
+    if len(schedules) == 1 and FILE not in context.meta:
+        refuse_guess(schedules[0], _typed_options(context))
+    file, race = context.meta.get(FILE, {}), (context.default_map or {}).get("race")
+    runs = plan_race(file, given, race) if race else plan(methods_of(file, given), plotted=curves.plot is not None)
     if runs[0].config.search_active and (curves.plot or form.latex or timing.step_time):
         refuse("--search-active", "it only supports --plot, --latex and a network in a sweep, such as one over seeds")
     timed = partial(timing.added_to, network=_network_of(runs, timing, edges.header))
-    if len(runs) == 1:
+    if race:
+        _race(runs, launch, curves, form, timed)
+    elif len(runs) == 1:
         _train_one(runs[0], launch, curves, form, timed)
     else:
         _train_several(runs, launch, curves, form, timed)
@@ -301,6 +311,17 @@ def _was_typed(context: typer.Context, name: str) -> bool:
     return source is not None and source.name == "COMMANDLINE"
 
 
+def _typed_options(context: typer.Context) -> dict[str, Any]:
+    """Return the options on the command line, as `command_line` takes them."""
+    typed = {}
+    for each in context.command.params:
+        if each.name and each.param_type_name == "option" and _was_typed(context, each.name):
+            value = context.params[each.name]
+            flags = each.secondary_opts if value is False else each.opts  # such as --undirected
+            typed[flags[0].lstrip("-").replace("-", "_")] = value is False or value
+    return typed
+
+
 def _switch(word: str) -> str:
     name = word.lstrip("-").replace("-", "_")
     if name not in SWITCHES:
@@ -310,8 +331,10 @@ def _switch(word: str) -> str:
 
 
 def _train_one(run: Run, launch: Launch, curves: Curves, form: Format, timed: Callable[[Runs], Runs]) -> None:
+    from topokit_trainer.runner.checks import check_settings
     from topokit_trainer.runner.record.runs import Runs
 
+    check_settings(run.schedule, run.config)
     rows = launch.train(run)
     folder = run.config.out
     if run.config.search_active:
@@ -324,7 +347,7 @@ def _train_one(run: Run, launch: Launch, curves: Curves, form: Format, timed: Ca
     if curves.plot is not None:
         curves.draw(timed(Runs([record_of(run, rows)])))
     elif form.on_terminal and folder:
-        out.advise("Plot the curves", shlex.join(["topokit", "compare-runs", str(folder), "--plot", "curves.png"]))
+        out.advise("Plot the curves", command_line("compare-runs", folder, plot="curves.png"))
 
 
 def _train_several(
@@ -335,16 +358,37 @@ def _train_several(
     runs = check_all(runs, launch.check, out.note)
     done = train_missing(runs, partial(launch.train, brief=True, noted=set()), out.note, _report_failure)
     table = timed(Runs([record_of(run, rows) for run, rows in done.items()]))
-    chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}
-    described = {run.name: _described(run) for run in done}
-    evaluations = [described[r.name] | {"chosen": (r.name, r.active) in chosen} | r.last() for r in table.records]
     if done or form.json:
-        form.show(RunsResult(table, evaluations))
+        form.show(RunsResult(table, _evaluations(table, done)))
     for note in table.notes:
         out.note(note)
     curves.draw(table)
     if len(done) < len(runs):
         raise typer.Exit(BAD_INPUT)
+
+
+def _race(runs: Sequence[Run], launch: Launch, curves: Curves, form: Format, timed: Callable[[Runs], Runs]) -> None:
+    from topokit_trainer.runner.record.runs import Runs
+
+    runs, quiet = check_all(runs, launch.check, out.note), QuietRuns()
+    out.note(opening(runs))
+    train = quiet.train if launch.processes == 1 else partial(launch.train, brief=True, noted=set())
+    done, is_whole = tune_and_repeat(runs, lambda some: train_missing(some, train, quiet.announce, _report_failure))
+    table = timed(Runs([record_of(run, rows) for run, rows in done.items()]))
+    if done or form.json:
+        form.show(RaceResult(table, _evaluations(table, done), metric=race_metric(table, curves.metric)))
+    for note in (*quiet.notes_on(table, form.everything), *(table.notes if form.everything else notes_on_rates(table))):
+        out.note(note)
+    curves.draw(table)
+    if not is_whole:
+        raise typer.Exit(BAD_INPUT)
+
+
+def _evaluations(table: Runs, runs: Iterable[Run]) -> list[dict[str, Any]]:
+    """Return what --json prints for a sweep."""
+    chosen = {(one.name, one.active) for seeds in table.methods.values() for one in seeds}
+    described = {run.name: _described(run) for run in runs}
+    return [described[r.name] | {"chosen": (r.name, r.active) in chosen} | r.last() for r in table.records]
 
 
 def _report_failure(run: Run, error: Exception) -> None:

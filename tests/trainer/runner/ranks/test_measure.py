@@ -13,6 +13,7 @@ from tuned_steps import ALONE
 
 from topokit.errors import InputError
 from topokit.network import Network
+from topokit.text.commands import option_words
 from topokit_cli.commands.measure import _in_words, _show_step, _train_options
 from topokit_cli.main import main
 from topokit_trainer import TrainConfig, Trainer
@@ -158,7 +159,7 @@ def test_a_frozen_base_is_measured_apart_and_the_planner_accepts_the_results(cap
     settings = {"model": f"{__name__}:with_frozen_base", "batch_size": 16, "lr": 0.01}
     cost = measure_step(TrainConfig(algorithm="dsgd", device="cpu", **settings), World())
     assert (cost.model_bytes, cost.frozen_bytes) == (4 * 1010, 4 * 6500)
-    words = [*_show_step(cost), "--train-options", _train_options(settings | {"steps": 5})]
+    words = [*option_words(_show_step(cost)), "--train-options", _train_options(settings | {"steps": 5})]
     assert "--model-size 4.04kB --frozen-size 26kB" in " ".join(words)
     assert main(["design", "--nodes", "2", *words]) == 0
     assert f"--model {__name__}:with_frozen_base --batch-size 16 --lr 0.01\n" in capsys.readouterr().out

@@ -26,13 +26,15 @@ from topokit_trainer.common.ranks.peers import Peers
 from topokit_trainer.common.ranks.run_store import gather
 from topokit_trainer.common.ranks.world import World
 from topokit_trainer.common.seeding import keyed_generator
-from topokit_trainer.runner.algorithms import algorithm_for, make_algorithm, with_algorithm
+from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.algorithms.async_gossip import AsyncGossip
 from topokit_trainer.runner.assembly import Overrides, assemble, perturb
 from topokit_trainer.runner.asynchronous.learner import Learner
 from topokit_trainer.runner.asynchronous.recorder import Recorder
 from topokit_trainer.runner.asynchronous.snapshots import Snapshot
+from topokit_trainer.runner.checks import algorithm_for, with_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
+from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.pace import pace_of
 from topokit_trainer.runner.ranks.process_group import lines_on_device
 from topokit_trainer.runner.ranks.signals import stop_request
@@ -83,7 +85,7 @@ class Worker:
     ) -> None:
         self.out = check_real_clock(schedule, config, world.size)
         self.observers = observers(config, given.on_evaluation)
-        config = with_algorithm(config, schedule)
+        config, notes = with_default_batch(with_algorithm(config, schedule), schedule, given.data)
         assert world.store is not None
         claims = gather(world.store, "claim", world.rank, world.size, Claim.of(schedule, config.node))
         world, note = assign(world, schedule, [Claim(*claim) for claim in claims])
@@ -93,7 +95,7 @@ class Worker:
         self.code = RunCode(config, vars(given), self.out if world.rank == 0 else None)
         algorithm = cast(AsyncGossip, make_algorithm(config))
         assembly = self._assembly = assemble(schedule, config, world, given, algorithm)
-        assembly.notes.extend(filter(None, [note, RENUMBERED if world.order else ""]))
+        assembly.notes.extend(filter(None, [*notes, note, RENUMBERED if world.order else ""]))
         assembly.nodes.pace = pace_of(config, schedule.nodes, world)
         perturb(assembly.nodes, config)
         rule, self.late = algorithm.clocks.kind, algorithm.partners

@@ -9,21 +9,23 @@ from typing import Any
 from topokit.schedule import Schedule
 from topokit_trainer.common.messages import warn
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.runner.algorithms import make_algorithm, with_algorithm
+from topokit_trainer.runner.algorithms import make_algorithm
 from topokit_trainer.runner.assembly import STORED_AVERAGED, Overrides, assemble
+from topokit_trainer.runner.checks import with_algorithm
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig
 from topokit_trainer.runner.launch.launcher import check_launch
+from topokit_trainer.runner.local.default_batch import with_default_batch
 from topokit_trainer.runner.local.fingerprint import Fingerprint, require_same_as_saved
 from topokit_trainer.runner.local.pace import pace_of
 from topokit_trainer.runner.record.code_hashes import RunCode
-from topokit_trainer.runner.record.telemetry import FINGERPRINT, observers, read_json
+from topokit_trainer.runner.record.telemetry import FINGERPRINT, folder_to_resume, observers, read_json
 
 
 def check_run(
     schedule: Schedule, config: TrainConfig, processes: int, survive: bool, restarts: int | None, **parts: Any
 ) -> None:
     """Raise the `InputError` that the run would raise at its start. The check builds the nodes on the CPU."""
-    config = with_algorithm(config, schedule)
+    config, _ = with_default_batch(with_algorithm(config, schedule), schedule, parts.get("data"))
     check_launch(schedule, config, processes, survive, restarts)
     observers(config, None)
     if config.algorithm not in ASYNCHRONOUS:
@@ -40,14 +42,6 @@ def check_run(
         if not saved and config.data_path:
             since = f"since the runs in {out.parent}"
             warn(f"cannot check whether {config.data_path} changed {since}; if so, pass --overwrite")
-
-
-def folder_to_resume(config: TrainConfig) -> Path | None:
-    """Return the run's folder if it holds results or progress that the run would keep."""
-    out = config.out
-    if out is None or config.overwrite:
-        return None
-    return out if (out / "summary.json").exists() or any(out.glob("checkpoints/step-*")) else None
 
 
 def _saved_data(out: Path) -> Fingerprint:

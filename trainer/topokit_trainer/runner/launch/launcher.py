@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 from topokit.errors import InputError, TopokitError, listed
 from topokit.schedule import Schedule
 from topokit_trainer.common.ranks.world import World
-from topokit_trainer.runner.algorithms import algorithm_for
 from topokit_trainer.runner.asynchronous.worker import check_real_clock, on_real_clock
+from topokit_trainer.runner.checks import algorithm_for
 from topokit_trainer.runner.config import ASYNCHRONOUS, TrainConfig, arguments_from_config, readers
 from topokit_trainer.runner.launch.command import FAILED, INTERRUPTED, REFUSED
 from topokit_trainer.runner.launch.rank_processes import POLL, Exit, RankProcesses

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import warnings
 from collections.abc import Callable, Sized
 from contextlib import suppress
 from dataclasses import replace
@@ -23,10 +24,11 @@ from topokit_trainer.common.messages import warn
 from topokit_trainer.common.seeding import keyed_generator
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.given_partition import RULE, GivenPartition, is_given, matching_rule
-from topokit_trainer.runner.local.data import Data, labels_of, validation_samples
+from topokit_trainer.runner.local.data import Data, labels_of, subset, validation_samples
 from topokit_trainer.runner.local.samples import Samples
 
 NUMBERED = re.compile(r"(?:(?:class|label|digit)[\W_]*)?([0-9]+)(?:\.0)?", re.IGNORECASE)  # a heading such as class_3
+IMAGES = ("digits", "mnist", "fashion-mnist", "cifar10")
 
 
 class OwnSplit(NamedTuple):
@@ -36,10 +38,11 @@ class OwnSplit(NamedTuple):
     notes: list[str]
 
 
-def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_example: bool = False) -> OwnSplit:
+def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_built_in: bool = False) -> OwnSplit:
     """Read ``config.partition``. The file refers to the whole training set; validation samples are removed after it.
 
-    With `is_example`, the data only stands in for the user's, so label counts that exceed it are scaled to fit.
+    `is_built_in` says that ``config.data`` names the data. The digits only stand in for the user's data, so label
+    counts that exceed them are scaled to fit.
     """
     size = len(cast(Sized, data.train))
     is_held = np.zeros(size, dtype=bool)
@@ -52,14 +55,39 @@ def own_split(data: Data, schedule: Schedule, config: TrainConfig, is_example: b
     with located(name):
         if isinstance(found, LabelCounts):
             counts = found.of_nodes(schedule.nodes, names)
-            shares, notes = _drawn(counts, data.train, is_held, config.seed, is_example)
+            shares, notes = _drawn(counts, data.train, is_held, config, is_built_in)
         else:
             shares, note = (found.unsorted(names) if rule == "0.10" else found).of_nodes(names, size)
             notes = ["read sample indices", *filter(None, [note])]
+        largest = max(map(len, shares))  # with its validation samples, whose number depends on the seed
         position = np.cumsum(~is_held) - 1  # of each sample, once the validation samples are removed
         shares = [position[share[~is_held[share]]] for share in shares]
-        notes += _notes_on_sizes([len(share) for share in shares], config)
+        notes += _notes_on_sizes([len(share) for share in shares], largest, config)
     return OwnSplit(shares, [f"{name}: {note}" for note in notes])
+
+
+def largest_share(digits: Data, schedule: Schedule, config: TrainConfig) -> int:
+    """Return the largest batch size that `own_split` accepts for the built-in digits."""
+    with warnings.catch_warnings(action="ignore"):  # the run itself will warn
+        shares, _ = own_split(digits, schedule, replace(config, batch_size=1, validate=False), is_built_in=True)
+    return max(map(len, shares))
+
+
+def tests_own_classes(config: TrainConfig) -> bool:
+    """Return whether a split is tested only on its own classes. Runs of topokit 0.10 resume with all classes."""
+    return config.data in IMAGES and matching_rule(config.out, config.overwrite) == RULE
+
+
+def of_trained_classes(
+    held_out: list[Dataset[Any]], train: Dataset[Any], shares: list[IntArray]
+) -> tuple[list[Dataset[Any]], list[str]]:
+    """Return the datasets without the classes that no node has, and a note if there are such classes."""
+    labels = labels_of(train)
+    trained, classes = np.unique(labels[np.concatenate(shares)]), len(np.unique(labels))
+    if len(trained) == classes:
+        return held_out, []
+    kept = [subset(part, np.flatnonzero(np.isin(labels_of(part), trained))) for part in held_out]
+    return kept, [f"the nodes have {len(trained)} of the {classes} classes, and are tested only on those"]
 
 
 def _read(config: TrainConfig, classes: Callable[[], int]) -> LabelCounts | SampleLists:
@@ -86,12 +114,17 @@ def _count_classes(dataset: Dataset[Any]) -> int:
     return 0
 
 
-def _drawn(found: LabelCounts, dataset: Dataset[Any], is_held: np.ndarray, seed: int, is_example: bool) -> OwnSplit:
+def _drawn(
+    found: LabelCounts, dataset: Dataset[Any], is_held: np.ndarray, config: TrainConfig, is_built_in: bool
+) -> OwnSplit:
     """Draw each node's samples of each class at random, without replacement."""
     labels = labels_of(dataset)
     columns, notes = _labels_of_columns(
         found, np.unique(labels).tolist(), list(getattr(Samples.of(dataset).dataset, "classes", ()))
     )
+    if len(columns) < (total := len(np.unique(labels))) and not (is_built_in and tests_own_classes(config)):
+        notes.insert(0, f"only {len(columns)} of the {total} classes are trained on, but all are evaluated")
+    is_example = is_built_in and config.data == "digits"
     members = [np.flatnonzero(labels == label) for label in columns]
     available = np.array([len(samples) for samples in members])
     is_scaled = _are_proportions(found.counts)
@@ -99,7 +132,7 @@ def _drawn(found: LabelCounts, dataset: Dataset[Any], is_held: np.ndarray, seed:
         is_scaled = True
         notes.append("the counts exceed the built-in digits, so they were scaled to fit; pass --data to use your own")
     counts = _whole_counts(found.counts, columns, available, is_scaled)
-    rng = keyed_generator(seed, "partition")
+    rng = keyed_generator(config.seed, "partition")
     owned: list[list[IntArray]] = [[] for _ in counts]
     for samples, wanted in zip(members, counts.T, strict=True):
         # Validation samples are drawn last, so the counts are exact if possible. Otherwise all nodes lose some.
@@ -107,7 +140,16 @@ def _drawn(found: LabelCounts, dataset: Dataset[Any], is_held: np.ndarray, seed:
         used = rng.permutation(shuffled[np.argsort(is_held[shuffled], kind="stable")][: wanted.sum()])
         for parts, part in zip(owned, np.split(used, np.cumsum(wanted)[:-1]), strict=True):
             parts.append(part)
-    return OwnSplit([np.concatenate(parts) for parts in owned], [*found.notes, *notes])
+    shares = [np.concatenate(parts) for parts in owned]
+    empty = [node for node, share in enumerate(shares) if is_held[share].all() and found.counts[node].any()]
+    if is_example and empty:
+        free = [samples[~is_held[samples]] for samples in members]
+        size = max(1, *map(len, shares))
+        for node in empty:
+            classes = rng.choice(len(free), size, p=found.counts[node] / found.counts[node].sum())
+            shares[node] = np.array([rng.choice(free[k]) for k in classes])
+        notes.append("the built-in digits are too few for all nodes, so some of them share samples")
+    return OwnSplit(shares, [*found.notes, *notes])
 
 
 def _labels_of_columns(found: LabelCounts, labels: list[int], names: list[Any]) -> tuple[list[int], list[str]]:
@@ -115,9 +157,7 @@ def _labels_of_columns(found: LabelCounts, labels: list[int], names: list[Any]) 
     width = found.counts.shape[1]
     if width > len(labels):
         raise InputError(f"the label counts have {width} classes, but the training set has {len(labels)}")
-    notes = []
-    if width < len(labels):
-        notes.append(f"only {width} of the {len(labels)} classes are trained on, but all are evaluated")
+    notes: list[str] = []
     numbers = [int(match[1]) for heading in found.classes if (match := NUMBERED.fullmatch(heading))]
     if len(set(numbers)) == width and set(numbers) <= set(labels):
         return numbers, notes
@@ -152,13 +192,13 @@ def _whole_counts(counts: FloatArray, labels: list[int], available: IntArray, is
     return counts.astype(np.int64)
 
 
-def _notes_on_sizes(sizes: list[int], config: TrainConfig) -> list[str]:
+def _notes_on_sizes(sizes: list[int], largest: int, config: TrainConfig) -> list[str]:
     """Describe the sizes of the shares. Raise `InputError` if a node has no sample, or no node has a whole batch."""
     least, most = min(sizes), max(sizes)
     left = " besides the validation data" if config.validate else ""
     if not least:
         raise InputError(f"node {sizes.index(0)} has no samples{left}; every node needs training data")
-    if most < config.batch_size:
+    if largest < config.batch_size:
         raise InputError(
             f"the largest node has {count(most, 'sample')}{left}, fewer than --batch-size {config.batch_size}; use at "
             f"most {most}"

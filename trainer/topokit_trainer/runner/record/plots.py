@@ -171,6 +171,8 @@ def plot_runs(
         for axes, key in zip(panels, keys, strict=True):
             lines = _draw_panel(axes, methods, key, against, band)
             for target in _target_losses(runs) if key == "node_loss_mean" else ():
+                if target <= 0 and axes.get_yscale() == "log":
+                    continue
                 axes.axhline(target, color="0.5", linewidth=0.6, zorder=1)
                 axes.text(0.01, target, "target", transform=axes.get_yaxis_transform(), va="bottom", color="0.4")
             axes.set(xlabel=ACROSS[against], ylabel=_axis_label(key) if runs.quality else in_words(key))

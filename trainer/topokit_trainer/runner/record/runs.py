@@ -253,8 +253,11 @@ class Runs:
         best = next(iter(choices))
         if len(choices) == 1:
             return re.sub(r"-seed\d+$", "", choices[best][0].name), choices[best]
-        finals = {choice: [run.rows[-1] for run in choices[choice]] for choice in sorted(choices)}
-        diverged = {choice for choice, seeds in choices.items() if any(run.has_diverged for run in seeds)}
+        # A race repeats only the best choice with further seeds, which must not count for it or against it.
+        common = set.intersection(*({run.config.seed for run in seeds} for seeds in choices.values()))
+        tried = {key: [run for run in runs if run.config.seed in common] or runs for key, runs in choices.items()}
+        finals = {choice: [run.rows[-1] for run in tried[choice]] for choice in sorted(tried)}
+        diverged = {choice for choice, seeds in tried.items() if any(run.has_diverged for run in seeds)}
         best, reason = choose(finals, choices[best][0].criteria, diverged)
         first = choices[best][0]
         folder = re.sub(r"(-lr[\d.e+-]+)?-seed\d+$", "", first.name)
@@ -373,7 +376,9 @@ class Runs:
 
     def _cells(self, columns: Sequence[str] | None, *, labelled: bool = False) -> tuple[list[str], list[list[Any]]]:
         usual = self._columns()
-        metrics = [key for run in self.records for key, value in run.rows[-1].items() if is_number(value)]
+        metrics = [
+            key for run in self.records for key, value in run.rows[-1].items() if value is None or is_number(value)
+        ]
         read = {key: partial(_last, key) for key in metrics} | usual
         keys = [OLD_COLUMNS.get(key, key) for key in columns or ()]
         keys = [key if key in read else find_column(key, dict(zip(usual, usual, strict=True))) for key in keys]

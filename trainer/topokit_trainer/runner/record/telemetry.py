@@ -313,6 +313,14 @@ def _skipped(row: Metrics) -> str:
     return f"  {skipped / (skipped + row['messages_per_node']):.0%} of messages skipped"
 
 
+def folder_to_resume(config: TrainConfig) -> Path | None:
+    """Return the run's folder if it holds results or progress that the run would keep."""
+    out = config.out
+    if out is None or config.overwrite:
+        return None
+    return out if (out / "summary.json").exists() or any(out.glob("checkpoints/step-*")) else None
+
+
 def interruption(config: TrainConfig) -> str:
     """Return the advice for resuming a run that was saved on interruption."""
     # Without --out, the command line uses a temporary folder and turns periodic checkpoints off.

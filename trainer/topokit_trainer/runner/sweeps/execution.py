@@ -24,12 +24,18 @@ Evaluations = Sequence[dict[str, Any]]
 def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> list[Run]:
     """Return the runs to train, or raise an error if any run cannot start. The message lists each reason once."""
     from topokit.convergence.drift import UncorrectableError
-    from topokit_trainer.runner.launch.dry_run import folder_to_resume
+    from topokit_trainer.runner.checks import check_settings
+    from topokit_trainer.runner.record.telemetry import folder_to_resume
 
     faults: dict[str, str] = {}  # maps each error message to the first method that raised it
     left_out: dict[str, str] = {}  # maps each such method to its reason
     checked: set[str] = set()
-    for run in runs:
+    for run in {run.method: run for run in runs}.values():
+        try:
+            check_settings(run.schedule, run.config, run.parts)
+        except InputError as error:
+            faults.setdefault(str(error), run.method)
+    for run in () if faults else runs:  # these checks load PyTorch
         if run.method in faults.values():
             continue  # its other runs would mostly repeat the reason, each with its own folder
         try:
@@ -37,7 +43,8 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> 
             folder = folder_to_resume(run.config)
             if folder:
                 _check_folder(run, folder)
-            if folder or run.method not in checked:
+            may_change = run.config.data != "digits" or run.config.problem or run.parts
+            if (folder and may_change) or run.method not in checked:
                 checked.add(run.method)
                 check(run)
         except UncorrectableError as error:  # users cannot foresee this, so the other methods run
@@ -55,11 +62,13 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> 
 
 
 def settled(run: Run) -> TrainConfig:
-    """Return the run's configuration as it is stored in its folder, with its algorithm and its default rate."""
-    from topokit_trainer.runner.algorithms import with_algorithm
+    """Return the run's configuration as it is stored in its folder, with its algorithm and its defaults."""
+    from topokit_trainer.runner.checks import with_algorithm
+    from topokit_trainer.runner.local.default_batch import with_default_batch
     from topokit_trainer.runner.problems.default_rate import with_default_rate
 
-    return with_default_rate(with_algorithm(run.config, run.schedule), run.schedule, run.parts.get("optimizer"))[0]
+    config, _ = with_default_batch(with_algorithm(run.config, run.schedule), run.schedule, run.parts.get("data"))
+    return with_default_rate(config, run.schedule, run.parts.get("optimizer"))[0]
 
 
 def record_of(run: Run, rows: Evaluations) -> Record:

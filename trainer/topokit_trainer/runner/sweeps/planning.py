@@ -288,12 +288,16 @@ def _ignored(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
 
 def _read_by_algorithm(options: Mapping[str, Any], schedules: Schedules) -> set[str]:
     """Return the options that the algorithm of a combination declares."""
-    from topokit_trainer.runner.algorithms import algorithm_for, own_class
+    from topokit_trainer.runner.checks import algorithm_for
 
     algorithm = TrainConfig(algorithm=options.get("algorithm", "auto")).algorithm  # TrainConfig rejects unknown names
     if algorithm == "auto":
         algorithm = "teleportation" if options.get("search_active") else algorithm_for(schedules.of(options))
-    return set(ALGORITHMS[algorithm].options if algorithm in ALGORITHMS else own_class(algorithm).options)
+    if algorithm in ALGORITHMS:
+        return set(ALGORITHMS[algorithm].options)
+    from topokit_trainer.runner.algorithms import own_class  # this loads PyTorch
+
+    return set(own_class(algorithm).options)
 
 
 def as_sweep(runs: Sequence[Run], note: Note) -> list[Run]:
@@ -313,6 +317,8 @@ def as_sweep(runs: Sequence[Run], note: Note) -> list[Run]:
 
 def _with_stored_rates(runs: list[Run]) -> list[Run]:
     """Give new seeds of a problem the default rate that their stored seeds keep, so that all share one table row."""
+    if not any(run.config.problem for run in runs):
+        return runs  # without loading PyTorch
     from topokit_trainer.runner.problems.default_rate import stored_rate
 
     stored = {run: stored_rate(run.config) for run in runs if run.config.problem and run.config.lr is DEFAULT_LR}

@@ -95,6 +95,8 @@ def _phrase(name: str, value: Any) -> str:
     words = name.replace("_", " ")
     if name == "schedule":
         return name_in_words(_schedule(value))
+    if name == "rounds_per_step":
+        return f"{count(value, 'round')} per step"
     if name in COUNTED:
         return count(value, words.removesuffix("s"))
     if isinstance(value, bool):

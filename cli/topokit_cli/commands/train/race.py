@@ -1,0 +1,158 @@
+"""Run the race that ``topokit design`` has saved: a sweep that keeps its runs, and says whether a schedule leads."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from topokit.errors import listed
+from topokit_cli.commands.train.sweep import CommandSchedules, methods_of
+from topokit_cli.printing.output import out
+from topokit_trainer.runner.config import changed_settings
+from topokit_trainer.runner.given_partition import partition_of_counts
+from topokit_trainer.runner.sweeps.execution import Evaluations, record_of
+from topokit_trainer.runner.sweeps.planning import Run, as_sweep, expand
+
+if TYPE_CHECKING:
+    from topokit_trainer.runner.record.runs import Runs
+
+PATHS = ("schedule", "label_counts", "link_failures", "links", "plot", "partition", "data_path", "out")
+OWN_TASK = {"model", "data", "data_path", "loss", "problem"}
+SPLITS = {"iid": "equal labels", "dirichlet": "different labels per node", "sorted": "labels sorted by node"}
+
+
+def located_race(settings: Mapping[str, Any], file: str) -> dict[str, Any]:
+    """Return a race's settings with paths that work from the current folder.
+
+    The key ``race`` names the file's folder, and the other paths start beside that folder. A copy of the file in
+    another folder is an ordinary settings file.
+    """
+    folder = Path(file).parent
+    if Path(os.path.abspath(folder)).name != settings["race"]:
+        out.note(f"note: {file} is not in the folder {settings['race']}, so it runs as an ordinary settings file")
+        return {name: value for name, value in settings.items() if name != "race"}
+    found = _below(Path(os.path.normpath(folder / "..")), settings) | {"race": folder}
+    if isinstance(found.get("label_counts"), str) and "partition" not in found:
+        from topokit.skew.counts import read_label_counts
+
+        # A run stores the name of its partition, which must therefore not depend on the current folder.
+        found["partition"] = partition_of_counts(read_label_counts(found.pop("label_counts")))
+    return found
+
+
+def _below(root: Path, settings: Mapping[str, Any]) -> dict[str, Any]:
+    def moved(name: str, value: Any) -> Any:
+        if name == "methods":
+            return {label: _below(root, own) for label, own in value.items()}
+        if isinstance(value, list):
+            return [moved(name, each) for each in value]
+        if name not in PATHS or not isinstance(value, str):
+            return value
+        may_be_a_name = name in ("schedule", "partition", "link_failures")  # such as "ring", "iid" or "0,0.1"
+        return value if may_be_a_name and not os.path.isfile(root / value) else str(root / value)
+
+    return {name: moved(name, value) for name, value in settings.items()}
+
+
+def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -> list[Run]:
+    """Return the runs of a race. Without ``--out``, each design and task has its own folder below `folder`."""
+    from topokit_trainer.runner.record.telemetry import folder_to_resume
+
+    has_out = "out" in {*file, *given}
+    defaults: dict[str, Any] = {} if has_out else {"checkpoint_every": 0}  # a checkpoint holds the models of all nodes
+    if OWN_TASK.isdisjoint(chain(file, given, *file.get("methods", {}).values())):
+        defaults["gradients"] = "vmap"  # to time the engines would take half as long as such a run
+    methods = methods_of({**defaults, **file}, given)
+    runs = expand(methods, CommandSchedules(out.note), out.note, plotted=True)
+    if has_out:
+        return as_sweep(runs, out.note)
+    in_names = {"seed", "lr"} if all(method.varies("lr") for method in methods) else {"seed"}
+    kept = folder / "runs" / _digest(runs, in_names)
+    runs = as_sweep([replace(run, config=replace(run.config, out=kept)) for run in runs], out.note)
+    # A run that was killed before its first checkpoint starts again.
+    return [r if folder_to_resume(r.config) else replace(r, config=replace(r.config, overwrite=True)) for r in runs]
+
+
+def _digest(runs: Sequence[Run], in_names: set[str]) -> str:
+    """Return a hash of the schedules and of the settings that change results, except those in the runs' names."""
+    rows = set()
+    for run in runs:
+        names = changed_settings(run.config).keys() - in_names
+        settings = {name: value for name, value in run.config.trajectory().items() if name in names}
+        rows.add(json.dumps([run.method, run.schedule.content_hash, settings], sort_keys=True))
+    return hashlib.sha256("".join(sorted(rows)).encode()).hexdigest()[:8]
+
+
+def opening(runs: Sequence[Run]) -> str:
+    """Return the line that says what the race trains on, and where its runs are."""
+    config = runs[0].config
+    assert config.out is not None
+    task = config.problem or f"{config.data} with {SPLITS.get(config.partition, 'your labels')}"
+    return f"racing on {task}; the runs are kept in {config.out.parent}"
+
+
+def tune_and_repeat(
+    runs: Sequence[Run], train: Callable[[list[Run]], dict[Run, Evaluations]]
+) -> tuple[dict[Run, Evaluations], bool]:
+    """Try all rates on each method's first seed, and the best on its other seeds. Also return whether all finished."""
+    from topokit_trainer.runner.record.runs import Runs
+
+    first_seed = {run.method: run.config.seed for run in reversed(runs)}
+    tuning = [run for run in runs if run.config.seed == first_seed[run.method]]
+    done = train(tuning)
+    table = Runs([record_of(run, rows) for run, rows in done.items()])
+    chosen = {best.name for best, *_ in table.methods.values()}
+    rates = {(run.method, run.config.lr) for run in tuning if run.name in chosen}
+    repeats = [run for run in runs if run not in tuning and (run.method, run.config.lr) in rates]
+    done |= train(repeats)
+    return done, len(done) == len(tuning) + len(repeats)
+
+
+def notes_on_rates(table: Runs) -> list[str]:
+    """Say which methods were best at the lowest or the highest of their learning rates."""
+    edges: dict[str, list[str]] = {"lower": [], "higher": []}
+    for name, (chosen, *_) in table.methods.items():
+        rates = {run.config.lr for run in table.records if run.method == chosen.method}
+        if len(rates) > 1 and chosen.config.lr in (min(rates), max(rates)):
+            edges["lower" if chosen.config.lr == min(rates) else "higher"].append(name)
+    return [f"note: {listed(names)} may do better with a {side} --lr" for side, names in edges.items() if names]
+
+
+class QuietRuns:
+    """Trains runs in this process, with their progress in the status line. It collects their notes by name."""
+
+    def __init__(self) -> None:
+        self.notes: dict[str, list[str]] = {}
+        self._title = ""
+
+    def announce(self, title: str) -> None:
+        """Show which run is next."""
+        self._title = title
+        out.status(title)
+
+    def notes_on(self, table: Runs, everything: bool) -> list[str]:
+        """Return the notes of the first row, which is the design and has those on the task, or else of all rows."""
+        shown = [run for run, *_ in table.methods.values()][: None if everything else 1]
+        return list(dict.fromkeys(note for run in shown for note in self.notes.get(run.name, ())))
+
+    def train(self, run: Run) -> Evaluations:
+        """Train a run. It draws no figure of its own, which would take longer than a short run."""
+        from topokit_trainer.runner.loop import train
+
+        def show(step: int) -> None:
+            out.status(f"{self._title}, step {step}")
+
+        lines: list[str] = []
+        try:
+            return train(run.schedule, run.config, report=lines.append, on_step=show).metrics
+        except KeyboardInterrupt:
+            out.note("to resume the race, repeat the command without --overwrite")
+            raise
+        finally:
+            self.notes[run.name] = [line for line in lines if line.startswith("note: ")]

@@ -1,0 +1,96 @@
+"""The result of a race: one metric, the schedules that lead in it, and the all-reduce as a reference."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean, stdev
+from typing import TYPE_CHECKING
+
+from topokit.errors import listed
+from topokit.text.answers import finite_means
+from topokit_cli.printing.output import out
+from topokit_cli.printing.runs import NO_TARGET, RunsResult
+from topokit_trainer.runner.record.criteria import OF_MODELS, OF_PROBLEMS, SECONDS_TO_TARGET, TO_TARGET, in_words
+
+if TYPE_CHECKING:
+    from topokit_trainer.runner.record.runs import Runs
+
+TIMES = (SECONDS_TO_TARGET, TO_TARGET)
+RANKED = (*OF_MODELS, *OF_PROBLEMS, "consensus_distance")  # of other metrics, it is unknown whether lower is better
+
+
+def race_metric(runs: Runs, plotted: Sequence[str]) -> str:
+    """Return the metric that decides: the time to the target if there is one, and otherwise that of the figure."""
+    return next(filter(runs.has, [*TIMES, *(key for key in plotted if key in RANKED), "node_loss_mean"]), "loss")
+
+
+def is_within_noise(first: Sequence[float], second: Sequence[float]) -> bool:
+    """Return whether two methods' means ± their standard deviations over the seeds overlap.
+
+    Examples
+    --------
+    >>> is_within_noise([0.3, 0.4, 0.5], [0.45, 0.55, 0.65]), is_within_noise([0.3, 0.4, 0.5], [0.6, 0.7, 0.8])
+    (True, False)
+    """
+    return abs(fmean(first) - fmean(second)) <= sum(stdev(values) for values in (first, second) if len(values) > 1)
+
+
+@dataclass(frozen=True)
+class RaceResult(RunsResult):
+    """The runs of a race. Its sentence and its table show `metric`."""
+
+    metric: str = "node_loss_mean"
+
+    @property
+    def _columns(self) -> list[str]:
+        return ["lr", self.metric, "MB sent per node"]
+
+    def print_latex(self) -> None:
+        """Print the table."""
+        out.data(self.runs.to_latex(self._columns))
+
+    def print_report(self) -> None:
+        """Print the same as on a terminal."""
+        self.print_answer(everything=False)
+
+    def print_answer(self, everything: bool) -> None:
+        """Print the verdict and the table."""
+        headings, rows = self.runs.table(self._columns, labelled=True)
+        out.answer(f"{self.verdict()}\n")
+        out.table([_words(heading) for heading in headings], rows)
+        if everything:
+            out.text()
+            out.table(*self.runs.table(labelled=True))
+
+    def verdict(self) -> str:
+        """Return the sentences on the leaders and on the reference."""
+        rows = {self.runs.labels[name]: seeds for name, seeds in self.runs.methods.items()}
+        means = finite_means({name: [run.rows[-1].get(self.metric) for run in rows[name]] for name in rows})
+        if not means:
+            return NO_TARGET if self.metric in TIMES else f"No run ended with a finite {_words(self.metric)}."
+        references = [name for name in means if rows[name][0].config.algorithm == "allreduce"]
+        rivals = [name for name in means if name not in references]
+        values = {name: [run.rows[-1][self.metric] for run in rows[name]] for name in rivals}
+        sentences = [f"The reference, {name}, has {means[name]:.3g}." for name in references]
+        return " ".join([self._leaders(values, means), *sentences])
+
+    def _leaders(self, values: Mapping[str, Sequence[float]], means: Mapping[str, float]) -> str:
+        if not values:
+            return f"No schedule {'reached the target' if self.metric in TIMES else 'has a finite result'}."
+        maximize = "accuracy" in self.metric
+        best, *others = sorted(values, key=means.__getitem__, reverse=maximize)
+        superlative = "highest" if maximize else "fewest" if self.metric in TIMES else "lowest"
+        title, seeds = f"the {superlative} {_words(self.metric)}", len(values[best])
+        if tied := [name for name in others if is_within_noise(values[best], values[name])]:
+            noise = f", within the noise of {seeds} seeds" if seeds > 1 else ""
+            return f"{listed([best, *tied])} tie for {title}: {means[best]:.3g} to {means[tied[-1]]:.3g}{noise}."
+        doubt = " With one seed, this lead may be noise." if others and seeds == 1 else ""
+        return f"{best} has {title}: {means[best]:.3g}.{doubt}"
+
+
+def _words(metric: str) -> str:
+    match metric.split("_"):
+        case ["node", quality, which]:
+            return f"{which} test {quality} of the nodes"
+    return f"predicted {in_words(metric)}" if metric == SECONDS_TO_TARGET else in_words(metric)

@@ -1,0 +1,57 @@
+"""The built-in digits stand in for the data of any nodes: their batches, their shares and their test set."""
+
+import pickle
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from topokit import InputError, design
+from topokit_trainer import TrainConfig, Trainer, train
+from topokit_trainer.runner.config import arguments_from_config
+from topokit_trainer.runner.given_partition import RULE_FILE
+from topokit_trainer.runner.local.data import digits, labels_of, split_validation
+from topokit_trainer.runner.local.default_batch import with_default_batch
+from topokit_trainer.runner.local.own_split import own_split
+
+RING = design("ring", 48)
+
+
+def test_only_the_default_batch_is_lowered():
+    default = pickle.loads(pickle.dumps(TrainConfig()))
+    configs = [default, replace(default, validate=True), replace(default, batch_size=32)]
+    assert [with_default_batch(config, RING)[0].batch_size for config in configs] == [1437 // 48, 1293 // 48, 32]
+    assert with_default_batch(default, RING, digits) == (default, [])
+    assert type(default.to_dict()["batch_size"]) is int
+    assert arguments_from_config(configs[-1]) == ["--batch-size", "32"]
+    with pytest.raises(InputError, match="fewer than --batch-size 32"):
+        train(RING, configs[-1])
+
+
+@pytest.mark.integration
+def test_a_run_with_a_lowered_batch_says_so_and_resumes(tmp_path):
+    lines = []
+    for steps in (1, 2):
+        train(RING, steps=steps, out=tmp_path, gradients="vmap", report=lines.append)
+    assert "resuming after step 1" in lines
+    assert any("the default --batch-size is 29" in line for line in lines)
+
+
+def test_each_of_many_nodes_gets_samples_of_its_own_classes():
+    schedule, counts = design("ring", 300), {node: {0: 0, 1: 0} | {node % 2: 50} for node in range(300)}
+    config, _ = with_default_batch(TrainConfig(partition=counts, validate=True), schedule)
+    shares, _ = own_split(digits(), schedule, config, is_built_in=True)
+    labels = labels_of(split_validation(digits()).train)
+    assert [set(labels[share]) for share in shares] == [{node % 2} for node in range(300)]
+
+
+def test_nodes_are_tested_on_their_classes_unless_a_released_run_resumes(tmp_path):
+    def classes():
+        evaluator = Trainer(design("ring", 2), config).evaluator
+        return [np.unique(labels_of(part)).tolist() for part in (evaluator.dataset, evaluator.validation)]
+
+    config = TrainConfig(partition={0: {3: 40, 7: 1}, 1: {3: 1, 7: 40}}, validate=True, out=tmp_path, gradients="loop")
+    assert classes() == [[3, 7]] * 2
+    (tmp_path / "config.json").write_text("{}")
+    (tmp_path / RULE_FILE).write_text("0.10")
+    assert classes() == [list(range(10))] * 2

@@ -1,0 +1,63 @@
+"""Choose a schedule's algorithm, and refuse settings that fit no model. This does not import PyTorch."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from topokit.errors import InputError
+from topokit.schedule import Schedule
+from topokit_trainer.runner.config import WITH_NESTEROV, TrainConfig
+from topokit_trainer.runner.failing_links import require_support_of_failures
+
+
+def algorithm_for(schedule: Schedule) -> str:
+    """Return the name of the default algorithm for a schedule, based on its kind and its matrices' row and column sums.
+
+    Examples
+    --------
+    >>> from topokit.designer import design
+    >>> [algorithm_for(design(name, 6)) for name in ("ring", "ceca-2p", "tree-push-pull", "pairwise")]
+    ['dsgd', 'ceca', 'push-pull', 'async-gossip']
+    """
+    by_kind = {"pairwise": "async-gossip", "teleport": "teleportation", "trees": "local-sgd"}
+    if schedule.kind in by_kind:
+        return by_kind[schedule.kind]
+    if schedule.mixing == "push-pull":
+        return "push-pull"
+    if schedule.copies == 2:
+        return "ceca"
+    return "push-sum" if schedule.mixing == "column-stochastic" else "dsgd"
+
+
+def with_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConfig:
+    """Return the configuration with the algorithm ``auto`` replaced by the default for the schedule."""
+    if config.algorithm != "auto":
+        return config
+    algorithm = algorithm_for(schedule)
+    try:
+        return replace(config, algorithm=algorithm)
+    except InputError as error:
+        if algorithm != "push-sum":
+            raise
+        raise InputError(
+            f"{error}. The column-stochastic weights of {schedule.name} need push-sum; omit the option, or use "
+            "--weights neighbour-mean"
+        ) from None
+
+
+def check_settings(schedule: Schedule, config: TrainConfig, parts: Collection[str] = ()) -> None:
+    """Raise `InputError` if a run cannot start, whatever its model is. `parts` names the script's own objects."""
+    if config.search_active:
+        return  # its runs have other schedules
+    config = with_algorithm(config, schedule)
+    require_support_of_failures(schedule, config)
+    require_known_optimum(config)
+    if config.algorithm in WITH_NESTEROV and not config.momentum and "optimizer" not in parts:
+        raise InputError(f"{config.algorithm} needs Nesterov momentum; pass --momentum 0.9, or use 'sparq-sgd'")
+
+
+def require_known_optimum(config: TrainConfig) -> None:
+    """Raise `InputError` if a model is trained to a distance from the optimum."""
+    if config.target_distance is not None and not config.problem:
+        raise InputError("--target-distance needs a --problem, whose optimum is known; for a model, use --target-loss")

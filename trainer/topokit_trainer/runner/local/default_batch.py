@@ -1,0 +1,41 @@
+"""Lower the default batch size to the samples that a node has of the built-in digits."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache
+
+from topokit.schedule import Schedule
+from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.local.data import digits, split_validation
+from topokit_trainer.runner.local.own_split import largest_share
+from topokit_trainer.runner.local.samples import Samples
+from topokit_trainer.runner.option_values import PARTITIONS
+from topokit_trainer.runner.settings import AutomaticSize
+
+_digits = cache(digits)  # a sweep asks several times for each run
+
+
+def with_default_batch(config: TrainConfig, schedule: Schedule, data: object = None) -> tuple[TrainConfig, list[str]]:
+    """Return the settings with the batch size that the run uses, and notes. A size that was passed never changes.
+
+    `data` is the script's own, if it has passed any. The size is the same for all seeds.
+
+    Examples
+    --------
+    >>> from topokit import design
+    >>> with_default_batch(TrainConfig(), design("ring", 48))[0].batch_size
+    29
+    """
+    is_digits = config.data == "digits" and data is None and not config.problem
+    if not (is_digits and isinstance(config.batch_size, AutomaticSize)):
+        return config, []
+    if config.partition in PARTITIONS:
+        samples = (split_validation(_digits()) if config.validate else _digits()).train
+        share = len(Samples.of(samples)) // schedule.nodes
+    else:
+        share = largest_share(_digits(), schedule, config)
+    if not 0 < share < config.batch_size:
+        return config, []
+    note = f"the default --batch-size is {share}, because no node has more samples of the built-in digits"
+    return replace(config, batch_size=share), [note]
