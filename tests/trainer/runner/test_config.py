@@ -67,7 +67,6 @@ POSITIVE = st.floats(1e-12, 1e12)
 ANYTHING = {
     **dict.fromkeys(("local_steps", "batch_size", "steps", "eval_every", "keep_checkpoints"), st.integers(1, 10**9)),
     **dict.fromkeys(("low_rank", "power_iterations"), st.integers(1, 100)),
-    "rounds_per_step": st.integers(1, 64),
     "compressor": st.sampled_from(["sign", "top-k:0.01+qsgd:15,64", "low-rank:2"]),
     "consensus_step": st.sampled_from(["theory", "0.25", "1e-3"]),
     "trigger": st.sampled_from(["constant:2.5", "step:2,1,100,500", "power:1,0.5"]),
@@ -125,9 +124,10 @@ def test_command_lines_lead_back_to_the_configuration(values):
 
 def test_every_field_is_covered_by_the_round_trip():
     rest = {f.name for f in fields(TrainConfig)} - set(ANYTHING) - {"problem", "target_distance", "target_loss"}
-    assert rest == {"algorithm", "momentum", "nesterov", "beta2", "scale_beta2", "autocast", "correct_drift", "node"}
+    with_adam = {"beta2": 0.9, "scale_beta2": True, "autocast": True, "correct_drift": True, "rounds_per_step": 4}
+    assert rest == {"algorithm", "momentum", "nesterov", "node", *with_adam}
     assert config_from_arguments(parser().parse_args(arguments_from_config(TrainConfig(node="oslo")))).node == "oslo"
-    adam = TrainConfig(optimizer="adam", beta2=0.9, scale_beta2=True, autocast=True, correct_drift=True)
+    adam = TrainConfig(optimizer="adam", **with_adam)
     assert config_from_arguments(parser().parse_args(list(arguments_from_config(adam)))) == adam
     config = TrainConfig(algorithm="dsgd", order="awc", momentum=0.9, nesterov=True)
     assert config_from_arguments(parser().parse_args(arguments_from_config(config))) == config
