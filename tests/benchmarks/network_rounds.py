@@ -3,6 +3,7 @@
 The steps only mix, so computation would bring the ratios closer to 1. The mixers take turns in the same processes.
 """
 
+import logging
 from itertools import permutations
 from typing import NamedTuple
 
@@ -14,7 +15,6 @@ from timing import emulated_hosts
 
 from topokit_trainer.gossip import GossipMixer
 
-from support.gossip.early_receives import on_own_host
 from support.processes.hosts import Pair, keep_to_one_core
 
 WAYS = ({}, {"rounds_per_step": 4, "message_dtype": "int8"})
@@ -31,8 +31,8 @@ class Case(NamedTuple):
 
 
 CASES = [
-    Case(4, 100, 0.0, 4_000_000),
-    Case(2, 1000, 0.0, 20_000_000),  # at this rate, each host needs a core
+    Case(2, 100, 0.0, 4_000_000),  # with large models, each host needs its own core to encode them
+    Case(2, 1000, 0.0, 20_000_000),
     Case(4, 100, 0.025, 40_000, steps=12),
 ]
 
@@ -40,6 +40,7 @@ CASES = [
 def time_steps(case):
     """On a rank: return the seconds of a step for each turn and way, and each way's bytes per step."""
     keep_to_one_core()
+    logging.disable(logging.INFO)  # the advice on long waits
     dist.init_process_group("gloo")
     torch.manual_seed(dist.get_rank())
 
@@ -47,10 +48,9 @@ def time_steps(case):
         weight = torch.nn.Parameter(torch.randn(case.size // 4))
         return GossipMixer([weight], "one-peer-exponential", broadcast=False, **options)
 
-    with on_own_host():
-        mixers = [mixer_with(options) for options in WAYS]
-        sent = [mixer.mix().bytes_sent for mixer in mixers]
-        seconds = [[seconds_of(mixer.mix, case.steps // 2, case.steps) for mixer in mixers] for _ in range(TURNS)]
+    mixers = [mixer_with(options) for options in WAYS]
+    sent = [mixer.mix().bytes_sent for mixer in mixers]
+    seconds = [[seconds_of(mixer.mix, case.steps // 2, case.steps) for mixer in mixers] for _ in range(TURNS)]
     dist.barrier()
     return seconds, sent
 

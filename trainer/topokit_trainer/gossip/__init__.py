@@ -19,12 +19,28 @@
   host use shared memory. Asynchronous gossip keeps two copies, or three with ``acid``, and up to five more temporarily.
   Early receives add up to 64 MiB if round trips take at least 10 ms, and rounds less than six of them (1.5 if the
   peers change).
+- On a GPU, the mixer keeps one copy of the trained parameters, plus one for each peer of a round. ``start()`` and
+  ``averaged()`` each need another copy temporarily (``make bench NAME=gpu OPTIONS="--device emulated"``).
 - To recover from an exception, all ranks must leave their loops, and load a state or create a mixer.
 - Outer momentum stops moving a layer once all ranks freeze it.
 - Untrained state is copied, uncompressed, from rank 0 until that diverges or runs out of data; among sites, from the
   one with the largest weight. If a constant begins to change, the mixer notices within 256 steps or two rounds.
 - The checks use a global optimizer hook and two threads, which end with the last mixer. Frozen layers, outer steps,
   compressors and `gossip` install a hook even with ``TOPOKIT_CHECKS=0``. Copies and pickles of the model have none.
+
+**Limits with other PyTorch features**
+
+- SAM and MADGRAD can undo the rounds, and ``ZeroRedundancyOptimizer`` communicates in every step. The mixer warns of
+  these.
+- With ``SparseAdam``, rare rows learn much more slowly than with DDP. Use ``sparse=False`` with Adam, which sends no
+  more bytes.
+- Outer steps, compressors and ``correct_drift`` can move clamped weights out of their range. Clamp after ``mix()``,
+  inside ``averaged()``, and after loading the averaged model.
+- With bfloat16 weights alone, gossip rounds away more small updates than DDP. Use float32 weights with autocast;
+  ``message_dtype="int8"`` also helps.
+- If ``torch.distributed.checkpoint`` reports "Missing key" or "Size mismatch" for the mixer, the file may have an older
+  format. Load the rest without the mixer, import ``read_state`` from ``topokit_trainer.compat.flattened``, and call
+  ``mixer.load_state_dict(read_state(folder, key))``.
 
 **Limits of a split batch**
 
