@@ -27,14 +27,13 @@ ADVICE = """\
 # Run `topokit train` on this file. Its paths start beside the folder that `race` names. Options override it:
 #   --model package.module:function --data package.module:function    your own task
 #   --optimizer adamw --momentum 0 --lr 0.001,0.003,0.01               another optimizer
-#   --seed 0,1,2,3,4 --latex                                           a table for a paper
+#   --seed 0,1,2,3,4 --latex                                           five seeds instead of three, for a paper
 # To try quasi-global momentum, replace correct-drift = true with momentum-mixing = "quasi-global".
 """
 # These suit the default model and dataset. Without exact_eval, a plotted estimate could cross the target too early.
 TO_THE_END = {"lr": [0.1, 0.2, 0.4, 0.8], "lr_schedule": "cosine", "steps": 60, "eval_every": 10}
 TO_THE_END |= {"metric": "node_loss_mean", "against": "bytes"}
 TO_A_TARGET = {"lr": [0.01, 0.03, 0.1, 0.3], "steps": 600, "target_loss": 0.4, "exact_eval": True}
-SHARED = {"momentum": 0.9, "seed": [0, 1, 2]}  # the seeds tell a lead from noise
 DIFFERENT_LABELS = {"partition": "dirichlet"}  # a design for training without label counts assumes that they differ
 ROWS = 6
 EVERY = 10  # steps between two evaluations of a race to a target
@@ -71,7 +70,7 @@ def save_race(ranking: TrainingRecommendation, request: Request, file: str) -> l
     written += inputs.values()
     shared = {
         "race": folder.name,
-        **SHARED,
+        "momentum": 0.9,
         **_course(request),
         **({} if "label_counts" in inputs else DIFFERENT_LABELS),
     }

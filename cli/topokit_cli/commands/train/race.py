@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from topokit_trainer.runner.record.runs import Runs
 
 PATHS = ("schedule", "label_counts", "link_failures", "links", "plot", "partition", "data_path", "out")
+SEEDS = [0, 1, 2]  # their spread tells a lead from noise
 OWN_TASK = {"model", "data", "data_path", "loss", "problem"}
 SPLITS = {"iid": "equal labels", "dirichlet": "different labels per node", "sorted": "labels sorted by node"}
 
@@ -68,7 +69,7 @@ def plan_race(file: Mapping[str, Any], given: Mapping[str, Any], folder: Path) -
     defaults: dict[str, Any] = {} if has_out else {"checkpoint_every": 0}  # a checkpoint holds the models of all nodes
     if OWN_TASK.isdisjoint(chain(file, given, *file.get("methods", {}).values())):
         defaults["gradients"] = "vmap"  # to time the engines would take half as long as such a run
-    methods = methods_of({**defaults, **file}, given)
+    methods = methods_of({"seed": SEEDS, **defaults, **file}, given)
     runs = expand(methods, CommandSchedules(out.note), out.note, plotted=True)
     if has_out:
         return as_sweep(runs, out.note)
