@@ -10,12 +10,17 @@ import os
 import subprocess
 import sys
 import time
+from functools import partial
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import networkx as nx
 import numpy as np
+
+from topokit import recommend
+from topokit.request import Request
+from topokit.request.on_links import learned_rounds
 
 RADII = {100: 0.195, 1000: 0.058}
 
@@ -40,9 +45,32 @@ def timed(*words):
     return found, f"{time.perf_counter() - start:5.1f} s {usage.ru_maxrss / 1e6:5.2f} GB"
 
 
+def sensors(nodes):
+    return next(filter(nx.is_connected, (nx.random_geometric_graph(nodes, RADII[nodes], seed=k) for k in count())))
+
+
+def ratio(first, second):
+    """Compare the least CPU time of two functions, with that of their processes, in three turns."""
+    seconds = np.zeros((3, 2))
+    for turn, k in np.ndindex(seconds.shape):
+        start = sum(os.times()[:4])
+        (first, second)[k]()
+        seconds[turn, k] = sum(os.times()[:4]) - start
+    one, other = seconds.min(axis=0)
+    return f"{one:.2f} s / {other:.2f} s = {one / other:.2f}"
+
+
+def print_ratios():
+    graph, goal = sensors(100), {"goal": "training", "max_degree": 1}
+    search = partial(learned_rounds, Request.of(graph, **goal), 1, 60)
+    print(f"a ranking on a graph of 100 nodes / its search: {ratio(partial(recommend, graph, **goal), search)}")
+    command = [sys.executable, "-m", "topokit_cli", "design", "-n", "64", "--for", "training"]
+    both = (partial(subprocess.run, command + more, capture_output=True, check=True) for more in (["--json"], []))
+    print(f"design -n 64 with --json / without: {ratio(*both)}")
+
+
 def on_links(nodes, folder, *options):
-    graphs = (nx.random_geometric_graph(nodes, RADII[nodes], seed=seed) for seed in count())
-    nx.write_edgelist(next(filter(nx.is_connected, graphs)), folder / "links.csv", delimiter=",", data=False)
+    nx.write_edgelist(sensors(nodes), folder / "links.csv", delimiter=",", data=False)
     np.save(folder / "counts.npy", (500 * np.random.default_rng(0).dirichlet([0.1] * 10, nodes)).astype(int))
     found, cost = timed(folder / "links.csv", "--label-counts", folder / "counts.npy", *options)
     one_peer = {row["name"]: row["steady_distance"] for row in found["ranking"] if row["max_degree"] == 1}
@@ -52,6 +80,7 @@ def on_links(nodes, folder, *options):
 
 
 if __name__ == "__main__":
+    print_ratios()
     for nodes in RADII:
         print(f"{nodes:5} nodes, any links:         {timed('--nodes', nodes)[1]}", flush=True)
         with TemporaryDirectory() as folder:

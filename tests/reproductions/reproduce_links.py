@@ -117,9 +117,10 @@ def designs(runs: Runs, name: str) -> dict[str, Outcome]:
     for column, rounds in reversed(ROUNDS.items()):
         found[column] = outcome(runs, run_of(name, DESIGN, ADVISED, rounds, lr))
         lr = found[column].run.lr
-    found["halves"] = outcome(runs, run_of(name, HALVES, ADVISED, 1, lr))
-    for column, method in (("one round, short", DESIGN), ("halves, short", HALVES)):
-        found[column] = outcome(runs, run_of(name, method, ADVISED, 1, lr, SHORT))
+    remedy = "plain" if REFUSED in runs.of(run_of(name, HALVES, ADVISED, 1, lr), 1)[0].notes else ADVISED
+    found["halves"] = outcome(runs, run_of(name, HALVES, remedy, 1, lr))
+    found["one round, short"] = outcome(runs, run_of(name, DESIGN, ADVISED, 1, lr, SHORT))
+    found["halves, short"] = outcome(runs, run_of(name, HALVES, remedy, 1, lr, SHORT))
     return found
 
 

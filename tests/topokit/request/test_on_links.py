@@ -70,7 +70,7 @@ def test_where_counting_is_slow_the_weights_are_still_tuned_and_the_search_is_li
 def test_what_the_time_limit_left_out_is_listed():
     ranking = recommend(GRAPH, goal="training", max_degree=1, time_limit=1e-6)
     stopped = {c.name for c in ranking.candidates if c.why.endswith("stopped at the time limit")}
-    assert stopped == {"learned-rounds", "edge-colouring", "random-pairs", "all-links"}
+    assert stopped == {"learned-rounds", "edge-colouring", "random-pairs", "all-links", "matcha"}
 
 
 @pytest.mark.parametrize(("rival", "is_doubted"), [(0.13, True), (0.15, False), (0.05, False)])
