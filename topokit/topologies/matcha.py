@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -131,12 +132,13 @@ def fastest_rounds(graph: Graph, budget: float, seed: int, *, exact: bool = True
     best = matcha_rounds(colouring, len(graph), budget, seed)
     if budget == 1 or min(map(len, colouring)) == len(graph) // 2:  # no other split activates more edges
         return best
+    contraction = cache(_contraction)
     for split in _other_splits(graph, exact):
         if len(split) > len(colouring):  # its rounds would take longer
             continue
         with suppress(ConvergenceError):
             other = matcha_rounds(split, len(graph), budget, seed)
-            if _contraction(other) < _contraction(best) ** GAIN:
+            if contraction(other) < contraction(best) ** GAIN:
                 best = other
     return best
 
