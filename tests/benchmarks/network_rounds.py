@@ -32,6 +32,7 @@ class Case(NamedTuple):
 
 CASES = [
     Case(2, 100, 0.0, 4_000_000),  # with large models, each host needs its own core to encode them
+    Case(4, 100, 0.0, 4_000_000),
     Case(2, 1000, 0.0, 20_000_000),
     Case(4, 100, 0.025, 40_000, steps=12),
 ]

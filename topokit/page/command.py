@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import Any
 
 from topokit.registry import TOPOLOGIES
 from topokit.schedule import Schedule
+from topokit.text.commands import command_line
 
 
 def design_command(schedule: Schedule) -> str | None:
@@ -23,15 +23,14 @@ def design_command(schedule: Schedule) -> str | None:
     entry, preset = TOPOLOGIES.resolve(name)
     if entry.takes_graph and not TOPOLOGIES.knows(str(given.get("graph"))):  # the user's own graph
         return None
-    words = ["topokit", "design", "--topology", name, "--nodes", str(schedule.nodes)]
-    if entry.leaves_weights and origin.weights != entry.weights:
-        words += ["--weights", str(origin.weights)]
-    for key, value in given.items():
-        if key not in preset and _typed(value) != _typed(entry.parameters.get(key)):
-            words += ["-p", f"{key}={_typed(value)}"]
-    if seed is not None:
-        words += ["--seed", str(seed)]
-    return shlex.join([*words, "-o", f"{schedule.name}.json"])
+    weights = str(origin.weights) if entry.leaves_weights and origin.weights != entry.weights else None
+    changed = [
+        f"{key}={_typed(value)}"
+        for key, value in given.items()
+        if key not in preset and _typed(value) != _typed(entry.parameters.get(key))
+    ]
+    file = f"{schedule.name}.json"
+    return command_line("design", topology=name, nodes=schedule.nodes, weights=weights, p=changed, seed=seed, o=file)
 
 
 def _typed(value: Any) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from base64 import b64encode
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -27,6 +26,7 @@ from topokit.pictures.round_panels import first_rounds, is_long_trace
 from topokit.pictures.style import figure_bytes
 from topokit.schedule import Schedule
 from topokit.text.answers import winner
+from topokit.text.commands import command_line
 from topokit.text.files import write_text
 from topokit.text.tables import distinct, show
 from topokit.weights.optimal.recheck import summary
@@ -235,10 +235,10 @@ def _origin(schedule: Schedule, report: Report) -> str:
     if report.hash is not None:
         parts.append(f'<p>Content hash: <code class="hash">{text(report.hash)}</code></p>')
     if (command := design_command(schedule)) is not None:
-        page = ["topokit", "analyze", f"{schedule.name}.json", "--seed", str(report.seed), "--html", "report.html"]
+        page = command_line("analyze", f"{schedule.name}.json", seed=report.seed, html="report.html")
         parts.append(
             "<p>These commands reproduce the schedule and this page, according to the file's provenance:</p>"
-            f"<pre><code>{text(command)}\n{text(shlex.join(page))}</code></pre>"
+            f"<pre><code>{text(command)}\n{text(page)}</code></pre>"
         )
     return "".join(parts)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,6 +12,7 @@ from topokit.request.links import other_nodes
 from topokit.request.model import Request
 from topokit.request.ranking import Candidate, most_peers
 from topokit.schedule import Schedule
+from topokit.text.commands import command_line
 from topokit.topologies.active_nodes import optimal_active_nodes
 
 
@@ -61,7 +61,7 @@ def _guessed_active_nodes(request: Request) -> int:
         f"warning: {caller.name('active', 'auto')} chose {active} of {nodes} nodes without knowing your task, which "
         "can be far too few"
     )
-    caller.advise("Measure it", f"topokit active-nodes -n {nodes} -T {steps} --inner {shlex.quote(inner)} --search")
+    caller.advise("Measure it", command_line("active-nodes", n=nodes, T=steps, inner=inner, search=True))
     return active
 
 

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 QUASI_GLOBAL = "With SGD's momentum, also try --momentum-mixing quasi-global"
 EXACT_WITH_ADAM = "With Adam and different labels, average the gradients instead: use DDP, or topokit_trainer.ddp."
+AS_TRAINED = "The distance is for plain steps; the ranking also counts the drift correction."
 SEVERAL_ROUNDS = (
     "`--rounds-per-step 4` trains closer to an all-reduce, with the same bytes in 8 bits, at 4 times the latency."
 )
@@ -127,7 +128,8 @@ class TrainingResult(Result):
         out.code(f"  {_mixer_line(self._file, best.settings)}")
         if lacking := digits_lack(self.request):
             out.text(f"Add your own --data; the built-in digits have too few {lacking}.")
-        if best.steady_distance and not quasi_global_instability(self.schedule.rule, best.label):
+        rounds = self.ranking.rounds_per_step
+        if best.steady_distance and not quasi_global_instability(self.schedule.rule, "", rounds_per_step=rounds):
             out.text(f"{QUASI_GLOBAL}{' instead' * is_corrected}.")
         elif best.steady_distance == 0:
             out.text(EXACT_WITH_ADAM)
@@ -180,6 +182,8 @@ class TrainingResult(Result):
         ranking = self.ranking
         best = ranking.candidates[0]
         cost = round(models_sent(best) / self._all_reduce, 2)
+        if best.score is not None:
+            out.text(AS_TRAINED)
         if cost > 1:
             out.text(f"{best.label} sends {cost:g} times the bytes of an all-reduce, which computes the exact mean.")
         if self.request.graph is not None and ranking.rounds_per_step == 1 and best.steady_distance:

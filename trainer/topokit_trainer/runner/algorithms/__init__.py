@@ -19,6 +19,7 @@ from topokit_trainer.runner.algorithms.algorithm import (
 )
 from topokit_trainer.runner.algorithms.momentum import OuterMomentum
 from topokit_trainer.runner.catalog import ALGORITHMS
+from topokit_trainer.runner.checks import algorithm_for
 from topokit_trainer.runner.config import TrainConfig
 from topokit_trainer.runner.nodes import Nodes
 from topokit_trainer.runner.option_values import parse_algorithm
@@ -33,41 +34,6 @@ __all__ = [
     "require_one_state",
     "require_rounds",
 ]
-
-
-def algorithm_for(schedule: Schedule) -> str:
-    """Return the name of the default algorithm for a schedule, based on its kind and its matrices' row and column sums.
-
-    Examples
-    --------
-    >>> from topokit.designer import design
-    >>> [algorithm_for(design(name, 6)) for name in ("ring", "ceca-2p", "tree-push-pull", "pairwise")]
-    ['dsgd', 'ceca', 'push-pull', 'async-gossip']
-    """
-    by_kind = {"pairwise": "async-gossip", "teleport": "teleportation", "trees": "local-sgd"}
-    if schedule.kind in by_kind:
-        return by_kind[schedule.kind]
-    if schedule.mixing == "push-pull":
-        return "push-pull"
-    if schedule.copies == 2:
-        return "ceca"
-    return "push-sum" if schedule.mixing == "column-stochastic" else "dsgd"
-
-
-def with_algorithm(config: TrainConfig, schedule: Schedule) -> TrainConfig:
-    """Return the configuration with the algorithm ``auto`` replaced by the default for the schedule."""
-    if config.algorithm != "auto":
-        return config
-    algorithm = algorithm_for(schedule)
-    try:
-        return replace(config, algorithm=algorithm)
-    except InputError as error:
-        if algorithm != "push-sum":
-            raise
-        raise InputError(
-            f"{error}. The column-stochastic weights of {schedule.name} need push-sum; omit the option, or use "
-            "--weights neighbour-mean"
-        ) from None
 
 
 def make_algorithm(config: TrainConfig) -> Algorithm:
