@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from inspect import isfunction, signature
 from typing import cast
 
 from topokit.errors import InputError
-from topokit.schedule import Schedule
 from topokit.system.own_code import import_object
 from topokit_trainer.common.seeding import import_seeded, keyed_seed, seeded
 from topokit_trainer.runner.algorithms.algorithm import (
