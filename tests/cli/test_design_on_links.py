@@ -48,13 +48,13 @@ def test_the_terminal_shows_the_baselines_within_80_columns(screen):
 @pytest.mark.integration
 def test_more_peers_are_never_worse_and_the_order_of_the_nodes_hardly_matters():
     graph, counts = nx.read_gml(SENSORS), np.loadtxt(LABELS, delimiter=",", skiprows=1)[:, 1:]
-    distances = [c.steady_distance for c in recommend(graph, label_counts=counts).by_peers]
+    distances = [c.score for c in recommend(graph, label_counts=counts).by_peers]
     assert len(distances) > 1
     assert distances == sorted(distances, reverse=True)
     order = np.random.default_rng(0).permutation(30)
     shuffled = nx.to_numpy_array(graph)[np.ix_(order, order)]
     best = recommend(shuffled, label_counts=counts[order], max_degree=1).best
-    assert best.steady_distance == pytest.approx(distances[0], rel=0.15)
+    assert best.score == pytest.approx(distances[0], rel=0.15)
 
 
 @pytest.mark.parametrize("counts", [[[9, 0]] * 8 + [[0, 9]] * 8, [[9, 0], [0, 9]] * 8], ids=["sorted", "alternating"])

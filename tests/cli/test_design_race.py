@@ -105,6 +105,7 @@ def test_the_correction_needs_a_margin_because_each_seed_draws_other_failures(mo
         ("node_loss_mean", [0.3, 0.4], [0.35, 0.45], "a and b tie for the lowest mean test loss of the nodes: 0.35"),
         ("node_loss_mean", [0.6, 0.7], [0.3, 0.4], "b has the lowest mean test loss of the nodes: 0.35. The"),
         ("node_loss_mean", [0.6], [0.3], "b has the lowest mean test loss of the nodes: 0.3. With one seed"),
+        ("node_loss_mean", [0.1, 0.11], [0.5, 40], "a has the lowest"),
         ("accuracy", [0.6, 0.7], [0.3, 0.4], "a has the highest"),
         ("steps_to_target", [5, None], [8, 9], "b has the fewest"),
         ("steps_to_target", [None], [None], "No schedule reached the target."),
@@ -119,7 +120,8 @@ def test_the_verdict_needs_a_lead_beyond_the_noise_and_never_names_the_all_reduc
     ]
     said = RaceResult(Runs(records), [], metric=metric).verdict()
     assert said.startswith(verdict)
-    assert said.endswith("The reference, all-reduce, has 0.1.")
+    assert "The reference, all-reduce, has 0.1." in said
+    assert said.endswith("a missed the target on 1 of 2 seeds.") == (a == [5, None])
 
 
 @pytest.mark.integration

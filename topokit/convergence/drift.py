@@ -142,6 +142,8 @@ def _with_best_scale(steps: Steps) -> DriftRule:
 
 def _averages_exactly(rule: Kind) -> bool:
     """Return whether a round ends a random disagreement. A long period can also make it tiny, but only gradually."""
+    if rule.nodes == 1:
+        return True
     values = np.random.RandomState(0).standard_normal(rule.nodes)
     for t in range(min(rule.period or 0, MOST_STEPS)):
         values = rule.round(t).operator @ ((values - values.mean()) / np.ptp(values))

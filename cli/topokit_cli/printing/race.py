@@ -22,18 +22,27 @@ RANKED = (*OF_MODELS, *OF_PROBLEMS, "consensus_distance")  # of other metrics, i
 
 def race_metric(runs: Runs, plotted: Sequence[str]) -> str:
     """Return the metric that decides: the time to the target if there is one, and otherwise that of the figure."""
-    return next(filter(runs.has, [*TIMES, *(key for key in plotted if key in RANKED), "node_loss_mean"]), "loss")
+    wanted = [*TIMES, *(key for key in plotted if key in RANKED), "node_loss_mean"]
+    if any(run.config.average_only for run in runs.records):
+        wanted = [key for key in wanted if not key.startswith("node_")]
+    return next(filter(runs.has, wanted), "loss")
 
 
 def is_within_noise(first: Sequence[float], second: Sequence[float]) -> bool:
     """Return whether two methods' means ± their standard deviations over the seeds overlap.
 
+    The smaller deviation counts for both, unless their ranges overlap: one exploded run must not make a tie.
+
     Examples
     --------
     >>> is_within_noise([0.3, 0.4, 0.5], [0.45, 0.55, 0.65]), is_within_noise([0.3, 0.4, 0.5], [0.6, 0.7, 0.8])
     (True, False)
+    >>> is_within_noise([0.1, 0.11, 0.12], [0.5, 0.6, 40])
+    False
     """
-    return abs(fmean(first) - fmean(second)) <= sum(stdev(values) for values in (first, second) if len(values) > 1)
+    spreads = [stdev(values) if len(values) > 1 else 0.0 for values in (first, second)]
+    ranges_overlap = min(first) <= max(second) and min(second) <= max(first)
+    return abs(fmean(first) - fmean(second)) <= (sum(spreads) if ranges_overlap else 2 * min(spreads))
 
 
 @dataclass(frozen=True)
@@ -67,13 +76,18 @@ class RaceResult(RunsResult):
         """Return the sentences on the leaders and on the reference."""
         rows = {self.runs.labels[name]: seeds for name, seeds in self.runs.methods.items()}
         means = finite_means({name: [run.rows[-1].get(self.metric) for run in rows[name]] for name in rows})
-        if not means:
+        missed = {name: sum(run.rows[-1].get(self.metric) is None for run in rows[name]) for name in rows}
+        if all(missed[name] == len(rows[name]) for name in rows):
             return NO_TARGET if self.metric in TIMES else f"No run ended with a finite {_words(self.metric)}."
         references = [name for name in means if rows[name][0].config.algorithm == "allreduce"]
         rivals = [name for name in means if name not in references]
         values = {name: [run.rows[-1][self.metric] for run in rows[name]] for name in rivals}
         sentences = [f"The reference, {name}, has {means[name]:.3g}." for name in references]
-        return " ".join([self._leaders(values, means), *sentences])
+        fault = "missed the target" if self.metric in TIMES else "diverged"
+        partly = [name for name in rows if 0 < missed[name] < len(rows[name])]
+        sentences += [f"{name} {fault} on {missed[name]} of {len(rows[name])} seeds." for name in partly]
+        first = "No schedule has a result on every seed." if partly and not rivals else self._leaders(values, means)
+        return " ".join([first, *sentences])
 
     def _leaders(self, values: Mapping[str, Sequence[float]], means: Mapping[str, float]) -> str:
         if not values:

@@ -86,6 +86,7 @@ def _digest(runs: Sequence[Run], in_names: set[str]) -> str:
     for run in runs:
         names = changed_settings(run.config).keys() - in_names
         settings = {name: value for name, value in run.config.trajectory().items() if name in names}
+        settings |= dict.fromkeys(names & {"average_only", "split_eval"}, True)  # these change the last evaluation
         rows.add(json.dumps([run.method, run.schedule.content_hash, settings], sort_keys=True))
     return hashlib.sha256("".join(sorted(rows)).encode()).hexdigest()[:8]
 

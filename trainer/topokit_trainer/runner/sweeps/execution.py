@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from topokit.errors import InputError
 from topokit_trainer.runner.config import TrainConfig
+from topokit_trainer.runner.given_partition import is_given
+from topokit_trainer.runner.option_values import PARTITIONS
 from topokit_trainer.runner.sweeps.planning import Note, Run
 
 if TYPE_CHECKING:
@@ -43,7 +45,7 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> 
             folder = folder_to_resume(run.config)
             if folder:
                 _check_folder(run, folder)
-            may_change = run.config.data != "digits" or run.config.problem or run.parts
+            may_change = run.config.data != "digits" or run.config.problem or run.parts or _has_split_file(run)
             if (folder and may_change) or run.method not in checked:
                 checked.add(run.method)
                 check(run)
@@ -58,7 +60,25 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> 
         raise InputError("\n".join([*lines, f"none of the {len(runs)} runs was started"]))
     for method, reason in left_out.items():
         note(f"note: {method} is left out: {reason}")
+    _warn_of_other_tests(kept, note)
     return kept
+
+
+def _has_split_file(run: Run) -> bool:
+    """Return whether the partition is a file whose name does not include its hash."""
+    return run.config.partition not in PARTITIONS and not is_given(run.config.partition)
+
+
+def _warn_of_other_tests(runs: Sequence[Run], note: Note) -> None:
+    """Warn if only some runs are tested on all classes, because an earlier version stored them."""
+    from topokit_trainer.runner.local.own_split import tests_own_classes
+
+    kinds = {(r.config.data, tests_own_classes(r.config)) for r in runs if r.config.partition not in PARTITIONS}
+    if len(kinds) > len(dict(kinds)):
+        note(
+            "warning: the runs that an earlier topokit stored are tested on all classes, and new runs only on those "
+            "that some node has; if your split lacks a class, pass --overwrite to make them comparable"
+        )
 
 
 def settled(run: Run) -> TrainConfig:
