@@ -39,7 +39,8 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
         named, others, styles = _of_ranking(result)
     if not named:
         raise InputError("there is nothing to plot: no schedule has a steady distance")
-    is_timed = hasattr(result, "distance_cost")
+    is_timed, rounds = hasattr(result, "distance_cost"), getattr(result, "rounds_per_step", 1)
+    sent = f"messages per node and {'step' if rounds > 1 else 'round'}"
     with canvas(ax, width, min(3.6, 0.7 * width)) as (axes,):
         marks = {}
         for (label, point), style in zip(named.items(), styles, strict=True):
@@ -53,10 +54,8 @@ def plot_steady_distance(result: Recommendation | Comparison, *, width: float = 
         if min(distances) > 0:
             scale_to(axes.yaxis, distances)
         axes.set(
-            xlabel="predicted seconds per step" if is_timed else "messages per node and round",
-            ylabel=with_memory(
-                "steady distance", getattr(result, "memory", MEMORY), getattr(result, "rounds_per_step", 1)
-            ),
+            xlabel="predicted seconds per step" if is_timed else sent,
+            ylabel=with_memory("steady distance", getattr(result, "memory", MEMORY), rounds),
         )
         add_legend(axes, marks, ax is None)
         CAPTIONS[axes] = "A lower steady distance predicts a lower loss of the nodes' own models."
@@ -68,7 +67,7 @@ def _of_comparison(table: Comparison) -> Points:
     if len(dict(reports)) < len(reports):
         raise InputError("a schedule has several rows in this comparison; draw it with plot_sweep")
     return {
-        label: (report.messages_per_node_and_round, report.steady_distance)
+        label: (table.rounds_per_step * report.messages_per_node_and_round, report.steady_distance)
         for label, report in reports
         if report.steady_distance is not None
     }
@@ -82,7 +81,8 @@ def _of_ranking(ranking: Recommendation) -> tuple[Points, Points, list[dict[str,
         raise InputError("expected the result of topokit.compare, or of topokit.recommend with goal='training'")
     finalists, baselines = ranking.finalists, {c.label for c in ranking.baselines}
     measured = (c for c in ranking.candidates if c.ranked or c.label in baselines)
-    points = {c.label: (c.seconds or c.messages_per_round or 0, c.steady_distance or 0) for c in measured}
+    rounds = ranking.rounds_per_step
+    points = {c.label: (c.seconds or rounds * (c.messages_per_round or 0), c.steady_distance or 0) for c in measured}
     roles = dict.fromkeys(baselines, " (baseline)") | {c.label: " (recommended)" for c in finalists[:1]}
     named = {c.label + roles.get(c.label, ""): points.pop(c.label) for c in finalists}
     return named, points, topology_styles([c.schedule for c in finalists])

@@ -182,6 +182,8 @@ class TrainingResult(Result):
         ranking = self.ranking
         best = ranking.candidates[0]
         cost = round(models_sent(best) / self._all_reduce, 2)
+        if self._per_step:
+            out.text("An 8-bit message counts as about a quarter of a model in float32.")
         if best.score is not None:
             out.text(AS_TRAINED)
         if cost > 1:
