@@ -1,7 +1,7 @@
 """A published benchmark: LeNet-5 on Fashion-MNIST, on a ring of 16 nodes with different labels.
 
 ``make reproduce NAME=ring`` trains the runs that results/ring.jsonl lacks, and writes the tables into README and
-docs/links.md. Delete that file to repeat all runs, which takes about seven hours of one core. An interrupted run
+docs/links.md. Delete that file to repeat all runs, which takes about nine hours of one core. An interrupted run
 resumes from its checkpoint. It needs Fashion-MNIST's files, as `topokit train --data fashion-mnist` does.
 
 Each row's learning rate is chosen on the first seed, in runs of a tenth of the steps that never see the test set: it is

@@ -4,7 +4,8 @@ Nodes store d / gain, so that a round adds its change to the correction with the
 A blocking step adds the correction before the round. An overlapped step adds it afterwards, with the optimizer's step.
 
 With Adam, nodes also mix the second moment. Otherwise they would scale their gradients differently, and their updates
-would cancel at a point where their gradients do not.
+would cancel at a point where their gradients do not. It travels in all rounds of a step: always using the first one
+can leave out links, and taking turns trains worse on graphs that mix slowly.
 """
 
 from __future__ import annotations
