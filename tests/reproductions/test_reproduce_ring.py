@@ -78,7 +78,7 @@ def test_the_manuals_commands_are_the_first_stored_run(tmp_path, monkeypatch, ca
     run = full_runs(STORED, "advised", 0.01)[0]
     assert train[train.index("--steps") + 1] == str(run.steps)
     assert main(design) == 0
-    assert "topokit train ring.json --correct-drift\n" in capsys.readouterr().out
+    assert "topokit train ring.json --correct-drift --label-counts " in capsys.readouterr().out
     assert main([*train, "--data-path", str(folder), "--steps", "8", "--json"]) == 0
     typed, scripted = json.loads(capsys.readouterr().out), perform(replace(run, steps=8), folder)
     for column in ("train_loss", "loss", "bytes_sent_per_node"):
