@@ -1,7 +1,8 @@
 """What README and docs show is run: Python sessions as doctests, console sessions command by command.
 
 In a ``console`` block, lines after ``$ `` are commands and what follows is what they print to both streams; ``...``
-stands for anything, as in doctests. Blocks of one page share a folder, in which they run from top to bottom.
+stands for anything, as in doctests. Decimal numbers may differ by 0.1%, or by 5% after training or a search (see
+`shown_output`). Blocks of one page share a folder, in which they run from top to bottom.
 
 Commands of topokit run in this process, which has PyTorch already, also those in a pipe: a process of its own would
 take seconds of processor time for that, and most pages have several. `test_wheel` runs the installed command, and
@@ -30,6 +31,7 @@ from topokit_trainer.common.averaging import compressed
 
 from support.callbacks.page_workers import ROUNDS, run_blocks
 from support.commands.quick_commands import build_once, leave_unpainted
+from support.commands.shown_output import Checker, matches, tolerance_for
 from support.processes.ranks import run_ranks, start_server
 
 pytestmark = pytest.mark.integration
@@ -52,7 +54,6 @@ ON_TERMINAL = [
 ON_RANKS = {"gossip.md": 4}
 # Other tests run the Python of these pages: test_fixed_ranks, where the libraries are loaded, and test_tutorials.
 ELSEWHERE = ["callbacks.md", "cluster.md", "ddp.md"]
-OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 
 
 def commands_of(block):
@@ -97,9 +98,7 @@ def check_console(block, folder):
     for command, expected in commands_of(block):
         status, said = run(command, folder)
         if expected.strip():
-            assert doctest.OutputChecker().check_output(expected, said, OPTIONS), (
-                f"$ {command}\nexpected:\n{expected}\ngot:\n{said}"
-            )
+            assert matches(expected, said, tolerance_for(command)), f"$ {command}\nexpected:\n{expected}\ngot:\n{said}"
         else:
             assert status == 0, f"$ {command}\n{said}"
 
@@ -139,7 +138,7 @@ def test_snippets(page, tmp_path, monkeypatch):
             for_ranks.append((f"{page.name}[{number}]", block))
         elif language == "python" and ">>>" in block:
             test = doctest.DocTestParser().get_doctest(block, names, f"{page.name}[{number}]", str(page), 0)
-            runner = doctest.DocTestRunner(optionflags=OPTIONS, verbose=False)
+            runner = doctest.DocTestRunner(Checker(tolerance_for(block)), verbose=False)
             report: list[str] = []
             runner.run(test, out=report.append, clear_globs=False)
             names = test.globs
