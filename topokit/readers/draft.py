@@ -142,20 +142,31 @@ class Draft:
         warn_of(left_out)
         self._note_spellings(names.values())
         self._note_single_directions(graph)
+        self._note_missing_weights()
+        self._check_unread_attributes(has_losses=bool(losses))
+        return self._numbered(graph, names)
+
+    def _note_missing_weights(self) -> None:
         unweighted = [f"{place}: the edge {u} - {v}" for u, v, place, weight in self.edges if weight is None]
         if 0 < len(unweighted) < len(self.edges):
             self.notes.append(f"{unweighted[0]} has no weight, unlike other edges")
+
+    def _check_unread_attributes(self, has_losses: bool) -> None:
+        """Note the edge attributes whose numbers were ignored, and refuse a file that can only be a network."""
         if what := " and ".join(sorted(self.unread & MEASURED)):
             if "*" in self.nodes:
                 raise GraphError("* stands for all hosts only in a network; pass this file with --links FILE")
             self.notes.append(f"the {what} of its edges was ignored; pass latencies and bandwidths with --links")
-        rates = set(filter(rate_named, self.unread)) if losses or not self.how.uses_rates else set()
+        rates = set(filter(rate_named, self.unread)) if has_losses or not self.how.uses_rates else set()
         unread = sorted(self.unread - MEASURED - IDENTIFIERS - rates)
         if what := listed(map(repr, unread), most=4):
             self.notes.append(
                 f"the numbers in {what} were ignored; edge weights must have the name 'weight', rounds 'round', and "
                 "the rates of one graph 'delivery' or 'loss'"
             )
+
+    def _numbered(self, graph: Graph, names: Mapping[Hashable, Any]) -> Links:
+        """Return the graph and its rounds with numbered nodes. `names` is the result of `_typed_names`."""
         result = relabel(graph)
         order = {name: k for k, name in enumerate(node_order(graph))}
         called = [name_in(graph.nodes[name]) for name in order]

@@ -191,28 +191,41 @@ def _role_in(table: EdgeTable, column: Column, how: Reading) -> str:
     has_rounds = "round" in table.used and any(map(form_of, table.used["round"].cells))
     if has_rounds and how.round_length is None:
         times = []
+    if column.role in ("round", "date", "time", "end", "duration"):
+        fits = _fits_as_time(table, column, times, has_rounds)
+    else:
+        fits = _fits_as_value(table, column, how, is_trace=bool(times) or has_rounds)
+    return column.role if fits else IGNORED
+
+
+def _fits_as_time(table: EdgeTable, column: Column, times: list[str], has_rounds: bool) -> bool:
+    """Return whether a column says when its links exist. `times` has the roles of the usable dates and times."""
     match column.role:
         case "round":
-            fits = has_rounds and not times
+            return has_rounds and not times
         case "date" if "time" in times:
-            fits = any(column.cells) and form_of(table.used["time"].cells[0]) in ("time of day", "duration")
+            return any(column.cells) and form_of(table.used["time"].cells[0]) in ("time of day", "duration")
         case "date" | "time":
-            fits = column.role in times
-        case "end" | "duration":
-            fits = bool(times) and (column.role == "end" or "end" not in table.used)
-        case "state" if times or has_rounds:
+            return column.role in times
+        case _:  # "end" or "duration"
+            return bool(times) and (column.role == "end" or "end" not in table.used)
+
+
+def _fits_as_value(table: EdgeTable, column: Column, how: Reading, is_trace: bool) -> bool:
+    """Return whether a column of nodes, states, rates or weights can have the role of its heading."""
+    match column.role:
+        case "state" if is_trace:
             words = set(map(str.lower, table.values(column)))
-            fits = len(words) > 1 and words <= EVENTS.keys() and not table.used.keys() & {"end", "duration"}
+            return len(words) > 1 and words <= EVENTS.keys() and not table.used.keys() & {"end", "duration"}
         case "connected":  # at several times, true and false may also be events
             meanings = set(map(is_on, table.values(column)))
-            fits = None not in meanings and (not (times or has_rounds) or table.lists_all_pairs)
+            return None not in meanings and (not is_trace or table.lists_all_pairs)
         case "delivery" | "loss":  # a trace has no rates
-            fits = how.uses_rates and not (times or has_rounds) and rate_named(column.heading) is not None
+            return how.uses_rates and not is_trace and rate_named(column.heading) is not None
         case "weight":
-            fits = column.heading.lower() != "value" or any(map(form_of, column.cells))
+            return column.heading.lower() != "value" or any(map(form_of, column.cells))
         case _:
-            fits = column.role != "state"
-    return column.role if fits else IGNORED
+            return column.role != "state"
 
 
 def is_long_list(table: Table) -> bool:

@@ -237,12 +237,8 @@ def node_columns(columns: Sequence[Column]) -> list[int]:
 
 def suggestion(columns: Sequence[Column], one_way: bool = False) -> str | None:
     """Return the option with the roles that the cells show, or None unless exactly two columns can hold the nodes."""
-    roles = [column.role for column in columns]
-    if not {"source", "target"} <= set(roles):
-        roles = [IGNORED if role in ("source", "target") else role for role in roles]
-        if len(found := [0] if len(columns) == 2 else node_columns(columns)) != 1:
-            return None
-        roles[found[0] : found[0] + 2] = ["source", "target"]
+    if (roles := _roles_with_nodes(columns)) is None:
+        return None
     pairs = list(zip(*(columns[roles.index(role)].cells for role in ("source", "target")), strict=True))
     for k, column in enumerate(columns):
         if roles[k] == IGNORED and _is_informative(column, may_be_index=k == 0 and _are_distinct(pairs)):
@@ -252,6 +248,17 @@ def suggestion(columns: Sequence[Column], one_way: bool = False) -> str | None:
             has_two_weights = role == "weight" and not one_way and _varies(column, list(map(frozenset, pairs)))
             roles[k] = IGNORED if role in roles or lacks_start or has_two_weights else role
     return as_option(roles, one_way)
+
+
+def _roles_with_nodes(columns: Sequence[Column]) -> list[str] | None:
+    """Return the columns' roles with a source and a target, or None if it is unclear which columns those are."""
+    roles = [column.role for column in columns]
+    if not {"source", "target"} <= set(roles):
+        roles = [IGNORED if role in ("source", "target") else role for role in roles]
+        if len(found := [0] if len(columns) == 2 else node_columns(columns)) != 1:
+            return None
+        roles[found[0] : found[0] + 2] = ["source", "target"]
+    return roles
 
 
 def _is_informative(column: Column, may_be_index: bool) -> bool:

@@ -47,14 +47,7 @@ def _without_effect(r: Request) -> Refusals:
     if not r.learn:
         for option in passed(objective=r.objective, period=r.period, **r.edge_limits, workers=r.workers):
             yield option, "it only applies with {learn}: add {learn}"
-    if r.parameters and not is_named:
-        yield "parameters", "parameters require a topology: pass {topology}"
-    if r.active is not None and not is_named:
-        yield "active", "only a topology has active nodes: pass {topology=teleportation}"
-    if r.iterations is not None and r.active != "auto":
-        yield "iterations", "it only serves to guess the active nodes: pass {active=auto} and {iterations} together"
-    if r.active == "auto" and r.iterations is None:
-        yield "active", "the guess depends on the length of the run: pass {active=auto} and {iterations} together"
+    yield from _topology_parameters(r, is_named)
     if r.weights is not None and not (is_named or r.links is not None or r.learn):
         yield "weights", "weights require a graph: pass {topology} or {graph}"
     if not is_optimal:
@@ -64,6 +57,18 @@ def _without_effect(r: Request) -> Refusals:
         yield "pin", "it only applies when nodes are renumbered: pass {keep} or {place}"
     if r.network is None and len(hosts := passed(host_edges=r.host_edges, nodes_per_host=r.nodes_per_host)) == 1:
         yield hosts[0], "without a network, pass {host_edges} and {nodes_per_host} together"
+
+
+def _topology_parameters(r: Request, is_named: bool) -> Refusals:
+    """Refuse parameters without a topology, and an incomplete request to guess the active nodes."""
+    if r.parameters and not is_named:
+        yield "parameters", "parameters require a topology: pass {topology}"
+    if r.active is not None and not is_named:
+        yield "active", "only a topology has active nodes: pass {topology=teleportation}"
+    if r.iterations is not None and r.active != "auto":
+        yield "iterations", "it only serves to guess the active nodes: pass {active=auto} and {iterations} together"
+    if r.active == "auto" and r.iterations is None:
+        yield "active", "the guess depends on the length of the run: pass {active=auto} and {iterations} together"
 
 
 def _only_for_training(r: Request, plots: bool) -> Refusals:

@@ -143,14 +143,19 @@ def _read_collection(what: Any, how: Reading, weights: str | None) -> Schedule |
     items = [what] if is_matrix(what) else list(what)
     if are_graphs(items):
         return links_of_graphs(items)
+    _refuse_other_than_matrices(items)
+    names = next((matrix_names(item) for item in items if is_frame(item)), None)
+    return _read_matrices(Matrices(items, names), "matrix", how, weights)
+
+
+def _refuse_other_than_matrices(items: Sequence[Any]) -> None:
+    """Refuse a list of schedules, of neighbours or of edge lists, and say how to pass it."""
     if any(isinstance(item, Schedule | str | os.PathLike | nx.Graph) or is_function(item) for item in items):
         raise InputError("expected one schedule and one number of nodes; for several, use topokit.compare")
     if items and isinstance(items[0], Mapping) and not needs_conversion(items[0]):
         raise InputError("if item i holds the neighbours of node i, pass dict(enumerate(items))")
     if items and needs_conversion(items[0]):
         raise InputError("for one graph per round, pass [networkx.Graph(edges), ...]; for several, use topokit.compare")
-    names = next((matrix_names(item) for item in items if is_frame(item)), None)
-    return _read_matrices(Matrices(items, names), "matrix", how, weights)
 
 
 def _refuse_pairs_with_schedules(what: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean, stdev
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from topokit.errors import listed
 from topokit.text.answers import finite_means
@@ -14,7 +14,7 @@ from topokit_cli.printing.runs import NO_TARGET, RunsResult
 from topokit_trainer.runner.record.criteria import OF_MODELS, OF_PROBLEMS, SECONDS_TO_TARGET, TO_TARGET, in_words
 
 if TYPE_CHECKING:
-    from topokit_trainer.runner.record.runs import Runs
+    from topokit_trainer.runner.record.runs import Record, Runs
 
 TIMES = (SECONDS_TO_TARGET, TO_TARGET)
 RANKED = (*OF_MODELS, *OF_PROBLEMS, "consensus_distance")  # of other metrics, it is unknown whether lower is better
@@ -75,19 +75,28 @@ class RaceResult(RunsResult):
     def verdict(self) -> str:
         """Return the sentences on the leaders and on the reference."""
         rows = {self.runs.labels[name]: seeds for name, seeds in self.runs.methods.items()}
-        means = finite_means({name: [run.rows[-1].get(self.metric) for run in rows[name]] for name in rows})
-        missed = {name: sum(run.rows[-1].get(self.metric) is None for run in rows[name]) for name in rows}
-        if all(missed[name] == len(rows[name]) for name in rows):
+        finals = {name: self._finals(seeds) for name, seeds in rows.items()}
+        if all(values.count(None) == len(values) for values in finals.values()):
             return NO_TARGET if self.metric in TIMES else f"No run ended with a finite {_words(self.metric)}."
+        means = finite_means(finals)
         references = [name for name in means if rows[name][0].config.algorithm == "allreduce"]
-        rivals = [name for name in means if name not in references]
-        values = {name: [run.rows[-1][self.metric] for run in rows[name]] for name in rivals}
-        sentences = [f"The reference, {name}, has {means[name]:.3g}." for name in references]
+        rivals = {name: finals[name] for name in means if name not in references}
+        misses = self._misses(finals)
+        first = "No schedule has a result on every seed." if misses and not rivals else self._leaders(rivals, means)
+        return " ".join([first, *(f"The reference, {name}, has {means[name]:.3g}." for name in references), *misses])
+
+    def _finals(self, seeds: Sequence[Record]) -> list[Any]:
+        """Return each seed's last value of the metric, which is None if it diverged or missed the target."""
+        return [run.rows[-1].get(self.metric) for run in seeds]
+
+    def _misses(self, finals: Mapping[str, Sequence[float | None]]) -> list[str]:
+        """Return a sentence for each method that has a result on only some of its seeds."""
         fault = "missed the target" if self.metric in TIMES else "diverged"
-        partly = [name for name in rows if 0 < missed[name] < len(rows[name])]
-        sentences += [f"{name} {fault} on {missed[name]} of {len(rows[name])} seeds." for name in partly]
-        first = "No schedule has a result on every seed." if partly and not rivals else self._leaders(values, means)
-        return " ".join([first, *sentences])
+        return [
+            f"{name} {fault} on {values.count(None)} of {len(values)} seeds."
+            for name, values in finals.items()
+            if 0 < values.count(None) < len(values)
+        ]
 
     def _leaders(self, values: Mapping[str, Sequence[float]], means: Mapping[str, float]) -> str:
         if not values:

@@ -266,20 +266,11 @@ def train(
       topokit train run.toml --lr 0.05 --link-failures 0,0.3
       torchrun --nproc-per-node 4 -m topokit_trainer schedule.json --out run
     """
-    if launch.restarts is not None and not launch.survive:
-        raise InputError("--restarts requires --survive: otherwise the run ends when a rank dies")
-    for name in ("metric", "against", "figure_width"):
-        if curves.plot is None and _was_typed(context, name):
-            refuse(flag(name), "it only applies with --plot")
+    _refuse_without_effect(context, launch, curves)
     curves.check()
     timing.check(curves.against)
     options = {"nodes": nodes, "weights": weights, "label_counts": label_counts, **vars(edges), **vars(settings)}
-    given = {name: value for name, value in options.items() if _was_typed(context, name)}
-    if headers := tuple(header for header in given.pop("header", ()) if not header_for("links", [header])):
-        given["header"] = headers
-    given |= {_switch(word): [False, True] for word in vary}
-    if not is_settings_file(schedules[0]):
-        given["schedule"] = schedules
+    given = _given_settings(context, schedules, options, vary)
     if len(schedules) == 1 and FILE not in context.meta:
         refuse_guess(schedules[0], _typed_options(context))
     file, race = context.meta.get(FILE, {}), (context.default_map or {}).get("race")
@@ -293,6 +284,28 @@ def train(
         _train_one(runs[0], launch, curves, form, timed)
     else:
         _train_several(runs, launch, curves, form, timed)
+
+
+def _refuse_without_effect(context: typer.Context, launch: Launch, curves: Curves) -> None:
+    """Refuse an option that has no effect without another."""
+    if launch.restarts is not None and not launch.survive:
+        raise InputError("--restarts requires --survive: otherwise the run ends when a rank dies")
+    for name in ("metric", "against", "figure_width"):
+        if curves.plot is None and _was_typed(context, name):
+            refuse(flag(name), "it only applies with --plot")
+
+
+def _given_settings(
+    context: typer.Context, schedules: list[str], options: dict[str, Any], vary: Sequence[str]
+) -> dict[str, Any]:
+    """Return the settings on the command line, which override those of a settings file."""
+    given = {name: value for name, value in options.items() if _was_typed(context, name)}
+    if headers := tuple(header for header in given.pop("header", ()) if not header_for("links", [header])):
+        given["header"] = headers
+    given |= {_switch(word): [False, True] for word in vary}
+    if not is_settings_file(schedules[0]):
+        given["schedule"] = schedules
+    return given
 
 
 def _network_of(runs: Sequence[Run], timing: TimingOptions, headers: Sequence[str]) -> Network | None:

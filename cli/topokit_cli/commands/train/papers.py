@@ -15,6 +15,8 @@ SQUARM_NAMES = ("squarm-sgd", "squarm")
 SQUARM = {"momentum": 0.9, "local_steps": 5, "trigger": "constant:1000"}
 NODES = 8  # for a guess that has no number of nodes
 
+Correction = tuple[str, str, dict[str, Any]]
+
 
 def refuse_guess(source: str, typed: Mapping[str, Any]) -> None:
     """Raise `InputError` with the right command, if a method of the papers is named in a way that cannot run."""
@@ -28,23 +30,37 @@ def _name(source: str) -> str:
     return "" if os.path.isfile(source) else source.partition(":")[0]
 
 
-def _correction(source: str, typed: Mapping[str, Any]) -> tuple[str, str, dict[str, Any]] | None:
+def _correction(source: str, typed: Mapping[str, Any]) -> Correction | None:
     """Return what is wrong, the right schedule, and the options to change."""
     algorithm = typed.get("algorithm", "auto").lower()
     name = _name(source)
-    is_topology = topologies().knows(name)
-    if not is_topology and name == source and name.lower() in (*ACID, *SQUARM_NAMES):
+    if not topologies().knows(name) and name == source and name.lower() in (*ACID, *SQUARM_NAMES):
         _, source, changes = _correction("ring", {**typed, "algorithm": name}) or ("", "ring", {"algorithm": name})
         return f"{name} is an algorithm, and needs a topology", source, changes
-    is_static = is_topology and topologies().resolve(name)[0].kind == "static"
+    guess = source, algorithm, typed
+    return _for_acid(*guess) or _for_squarm(*guess) or _for_teleportation(*guess)
+
+
+def _for_acid(source: str, algorithm: str, typed: Mapping[str, Any]) -> Correction | None:
+    name = _name(source)
+    is_static = topologies().knows(name) and topologies().resolve(name)[0].kind == "static"
     if algorithm in ACID or (typed.get("acid") and algorithm == "auto" and is_static):
         return "A2CiD2 is asynchronous gossip with --acid", source, {"algorithm": "async-gossip", "acid": True}
+    return None
+
+
+def _for_squarm(source: str, algorithm: str, typed: Mapping[str, Any]) -> Correction | None:
     is_ready = typed.get("algorithm") == "squarm-sgd" and typed.keys() & {"momentum", "optimizer"}
     if algorithm in SQUARM_NAMES and not is_ready:
         missing = {key: value for key, value in SQUARM.items() if key not in typed}
         reason = "squarm-sgd needs Nesterov momentum, and its paper adds local steps and a trigger"
         return reason, source, {"algorithm": "squarm-sgd", **missing}
-    lacks_teleport = algorithm == "teleportation" and is_topology and name != "teleportation"
+    return None
+
+
+def _for_teleportation(source: str, algorithm: str, typed: Mapping[str, Any]) -> Correction | None:
+    name = _name(source)
+    lacks_teleport = algorithm == "teleportation" and topologies().knows(name) and name != "teleportation"
     if source == name == "teleportation" or (lacks_teleport and not typed.get("search_active")):
         reason = "TELEPORTATION needs a number of active nodes, as in teleportation:active=4, or a search for it"
         return reason, source if lacks_teleport else "base-2", {"algorithm": None, "search_active": True}

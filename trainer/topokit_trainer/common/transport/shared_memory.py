@@ -95,18 +95,8 @@ class SharedMemory:
             if own is not None:
                 os.close(own)
             return None
-        for peer, (host, _, place, its_name) in enumerate(everyone):
-            if peer != world.rank and host == _host():
-                with suppress(OSError):
-                    files[peer] = _open_file(place, its_name)
-        seen = world.gather(set(files))
-        near = [peer for peer in files if world.rank in seen[peer]]
-        ready = world.gather(
-            len(near) > 1
-            and len(near) * length < SHARE * min(everyone[peer][1] for peer in near)
-            and _is_reserved(files[world.rank], length)
-        )
-        shared = [peer for peer in near if ready[peer]] if ready[world.rank] else []
+        files |= _files_of_peers(world.rank, everyone)
+        shared = _agree_on_ranks(world, files, length, [free for _, free, *_ in everyone])
         blocks = {peer: SharedBlock(files.pop(peer), size) for peer in shared}
         for file in files.values():
             os.close(file)
@@ -206,6 +196,28 @@ def _host() -> str:
         return BOOT.read_text()
     except OSError:
         return ""
+
+
+def _files_of_peers(rank: int, everyone: Sequence[tuple[str, int, str, str]]) -> dict[int, int]:
+    """Open the files of the other ranks on this host. `everyone` has each rank's host, free bytes, place and name."""
+    files = {}
+    for peer, (host, _, place, name) in enumerate(everyone):
+        if peer != rank and host == _host():
+            with suppress(OSError):
+                files[peer] = _open_file(place, name)
+    return files
+
+
+def _agree_on_ranks(world: World, files: dict[int, int], length: int, free: Sequence[int]) -> list[int]:
+    """Reserve `length` bytes, and return the ranks that can share memory with this one. All ranks must call this."""
+    seen = world.gather(set(files))
+    near = [peer for peer in files if world.rank in seen[peer]]
+    ready = world.gather(
+        len(near) > 1
+        and len(near) * length < SHARE * min(free[peer] for peer in near)
+        and _is_reserved(files[world.rank], length)
+    )
+    return [peer for peer in near if ready[peer]] if ready[world.rank] else []
 
 
 def _new_file(name: str) -> int | None:

@@ -118,14 +118,8 @@ def _drawn(
     found: LabelCounts, dataset: Dataset[Any], is_held: np.ndarray, config: TrainConfig, is_built_in: bool
 ) -> OwnSplit:
     """Draw each node's samples of each class at random, without replacement."""
-    labels = labels_of(dataset)
-    columns, notes = _labels_of_columns(
-        found, np.unique(labels).tolist(), list(getattr(Samples.of(dataset).dataset, "classes", ()))
-    )
-    if len(columns) < (total := len(np.unique(labels))) and not (is_built_in and tests_own_classes(config)):
-        notes.insert(0, f"only {len(columns)} of the {total} classes are trained on, but all are evaluated")
+    columns, members, notes = _match_classes(found, dataset, config, is_built_in)
     is_example = is_built_in and config.data == "digits"
-    members = [np.flatnonzero(labels == label) for label in columns]
     available = np.array([len(samples) for samples in members])
     is_scaled = _are_proportions(found.counts)
     if is_example and not is_scaled and (found.counts.sum(axis=0) > available).any():
@@ -133,6 +127,21 @@ def _drawn(
         notes.append("the counts exceed the built-in digits, so they were scaled to fit; pass --data to use your own")
     counts = _whole_counts(found.counts, columns, available, is_scaled)
     rng = keyed_generator(config.seed, "partition")
+    shares = _draw_disjoint(members, counts, is_held, rng)
+    empty = [node for node, share in enumerate(shares) if is_held[share].all() and found.counts[node].any()]
+    if is_example and empty:
+        size = max(1, *map(len, shares))
+        free = [samples[~is_held[samples]] for samples in members]
+        for node in empty:
+            shares[node] = _draw_with_replacement(free, found.counts[node], size, rng)
+        notes.append("the built-in digits are too few for all nodes, so some of them share samples")
+    return OwnSplit(shares, [*found.notes, *notes])
+
+
+def _draw_disjoint(
+    members: list[IntArray], counts: IntArray, is_held: np.ndarray, rng: np.random.Generator
+) -> list[IntArray]:
+    """Return each node's samples. Node i gets ``counts[i, k]`` of ``members[k]``, which no other node gets."""
     owned: list[list[IntArray]] = [[] for _ in counts]
     for samples, wanted in zip(members, counts.T, strict=True):
         # Validation samples are drawn last, so the counts are exact if possible. Otherwise all nodes lose some.
@@ -140,16 +149,28 @@ def _drawn(
         used = rng.permutation(shuffled[np.argsort(is_held[shuffled], kind="stable")][: wanted.sum()])
         for parts, part in zip(owned, np.split(used, np.cumsum(wanted)[:-1]), strict=True):
             parts.append(part)
-    shares = [np.concatenate(parts) for parts in owned]
-    empty = [node for node, share in enumerate(shares) if is_held[share].all() and found.counts[node].any()]
-    if is_example and empty:
-        free = [samples[~is_held[samples]] for samples in members]
-        size = max(1, *map(len, shares))
-        for node in empty:
-            classes = rng.choice(len(free), size, p=found.counts[node] / found.counts[node].sum())
-            shares[node] = np.array([rng.choice(free[k]) for k in classes])
-        notes.append("the built-in digits are too few for all nodes, so some of them share samples")
-    return OwnSplit(shares, [*found.notes, *notes])
+    return [np.concatenate(parts) for parts in owned]
+
+
+def _draw_with_replacement(
+    members: list[IntArray], counts: FloatArray, size: int, rng: np.random.Generator
+) -> IntArray:
+    """Return `size` samples for one node, whose classes are drawn in proportion to its `counts`."""
+    classes = rng.choice(len(members), size, p=counts / counts.sum())
+    return np.array([rng.choice(members[k]) for k in classes])
+
+
+def _match_classes(
+    found: LabelCounts, dataset: Dataset[Any], config: TrainConfig, is_built_in: bool
+) -> tuple[list[int], list[IntArray], list[str]]:
+    """Return the label of each column, the indices of the samples with that label, and notes."""
+    labels = labels_of(dataset)
+    columns, notes = _labels_of_columns(
+        found, np.unique(labels).tolist(), list(getattr(Samples.of(dataset).dataset, "classes", ()))
+    )
+    if len(columns) < (total := len(np.unique(labels))) and not (is_built_in and tests_own_classes(config)):
+        notes.insert(0, f"only {len(columns)} of the {total} classes are trained on, but all are evaluated")
+    return columns, [np.flatnonzero(labels == label) for label in columns], notes
 
 
 def _labels_of_columns(found: LabelCounts, labels: list[int], names: list[Any]) -> tuple[list[int], list[str]]:

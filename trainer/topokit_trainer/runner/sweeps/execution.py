@@ -25,19 +25,46 @@ Evaluations = Sequence[dict[str, Any]]
 
 def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> list[Run]:
     """Return the runs to train, or raise an error if any run cannot start. The message lists each reason once."""
-    from topokit.convergence.drift import UncorrectableError
-    from topokit_trainer.runner.checks import check_settings
-    from topokit_trainer.runner.record.telemetry import folder_to_resume
+    faults = _faults_of_settings(runs)
+    left_out: dict[str, str] = {}
+    if not faults:
+        faults, left_out = _faults_at_start(runs, check)
+    if not (kept := [run for run in runs if run.method not in left_out]):
+        faults |= {reason: method for method, reason in left_out.items()}
+    if faults:
+        lines = [f"{name}: {reason}" for reason, name in faults.items()]
+        raise InputError("\n".join([*lines, f"none of the {len(runs)} runs was started"]))
+    for method, reason in left_out.items():
+        note(f"note: {method} is left out: {reason}")
+    _warn_of_other_tests(kept, note)
+    return kept
 
-    faults: dict[str, str] = {}  # maps each error message to the first method that raised it
-    left_out: dict[str, str] = {}  # maps each such method to its reason
-    checked: set[str] = set()
+
+def _faults_of_settings(runs: Sequence[Run]) -> dict[str, str]:
+    """Check each method's settings. Return each error message with the first method that raised it."""
+    from topokit_trainer.runner.checks import check_settings
+
+    faults: dict[str, str] = {}
     for run in {run.method: run for run in runs}.values():
         try:
             check_settings(run.schedule, run.config, run.parts)
         except InputError as error:
             faults.setdefault(str(error), run.method)
-    for run in () if faults else runs:  # these checks load PyTorch
+    return faults
+
+
+def _faults_at_start(runs: Sequence[Run], check: Callable[[Run], None]) -> tuple[dict[str, str], dict[str, str]]:
+    """Check that the runs can start or resume, which loads PyTorch.
+
+    Return each error message with the first method that raised it, and each method to leave out with its reason.
+    """
+    from topokit.convergence.drift import UncorrectableError
+    from topokit_trainer.runner.record.telemetry import folder_to_resume
+
+    faults: dict[str, str] = {}
+    left_out: dict[str, str] = {}
+    checked: set[str] = set()
+    for run in runs:
         if run.method in faults.values():
             continue  # its other runs would mostly repeat the reason, each with its own folder
         try:
@@ -53,15 +80,7 @@ def check_all(runs: Sequence[Run], check: Callable[[Run], None], note: Note) -> 
             left_out[run.method] = str(error)
         except InputError as error:
             faults.setdefault(str(error), run.method)
-    if not (kept := [run for run in runs if run.method not in left_out]):
-        faults |= {reason: method for method, reason in left_out.items()}
-    if faults:
-        lines = [f"{name}: {reason}" for reason, name in faults.items()]
-        raise InputError("\n".join([*lines, f"none of the {len(runs)} runs was started"]))
-    for method, reason in left_out.items():
-        note(f"note: {method} is left out: {reason}")
-    _warn_of_other_tests(kept, note)
-    return kept
+    return faults, left_out
 
 
 def _has_split_file(run: Run) -> bool:
